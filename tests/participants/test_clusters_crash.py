@@ -7,6 +7,7 @@ import sqlite3
 import subprocess
 import sys
 import threading
+import uuid
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, suppress
@@ -24,6 +25,10 @@ from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 
 OPENING = 100_000
 NAMES = ("east", "west")
+PAYERS = ("ann", "bob", "cem", "dan")
+"""Each pays through both clusters."""
+ONLY_EAST = "eve"
+"""Pays through east, so a branch of west never locks this account."""
 
 
 class Ledger(DatabaseParticipant):
@@ -89,19 +94,28 @@ def running(tmp_path: Path) -> Iterator[list[LocalCluster]]:
             cluster.stop_all()
 
 
-def pay(clusters: Clusters, number: int, stop: threading.Event, outcomes: Counter[str]) -> None:
+def one_cent(payer: str, payment: str) -> dict[str, Any]:
+    """The payloads of a payment."""
+    return {
+        "bank": [{"op": "add", "key": payer, "amount": -1, "min": 0}],
+        "ledger": {"payment": payment, "cents": 1},
+    }
+
+
+def pay(clusters: Clusters, payer: str, stop: threading.Event, outcomes: Counter[str]) -> None:
     """Pay one cent at a time until ``stop``, each payment through the cluster of its name."""
     count = 0
     while not stop.is_set():
         count += 1
-        payment = f"{number}-{count}"
-        payloads = {
-            "bank": [{"op": "add", "key": f"payer{number}", "amount": -1, "min": 0}],
-            "ledger": {"payment": payment, "cents": 1},
-        }
+        payment = f"{payer}-{count}"
         with suppress(RaftcoordError):
-            outcome = clusters.for_key(payment).submit(payloads, timeout=5)
+            outcome = clusters.for_key(payment).submit(one_cent(payer, payment), timeout=5)
             outcomes[f"{clusters.name_for(payment)} {outcome.committed}"] += 1
+
+
+def is_paid_in_east(clusters: Clusters) -> bool:
+    """Whether east commits a new payment from the account that only east uses."""
+    return clusters.named("east").submit(one_cent(ONLY_EAST, uuid.uuid4().hex), timeout=5).committed
 
 
 @pytest.mark.cluster
@@ -111,14 +125,14 @@ def test_every_payment_of_both_clusters_is_in_both_databases_or_in_none(
 ) -> None:
     files = [str(cluster.config.path) for cluster in running]
     options = [word for file in files for word in ("--config", file)]
-    accounts = [word for number in range(4) for word in ("--open", f"payer{number}={OPENING}")]
+    accounts = [word for payer in (*PAYERS, ONLY_EAST) for word in ("--open", f"{payer}={OPENING}")]
     bank_command = ("-m", "raftcoord.participants", "--name", "bank", "--db", "bank.db", *options, *accounts)
     ledger_command = ("-c", "from test_clusters_crash import serve_ledger; serve_ledger()", *files)
     bank, ledger = Process(tmp_path, *bank_command), Process(tmp_path, *ledger_command)
     stop, outcomes = threading.Event(), Counter[str]()
     try:
         with Clusters(files) as clusters:
-            payers = [threading.Thread(target=pay, args=(clusters, number, stop, outcomes)) for number in range(4)]
+            payers = [threading.Thread(target=pay, args=(clusters, payer, stop, outcomes)) for payer in PAYERS]
             for payer in payers:
                 payer.start()
 
@@ -136,8 +150,9 @@ def test_every_payment_of_both_clusters_is_in_both_databases_or_in_none(
                 running[1].kill("n1")
                 bank.kill()
                 bank.start(clusters=1)
-                before = outcomes["east True"]
-                until(lambda: outcomes["east True"] > before + 2, "payments while the other cluster is down")
+                # The payers may all be waiting now: for west, or for an account that a branch of west has locked.
+                for _ in range(3):
+                    until(lambda: is_paid_in_east(clusters), "a payment while the other cluster is down")
                 running[1].start("n1")
                 are_paid()
             finally:
@@ -154,5 +169,5 @@ def test_every_payment_of_both_clusters_is_in_both_databases_or_in_none(
     with closing(sqlite3.connect(tmp_path / "ledger.db")) as database:
         entries = [cents for (cents,) in database.execute("SELECT cents FROM entries")]
     assert set(entries) == {1}
-    assert left + len(entries) == 4 * OPENING
-    assert len(entries) >= sum(outcomes[f"{name} True"] for name in NAMES)
+    assert left + len(entries) == (len(PAYERS) + 1) * OPENING
+    assert len(entries) >= sum(outcomes[f"{name} True"] for name in NAMES) + 3
