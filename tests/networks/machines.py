@@ -1,7 +1,9 @@
-"""Machines of this test alone, as far as Linux can make them: network namespaces with addresses of their own, behind one switch.
+"""Machines for a test: network namespaces with their own addresses, connected by a switch.
 
-What loopback cannot show: who is unplugged sends no FIN and no RST, so the others learn it from silence. Needs root, and ``ip``
-and ``tc`` of iproute2.
+They show what loopback cannot. A machine that is unplugged sends no FIN and no RST, so the others detect it only by a timeout.
+A link can delay and lose packets. That is done by wirefilter in user space, because many kernels have no netem.
+
+This needs root, and the programs in PACKAGES.
 """
 
 from __future__ import annotations
@@ -10,17 +12,30 @@ import contextlib
 import os
 import shutil
 import subprocess
-from collections.abc import Sequence
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import IO, Any, Self
 
+import pytest
+from support.until import until
 
-def why_not() -> str:
-    """Why there can be no machines here; "" if there can."""
+PACKAGES = {"ip": "iproute2", "vde_switch": "vde-switch", "wirefilter": "vde-wirefilter"}
+"""The Debian package of each program."""
+
+
+def skip_without_machines() -> None:
+    """Skip the test if machines cannot be made here. The end of the run names the reason."""
+    if reason := _why_not():
+        pytest.skip(f"NOT TESTED: nodes in network namespaces: {reason}")
+
+
+def _why_not() -> str:
     if os.name != "posix" or os.geteuid() != 0:
         return "only root makes network namespaces"
-    missing = [name for name in ("ip", "tc") if shutil.which(name) is None]
+    missing = [package for program, package in PACKAGES.items() if shutil.which(program) is None]
     if missing:
-        return f"{missing[0]} is not here; install iproute2"
+        return f"programs are missing (apt-get install {' '.join(missing)})"
     probe = f"rc{os.getpid()}-probe"
     if subprocess.run(["ip", "netns", "add", probe], capture_output=True, check=False).returncode:
         return "this system allows no network namespaces"
@@ -98,12 +113,31 @@ class Machines:
         _ip("-n", place, "address", "add", f"{address}/24", "dev", "eth0")
         self.addresses[name] = address
 
-    def disturb(self, name: str, *how: str) -> str:
-        """What goes to the machine ``name`` is delayed or lost: ``how`` is for tc-netem, such as ``delay 5ms``. Why not; ""."""
-        command = ["tc", "-n", self._switch, "qdisc", "replace", "dev", name, "root", "netem", *how]
-        done = subprocess.run(command, check=False, capture_output=True, text=True)
-        return done.stderr.strip()
+    @contextlib.contextmanager
+    def slow_link(self, name: str, delay_ms: float, jitter_ms: float = 0, loss_percent: float = 0) -> Iterator[None]:
+        """Delay and lose packets to and from the machine ``name`` inside the block. Once for each machine.
+
+        The way of a packet: machine - bridge - near tap - hub - wirefilter - far tap - switch. wirefilter cannot open two taps.
+        """
+        bridge, near, far = (f"{name}-{part}" for part in ("bridge", "near", "far"))
+        inside = ("-n", self._switch)
+        _ip(*inside, "link", "add", bridge, "up", "type", "bridge")
+        for tap, master in ((near, bridge), (far, "switch")):
+            _ip(*inside, "tuntap", "add", tap, "mode", "tap")
+            _ip(*inside, "link", "set", tap, "master", master, "up")
+        with tempfile.TemporaryDirectory() as directory:
+            hub = Path(directory, "hub")
+            self.run("switch", ["vde_switch", "--hub", "--tap", near, "--sock", str(hub)], subprocess.DEVNULL)
+            until((hub / "ctl").exists, "the hub listens")
+            faults = ["-d", f"{delay_ms}+{jitter_ms}", "-l", str(loss_percent)]
+            self.run("switch", ["wirefilter", "-v", f"{hub}:tap://{far}", *faults], subprocess.DEVNULL)
+            until(lambda: "state forwarding" in _ip(*inside, "-d", "link", "show", far), "wirefilter runs")
+            _ip(*inside, "link", "set", name, "master", bridge)
+            try:
+                yield
+            finally:
+                _ip(*inside, "link", "set", name, "master", "switch")
 
 
-def _ip(*arguments: str) -> None:
-    subprocess.run(["ip", *arguments], check=True, capture_output=True)
+def _ip(*arguments: str) -> str:
+    return subprocess.run(["ip", *arguments], check=True, capture_output=True, text=True).stdout

@@ -9,7 +9,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from time import sleep
 from typing import Any
 
 import pytest
@@ -19,14 +18,14 @@ from raftcoord.config import Config
 from raftcoord.processes import commands
 from raftcoord.processes.certificates import prepare
 
-from .machines import Machines, why_not
+from .machines import Machines, skip_without_machines
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
 
 NODES = ("n1", "n2", "n3")
 CLIENTS = 8
 VANISHED = int(os.environ.get("RAFTCOORD_VANISHED", "6"))
-"""How often the leader's machine vanishes. docs/performance.md has the figures of 25 times."""
+"""How often the leader's machine vanishes."""
 
 PAUSE_S_MAX = 5.0
 """A client that waits longer (s) does not detect that the machine is gone, but waits until TCP gives up."""
@@ -67,8 +66,7 @@ class Cluster:
 
 @pytest.fixture(params=[False, True], ids=["plain", "tls"])
 def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    if reason := why_not():
-        pytest.skip(reason)
+    skip_without_machines()
     with ExitStack() as open_files, Machines([*NODES, "clients"]) as machines:
         yield Cluster(machines, tmp_path, open_files, request.param)
 
@@ -110,14 +108,15 @@ def test_everybody_goes_on_soon_after_the_leaders_machine_has_vanished(cluster: 
 
 def test_a_slow_network_that_loses_packets_changes_no_outcome(cluster: Cluster) -> None:
     cluster.leader()
-    for name in NODES:
-        if reason := cluster.machines.disturb(name, "delay", "5ms", "3ms", "loss", "2%"):
-            pytest.skip(f"NOT TESTED: this kernel has no netem ({reason})")
     decided: list[str] = []
-    for _ in range(10):
-        sleep(1.0)
-        decided += [txid for client in cluster.ask("report") for txid in client["decided"]]
-    for name in NODES:
-        cluster.machines.disturb(name, "delay", "0ms")
-    assert len(decided) > 100
-    assert cluster.ask(" ".join(["outcomes", *decided[-300:]])) == {name: ["COMMITTED"] for name in NODES}
+
+    def has_enough() -> bool:
+        decided.extend(txid for client in cluster.ask("report") for txid in client["decided"])
+        return len(decided) >= 300
+
+    with ExitStack() as slow_links:
+        for name in NODES:
+            slow_links.enter_context(cluster.machines.slow_link(name, delay_ms=5, jitter_ms=3, loss_percent=2))
+        cluster.ask("report")
+        until(has_enough, "300 decisions on slow links", seconds=60)
+    assert cluster.ask(" ".join(["outcomes", *decided])) == {name: ["COMMITTED"] for name in NODES}

@@ -18,7 +18,7 @@ from raftcoord.config import Config
 from raftcoord.processes import commands
 from raftcoord.processes.certificates import prepare
 
-from .machines import Machines, why_not
+from .machines import Machines, skip_without_machines
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
 
@@ -28,8 +28,7 @@ WITH_HOSTS = ("unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts &&
 
 
 def test_a_pod_that_comes_back_with_another_address_is_found(tmp_path: Path) -> None:
-    if reason := why_not():
-        pytest.skip(reason)
+    skip_without_machines()
     path, hosts = tmp_path / "cluster.yaml", tmp_path / "hosts"
     path.write_text(CLUSTER.read_text().replace("data_dir: /var/lib/raftcoord", "data_dir: data"))
     config = Config.load(path)
