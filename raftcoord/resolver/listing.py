@@ -127,14 +127,21 @@ def make_marks(config: Config, resource: ResourceConfig, cluster: str) -> SetupR
 def of_others(resource: ResourceConfig, cluster: str) -> list[PreparedHere]:
     """The branches of clusters other than ``cluster`` that are prepared in the resource's database, which must be a copy.
 
-    Raises LocalProtocolError if one of those clusters still commits there. Rolling back would undo a part of its transactions.
+    Raises LocalProtocolError if one of those clusters still commits there, because rolling back would undo a part of its
+    transactions. That is judged by the time when the resource's name was written, so a missing name raises it too.
     """
+    owner = Owner(cluster, resource.name)
     with _session(resource) as session:
         prepared = session.run(session.dialect.list_prepared(None))
         found = [each for each in prepared if each.here and each.gid.cluster != cluster]
+        if found and owner not in (session.run(session.dialect.owners()) or ()):
+            raise LocalProtocolError(
+                f"resource {resource.name} ({resource.shown()}) is not set up for this cluster, and may be the original "
+                f"database of another one. Nothing was changed. If it is a copy, run: raftcoord resource init {resource.name}"
+            )
         for other in sorted({each.gid.cluster for each in found}):
             newest_ms = max(each.gid.txid.ms for each in found if each.gid.cluster == other)
-            if session.run(session.dialect.is_shared_with(other, Owner(cluster, resource.name), newest_ms)):
+            if session.run(session.dialect.is_shared_with(other, owner, newest_ms)):
                 raise LocalProtocolError(
                     f"resource {resource.name} ({resource.shown()}) is no copy: cluster {other} commits there too, and ends "
                     "its own branches. Nothing was changed; if some wait for long, look at that cluster: raftcoord doctor -c FILE"

@@ -60,6 +60,9 @@ def test_branches_of_another_cluster_are_rolled_back_after_a_confirmation(
     assert raftcoord(*command, "-y").code == 2, "the branch is newer than the owner"
     owner = Owner(CLUSTER, "bank")  # as `raftcoord resource init` writes it into a copy
     bank.other.run(bank.dialect.deleted(f"FROM {bank.dialect.marks} WHERE gid = '{owner}'"))
+    unnamed = raftcoord(*command, "-y")
+    assert unnamed.code == 2, "without the owner nothing shows whether the other cluster still works there"
+    assert "raftcoord resource init bank" in unnamed.stderr
     bank.other.run(bank.dialect.add_owner(owner))
 
     asked = raftcoord(*command)
