@@ -264,8 +264,9 @@ class Worker:
         if not self._cluster:
             checked_cluster_id(cluster)
             await asyncio.get_running_loop().run_in_executor(executor, self._participant.join, cluster)
-            self._cluster = self._hello["cluster"] = cluster
+            self._hello["cluster"] = cluster
             await self._sweep(executor)
+            self._cluster = cluster  # last: if the first sweep fails, the next connection must repeat it
         elif cluster != self._cluster:
             raise WrongCluster(
                 f"participant {self._name} serves cluster {self._cluster}, this node is in cluster {cluster or '(none)'}: "

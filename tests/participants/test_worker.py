@@ -406,6 +406,24 @@ def test_the_warning_about_a_missing_node_is_not_repeated_at_each_attempt(
     assert caplog.text.count("is connected to no node") == 1
 
 
+def test_prepared_branches_are_finished_even_if_the_first_listing_fails() -> None:
+    class Down(Gate):
+        def prepared(self) -> Collection[TxId]:
+            left = super().prepared()
+            if self.calls.count("prepared") == 1:
+                raise StorageError("the database is down")
+            return left
+
+    async def test() -> None:
+        node, participant = FakeNode(), Down()
+        node.outcome = lambda *_: State.ABORTED
+        participant.left.add(TxId.new())
+        async with serving(participant, node):
+            await async_until(lambda: not participant.left)
+
+    run(test)
+
+
 def test_a_request_of_another_cluster_never_reaches_the_participant(bank: SqliteParticipant) -> None:
     bank.join(CLUSTER)
 
