@@ -36,6 +36,7 @@ async def admit(nodes: Nodes, txid: TxId, timeout: float) -> str:
     if known := admitted(nodes, txid):
         return known
     deadline = nodes.runtime.time() + min(timeout, REACH_S)
+    earlier: list[RaftcoordError] = []
     while True:
         refusals = await _look(nodes, txid, deadline)
         if not refusals:
@@ -46,7 +47,8 @@ async def admit(nodes: Nodes, txid: TxId, timeout: float) -> str:
         if any(link.closed for link in nodes.links):
             raise Unavailable("this client was closed before the transaction had begun; make a new one")
         if nodes.runtime.time() + _PAUSE_S >= deadline:
-            raise _nobody(refusals)
+            raise _nobody(earlier or refusals)  # the last round may have had no time for an answer
+        earlier = refusals
         await nodes.runtime.rest(_PAUSE_S)
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from support.until import async_until
 
-from client.scripted_node import GRACE_S, HANG_UP, SILENCE, ClientOf, ScriptedNode, cluster, committed, took
+from client.scripted_node import GRACE_S, HANG_UP, SILENCE, ClientOf, ScriptedNode, cluster, committed, in_turn, took
 from raftcoord import COMMIT, AsyncClient, TxId, limits
 from raftcoord.abort_reasons import LOST_REASON
 from raftcoord.client import admission, retry
@@ -328,6 +328,21 @@ def test_an_abort_does_not_carry_the_advice_for_what_is_in_doubt(on_nodes: OnNod
         assert why in outcome.reason
         assert "is in doubt" not in outcome.reason
         assert "Do not repeat" not in outcome.reason
+
+    on_nodes(script)
+
+
+def test_the_error_names_the_cause_even_if_the_last_round_runs_out_of_time(
+    on_nodes: OnNodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(admission, "REACH_S", 1.5)
+
+    async def script(nodes: list[Clocked], client: AsyncClient) -> None:
+        for node in nodes:
+            node.leader = None
+            node.answers["node"] = in_turn(node.answers["node"], SILENCE)
+        with pytest.raises(Unavailable, match="it sees no leader"):
+            await client.admit(TxId.new(), 5)
 
     on_nodes(script)
 
