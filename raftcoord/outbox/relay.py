@@ -110,6 +110,8 @@ class _Key:
 
     due: float = 0.0
     """When to send again (s), or 0 while a thread is sending."""
+    not_before: float = 0.0
+    """The earliest time to send again (s), even if the target accepts other keys. It may still work on this one."""
     number: int = 0
     size: int = 0
     """The size of the messages that a thread is sending (bytes)."""
@@ -374,7 +376,7 @@ class OutboxRelay:
             self._accepted.add(event)
             return
         self._sending -= 1
-        state = self._keys[event.key]
+        state, now = self._keys[event.key], time.monotonic()
         state.size = 0
         if event.why:
             state.failures += 1
@@ -382,7 +384,8 @@ class OutboxRelay:
             state.number = event.number
             doubled_ms = self._bounds.retry_ms_min * 2 ** min(state.failures - 1, 16)
             pause_s = min(doubled_ms, self._bounds.retry_ms_max) / 1000
-            state.due = time.monotonic() + max(event.pause_s, pause_s * (0.5 + self._rng.random() / 2))
+            state.not_before = now + event.pause_s
+            state.due = max(state.not_before, now + pause_s * (0.5 + self._rng.random() / 2))
             if state.failures == 1 and not self._is_closed:
                 self._limited_log.warning(
                     "outbox topic %s holds back key %s, and continues with others: %s", self.topic, event.key, event.why
@@ -391,7 +394,7 @@ class OutboxRelay:
         del self._keys[event.key]
         if state.failures:  # the target works again
             for other in self._keys.values():
-                other.due = other.due and time.monotonic()
+                other.due = other.due and max(now, other.not_before)
 
     def _report(self, session: DriverSession, now: float) -> None:
         """Log once a minute how many messages wait after a failure, and which topics have no relay."""

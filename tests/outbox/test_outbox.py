@@ -24,7 +24,7 @@ from raftcoord.databases import drivers, registry
 from raftcoord.databases.database import Statements
 from raftcoord.databases.steps import SqlError, Statement
 from raftcoord.limits import OutboxBounds
-from raftcoord.outbox import OutboxMessage, messages, put, relay
+from raftcoord.outbox import NotDelivered, OutboxMessage, messages, put, relay
 from raftcoord.outbox.inbox import ensure_inbox, is_new
 from raftcoord.outbox.messages import waiting_in
 from raftcoord.participants.database import DatabaseParticipant
@@ -306,6 +306,30 @@ def test_two_relays_that_both_send_keep_the_order_of_first_arrivals(url: str, mo
         object.__setattr__(kind, "statements", real)
     for key in range(4):
         assert target.bodies(f"k{key}") == list(range(key, 100, 4))
+
+
+def test_the_pause_after_a_timeout_is_kept_when_another_key_recovers(tmp_path: Path) -> None:
+    """The target may still work on the message. It must not get the next one of that key before it has finished."""
+    (tmp_path / "shop.db").touch()
+    url, target, tries = f"sqlite:///{tmp_path}/shop.db", Remembering(), []
+
+    def refuses(message: OutboxMessage) -> str:
+        tries.append(message.key)
+        if message.key == "alice":
+            raise NotDelivered("no answer in time", pause_s=3_600)
+        return "it is down" if tries.count("bob") == 1 else ""
+
+    target.refuses = refuses
+    with speaking(url) as other, closing(program(url)) as connection, relaying(url, target):
+        put(connection, "orders", "alice", 1)
+        connection.commit()
+        until(lambda: tries)
+        for number in range(3):
+            put(connection, "orders", "bob", number)
+            connection.commit()
+            until(lambda: [each.messages for each in waiting_in(other)] == [1])
+    assert target.bodies("bob") == [0, 1, 2]
+    assert tries.count("alice") == 1
 
 
 def test_a_refused_message_delays_only_its_key(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
