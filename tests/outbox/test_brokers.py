@@ -51,6 +51,19 @@ def written(url: str, numbers: range) -> None:
             connection.commit()
 
 
+def test_nothing_is_sent_in_plain_text_to_a_tls_url_of_nats(tmp_path: Path) -> None:
+    """Clients before nats-py 2.17 send the password and the messages unencrypted if the server does not offer TLS."""
+    if missing := Nats.missing():
+        pytest.skip(f"NOT TESTED: {missing} is not installed")
+    with running(Nats, tmp_path / "broker") as broker:
+        with (
+            closing(brokers.NatsSubject(broker.url.replace("nats://", "tls://"))) as adapter,
+            pytest.raises(NotDelivered),
+        ):
+            adapter.send(OutboxMessage(1, "id", "orders", "alice", "1", 1))
+        assert broker.messages() == []
+
+
 @pytest.mark.parametrize(
     "kind",
     [
