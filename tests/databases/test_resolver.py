@@ -593,6 +593,17 @@ def test_the_resolver_opens_a_file_that_was_replaced(tmp_path: Path, nodes: Node
     bank.close()
 
 
+def test_a_file_with_a_relative_path_is_not_replaced_by_a_change_of_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "bank.db").touch()
+    monkeypatch.chdir(tmp_path)
+    with contextlib.closing(drivers.connect("sqlite:///bank.db")) as session:
+        monkeypatch.chdir(tmp_path.parent)
+        session.run(session.dialect.create_marks())
+        assert session.run(session.dialect.owners()) == frozenset()
+
+
 def test_no_branch_is_touched_while_no_node_answers(bank: Bank, nodes: Nodes, looking: Look) -> None:
     gid = leave(bank, nodes.gid(new_name()))
     with running() as gone:

@@ -46,7 +46,7 @@ class SqliteSession(DriverSession):
         self._before: tuple[str | None, dict[str, int]] | None = None
         self._second: sqlite3.Connection | None = None
         self._opened: tuple[str, tuple[int, int] | None] | None = None
-        """The path that ``connect`` has opened, and the device and inode of its file."""
+        """The absolute path that ``connect`` has opened, and the device and inode of its file."""
 
     @classmethod
     def connect(cls, url: str) -> Self:
@@ -67,7 +67,7 @@ class SqliteSession(DriverSession):
                 why = refusal.strerror
             raise ConnectionLost(f"the SQLite file {path} cannot be opened: {why}") from None
         session = cls(made)
-        session._opened = path, file
+        session._opened = str(Path(path).absolute()), file
         return session
 
     def run(self, steps: Steps[_T]) -> _T:
