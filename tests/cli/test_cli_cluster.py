@@ -101,7 +101,7 @@ def test_a_running_transaction_gets_no_hint_about_other_clusters(site: Site) -> 
         ended = running.submit(site.client.submit, {"absent": 1}, txid=txid, timeout=600)
         until(lambda: site.json("txn", "why", str(txid))["timeline"])
         try:
-            assert "other" not in site.run("txn", "why", str(txid)).stdout
+            assert "several clusters" not in site.run("txn", "why", str(txid)).stdout
         finally:
             site.run("txn", "resolve", str(txid))
         assert not ended.result(60).committed

@@ -78,7 +78,9 @@ def test_it_finishes_the_branches_of_each_cluster_while_another_is_down(
             ("north", ["ledger"]),
         ]
         for site in sites[:2]:
+            running.send_signal(signal.SIGSTOP)  # on a slow machine it would abort the first branch before the decision
             committed, undecided = site.leave(pg)
+            running.send_signal(signal.SIGCONT)
             until(lambda: not pg.prepared("ledger"), "no branch is prepared")
             assert site.client.status(committed).state is State.COMMITTED
             assert site.client.status(undecided).state is State.ABORTED
