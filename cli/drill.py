@@ -265,11 +265,11 @@ def _run(
     ]
     options = DrillOptions(**{name: value for name, value in given.items() if value not in (None, ())})
     plan = series.planned(names, options, map(load, own))
-    if dry_run:
-        return show_plan(plan, output)
     single = len(plan.drills) == 1 and series.ALL not in names
     with contextlib.ExitStack() as stack:
         files = [(stack.enter_context(ReportFile(path)), made_of) for path, made_of in written if path is not None]
+        if dry_run:
+            return show_plan(plan, output)
         with EventPrinter(output) as printer:
             ran = series.run(plan, printer, lambda report: None if single else output.progress(report_text(report)))
         if not (single and ran.error):

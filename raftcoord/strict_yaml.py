@@ -170,9 +170,8 @@ class Value:
     def mapping(self, required: Collection[str], optional: Collection[str] = ()) -> dict[str, Value]:
         """The values by key. All ``required`` keys must be present; unknown and duplicate keys are errors."""
         if not isinstance(self._node, yaml.MappingNode):
-            raise self.error(
-                f"{self._what} must be keys and values, and is {self._written()}; write {self._example(required)}"
-            )
+            example = self._example(required) or "KEY: VALUE, with a space after the colon"
+            raise self.error(f"{self._what} must be keys and values, and is {self._written()}; write {example}")
         known = [*required, *optional]
         values: dict[str, Value] = {}
         for key, value in self._pairs(self._node, known):

@@ -5,6 +5,7 @@ The command line, its help, the nightly run and the check of the options follow 
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import replace
 from typing import Final
 
@@ -263,8 +264,11 @@ def drill_named(name: str) -> Drill:
     try:
         return DRILLS[name]
     except KeyError:
-        nearest = did_you_mean(name, DRILLS) or "; `raftcoord drill ls` lists them"
-        raise ConfigError(f"there is no drill {name!r}{nearest}") from None
+        if name.lower().endswith((".yaml", ".yml")):
+            hint = f"; to run a file, write --file {shlex.quote(name)}"
+        else:
+            hint = did_you_mean(name, DRILLS) or "; `raftcoord drill ls` lists them"
+        raise ConfigError(f"there is no drill {name!r}{hint}") from None
 
 
 def run(which: str | Drill, options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:

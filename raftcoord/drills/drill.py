@@ -192,10 +192,10 @@ def parse(text: str, path: Path) -> Drill:
     steps = tuple(map(_step, items))
     if steps[0].kind != "load":
         raise items[0].error("the first step must be a load, such as '- load: 200': without one a drill proves nothing")
-    _check_faults(items, steps)
     nodes = keys["nodes"].integer(min(NODES), max(NODES), "nodes") if "nodes" in keys else 3
     if nodes not in NODES:
         raise keys["nodes"].error(f"a drill cannot run on {nodes} nodes; write 1, 3, 5 or 7")
+    _check_faults(items, steps, nodes)
     return Drill(
         _name(keys["name"]),
         f"{nodes} nodes, {len(steps)} steps of {path}",
@@ -245,8 +245,8 @@ def _step(item: Value) -> DrillStep:
             return DrillStep(value.place, kind, name)
 
 
-def _check_faults(items: list[Value], steps: tuple[DrillStep, ...]) -> None:
-    """A heal needs an active fault, and a fault must not disturb another active one."""
+def _check_faults(items: list[Value], steps: tuple[DrillStep, ...], nodes: int) -> None:
+    """A heal needs an active fault. A fault needs enough nodes, and must not disturb another active one."""
     active: list[str] = []
     for item, step in zip(items, steps, strict=True):
         if step.kind == "heal":
@@ -254,6 +254,9 @@ def _check_faults(items: list[Value], steps: tuple[DrillStep, ...]) -> None:
                 raise item.error(f"{step.name} is not active here; begin it in a step before, or remove this one")
             active = [name for name in active if step.name not in (ALL, name)]
         if step.kind == "fault":
+            fault = FAULTS[step.name]
+            if nodes == 1 and (fault.needs_peers or fault.breaks_links):
+                raise item.error(f"{step.name} needs more than one node; write 'nodes: 3', or choose another fault")
             for other in active:
                 if why := _conflict(step.name, other):
                     raise item.error(f"{step.name} cannot begin here: {why}; write '- heal: {other}' before it")
@@ -266,5 +269,7 @@ def _conflict(name: str, other: str) -> str:
     for alone in (name, other):
         if FAULTS[alone].alone:
             return f"{alone} checks something that another fault would disturb"
+    if other == "kill-all" and FAULTS[name].needs_running_node:
+        return "no node runs"
     both = FAULTS[name].breaks_links and FAULTS[other].breaks_links
     return f"{other} has changed the links already" if both else ""

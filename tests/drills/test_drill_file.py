@@ -54,6 +54,13 @@ def cli(*arguments: str) -> tuple[int, str]:
             "wipe-node checks something that another fault would disturb",
         ),
         (HEAD + "  - fault: slow-links\n  - fault: flaky-links\n", "slow-links has changed the links already"),
+        (
+            HEAD + "  - fault: kill-all\n  - fault: kill-leader\n",
+            "mine.yaml:5: kill-leader cannot begin here: no node runs",
+        ),
+        (HEAD + "  - fault: partition-leader\nnodes: 1\n", "mine.yaml:4: partition-leader needs more than one node"),
+        (HEAD + "  - fault: kill-follower\nnodes: 1\n", "mine.yaml:4: kill-follower needs more than one node"),
+        (HEAD + "  - wait:1\n", "and is 'wait:1'; write KEY: VALUE, with a space after the colon"),
     ],
 )
 def test_a_wrong_step_is_an_error_that_names_the_line(text: str, says: str) -> None:
@@ -65,6 +72,12 @@ def test_a_wrong_step_is_an_error_that_names_the_line(text: str, says: str) -> N
 def test_a_fault_may_begin_again_after_it_was_healed() -> None:
     steps = "  - fault: wipe-node\n  - heal: all\n  - fault: wipe-node\n  - heal: wipe-node\n  - fault: kill-all\n"
     assert len(parse(HEAD + steps, Path("mine.yaml")).steps) == 6
+
+
+@pytest.mark.parametrize("fault", ["kill-participant", "slow-links"])
+def test_some_faults_can_begin_while_no_node_runs(fault: str) -> None:
+    steps = f"  - fault: kill-all\n  - fault: {fault}\n"
+    assert len(parse(HEAD + steps, Path("mine.yaml")).steps) == 3
 
 
 def test_the_docs_name_every_step_fault_and_expectation() -> None:
@@ -105,6 +118,8 @@ def test_a_dry_run_shows_the_steps_and_begins_nothing(tmp_path: Path, monkeypatc
             "drill lost-majority does not take --duration; give some of",
         ),
         (("--file", "mine.yaml", "--nodes", "5"), "the file of drill lost-majority says that it has 3 nodes"),
+        (("mine.yaml",), "there is no drill 'mine.yaml'; to run a file, write --file mine.yaml"),
+        (("kill-leader", "--dry-run", "--report", "absent/x.html"), "the report absent/x.html cannot be written"),
     ],
 )
 def test_what_is_no_drill_is_refused(

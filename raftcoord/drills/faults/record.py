@@ -52,6 +52,8 @@ class DrillFault:
     ``hooks``: the commands for the nodes of a running cluster (user_nodes.py); None: it needs a throwaway cluster.
     ``alone``: it checks something that another fault at the same time would disturb.
     ``breaks_links``: the nodes are connected through network.py. Only one such fault can be active.
+    ``needs_running_node``: it cannot begin while all nodes are down.
+    ``needs_peers``: it is not possible with one node. Faults that break links need not say so.
     ``rigged``: the nodes carry out wishes (rigging.py).
     ``lacks``: returns why it is not possible on this machine, or "".
     """
@@ -62,5 +64,7 @@ class DrillFault:
     hooks: tuple[str, ...] | None = None
     alone: bool = False
     breaks_links: bool = False
+    needs_running_node: bool = True
+    needs_peers: bool = False
     rigged: bool = False
     lacks: Callable[[], str] = lambda: ""

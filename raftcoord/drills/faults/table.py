@@ -21,7 +21,7 @@ _POINTS: Final = {
 
 _ALL: Final = (
     DrillFault("kill-leader", "kill -9 of the leader", nodes.kill_leader, _KILLS),
-    DrillFault("kill-follower", "kill -9 of a follower", nodes.kill_follower, _KILLS),
+    DrillFault("kill-follower", "kill -9 of a follower", nodes.kill_follower, _KILLS, needs_peers=True),
     DrillFault("kill-node", "kill -9 of any node", nodes.kill_node, _KILLS),
     DrillFault(
         "kill-coordinator", "kill -9 of the node that coordinates the most transactions", nodes.kill_coordinator, _KILLS
@@ -34,6 +34,7 @@ _ALL: Final = (
         "a follower is paused, and must not depose the leader",
         nodes.pause_follower,
         _PAUSES,
+        needs_peers=True,
         alone=True,
     ),
     DrillFault(
@@ -49,21 +50,23 @@ _ALL: Final = (
         nodes.crash_repeatedly,
         alone=True,
     ),
-    DrillFault("wipe-node", "a follower loses its data", nodes.wipe_node, alone=True),
+    DrillFault("wipe-node", "a follower loses its data", nodes.wipe_node, needs_peers=True, alone=True),
     DrillFault(
         "member-change",
         "a follower is removed, and added again when the fault is healed, while nodes are killed",
         nodes.change_members,
+        needs_peers=True,
         alone=True,
     ),
     DrillFault(
         "member-replace",
         "a follower loses its data, and is replaced when the fault is healed, while a node is killed",
         nodes.replace_member,
+        needs_peers=True,
         alone=True,
     ),
-    DrillFault("kill-participant", "kill -9 of a bank", nodes.kill_participant, ()),
-    DrillFault("pause-participant", "a bank is paused", nodes.pause_participant, ()),
+    DrillFault("kill-participant", "kill -9 of a bank", nodes.kill_participant, (), needs_running_node=False),
+    DrillFault("pause-participant", "a bank is paused", nodes.pause_participant, (), needs_running_node=False),
     DrillFault(
         "busy-client",
         "another client begins, and is killed when the fault is healed",
@@ -71,7 +74,13 @@ _ALL: Final = (
         (),
         alone=True,
     ),
-    DrillFault("greedy-client", "another client keeps 512 transactions in flight", clients.crowd_out, ()),
+    DrillFault(
+        "greedy-client",
+        "another client keeps 512 transactions in flight",
+        clients.crowd_out,
+        (),
+        needs_running_node=False,
+    ),
     DrillFault(
         "lock-holders",
         "8 programs count under 20 locks, while they and nodes are paused and killed",
@@ -95,6 +104,7 @@ _ALL: Final = (
         "slow-disk-of-follower",
         "a follower's disk is slow, and it must not depose the leader",
         rigged.slow_disk_of_follower,
+        needs_peers=True,
         alone=True,
         rigged=True,
     ),
@@ -106,11 +116,19 @@ _ALL: Final = (
         lacks=storage.lack_of_limits,
     ),
     DrillFault(
-        "lost-sync", "a follower's disk loses writes that it had acknowledged", storage.lose_batches, alone=True
+        "lost-sync",
+        "a follower's disk loses writes that it had acknowledged",
+        storage.lose_batches,
+        needs_peers=True,
+        alone=True,
     ),
-    DrillFault("torn-journal", "a follower loses the end of its journal", storage.cut_journal, alone=True),
-    DrillFault("bit-flip", "one bit of a follower's journal is wrong", storage.flip_bit, alone=True),
-    DrillFault("swapped-data", "two nodes are started on each other's data", storage.swap_data, alone=True),
+    DrillFault(
+        "torn-journal", "a follower loses the end of its journal", storage.cut_journal, needs_peers=True, alone=True
+    ),
+    DrillFault("bit-flip", "one bit of a follower's journal is wrong", storage.flip_bit, needs_peers=True, alone=True),
+    DrillFault(
+        "swapped-data", "two nodes are started on each other's data", storage.swap_data, needs_peers=True, alone=True
+    ),
     DrillFault(
         "partition-leader", "the leader is cut off from all other nodes", links.partition_leader, breaks_links=True
     ),
@@ -129,9 +147,15 @@ _ALL: Final = (
     DrillFault(
         "slow-follower", "the link between the leader and a follower is slow", links.slow_follower, breaks_links=True
     ),
-    DrillFault("slow-links", "every link between nodes is slow", links.slow_links, breaks_links=True),
     DrillFault(
-        "flaky-links", "every link between nodes loses packets and connections", links.shake_links, breaks_links=True
+        "slow-links", "every link between nodes is slow", links.slow_links, breaks_links=True, needs_running_node=False
+    ),
+    DrillFault(
+        "flaky-links",
+        "every link between nodes loses packets and connections",
+        links.shake_links,
+        breaks_links=True,
+        needs_running_node=False,
     ),
 )
 
