@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any, Final
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError
@@ -11,6 +12,8 @@ from raftcoord.outbox.brokers import KafkaTopic, NatsSubject, RabbitMqExchange
 from raftcoord.outbox.messages import OutboxMessage
 from raftcoord.outbox.relay import Adapter, NotDelivered
 from raftcoord.participants.http.service import ServiceFailed, ServiceLate, trusted
+
+log: Final = logging.getLogger("raftcoord.outbox")
 
 TIMEOUT_S: Final = 60.0
 """How long a webhook has for one message by default (s)."""
@@ -66,8 +69,18 @@ class RedisStream:
         timeouts = {"socket_timeout": _REDIS_TIMEOUT_S, "socket_connect_timeout": _REDIS_TIMEOUT_S}
         try:
             self._client: Any = redis.Redis.from_url(url, **timeouts)
+            pool = self._client.connection_pool
+            pool.connection_class(**pool.connection_kwargs)  # checks the options, and does not connect
+        except TypeError as error:
+            raise ConfigError(f"the URL of Redis has an unknown option ({error}): remove or correct it") from None
         except ValueError:
             raise ConfigError("the URL of Redis cannot be used: write redis://HOST:PORT/DATABASE") from None
+        path = urlsplit(url).path.strip("/")
+        if path and not path.isdecimal():
+            log.warning(
+                "the path in the URL of Redis is ignored, because it is not the number of a database. Messages go to the "
+                "stream with the name of their topic"
+            )
 
     def send(self, message: OutboxMessage) -> None:
         """See Adapter."""

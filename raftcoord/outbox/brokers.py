@@ -274,6 +274,10 @@ class NatsSubject(_AsyncAdapter):
         self._nats: Any = nats
         parts = urlsplit(url)
         self._subject = unquote(parts.path.strip("/"))
+        if {"*", ">"} & set(self._subject.split(".")) or any(map(str.isspace, self._subject)):
+            raise ConfigError(
+                f"NATS cannot publish to the subject {self._subject!r}: write one without wildcards and spaces"
+            )
         user, _, server = parts.netloc.rpartition("@")
         self._server = parts._replace(netloc=server, path="").geturl()
         name, colon, password = user.partition(":")

@@ -227,6 +227,29 @@ def test_a_target_without_its_client_says_what_to_install(monkeypatch: pytest.Mo
             adapter_for(f"{scheme}://127.0.0.1:1/x", b"", CONFIG)
 
 
+@pytest.mark.parametrize(
+    ("target", "says"),
+    [
+        (f"nats://127.0.0.1:{CLOSED_PORT}/shop.*", "without wildcards"),
+        (f"nats://127.0.0.1:{CLOSED_PORT}/shop.>", "without wildcards"),
+        (f"nats://127.0.0.1:{CLOSED_PORT}/my%20orders", "without wildcards"),
+        (f"redis://127.0.0.1:{CLOSED_PORT}/0?timeuot=1", "timeuot"),
+    ],
+)
+def test_a_target_that_cannot_work_is_refused_at_the_start(target: str, says: str) -> None:
+    with pytest.raises(ConfigError, match=says):
+        adapter_for(target, b"", CONFIG)
+
+
+def test_a_stream_in_the_url_of_redis_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """The URLs of Kafka and NATS end with the destination, and redis-py ignores it."""
+    for path in ("", "/", "/3"):
+        adapter_for(f"redis://127.0.0.1:{CLOSED_PORT}{path}", b"", CONFIG).close()
+    assert not caplog.text
+    adapter_for(f"redis://127.0.0.1:{CLOSED_PORT}/orders", b"", CONFIG).close()
+    assert "the stream with the name of their topic" in caplog.text
+
+
 def test_a_consumer_handles_a_message_if_and_only_if_it_commits(url: str) -> None:
     with speaking(url) as session, closing(program(url)) as connection:
         ensure_inbox(session)
