@@ -230,15 +230,15 @@ def test_a_target_without_its_client_says_what_to_install(monkeypatch: pytest.Mo
 @pytest.mark.parametrize(
     ("target", "says"),
     [
-        (f"nats://127.0.0.1:{CLOSED_PORT}/shop.*", "without wildcards"),
-        (f"nats://127.0.0.1:{CLOSED_PORT}/shop.>", "without wildcards"),
-        (f"nats://127.0.0.1:{CLOSED_PORT}/my%20orders", "without wildcards"),
-        (f"redis://127.0.0.1:{CLOSED_PORT}/0?timeuot=1", "timeuot"),
+        ("nats://127.0.0.1:{port}/shop.*", "without wildcards"),
+        ("nats://127.0.0.1:{port}/shop.>", "without wildcards"),
+        ("nats://127.0.0.1:{port}/my%20orders", "without wildcards"),
+        ("redis://127.0.0.1:{port}/0?timeuot=1", "timeuot"),
     ],
 )
 def test_a_target_that_cannot_work_is_refused_at_the_start(target: str, says: str) -> None:
     with pytest.raises(ConfigError, match=says):
-        adapter_for(target, b"", CONFIG)
+        adapter_for(target.format(port=CLOSED_PORT), b"", CONFIG)
 
 
 def test_a_stream_in_the_url_of_redis_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
