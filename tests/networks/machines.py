@@ -114,10 +114,11 @@ class Machines:
         self.addresses[name] = address
 
     @contextlib.contextmanager
-    def slow_link(self, name: str, delay_ms: float, jitter_ms: float = 0, loss_percent: float = 0) -> Iterator[None]:
+    def slow_link(self, name: str, delay_ms: int, jitter_ms: int = 0, loss_percent: float = 0) -> Iterator[None]:
         """Delay and lose packets to and from the machine ``name`` inside the block. Once for each machine.
 
-        The way of a packet: machine - bridge - near tap - hub - wirefilter - far tap - switch. wirefilter cannot open two taps.
+        The way of a packet: machine - bridge - near tap - hub - wirefilter - far tap - switch. wirefilter cannot open two taps,
+        and ignores fractions of a millisecond.
         """
         bridge, near, far = (f"{name}-{part}" for part in ("bridge", "near", "far"))
         inside = ("-n", self._switch)
