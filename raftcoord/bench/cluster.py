@@ -38,6 +38,7 @@ from raftcoord.drills.report import DrillReport, OnEvent
 from raftcoord.drills.runner import run
 from raftcoord.drills.trial import Trial, run_trial
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
+from raftcoord.loops import wait_until
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError
@@ -46,6 +47,8 @@ from raftcoord.types import State, TxId, Verdict
 KILLS_MAX: Final = 10_000
 CALL_TIMEOUT_MS: Final = 10_000
 _ACCOUNTS: Final = 10_000
+_FOLLOWER_S: Final = 3.0
+"""How long to wait for the connection to a follower (s), which may be further away than the leader."""
 _FAILOVER_RATE_PER_S: Final = 200.0
 _FAILOVER_REST_S: Final = (0.3, 0.8)
 _FAILOVER_HOLD_S: Final = (0.8, 1.2)
@@ -99,7 +102,10 @@ def decide(
     async def measure_on(links: Sequence[NodeLink], cluster: LocalCluster) -> BenchReport:
         leader_name = (await leader_among(links)).name
         leader = next(link for link in links if link.name == leader_name)
-        follower = next((link for link in links if link is not leader and link.connection), None)
+        others = [link for link in links if link is not leader]
+        follower = await wait_until(
+            lambda: next((link for link in others if link.connection), None), _FOLLOWER_S if others else 0
+        )
         meter = CpuMeter.of_cluster(cluster, leader_name)
         results = []
         for number in options.in_flight:

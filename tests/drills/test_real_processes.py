@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
@@ -16,8 +17,10 @@ from raftcoord.bench import cluster as bench
 from raftcoord.bench.measuring import BenchOptions, Measured
 from raftcoord.demos.demo import DemoOptions, run_demo
 from raftcoord.drills import banks, catalog
+from raftcoord.drills.node_link import NodeLink
 from raftcoord.drills.options import DrillOptions
 from raftcoord.drills.report import Event
+from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.local_process import look_at
 
 TESTS = Path(__file__).parents[1]
@@ -194,6 +197,30 @@ def test_a_drill_that_fails_stops_all_and_names_the_files_that_it_keeps(temp: Pa
     assert running(started) == []
     (directory,) = temp.iterdir()
     assert any(str(directory) in note for note in caught.value.__notes__)
+
+
+@pytest.mark.nightly
+@pytest.mark.cluster
+def test_a_follower_is_measured_even_if_it_is_connected_after_the_leader(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As when the benchmark runs next to the leader, and the followers are far away."""
+    cluster = LocalCluster(write_local_config(tmp_path), throwaway=True)
+    try:
+        cluster.start_all()
+        leader, start = (
+            bench.decide(BenchOptions(in_flight=(1,), seconds=0.1), cluster.config).results[0].through,
+            NodeLink.start,
+        )
+
+        def start_followers_late(link: NodeLink) -> None:
+            asyncio.get_running_loop().call_later(0 if link.name == leader else 0.5, start, link)
+
+        monkeypatch.setattr(NodeLink, "start", start_followers_late)
+        report = bench.decide(BenchOptions(in_flight=(1,), seconds=0.1), cluster.config)
+    finally:
+        cluster.stop_all()
+    assert [each.what for each in report.results] == ["decide through the leader", "decide through the follower"]
 
 
 @pytest.mark.nightly
