@@ -38,7 +38,10 @@ PAGE = Path(__file__).parents[2] / "docs" / "exactly-once.md"
 AMOUNT = 10
 START = 1_000_000
 TABLES = {
-    "ledger": f"CREATE TABLE accounts (amount); INSERT INTO accounts VALUES ({START}); CREATE TABLE seen (message PRIMARY KEY);",
+    "ledger": (
+        f"CREATE TABLE accounts (name, amount); INSERT INTO accounts VALUES ('alice', {START}); "
+        "CREATE TABLE seen (message PRIMARY KEY);"
+    ),
     "orders": "CREATE TABLE orders (message, amount);",
 }
 KINDS = ("databases", "participants", "forms")
@@ -48,6 +51,7 @@ class Message:
     """A file, which the acknowledgement deletes."""
 
     amount = AMOUNT
+    customer = "alice"
 
     def __init__(self, file: Path) -> None:
         self._file = file
