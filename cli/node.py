@@ -205,8 +205,29 @@ def upgrade(yes: bool, why: str, config: Config, output: Output) -> None:
     confirm("finish the upgrade? After that no node can run the earlier release again.", yes)
     with connect(config, "upgrade") as client:
         done = client.raise_version(why=why)
+        if done["was"] == done["version"]:
+            _check_upgraded(client, done["version"])
     now = f"the cluster has version {done['version']}"
     output.result(done, f"{now} already" if done["was"] == done["version"] else f"{now} now, and had {done['was']}")
+
+
+def _check_upgraded(client: Client, version: int) -> None:
+    """Raise NotYet if this release knows a later ``version``. An earlier release as leader finds nothing to do."""
+    from raftcoord.core.tables.version import NEWEST
+    from raftcoord.errors import NotYet
+
+    if version >= NEWEST:
+        return
+    earlier = [
+        f"node {name}"
+        for name, status in client.nodes().items()
+        if isinstance(status, dict) and status.get("newest_version", 0) < NEWEST
+    ]
+    who = " and ".join(earlier) or "the leader"
+    raise NotYet(
+        f"{who} {'run' if len(earlier) > 1 else 'runs'} an earlier release, which does not read version {NEWEST}, and nothing "
+        "was changed; restart one node at a time with this release, and run `raftcoord upgrade` again"
+    )
 
 
 def _signalled(

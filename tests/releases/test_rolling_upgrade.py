@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 import tempfile
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from releases.node_of_a_release import FIRST, MODULE, choose, chosen_for
+from support.shell import process
 
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.drills import under_load
@@ -91,6 +93,18 @@ async def has_format(node_db: Path, form: int) -> bool:
         return db.execute("PRAGMA user_version").fetchall() == [(form,)]
 
 
+async def raising_too_early(cluster: DrillCluster) -> FaultSteps:
+    """``raftcoord upgrade`` fails while a node runs the release before, also if that node leads."""
+    yield FaultStep("raftcoord upgrade is run too early")
+    done = await asyncio.to_thread(process, "upgrade", "-y", "-c", str(cluster.config_path))
+    assert done.code == 5, done.stdout + done.stderr
+    assert f"does not read version {NEWEST}" in done.stderr
+    old = [name for name in cluster.nodes if chosen_for(cluster.config_path, name) != ROOT]
+    assert any(f"node {name} " in done.stderr for name in old)
+    assert await versions(cluster) == {VERSION_BEFORE}
+    yield FaultStep("it was refused")
+
+
 async def raising(cluster: DrillCluster) -> FaultSteps:
     """The version is raised."""
     yield FaultStep("the cluster is upgraded")
@@ -124,7 +138,7 @@ def refusing(before: Path) -> Act:
 def test_a_node_is_upgraded_while_the_cluster_is_used_and_can_go_back(
     before: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run(monkeypatch, tmp_path, before, 10, rolling_to(ROOT, 1), rolling_to(before, 1))
+    run(monkeypatch, tmp_path, before, 10, rolling_to(ROOT, 1), raising_too_early, rolling_to(before, 1))
 
 
 @pytest.mark.nightly
@@ -132,7 +146,9 @@ def test_all_nodes_can_go_back_until_the_version_is_raised(
     before: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     there, back = rolling_to(ROOT), rolling_to(before)
-    run(monkeypatch, tmp_path, before, 50, there, back, there, back, there, raising, refusing(before))
+    run(
+        monkeypatch, tmp_path, before, 50, raising_too_early, there, back, there, back, there, raising, refusing(before)
+    )
 
 
 @pytest.mark.nightly
