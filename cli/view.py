@@ -110,7 +110,7 @@ class View:
         return Group(Text(f"cluster {self.cluster}: {self.sentence()}", style="bold"), *pace, self._table(), *lines)
 
     def _warnings(self) -> Iterator[Text]:
-        """Lines about damage, old transactions, the horizon, certificates and the cluster version."""
+        """Lines about damage, old transactions, the horizon, certificates, releases and the cluster version."""
         from rich.text import Text
 
         from raftcoord.api.answers import not_raised
@@ -140,6 +140,10 @@ class View:
             which = " ".join(f"node:{name}" for name in late)
             what = f"certificates expire within 30 days: {', '.join(late)}"
             yield Text(f"{what} (raftcoord certs issue {which})", "yellow")
+        releases = {name: shown(status.get("version", "unknown")) for name, status in statuses.items()}
+        if len(set(releases.values())) > 1:
+            each = ", ".join(f"{name} {release}" for name, release in releases.items())
+            yield Text(f"the nodes run different releases: {each}", "yellow")
         if len(statuses) == len(self.answers) and (what := not_raised(statuses)):
             yield Text(f"{what} (raftcoord upgrade)")
 

@@ -33,6 +33,15 @@ def test_waiting_for_a_leader_names_nodes_that_ended_or_listen_elsewhere(
     assert "n2 has ended; its last lines say why: raftcoord node logs n2" in str(refused.value)
 
 
+def test_releases_are_shown_only_if_they_differ() -> None:
+    def warnings(*releases: str) -> list[str]:
+        answers: Any = {f"n{at}": {"damages": 0, "version": name} for at, name in enumerate(releases, 1)}
+        return [line.plain for line in view.View("demo", answers)._warnings()]
+
+    assert warnings("0.2.0", "0.2.0", "0.2.0") == []
+    assert warnings("0.2.0", "0.1.0", "0.2.0") == ["the nodes run different releases: n1 0.2.0, n2 0.1.0, n3 0.2.0"]
+
+
 def node(committed: int, *, pid: int = 1, ran: int = 0, applied: int = 0) -> dict[str, Any]:
     durations = [0] * (len(BOUNDS_MS) + 1)
     durations[BOUNDS_MS.index(10)] = ran
