@@ -112,14 +112,18 @@ class _Watch:
         while self._any.wait():
             sleep(_GRAIN_S)
             self._any.clear()  # before the waits are read: ``add`` sets it again
-            waits = self._waits.copy()
-            if waits:
-                self._any.set()
-            now = monotonic()
-            for wait in waits:
-                if wait.until <= now:
-                    with self._lock:
-                        self._hang_up(wait, now)
+            self._hang_up_overdue()
+
+    def _hang_up_overdue(self) -> None:
+        """In ``_look`` these variables would keep a dropped session and its transaction alive while the thread sleeps."""
+        waits = self._waits.copy()
+        if waits:
+            self._any.set()
+        now = monotonic()
+        for wait in waits:
+            if wait.until <= now:
+                with self._lock:
+                    self._hang_up(wait, now)
 
     def _hang_up(self, wait: _Wait, now: float) -> None:
         """Shut its socket down, unless its thread has just stopped waiting.

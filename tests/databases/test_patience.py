@@ -9,6 +9,7 @@ import select
 import socket
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
@@ -366,6 +367,17 @@ def test_a_finalizer_may_use_a_database_at_any_moment(where: str, monkeypatch: p
         monkeypatch.setattr(patience, "shut_down", finalizing)
     threading.Thread(target=first.__enter__, daemon=True).start()
     assert slow.hung_up()
+
+
+def test_a_session_is_not_kept_after_a_slow_statement(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a session that a program drops keeps its connection, its transaction and its locks."""
+    monkeypatch.setattr(patience, "_watch", patience._Watch())
+    slow = Line()
+    with patience.within(slow, 0.05):
+        assert slow.hung_up()  # so the thread has seen it
+    dropped = weakref.ref(slow)
+    del slow
+    until(lambda: dropped() is None, "the session is freed", seconds=5)
 
 
 def test_other_errors_are_not_replaced() -> None:
