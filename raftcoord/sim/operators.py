@@ -177,11 +177,12 @@ _BEHIND_S: Final = 4.0
 
 def move_horizon(world: World, name: str, ahead_ms: int) -> None:
     """Node ``name`` proposes a horizon in the future, as a leader of an older release with a wrong clock did."""
-    consensus = world.machines[name].consensus
-    if consensus is not None:
+    machine = world.machines[name]
+    if machine.consensus is not None and machine.process is not None:
         command = Retire(world.now_ms + ahead_ms)
+        deadline = machine.process.local(world.loop.now) + 60.0
         with suppress(RaftcoordError):
-            consensus.group.propose(command, world.loop.now + 60.0, lambda result: None)  # no event, so no check
+            machine.consensus.group.propose(command, deadline, lambda result: None)  # no event, so no check
 
 
 def lower_horizon(world: World) -> None:

@@ -7,11 +7,13 @@ from dataclasses import replace
 
 import pytest
 
-from raftcoord.sim import locks, over_http, sagas
+from raftcoord.sim import locks, operators, over_http, sagas
+from raftcoord.sim.fault import Fault
 from raftcoord.sim.healing import LIVENESS_S
 from raftcoord.sim.hunt import Summary, hunt
 from raftcoord.sim.recipe import Recipe
 from raftcoord.sim.simulation import Settings, Simulation
+from raftcoord.sim.world import World
 
 SEEDS = range(1, 13)
 
@@ -33,6 +35,25 @@ def test_a_mixed_seed_keeps_every_promise(seed: int) -> None:
     report = Simulation(seed, mixed(seed)).run()
     assert report.held, report.violation
     assert report.states["entries committed"] > 0
+
+
+def test_a_moved_horizon_has_its_deadline_on_the_clock_of_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The clocks of drifting nodes begin hours ahead of the simulator's. A deadline in their past counts as a late answer."""
+    move_horizon, left_s = operators.move_horizon, []
+
+    def observed(world: World, name: str, ahead_ms: int) -> None:
+        move_horizon(world, name, ahead_ms)
+        machine = world.machines[name]
+        assert machine.consensus is not None
+        assert machine.process is not None
+        proposal = machine.consensus.group.proposals.gathering[-1].proposals[-1]
+        left_s.append(proposal.deadline - machine.process.local(world.loop.now))
+
+    monkeypatch.setattr(operators, "move_horizon", observed)
+    plan = [Fault(0.0, 0.0, "drift", value=0.001), Fault(2.0, 2.2, "moved-horizon", value=1e6)]
+    report = Simulation(1, Settings(duration_s=2.5, databases=0.0), plan=plan).run()
+    assert report.held, report.violation
+    assert left_s == [pytest.approx(60)]
 
 
 def test_the_mixed_seeds_have_everything() -> None:
