@@ -25,6 +25,9 @@ KEPT_MAX: Final = 4_096
 again.
 """
 
+_COLUMNS_FROM: Final = 6
+"""From this number of commands on, checking them column by column is faster than one by one."""
+
 
 class DecodedEntry(NamedTuple):
     """An entry of the log and its commands. ``batch``: the proposals in it, if they are this node's."""
@@ -151,7 +154,7 @@ def _next_members(data: bytes, before: Members | None) -> Members:
 
 
 def _commands(sealed: Sealed, horizon_ms_max: int) -> Sequence[Command]:
-    decides = plain_decides(sealed.rows)
+    decides = plain_decides(sealed.rows) if len(sealed.rows) >= _COLUMNS_FROM else None
     if decides is not None:
         return decides
     try:

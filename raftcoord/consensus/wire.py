@@ -40,7 +40,7 @@ _FLAGS: Final = frozenset({"reset", "success", "granted"})
 def encode(message: Message) -> list[Any]:
     """The array to pack for ``message``."""
     kind, fields = _FIELDS[message["type"]]
-    return [kind, *(message[field] for field in fields)]
+    return [kind, *map(message.__getitem__, fields)]
 
 
 def decode(row: Any) -> Message:

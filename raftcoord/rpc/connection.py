@@ -208,7 +208,7 @@ class Connection(asyncio.Protocol):
 
     def take_together(self, method: str, on_requests: Callable[[Connection, list[frames.Message]], None]) -> None:
         """Pass requests of ``method`` on together if they arrive together, instead of one by one to
-        ``Handler.on_request``.
+        ``Handler.on_request``. A message that arrives alone goes there.
 
         ``on_requests`` must answer each request once, now or later. It may raise only RemoteProtocolError.
         """

@@ -110,9 +110,6 @@ class FrameReader:
         while room > 0:
             body = at + _HEADER_BYTES
             if len(held) < body:
-                if held and len(held) == at:  # everything was returned
-                    held.clear()
-                    at = 0
                 break
             (length,) = _unpack_header(held, at)
             end = body + length
@@ -131,6 +128,9 @@ class FrameReader:
             cost = 1 + (length >> 10)
             costs.append(cost)
             room -= cost
+        if at == len(held):  # everything was returned
+            held.clear()
+            at = 0
         self._at = at
         self.given += len(messages)
         return messages, costs

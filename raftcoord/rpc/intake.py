@@ -81,6 +81,9 @@ class Intake:
                 self.behind = True
                 self._loop.call_soon(self._read)
                 return
+            if not reader.held_bytes:
+                self._all_read()
+                return
             messages, costs = reader.read(room if conn.greeted else 1)  # after the hello, frames may be longer
             if not messages:
                 self._all_read()
@@ -94,7 +97,7 @@ class Intake:
     def _hand_over(self, messages: list[Message], costs: list[int]) -> None:
         """Pass the messages on in order. Requests that the handler takes together are passed on together."""
         conn, together = self._conn, list[Message]()
-        method = conn.method_together
+        method = conn.method_together if len(messages) > 1 else ""  # for one request, the plain way is shorter
         self.cost = 1
         for message, cost in zip(messages, costs, strict=True):
             if method and message[0] == REQUEST and message[2] == method:

@@ -284,13 +284,13 @@ class NodeDb:
         self._check_writable()
         extent = extent_after(w, self._extent, self._state.applied_index)
         check_hard_state(w.hard_state, self._journal.hard_state)
-        state = state_after(w, self._state, extent)
+        state = state_after(w, self._state, extent) if w.changes_tables else None
         if w.changes_log:
             with self._stop_on_error():
                 self._journal.append(w.truncate_from, w.hard_state, w.append)
                 self._mark.set(Reach(self._state.writes, self._journal.last))
         self._extent = extent
-        if w.changes_tables:
+        if state is not None:
             state = self._with_segment(state)
             with self._committing(state, synced=w.synced or state.segment > self._state.segment):
                 self._store(w)

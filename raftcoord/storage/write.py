@@ -47,8 +47,7 @@ class Write(NamedTuple):
     @property
     def changes_tables(self) -> bool:
         """Whether something goes to node.db."""
-        others = (self.applied, self.drop_log_before, self.peers, self.joined)
-        return bool(self.changes) or any(other is not None for other in others)
+        return bool(self.changes) or (self.applied, self.drop_log_before, self.peers, self.joined) != (None,) * 4
 
 
 class Extent(NamedTuple):
