@@ -258,6 +258,9 @@ class Consensus:
         """As ``propose``, for decisions without a digest whose fields are within their limits."""
         self._must_run()
         self._group.proposals.propose_together(commands, encode_decisions(commands), deadline, cast("AllDone", done))
+        if self.events.decisions_wanted:
+            for command in commands:
+                self.events.tell(Proposed(command))
         self._host.wake()
 
     def barrier(self, deadline: float, done: BarrierDone) -> None:

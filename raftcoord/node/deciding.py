@@ -2,7 +2,8 @@
 
 Nearly all such requests ask for a decision about a new transaction, and many arrive together. ``decide_together`` checks them a
 column at a time, proposes them with one call, and answers them with one write. ``decide`` takes one request at a time. It serves
-all the others: a repeated or an old txid, a reason, a malformed request, or a time in which commits are paused.
+all the others: a request that arrives alone, a repeated or an old txid, a reason, a malformed request, or a time in which commits
+are paused. ``Client`` gives every ABORT a reason, so its ABORTs, and the requests that arrive with one, go through ``decide``.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ class DecideRequests:
         ``reply(ids, result)`` answers several of them with the same result, ``answer(id, result)`` answers one.
         """
         now_ms = self._env.wall_ms()
-        asked = None if self._pauses.are_on or self._events.decisions_wanted else _new_decisions(requests, now_ms)
+        asked = None if self._pauses.are_on else _new_decisions(requests, now_ms)
         if asked is None:
             return False
         commands, timeout_ms = asked
@@ -99,6 +100,9 @@ class DecideRequests:
                         ids,
                         TxnStatus(state, "", "", self._agreement.applied_term, self._agreement.applied_index),
                     )
+            if self._events.decisions_wanted:
+                for command, result in zip(commands, results, strict=True):
+                    self._events.tell(Decided(command.txid, result.state, result.first))
 
         try:
             self._agreement.propose_together(commands, self._loop.time() + timeout_ms / 1000, done)

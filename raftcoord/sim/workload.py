@@ -67,6 +67,7 @@ class Workload:
         self._invariants = invariants
         self._gap_s = gap_s
         self._recent: deque[TxId] = deque(maxlen=_RECENT)
+        self._sent_at_once: list[TxId] = []
         self._stopped = False
         self._open = 0
         self._finishing = False
@@ -171,8 +172,12 @@ class Workload:
         verdict = Verdict.COMMIT if rng.random() < 0.7 else Verdict.ABORT
         if rng.random() < 0.5:
             await asyncio.sleep(rng.random() * 0.05)  # the first phase; meanwhile, others can ask for an ABORT
+        await self._decide(name, client, txid, verdict, rng.uniform(0.2, 3.0), rng)
+
+    async def _decide(
+        self, name: str, client: AsyncClient, txid: TxId, verdict: Verdict, timeout: float, rng: random.Random
+    ) -> None:
         branches = _OWN_BRANCHES if verdict is Verdict.COMMIT else ()
-        timeout = rng.uniform(0.2, 3.0)
         outcome = await self._request(
             name, "decide", txid, verdict, timeout, lambda: client.decide(txid, verdict, branches, timeout=timeout)
         )
@@ -183,12 +188,33 @@ class Workload:
     async def _burst(self, name: str, client: AsyncClient, rng: random.Random) -> None:
         """Make many decisions in such quick succession that the ledger is not stored in between."""
         if rng.random() < 0.7:
+            await self._at_once(name, client, rng)
             return
         for _ in range(rng.randrange(5, 30)):
             asyncio.get_running_loop().create_task(
                 self._counted(self._one_of_many(name, client, self._mint(name, rng)))
             )
             await asyncio.sleep(rng.uniform(0.0005, 0.003))
+
+    async def _at_once(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+        """Send several COMMITs in one write, so that the node proposes them together (node/deciding.py).
+
+        One txid may occur twice, or may have been sent before. Another program may propose ABORT for one at the same time.
+        """
+        txids = [self._mint(name, rng) for _ in range(rng.randrange(3, 9))]
+        if rng.random() < 0.3:
+            again = rng.choice(self._sent_at_once if self._sent_at_once and rng.random() < 0.3 else txids)
+            self._invariants.on_reuse(again)
+            txids.insert(rng.randrange(len(txids)), again)
+        self._sent_at_once.append(rng.choice(txids))
+        timeout = rng.uniform(0.2, 3.0)
+        async with self._world.another_client(rng.choice(self._world.nodes)) as other:
+            asked = [(name, client, txid, Verdict.COMMIT) for txid in txids]
+            if rng.random() < 0.5:
+                with suppress(RaftcoordError):
+                    await other.cluster_id(timeout=0.2)  # connect first, or the ABORT would always come too late
+                asked.insert(0, ("another", other, rng.choice(txids), Verdict.ABORT))
+            await asyncio.gather(*[self._decide(*each, timeout, rng) for each in asked])
 
     async def _one_of_many(self, name: str, client: AsyncClient, txid: TxId) -> None:
         await self._request(
@@ -311,7 +337,7 @@ class Workload:
                 self._invariants.on_hidden(name, txid, str(error), since)
             if kind != "decide" or not isinstance(error, LocalProtocolError):
                 operation.not_attempted(self._event())
-                if kind in ("submit", "decide"):
+                if kind == "submit" or asked is Verdict.COMMIT:  # after a refused ABORT, another program may commit
                     self._invariants.on_untouched(txid)
         except InDoubt as error:
             outcome = "InDoubt"

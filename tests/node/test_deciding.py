@@ -14,6 +14,7 @@ from node.world import NOW_MS, Bank, Caller, new_txid, serving, serving_one
 from raftcoord.core.tables.locks import Acquire
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import Overloaded
+from raftcoord.events import Decided
 from raftcoord.limits import DECIDE_FUTURE_MS_MAX, NodeBounds
 from raftcoord.node.deciding import DecideRequests
 from raftcoord.rpc.codes import RpcError
@@ -79,6 +80,29 @@ async def test_together_or_one_at_a_time_the_answers_are_the_same(seed: int) -> 
                 alone.append(shown(answer))
     assert together == alone
     assert {State.COMMITTED, State.ABORTED} <= {answer[0] for answer in alone}
+
+
+async def test_an_observer_sees_each_decision_and_does_not_change_its_way() -> None:
+    seen: list[Any] = []
+    async with serving_one() as served:
+        served.node.events.attach(seen.append)
+        caller, consensus, txids = await Caller.of(served), served.consensus, [new_txid() for _ in range(5)]
+        with mock.patch.object(consensus, "propose_together", wraps=consensus.propose_together) as proposed:
+            await asyncio.gather(*[caller.begin("decide", txid, 1, [], "", 5000) for txid in (*txids, txids[-1])])
+    assert proposed.called
+    assert [event for event in seen if type(event) is Decided] == [
+        *(Decided(txid, State.COMMITTED, True) for txid in txids),
+        Decided(txids[-1], State.COMMITTED, False),
+    ]
+
+
+async def test_a_request_that_arrives_alone_is_not_checked_by_columns() -> None:
+    async with serving_one() as served:
+        caller = await Caller.of(served)
+        with mock.patch.object(DecideRequests, "decide_together", return_value=False) as together:
+            for _ in range(5):
+                assert (await caller.begin("decide", new_txid(), 1, [], "", 5000))[0] == State.COMMITTED
+    assert not together.called
 
 
 async def test_a_participant_that_the_program_has_called_is_told_of_each_decision() -> None:

@@ -33,7 +33,7 @@ from raftcoord.core.protocols.two_phase import (
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Decide, DecideResult, Decisions
 from raftcoord.core.tables.table import NO_CHANGES, CommandKind
-from raftcoord.errors import LocalProtocolError, Unavailable
+from raftcoord.errors import LocalProtocolError, NotKnown, RaftcoordError, Unavailable
 from raftcoord.node import port_rpc
 from raftcoord.node.admission import Admission
 from raftcoord.node.completion import Completion
@@ -82,6 +82,39 @@ def _answered_when_proposed(self: Any, command: Any, deadline: float, done: Call
 
 _propose = consensus.Consensus.propose
 plant("reply before commit", (consensus.Consensus, "propose", _answered_when_proposed))
+
+
+_propose_together = consensus.Consensus.propose_together
+
+
+def together(name: str, changed: Callable[[Any, Any], Any]) -> None:
+    """Decisions that were proposed together get ``changed(commands, results)`` instead of their results."""
+
+    def propose(self: Any, commands: Any, deadline: float, done: Callable[[Any], None]) -> None:
+        _propose_together(self, commands, deadline, lambda results: done(changed(commands, results)))
+
+    plant(name, (consensus.Consensus, "propose_together", propose))
+
+
+def _as_proposed(commands: Any, results: Any) -> Any:
+    if isinstance(results, RaftcoordError):
+        return results
+    return [DecideResult(State.COMMITTED, result.decision, True) for result in results]
+
+
+def _assumed(commands: Any, results: Any) -> Any:
+    if not isinstance(results, RaftcoordError):
+        return results
+    return [DecideResult(State.COMMITTED, _decision(each.txid, each, None), True) for each in commands]
+
+
+together("together: all are told their proposal", _as_proposed)
+together("together: not known is taken for a commit", _assumed)
+together("together: results in reverse", lambda _, found: found if isinstance(found, RaftcoordError) else found[::-1])
+together(
+    "together: not known is told as unavailable",
+    lambda _, found: Unavailable(proposals.NEVER_HANDED_OVER) if isinstance(found, NotKnown) else found,
+)
 
 
 def _delivered_before(self: Any, proposal: ProposeDecide) -> None:

@@ -155,6 +155,12 @@ def test_each_invariant_finds_an_injected_bug_and_nothing_without_it(invariant: 
         _held.add(same)
 
 
+def test_the_simulator_reaches_decisions_that_are_proposed_together() -> None:
+    """They take their own way through a node (node/deciding.py), and no fault is needed to show a bug there."""
+    bug = PLANTS["together: all are told their proposal"]
+    assert "one outcome" in (run(bug, seed, BUSY, ())[0] for seed in range(1, 1 + SEEDS))
+
+
 def test_every_invariant_has_an_injected_bug() -> None:
     """In raftcoord/sim the name of an invariant is the first literal text that ``must`` or ``violate`` receives."""
     found = set()
