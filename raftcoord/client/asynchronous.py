@@ -628,7 +628,8 @@ class AsyncClient:
         """Let the cluster use the new features of the release that its leader runs. No node can go back after that.
 
         Returns ``was`` and ``version``, which are equal if it was done before. Raises Unavailable if a member runs an earlier
-        release or does not answer; then nothing is changed.
+        release than the leader or does not answer; then nothing is changed. A leader that still runs the earlier release finds
+        nothing to do, and returns equal versions too.
         """
         return await self._ask_leader(operations.RAISE_VERSION, why, timeout=timeout)
 

@@ -488,7 +488,8 @@ class Client:
         """Let the cluster use the new features of the release that its leader runs. No node can go back after that.
 
         Returns ``was`` and ``version``, which are equal if it was done before. Raises Unavailable if a member runs an earlier
-        release or does not answer; then nothing is changed.
+        release than the leader or does not answer; then nothing is changed. A leader that still runs the earlier release finds
+        nothing to do, and returns equal versions too.
         """
         return self._run(lambda: self._client.raise_version(why=why, timeout=timeout))
 
