@@ -414,5 +414,3 @@ class Group:
         changing, self._changing = self._changing, None
         if changing is not None:
             changing[3](answer)
-
-    # -- deadlines ------------------------------------------------------------------------------------------------

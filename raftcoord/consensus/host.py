@@ -310,7 +310,7 @@ class Host:
         if write is not None:
             self._write_elsewhere(partial(self._write, write), partial(self.group.stored, write))
 
-    # -- disk_jobs --------------------------------------------------------------------------------------------------
+    # -- disk jobs ------------------------------------------------------------------------------------------------
 
     def _run(self, disk_job: DiskJob) -> None:
         self.busy = True
