@@ -492,23 +492,13 @@ def test_a_disk_that_hangs_does_not_fill_the_memory(tmp_path: Path) -> None:
         await cluster.start("n1", runner=runner)
         await cluster.start("n2", "n3")
         await cluster.leader()
-        seen: list[Any] = []
-        for name in ("n2", "n3"):
-            cluster.nodes[name].events.attach(seen.append)
-
-        def offered(index: int) -> bool:
-            """Whether n1 was sent a heartbeat after the entry at ``index``."""
-            sent = (each for event in seen if type(event) is events.Sending for each in event.messages)
-            return any(to == cluster.nodes["n1"].group.node and each.get("prevLogIdx", 0) >= index for to, each in sent)
-
         runner.held = True
         cluster.decide("n2")
         await async_until(lambda: runner.waiting, "the sync that hangs")
         await async_until(lambda: cluster.nodes["n2"].leader in ("n2", "n3"), "a leader whose disk does not hang")
         for _ in range(100):
             await cluster.decided("n2")
-        last = max(node.group.log.last_index for node in cluster.nodes.values())
-        await async_until(lambda: offered(last), "the heartbeat that brings what is missing")
+        await async_until(lambda: cluster.nodes["n1"]._unread_bytes > 3_000, "more entries than n1 may keep")
         assert 0 < unread(cluster.nodes["n1"]) < 3_000, "all but what came just before the disk hung"
         runner.held = False
         runner.release()
