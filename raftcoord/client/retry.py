@@ -129,6 +129,8 @@ class Tries:
         self._time = nodes.runtime.time
         self._began = self._time()
         self._why: dict[str, str] = {}
+        self._doubts: dict[str, str] = {}
+        """By node: why the result of a try there is not known. A later refusal does not change that."""
         self._overloaded: set[str] = set()
         self._future: set[str] = set()
         self.fate_unknown = False
@@ -144,7 +146,7 @@ class Tries:
     def touched(self, link: Link, why: str) -> None:
         """The node at ``link`` may have carried out the request before these tries, so they cannot end as Unavailable."""
         self.fate_unknown = True
-        self._why[str(link)] = why
+        self._why[str(link)] = self._doubts[str(link)] = why
 
     async def run(self) -> tuple[Link, Any]:
         """The link that answered, and the result. Otherwise raises the error that is certain, or FateUnknown."""
@@ -222,6 +224,7 @@ class Tries:
             raise codes.to_error(failure)
         if self._call.txid is not None:
             self.fate_unknown = True
+            self._doubts[str(link)] = said(failure)
 
     async def _rest(self) -> None:
         """A growing pause with jitter, so that many clients do not retry at the same moment."""
@@ -231,11 +234,13 @@ class Tries:
         await self._runtime.rest(max(0.0, min(pause, self._deadline - self._time())))
 
     def _failure(self) -> RaftcoordError:
-        each = "; ".join(f"{link}: {briefly(why)}" for link, why in sorted(self._why.items())) or "the client is closed"
+        each = _listed(self._why) or "the client is closed"
         is_closed = any(link.closed for link in self._links)
         if self.fate_unknown and self._call.txid is not None:
             ended = "this client was closed before a node told it" if is_closed else "no node could tell it in time"
-            return InDoubt(self._call.txid, f"{ended} ({each})")
+            # Refusals are left out, because their "nothing was attempted" is not true of the transaction.
+            hint = "" if is_closed else "; `raftcoord status` shows which nodes are down"
+            return InDoubt(self._call.txid, f"{ended} ({_listed(self._doubts)}){hint}")
         # An operator's request may have been carried out.
         sure = "" if self._call.txid is None else ", and nothing was changed"
         if is_closed:
@@ -246,3 +251,7 @@ class Tries:
             f"no node could do it in time{sure} ({each}). `raftcoord status` shows which nodes are down: start them. If a "
             "majority runs, try again with more time"
         )
+
+
+def _listed(reasons: dict[str, str]) -> str:
+    return "; ".join(f"{link}: {briefly(why)}" for link, why in sorted(reasons.items()))

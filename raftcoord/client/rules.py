@@ -98,8 +98,8 @@ class Rules:
         """
         try:
             return await self._answer(operation, request, until)
-        except (Unavailable, Overloaded, FateUnknown) as error:
-            why = f"its txid has an outcome, and no node told in time whether that is of the same payloads ({error})"
+        except (Unavailable, Overloaded, FateUnknown):
+            why = "its txid has an outcome, and no node told in time whether that is of the same payloads"
             raise InDoubt(request.txid, why) from None
 
     async def status(self, txid: TxId | str, timeout: float) -> Answer:

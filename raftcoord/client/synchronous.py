@@ -314,7 +314,7 @@ class Client:
         """Propose the outcome of a transaction that the caller coordinates. The first proposal counts.
 
         Returns the recorded outcome, which can differ from ``verdict``. ``branches``: those that must carry it out; report
-        them with ``complete``. ``reason``: of an abort. The call can be repeated.
+        them with ``complete``. ``reason``: of an abort. The call can be repeated with the same txid, also after InDoubt.
 
         Raises Unavailable or Overloaded if nothing was attempted within ``timeout`` seconds, and InDoubt if no node confirms
         the outcome within the client's ``grace`` after that. Raises LocalProtocolError if a COMMIT with other branches is

@@ -1,0 +1,38 @@
+"""The message of InDoubt does not quote a later refusal, which would say that nothing was attempted."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from raftcoord import InDoubt, TxId, Verdict
+from raftcoord.consensus.proposals import NEVER_HANDED_OVER
+from raftcoord.errors import Unavailable
+from raftcoord.rpc.codes import to_rpc
+
+from .scripted_node import HANG_UP, ClientOf, cluster
+
+
+@pytest.mark.parametrize("method", ["decide", "submit"])
+def test_a_refusal_after_a_lost_answer_is_not_quoted(client_of: ClientOf, method: str) -> None:
+    first = iter([HANG_UP])
+
+    def answer(method: str, params: list[Any]) -> Any:
+        return next(first, to_rpc(Unavailable(NEVER_HANDED_OVER)))
+
+    async def scene() -> None:
+        async with cluster(3) as nodes, client_of(nodes) as client:
+            for node in nodes:
+                node.answers.update(dict.fromkeys((method, "resolve"), answer))
+            if method == "decide":
+                asked = client.decide(TxId.new(), Verdict.COMMIT, timeout=0.5)
+            else:
+                asked = client.submit({"bank": "pay"}, timeout=0.5)
+            with pytest.raises(InDoubt, match="connection") as raised:
+                await asked
+        assert "nothing was attempted" not in str(raised.value)
+        assert "try again" not in str(raised.value)
+
+    asyncio.run(scene())
