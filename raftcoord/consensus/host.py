@@ -107,7 +107,6 @@ class Host:
         self._transport = transport
         self._owner = owner
         self._runner = runner
-        self._own_thread = runner if isinstance(runner, SyncThread) else None
         self._beat_s = beat_s
         self._events = events
         self._loop = asyncio.get_running_loop()
@@ -134,8 +133,8 @@ class Host:
         while self.busy:
             self._idle.clear()
             await self._idle.wait()
-        if self._own_thread is not None:
-            self._own_thread.close()
+        if isinstance(self._runner, SyncThread):
+            self._runner.close()
 
     def enqueue(self, event: Callable[[float], None]) -> None:
         """Call ``event(now)`` in the next turn. Events run in the order of these calls."""
@@ -263,14 +262,12 @@ class Host:
             self._apply(now)
         if self._events.wanted:
             self._events.tell(Syncing())
-        store, thread = partial(self._write, write), self._own_thread
+        store = partial(self._runner.timed, partial(self._write, write))
         flush = partial(self._flush, ready, write, is_applied)
-        if thread is None:
+        if not self._runner.is_quick or sum(len(entry.data) for entry in write.append) > _SMALL_BYTES:
             self._write_elsewhere(store, flush)
-        elif not thread.is_quick or sum(len(entry.data) for entry in write.append) > _SMALL_BYTES:
-            self._write_elsewhere(partial(thread.timed, store), flush)
         else:
-            thread.timed(store)
+            store()
             flush(self._loop.time())
             self._store_ledger(now)
             if self._has_work:

@@ -6,21 +6,32 @@ import asyncio
 import queue
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 QUICK_S: Final = 0.001
 """A small write runs in the event loop if the last sync was faster than this (s). Using the thread costs 0.1 to 0.2 ms."""
 
 
-class Runner(Protocol):
+class Runner(ABC):
     """Runs functions outside the event loop's thread, one at a time and in order."""
 
+    @abstractmethod
     def run(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         """Call ``work()``, then ``done(result, None)`` or ``done(None, error)`` in the event loop."""
 
+    @property
+    def is_quick(self) -> bool:
+        """Whether a small write should run in the event loop instead."""
+        return False
 
-class SyncThread:
+    def timed(self, sync: Callable[[], Any]) -> Any:
+        """Call ``sync()`` in the current thread. Its duration may change ``is_quick``. No other work may be running."""
+        return sync()
+
+
+class SyncThread(Runner):
     """A Runner with one thread."""
 
     def __init__(self, name: str) -> None:
@@ -40,7 +51,7 @@ class SyncThread:
         return self._last_s < QUICK_S
 
     def timed(self, sync: Callable[[], Any]) -> Any:
-        """Call ``sync()`` in the current thread and measure it. No other work may be running."""
+        """See ``Runner.timed``."""
         began = time.perf_counter()
         try:
             return sync()

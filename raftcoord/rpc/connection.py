@@ -207,8 +207,8 @@ class Connection(asyncio.Protocol):
         return session
 
     def take_together(self, method: str, on_requests: Callable[[Connection, list[frames.Message]], None]) -> None:
-        """Pass requests of ``method`` on together if they arrive together, instead of one by one to
-        ``Handler.on_request``. A message that arrives alone goes there.
+        """Pass requests of ``method`` to ``on_requests`` if they arrive with other messages. ``Handler.on_request`` gets the
+        others.
 
         ``on_requests`` must answer each request once, now or later. It may raise only RemoteProtocolError.
         """

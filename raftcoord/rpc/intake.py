@@ -97,7 +97,7 @@ class Intake:
     def _hand_over(self, messages: list[Message], costs: list[int]) -> None:
         """Pass the messages on in order. Requests that the handler takes together are passed on together."""
         conn, together = self._conn, list[Message]()
-        method = conn.method_together if len(messages) > 1 else ""  # for one request, the plain way is shorter
+        method = conn.method_together if len(messages) > 1 else ""  # one message is served faster on its own
         self.cost = 1
         for message, cost in zip(messages, costs, strict=True):
             if method and message[0] == REQUEST and message[2] == method:

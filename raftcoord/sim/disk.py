@@ -21,6 +21,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
+from raftcoord.consensus.sync_thread import Runner
 from raftcoord.errors import StorageError
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.sqlite import SqliteParticipant
@@ -305,11 +306,14 @@ class SimNodeDb(NodeDb):
         self.disk.journal.fails = (errno.ENOSPC if code == sqlite3.SQLITE_FULL else errno.EIO, rng.random())
 
 
-class SimRunner:
+class SimRunner(Runner):
     """Runs the writes of a node as its sync thread does: later, in order, one at a time.
 
     ``sync_s``: the usual duration of a sync (s). ``point(label)`` marks a labelled moment at which the process can be killed.
     """
+
+    quick_s = 0.0
+    """While ``sync_s`` is at most this, small writes run in the event loop, as with a fast disk. They take no time then."""
 
     def __init__(
         self, loop: SimLoop, process: Process, rng: random.Random, sync_s: float, point: Callable[[str], None]
@@ -323,6 +327,18 @@ class SimRunner:
     def run(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         self._point("after-stage")
         self._loop.at(self._loop.now + self._delay(), self._process, self._work, work, done)
+
+    @property
+    def is_quick(self) -> bool:
+        return self.sync_s <= self.quick_s
+
+    def timed(self, sync: Callable[[], Any]) -> Any:
+        if not self.is_quick:  # ``_work`` marks the moments
+            return sync()
+        self._point("before-sync")
+        result = sync()
+        self._point("after-sync")
+        return result
 
     def _work(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         self._point("before-sync")

@@ -171,7 +171,7 @@ class Workload:
         txid = self._mint(name, rng)
         verdict = Verdict.COMMIT if rng.random() < 0.7 else Verdict.ABORT
         if rng.random() < 0.5:
-            await asyncio.sleep(rng.random() * 0.05)  # the first phase; meanwhile, others can ask for an ABORT
+            await asyncio.sleep(rng.random() * 0.05)  # the first phase, during which others can ask for an ABORT
         await self._decide(name, client, txid, verdict, rng.uniform(0.2, 3.0), rng)
 
     async def _decide(
@@ -201,7 +201,9 @@ class Workload:
 
         One txid may occur twice, or may have been sent before. Another program may propose ABORT for one at the same time.
         """
-        txids = [self._mint(name, rng) for _ in range(rng.randrange(3, 9))]
+        txids = [self._mint(name, rng)]  # only one counts as recent, so that they do not displace the transfers
+        txids += [TxId.new(txids[0].ms, rng.randbytes(10)) for _ in range(rng.randrange(2, 8))]
+        rng.shuffle(txids)
         if rng.random() < 0.3:
             again = rng.choice(self._sent_at_once if self._sent_at_once and rng.random() < 0.3 else txids)
             self._invariants.on_reuse(again)

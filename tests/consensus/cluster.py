@@ -47,7 +47,7 @@ def config_in(directory: Path, nodes: int = 3, cluster: str = "test") -> Config:
     )
 
 
-class HeldRunner:
+class HeldRunner(Runner):
     """A sync that is finished when the test says so. ``held`` True: nothing is synced until ``release``."""
 
     def __init__(self) -> None:

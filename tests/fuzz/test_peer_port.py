@@ -24,6 +24,7 @@ from raftcoord import limits
 from raftcoord.config import Address, Config, NodeConfig, Timing
 from raftcoord.consensus import engine
 from raftcoord.consensus.consensus import Consensus
+from raftcoord.consensus.sync_thread import Runner
 from raftcoord.env import Env
 from raftcoord.errors import RaftcoordError
 from raftcoord.rpc import codes, dial, server
@@ -84,7 +85,7 @@ def config_in(directory: Path) -> Config:
     return Config("demo", nodes, Timing(20, 150, 300))
 
 
-class Here:
+class Here(Runner):
     """Syncs at once."""
 
     def run(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:

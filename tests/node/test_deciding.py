@@ -82,7 +82,7 @@ async def test_together_or_one_at_a_time_the_answers_are_the_same(seed: int) -> 
     assert {State.COMMITTED, State.ABORTED} <= {answer[0] for answer in alone}
 
 
-async def test_an_observer_sees_each_decision_and_does_not_change_its_way() -> None:
+async def test_an_observer_sees_each_decision_and_does_not_change_its_path() -> None:
     seen: list[Any] = []
     async with serving_one() as served:
         served.node.events.attach(seen.append)

@@ -15,6 +15,7 @@ from plants import Plant, both, handling, replacing  # tests/consensus/plants.py
 
 from raftcoord.consensus import consensus, entries, proposals
 from raftcoord.consensus.group import Group
+from raftcoord.consensus.host import Host
 from raftcoord.consensus.pysyncobj import guard
 from raftcoord.consensus.pysyncobj.guard import Guarded
 from raftcoord.consensus.pysyncobj.raft import Raft
@@ -115,6 +116,17 @@ together(
     "together: not known is told as unavailable",
     lambda _, found: Unavailable(proposals.NEVER_HANDED_OVER) if isinstance(found, NotKnown) else found,
 )
+
+
+def _sent_before_a_quick_sync(self: Any, ready: Any, write: Any, now: float) -> None:
+    if self._runner.is_quick:
+        self._send(ready.after_sync)
+        ready = ready._replace(after_sync=[])
+    _sync(self, ready, write, now)
+
+
+_sync = Host._sync
+plant("a quick disk is not waited for", (Host, "_sync", _sent_before_a_quick_sync))
 
 
 def _delivered_before(self: Any, proposal: ProposeDecide) -> None:

@@ -155,10 +155,13 @@ def test_each_invariant_finds_an_injected_bug_and_nothing_without_it(invariant: 
         _held.add(same)
 
 
-def test_the_simulator_reaches_decisions_that_are_proposed_together() -> None:
-    """They take their own way through a node (node/deciding.py), and no fault is needed to show a bug there."""
-    bug = PLANTS["together: all are told their proposal"]
-    assert "one outcome" in (run(bug, seed, BUSY, ())[0] for seed in range(1, 1 + SEEDS))
+@pytest.mark.parametrize(
+    ("bug", "invariant"),
+    [("together: all are told their proposal", "one outcome"), ("a quick disk is not waited for", "disk first")],
+)
+def test_the_simulator_reaches_the_fast_paths(bug: str, invariant: str) -> None:
+    """Decisions that are proposed together (node/deciding.py), and a sync in the event loop (consensus/host.py)."""
+    assert invariant in (run(PLANTS[bug], seed, BUSY, ())[0] for seed in range(1, 1 + SEEDS))
 
 
 def test_every_invariant_has_an_injected_bug() -> None:
