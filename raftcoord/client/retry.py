@@ -130,7 +130,7 @@ class Tries:
         self._began = self._time()
         self._why: dict[str, str] = {}
         self._doubts: dict[str, str] = {}
-        """By node: why the result of a try there is not known. A later refusal does not change that."""
+        """By node: why the result of a try there is not known, or why the node could not be reached."""
         self._overloaded: set[str] = set()
         self._future: set[str] = set()
         self.fate_unknown = False
@@ -204,6 +204,7 @@ class Tries:
         opened_by = now + even_share(self._deadline - now, left)
         conn = await link.open(opened_by, any_cluster=self._call.operation.any_cluster)
         if conn is None:
+            self._doubts.setdefault(str(link), link.why)
             return RpcError(codes.UNAVAILABLE, link.why)
         now = self._time()
         share = share_of(self._call, self._deadline - now, left)

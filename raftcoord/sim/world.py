@@ -47,9 +47,6 @@ _RESTART_S: Final = 0.2
 _SYNC_S: Final = 0.0005
 """The normal duration of a sync (s)."""
 
-_QUICK_DISKS: Final = 0.3
-"""The share of the lives of nodes in which small writes run in the event loop."""
-
 _PEER_PORT: Final = 7401
 _CLIENT_PORT: Final = 7501
 
@@ -187,8 +184,6 @@ class World:
         point = disk.journal.point = self._point_of(process)
         rng = self.rng(f"{name} {machine.lives} disk")
         machine.runner = runner = SimRunner(self.loop, process, rng, self.sync_s, point)
-        if self.rng(f"{name} {machine.lives} quick disk").random() < _QUICK_DISKS:
-            runner.quick_s = _SYNC_S
         config = self._config_of(directory, machine.names)
         machine.consensus = SufferingConsensus(
             config, name, db, env, on_halt=halt, runner=runner, bounds=self.small_limits.node
