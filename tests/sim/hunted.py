@@ -45,7 +45,8 @@ def _decide(self: Decisions, command: Decide, term: int, index: int) -> DecideRe
 @contextmanager
 def overwriting() -> Iterator[None]:
     """The last decision wins."""
-    with mock.patch.dict(Decisions.commands, {1: CommandKind(Decide, _decide)}):
+    rule = mock.patch.dict(Decisions.commands, {1: CommandKind(Decide, _decide)})
+    with rule, mock.patch.object(Decisions, "_decide", _decide):  # ``decide_all`` calls the method
         yield
 
 

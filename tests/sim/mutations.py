@@ -62,6 +62,12 @@ def table(name: str, where: dict[Any, Any], changed: dict[Any, Any]) -> None:
     MUTATIONS[name] = lambda: mock.patch.dict(where, changed)
 
 
+def deciding(name: str, rule: Any) -> None:
+    """Replace the rule for Decide: in the table of commands, and as the method that ``decide_all`` calls."""
+    table(name, Decisions.commands, {1: CommandKind(Decide, rule)})
+    MUTATIONS[name] = both(MUTATIONS[name], replacing((Decisions, "_decide", rule)))
+
+
 def _decision(txid: Any, proposal: Any, agreement: Any) -> Decision:
     """What a node in a hurry believes to be decided."""
     verdict, branches = proposal.verdict, proposal.branches
@@ -246,7 +252,7 @@ def _last_wins(self: Any, command: Decide, term: int, index: int) -> DecideResul
 
 
 _decide = Decisions._decide
-table("a decision overwritten", Decisions.commands, {1: CommandKind(Decide, _last_wins)})
+deciding("a decision overwritten", _last_wins)
 
 
 def _decided_anew(self: Any, command: Decide, term: int, index: int) -> DecideResult:
@@ -257,7 +263,7 @@ def _decided_anew(self: Any, command: Decide, term: int, index: int) -> DecideRe
         self.bound = bound
 
 
-table("a forgotten txid is decided anew", Decisions.commands, {1: CommandKind(Decide, _decided_anew)})
+deciding("a forgotten txid is decided anew", _decided_anew)
 plant("an open commit is forgotten", (Decision, "retirable", property(lambda self: True)))
 
 
