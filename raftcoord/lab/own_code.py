@@ -46,13 +46,13 @@ from raftcoord.lab.scenario import (
 from raftcoord.limits import FOLLOW_MS, FRAME_ITEMS_MAX, LOCK_WAITERS_MAX, ClockBounds, NodeBounds, ResolverBounds
 from raftcoord.participants.interface import Abort, Commit, Prepare, Reply, Request
 from raftcoord.rpc.frames import NOTIFICATION, REQUEST, RESPONSE, FrameReader
+from raftcoord.sim.banks import ACCOUNTS, bank
 from raftcoord.sim.events import observers
 from raftcoord.sim.invariants import Invariants
 from raftcoord.sim.network import End, Network
 from raftcoord.sim.simulation import apart
 from raftcoord.sim.small_limits import SmallLimits
 from raftcoord.sim.synced import Violation
-from raftcoord.sim.workload import ACCOUNTS, bank
 from raftcoord.sim.world import World
 from raftcoord.storage.node_db import Write
 from raftcoord.types import Payload, TxId, Vote, VoteKind

@@ -310,19 +310,26 @@ class SimRunner(Runner):
     """Runs the writes of a node as its sync thread does: later, in order, one at a time.
 
     ``sync_s``: the usual duration of a sync (s). ``point(label)`` marks a labelled moment at which the process can be killed.
+    ``quick_share``: the probability that the disk is fast. Then small writes run in the event loop and take no time, unless a
+    fault has raised ``sync_s``.
     """
 
-    quick_s = 0.0
-    """While ``sync_s`` is at most this, small writes run in the event loop, as with a fast disk. They take no time then."""
-
     def __init__(
-        self, loop: SimLoop, process: Process, rng: random.Random, sync_s: float, point: Callable[[str], None]
+        self,
+        loop: SimLoop,
+        process: Process,
+        rng: random.Random,
+        sync_s: float,
+        point: Callable[[str], None],
+        *,
+        quick_share: float = 0.0,
     ) -> None:
         self._loop = loop
         self._process = process
         self._rng = rng
         self._point = point
         self.sync_s = sync_s
+        self._quick_s = sync_s if quick_share and rng.random() < quick_share else 0.0
 
     def run(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         self._point("after-stage")
@@ -330,7 +337,7 @@ class SimRunner(Runner):
 
     @property
     def is_quick(self) -> bool:
-        return self.sync_s <= self.quick_s
+        return self.sync_s <= self._quick_s
 
     def timed(self, sync: Callable[[], Any]) -> Any:
         if not self.is_quick:  # ``_work`` marks the moments

@@ -14,10 +14,10 @@ from typing import Final, cast
 from raftcoord.env import Env
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.sqlite import SqliteParticipant
+from raftcoord.sim.banks import bank, conserved
 from raftcoord.sim.loop import SimLoop
 from raftcoord.sim.services import ServedOverHttp, WebService
 from raftcoord.sim.simulation import Settings
-from raftcoord.sim.workload import bank, conserved
 
 
 def over_http(directory: Path, env: Env) -> Participant:

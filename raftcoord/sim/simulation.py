@@ -20,6 +20,7 @@ from typing import Final
 
 from raftcoord.events import Observer, Observers
 from raftcoord.sim import strangers
+from raftcoord.sim.banks import bank, conserved, transfers, vault
 from raftcoord.sim.database_world import DatabaseWorld
 from raftcoord.sim.events import Began, See, listening, observers
 from raftcoord.sim.fault import Fault
@@ -33,7 +34,7 @@ from raftcoord.sim.nemesis import Nemesis
 from raftcoord.sim.node_checks import NodeChecks
 from raftcoord.sim.small_limits import SmallLimits, one_machine, small_limits
 from raftcoord.sim.synced import Violation
-from raftcoord.sim.workload import Audit, MakePayloads, Workload, bank, conserved, transfers, vault
+from raftcoord.sim.workload import Audit, MakePayloads, Workload
 from raftcoord.sim.world import MakeParticipant, World
 
 BANKS: Final[Mapping[str, MakeParticipant]] = {"bank-a": bank, "bank-b": bank, "bank-c": bank, "vault": vault}

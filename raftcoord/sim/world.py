@@ -183,7 +183,7 @@ class World:
 
         point = disk.journal.point = self._point_of(process)
         rng = self.rng(f"{name} {machine.lives} disk")
-        machine.runner = runner = SimRunner(self.loop, process, rng, self.sync_s, point)
+        machine.runner = runner = SimRunner(self.loop, process, rng, self.sync_s, point, quick_share=0.3)
         config = self._config_of(directory, machine.names)
         machine.consensus = SufferingConsensus(
             config, name, db, env, on_halt=halt, runner=runner, bounds=self.small_limits.node
