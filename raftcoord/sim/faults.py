@@ -275,7 +275,7 @@ def _slow_disk(run: Nemesis, fault: Fault) -> None:
 
 @_kind("disk-error", 2, 1.0, NODE, SHARE)
 def _disk_error(run: Nemesis, fault: Fault) -> None:
-    """A node's disk is full, or a write or fsync fails."""
+    """A node's disk is full, or a write or fsync fails. The power often fails right after the next start."""
     machine = run.world.machines[fault.who[0]]
     if machine.disk is None or not machine.runs:
         return
@@ -292,9 +292,17 @@ def _disk_error(run: Nemesis, fault: Fault) -> None:
 
     def start() -> None:
         """The node halted because of its disk. A slow disk may report its error later."""
+        has_halted = machine.faulty and not machine.runs
         run.world.start(machine.name)
         if machine.faulty:
             run.at(run.world.loop.now + 0.5, start)
+        elif has_halted and rng.random() < 0.7:
+            run.at(run.world.loop.now + 0.001, cut_power)
+
+    def cut_power() -> None:
+        """What the node has just read may have been in memory only."""
+        if not run.is_healed:
+            run.down(machine.name, run.world.loop.now + 0.1, power_cut=True)
 
     machine.disk.fault = fail
     run.at(fault.until + 0.2, start)
