@@ -103,7 +103,7 @@ CASES = (
         "kill-coordinator",
         "not done|half done",
         "it is COMMITTED",
-        1,
+        6,  # about one kill in four interrupts no transaction that shows it
         names_transaction=True,
         rate=200,
         nightly=True,
