@@ -300,7 +300,7 @@ def _disk_error(run: Nemesis, fault: Fault) -> None:
             run.at(run.world.loop.now + 0.001, cut_power)
 
     def cut_power() -> None:
-        """What the node has just read may have been in memory only."""
+        """The journal that the node has just read may not be on disk yet."""
         if not run.is_healed:
             run.down(machine.name, run.world.loop.now + 0.1, power_cut=True)
 

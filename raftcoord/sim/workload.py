@@ -180,7 +180,7 @@ class Workload:
             await self.complete(client, txid, 2.0)
 
     async def _burst(self, name: str, client: AsyncClient, rng: random.Random) -> None:
-        """Make many decisions in such quick succession that the ledger is not stored in between."""
+        """Make many decisions in such quick succession that the ledger is not stored in between, or several at once."""
         if rng.random() < 0.7:
             await self._at_once(name, client, rng)
             return
