@@ -144,7 +144,7 @@ class Tries:
         return self._untouched_until + (self._grace if self.fate_unknown else 0.0)
 
     def touched(self, link: Link, why: str) -> None:
-        """The node at ``link`` may have carried out the request before these tries, so they cannot end as Unavailable."""
+        """The node at ``link`` may have carried out the request, so the call cannot end as Unavailable."""
         self.fate_unknown = True
         self._why[str(link)] = self._doubts[str(link)] = why
 
@@ -224,8 +224,7 @@ class Tries:
         if said(failure) == LOST_REASON:  # no other node has more information
             raise codes.to_error(failure)
         if self._call.txid is not None:
-            self.fate_unknown = True
-            self._doubts[str(link)] = said(failure)
+            self.touched(link, said(failure))
 
     async def _rest(self) -> None:
         """A growing pause with jitter, so that many clients do not retry at the same moment."""

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from raftcoord.consensus.engine import Message, Ready
 from raftcoord.consensus.group import Group
-from raftcoord.consensus.sync_thread import Runner, SyncThread
+from raftcoord.consensus.sync_thread import Runner
 from raftcoord.events import Applied, Applying, Observers, Sending, Synced, Syncing, Turned, Turning
 from raftcoord.storage.write import Write
 
@@ -133,8 +133,7 @@ class Host:
         while self.busy:
             self._idle.clear()
             await self._idle.wait()
-        if isinstance(self._runner, SyncThread):
-            self._runner.close()
+        self._runner.close()
 
     def enqueue(self, event: Callable[[float], None]) -> None:
         """Call ``event(now)`` in the next turn. Events run in the order of these calls."""

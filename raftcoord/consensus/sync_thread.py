@@ -30,6 +30,9 @@ class Runner(ABC):
         """Call ``sync()`` in the current thread. Its duration may change ``is_quick``. No other work may be running."""
         return sync()
 
+    def close(self) -> None:  # noqa: B027 - a runner without a thread has nothing to close
+        """Finish the work that was handed over, and release the thread."""
+
 
 class SyncThread(Runner):
     """A Runner with one thread."""
@@ -59,7 +62,7 @@ class SyncThread(Runner):
             self._last_s = time.perf_counter() - began
 
     def close(self) -> None:
-        """Finish the work that was handed over, and end the thread."""
+        """See ``Runner.close``."""
         self._work.put(None)
         self._thread.join()
 

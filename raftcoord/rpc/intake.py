@@ -81,9 +81,6 @@ class Intake:
                 self.behind = True
                 self._loop.call_soon(self._read)
                 return
-            if not reader.held_bytes:
-                self._all_read()
-                return
             messages, costs = reader.read(room if conn.greeted else 1)  # after the hello, frames may be longer
             if not messages:
                 self._all_read()
