@@ -9,10 +9,10 @@ import pytest
 
 from raftcoord import InDoubt, TxId, Verdict
 from raftcoord.consensus.proposals import NEVER_HANDED_OVER
-from raftcoord.errors import Unavailable
+from raftcoord.errors import TxidUsed, Unavailable
 from raftcoord.rpc.codes import to_rpc
 
-from .scripted_node import HANG_UP, ClientOf, cluster
+from .scripted_node import HANG_UP, ClientOf, cluster, committed, in_turn
 
 
 @pytest.mark.parametrize("method", ["decide", "submit"])
@@ -33,6 +33,22 @@ def test_a_refusal_after_a_lost_answer_is_not_quoted(client_of: ClientOf, method
             with pytest.raises(InDoubt, match="connection") as raised:
                 await asked
         assert "nothing was attempted" not in str(raised.value)
+        assert "try again" not in str(raised.value)
+
+    asyncio.run(scene())
+
+
+def test_a_refusal_to_compare_the_payloads_of_a_decided_txid_is_not_quoted(client_of: ClientOf) -> None:
+    txid = TxId.new()
+    submit = in_turn(to_rpc(TxidUsed("it is running", txid)), to_rpc(Unavailable(NEVER_HANDED_OVER)))
+
+    async def scene() -> None:
+        async with cluster(3) as nodes, client_of(nodes) as client:
+            for node in nodes:
+                node.answers.update({"submit": submit, "await": committed()})
+            with pytest.raises(InDoubt, match="its txid has an outcome") as raised:
+                await client.submit({"bank": "pay"}, txid=txid, timeout=0.3)
+        assert "nothing was" not in str(raised.value)
         assert "try again" not in str(raised.value)
 
     asyncio.run(scene())
