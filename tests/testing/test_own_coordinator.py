@@ -2,48 +2,81 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 from support.pages import block
 
-from raftcoord import State, TxId, testing
+from raftcoord import Client, TxId, testing
 
 
 class Store:
-    """A branch that votes with ``vote(txid)`` and records how it was finished."""
+    """A branch. ``before`` is called with the name of each step, and can fail it."""
 
-    def __init__(self, vote: Callable[[TxId], bool]) -> None:
-        self.prepare = vote
-        self.ended: list[str] = []
+    def __init__(self, before: Callable[[str], Any] = lambda step: None, *, votes: bool = True) -> None:
+        self.state = "untouched"
+        self._before = before
+        self._votes = votes
+
+    def prepare(self, txid: TxId) -> bool:
+        self._before("prepare")
+        if self._votes:
+            self.state = "prepared"
+        return self._votes
 
     def commit(self, txid: TxId) -> None:
-        self.ended.append("commit")
+        self._before("commit")
+        if self.state == "prepared":
+            self.state = "committed"
 
     def roll_back(self, txid: TxId) -> None:
-        self.ended.append("roll back")
+        if self.state == "prepared":
+            self.state = "rolled back"
+
+
+@pytest.fixture
+def program() -> dict[str, Any]:
+    names: dict[str, Any] = {}
+    exec(block("python decide"), names)
+    return names
+
+
+@pytest.fixture
+def client() -> Iterator[Client]:
+    with testing.cluster() as cluster, cluster.client() as client:
+        yield client
+
+
+@pytest.mark.parametrize(("votes", "states"), [(True, ["committed"] * 2), (False, ["rolled back", "untouched"])])
+def test_the_votes_decide(program: dict[str, Any], client: Client, votes: bool, states: list[str]) -> None:
+    stores = {"files": Store(), "index": Store(votes=votes)}
+    assert program["change"](client, TxId.new(), stores) is votes
+    assert [store.state for store in stores.values()] == states
+    assert client.transactions("open") == []
+
+
+def test_an_earlier_abort_rolls_back_branches_that_voted_yes(program: dict[str, Any], client: Client) -> None:
+    txid = TxId.new()
+    stores = {"files": Store(), "index": Store(lambda step: client.resolve(txid))}
+    assert program["change"](client, txid, stores) is False
+    assert [store.state for store in stores.values()] == ["rolled back"] * 2
 
 
 @pytest.mark.parametrize(
-    ("second", "state", "ending"),
-    [
-        ("votes yes", State.COMMITTED, "commit"),
-        ("votes no", State.ABORTED, "roll back"),
-        ("votes yes after a recovery aborted the transaction", State.ABORTED, "roll back"),
-    ],
+    ("failing", "states"), [("prepare", ["rolled back", "untouched"]), ("commit", ["committed"] * 2)]
 )
-def test_every_branch_follows_the_recorded_outcome(second: str, state: State, ending: str) -> None:
-    names: dict[str, Any] = {}
-    exec(block("python decide"), names)
-    with testing.cluster() as cluster, cluster.client() as client:
+def test_finish_recovers_from_a_crash(program: dict[str, Any], client: Client, failing: str, states: list[str]) -> None:
+    crashes = {failing}
 
-        def vote(txid: TxId) -> bool:
-            if "recovery" in second:
-                client.resolve(txid)
-            return second != "votes no"
+    def crash_once(step: str) -> None:
+        if step in crashes:
+            crashes.clear()
+            raise OSError(step)
 
-        stores = {"files": Store(lambda txid: True), "index": Store(vote)}
-        outcome = names["change"](client, stores)
-        assert client.status(outcome.txid).state is state
-    assert [store.ended for store in stores.values()] == [[ending], [ending]]
+    txid, stores = TxId.new(), {"files": Store(), "index": Store(crash_once)}
+    with pytest.raises(OSError, match=failing):
+        program["change"](client, txid, stores)
+    program["finish"](client, txid, stores)
+    assert [store.state for store in stores.values()] == states
+    assert client.transactions("open") == []
