@@ -13,7 +13,7 @@ import shutil
 import signal
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -151,16 +151,16 @@ def believe_any_owner() -> None:
 
 def fall_by_itself() -> None:
     """Node n1 ends soon after its first decision."""
-    apply = Ledger.apply
+    apply_all = Ledger.apply_all
 
-    def apply_and_fall(self: Ledger, command: Command, term: int, index: int) -> Result:
-        if isinstance(command, Decide):
-            Ledger.apply = apply  # type: ignore[method-assign]
+    def apply_and_fall(self: Ledger, commands: Sequence[Command], term: int, index: int) -> list[Result]:
+        if any(isinstance(command, Decide) for command in commands):
+            Ledger.apply_all = apply_all  # type: ignore[method-assign]
             threading.Timer(FALL_S, os._exit, [1]).start()
-        return apply(self, command, term, index)
+        return apply_all(self, commands, term, index)
 
     if sys.argv[-1] == "n1":
-        Ledger.apply = apply_and_fall  # type: ignore[method-assign]
+        Ledger.apply_all = apply_and_fall  # type: ignore[method-assign]
 
 
 def ignore_sigterm() -> None:
