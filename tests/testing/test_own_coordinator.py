@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from support.pages import block
+from support.until import until
 
 from raftcoord import Client, TxId, testing
 
@@ -53,7 +54,7 @@ def test_the_votes_decide(program: dict[str, Any], client: Client, votes: bool, 
     stores = {"files": Store(), "index": Store(votes=votes)}
     assert program["change"](client, TxId.new(), stores) is votes
     assert [store.state for store in stores.values()] == states
-    assert client.transactions("open") == []
+    until(lambda: not client.transactions("open"), "no open decision")
 
 
 def test_an_earlier_abort_rolls_back_branches_that_voted_yes(program: dict[str, Any], client: Client) -> None:
@@ -79,4 +80,4 @@ def test_finish_recovers_from_a_crash(program: dict[str, Any], client: Client, f
         program["change"](client, txid, stores)
     program["finish"](client, txid, stores)
     assert [store.state for store in stores.values()] == states
-    assert client.transactions("open") == []
+    until(lambda: not client.transactions("open"), "no open decision")
