@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import pytest
 
@@ -17,10 +16,7 @@ from .scripted_node import HANG_UP, ClientOf, cluster, committed, in_turn
 
 @pytest.mark.parametrize("method", ["decide", "submit"])
 def test_a_refusal_after_a_lost_answer_is_not_quoted(client_of: ClientOf, method: str) -> None:
-    first = iter([HANG_UP])
-
-    def answer(method: str, params: list[Any]) -> Any:
-        return next(first, to_rpc(Unavailable(NEVER_HANDED_OVER)))
+    answer = in_turn(HANG_UP, to_rpc(Unavailable(NEVER_HANDED_OVER)))
 
     async def scene() -> None:
         async with cluster(3) as nodes, client_of(nodes) as client:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 ROOT: Final = Path(__file__).parents[2]
 README: Final = ROOT / "README.md"
@@ -25,6 +25,13 @@ def block(fence: str, first: str = "") -> str:
     """The only such block, on whatever page it is."""
     (found,) = blocks(fence, first)
     return found
+
+
+def program(kind: str) -> dict[str, Any]:
+    """Run the block that follows ``python KIND``, and return the names that it defines."""
+    names: dict[str, Any] = {}
+    exec(block(f"python {kind}"), names)
+    return names
 
 
 def check_generated(name: str, text: str) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from support.pages import block
+from support.pages import program
 from support.until import until
 
 from raftcoord import Client, TxId, testing
@@ -37,37 +37,30 @@ class Store:
 
 
 @pytest.fixture
-def program() -> dict[str, Any]:
-    names: dict[str, Any] = {}
-    exec(block("python decide"), names)
-    return names
-
-
-@pytest.fixture
 def client() -> Iterator[Client]:
     with testing.cluster() as cluster, cluster.client() as client:
         yield client
 
 
 @pytest.mark.parametrize(("votes", "states"), [(True, ["committed"] * 2), (False, ["rolled back", "untouched"])])
-def test_the_votes_decide(program: dict[str, Any], client: Client, votes: bool, states: list[str]) -> None:
+def test_the_votes_decide(client: Client, votes: bool, states: list[str]) -> None:
     stores = {"files": Store(), "index": Store(votes=votes)}
-    assert program["change"](client, TxId.new(), stores) is votes
+    assert program("decide")["change"](client, TxId.new(), stores) is votes
     assert [store.state for store in stores.values()] == states
     until(lambda: not client.transactions("open"), "no open decision")
 
 
-def test_an_earlier_abort_rolls_back_branches_that_voted_yes(program: dict[str, Any], client: Client) -> None:
+def test_an_earlier_abort_rolls_back_branches_that_voted_yes(client: Client) -> None:
     txid = TxId.new()
     stores = {"files": Store(), "index": Store(lambda step: client.resolve(txid))}
-    assert program["change"](client, txid, stores) is False
+    assert program("decide")["change"](client, txid, stores) is False
     assert [store.state for store in stores.values()] == ["rolled back"] * 2
 
 
 @pytest.mark.parametrize(
     ("failing", "states"), [("prepare", ["rolled back", "untouched"]), ("commit", ["committed"] * 2)]
 )
-def test_finish_recovers_from_a_crash(program: dict[str, Any], client: Client, failing: str, states: list[str]) -> None:
+def test_finish_recovers_from_a_crash(client: Client, failing: str, states: list[str]) -> None:
     crashes = {failing}
 
     def crash_once(step: str) -> None:
@@ -77,7 +70,7 @@ def test_finish_recovers_from_a_crash(program: dict[str, Any], client: Client, f
 
     txid, stores = TxId.new(), {"files": Store(), "index": Store(crash_once)}
     with pytest.raises(OSError, match=failing):
-        program["change"](client, txid, stores)
-    program["finish"](client, txid, stores)
+        program("decide")["change"](client, txid, stores)
+    program("decide")["finish"](client, txid, stores)
     assert [store.state for store in stores.values()] == states
     until(lambda: not client.transactions("open"), "no open decision")

@@ -6,15 +6,9 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from support.pages import block
+from support.pages import program
 
 from raftcoord import ABORT, COMMIT, Answer, OutcomesMissed, State, TxId, testing
-
-
-def program(kind: str) -> dict[str, Any]:
-    names: dict[str, Any] = {}
-    exec(block(f"python {kind}"), names)
-    return names
 
 
 class Told:
