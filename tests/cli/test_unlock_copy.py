@@ -14,6 +14,7 @@ from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
+from raftcoord.databases.steps import Effect
 from raftcoord.processes.local_cluster import write_local_config
 
 KINDS = {"postgresql": PostgreSqlBank, "mariadb": MariaDbBank}
@@ -22,13 +23,12 @@ KINDS = {"postgresql": PostgreSqlBank, "mariadb": MariaDbBank}
 def prepared(bank: Bank, cluster: str) -> Gid:
     """A branch that adds 1, prepared by a program that has ended."""
     gid = gids.make(cluster, TxId.new(), "bank")
-    connection = bank.connect()
-    session = drivers.session(connection, gid.branch)
+    session = drivers.session(bank.connect(), gid.branch)
     session.enter()
     session.run(bank.dialect.begin(gid, checked=False))
     bank.add(session.given, 1)
     session.run(bank.dialect.prepare(gid, marks=True))
-    connection.close()
+    bank.disconnect(session)
     return gid
 
 
@@ -48,7 +48,7 @@ def test_branches_of_another_cluster_are_rolled_back_after_a_confirmation(
     for cluster in (CLUSTER, OTHER_CLUSTER):
         bank.other.run(bank.dialect.add_owner(Owner(cluster, "bank")))
     used = prepared(bank, OTHER_CLUSTER)
-    bank.other.run(bank.dialect.commit_prepared(used))
+    assert bank.other.run(bank.dialect.commit_prepared(used)) is Effect.COMMITTED
     foreign = prepared(bank, OTHER_CLUSTER)
 
     refused = raftcoord(*command, "-y")

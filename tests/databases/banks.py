@@ -6,6 +6,7 @@ import itertools
 import os
 import secrets
 import sqlite3
+import time
 from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
@@ -13,10 +14,12 @@ from typing import Any, ClassVar
 
 import psycopg
 import pymysql
+from support.until import until
 
 from raftcoord.databases import drivers
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.registry import named
+from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import Statement
 from raftcoord.processes.database_servers import DatabaseServer
 from raftcoord.types import TxId
@@ -70,6 +73,13 @@ class Bank:
         cursor = connection.cursor()
         cursor.execute(f"UPDATE accounts SET amount = amount + {amount} WHERE name = 'alice'")
         cursor.close()
+
+    def disconnect(self, session: DriverSession) -> None:
+        """Close the session. When this returns, any other session can end the branch that it has prepared."""
+        session.close()
+
+    def until_released(self) -> None:
+        """Wait until any session can end the prepared branches, after the other sessions of this database were closed."""
 
     def close(self) -> None:
         self.other.close()
@@ -163,6 +173,22 @@ class MariaDbBank(Bank):
     def connect(self) -> Any:
         """A connection as programs open it."""
         return pymysql.connect(host="127.0.0.1", port=self.server.port, user="root", database=self.database)
+
+    def disconnect(self, session: DriverSession) -> None:
+        thread = session.connection.thread_id()
+        session.close()
+        self.until_released(thread)
+
+    def until_released(self, thread: int | None = None) -> None:
+        """Wait until the server has ended the session ``thread``, or all other sessions of this database.
+
+        While a session is listed, XA COMMIT and XA ROLLBACK of its branch fail with 1397. For a moment longer they can
+        succeed and do nothing. The server does not show the end of that moment, hence the pause.
+        """
+        which = "db = DATABASE() AND id <> CONNECTION_ID()" if thread is None else f"id = {thread}"
+        listed = f"SELECT 1 FROM information_schema.processlist WHERE {which}"
+        until(lambda: not self.sql(listed), "the sessions have ended")
+        time.sleep(0.05)
 
 
 class SqliteBank(Bank):

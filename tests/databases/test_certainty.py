@@ -74,9 +74,7 @@ class World:
         """End its session, and wait until the server has ended it."""
         thread = self.my.thread_id()
         self.orders.sql(f"KILL {thread}")
-        listed = f"SELECT 1 FROM information_schema.processlist WHERE id = {thread}"
-        until(lambda: not self.orders.sql(listed), "the session has ended")
-        time.sleep(0.05)  # before that, XA COMMIT may answer OK and do nothing
+        self.orders.until_released(thread)
 
     def finish(self, bank: PostgreSqlBank | MariaDbBank, branch: str, verdict: Verdict) -> Effect:
         """Finish the branches as the resolver does."""

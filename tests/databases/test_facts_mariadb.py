@@ -10,7 +10,7 @@ from typing import Any
 
 import pymysql
 import pytest
-from support.until import until
+from pymysql.constants import COMMAND
 
 from raftcoord import Aborted, Client, ConfigError, LocalProtocolError, TxId
 from raftcoord.databases import drivers, gid
@@ -50,14 +50,6 @@ def prepare(bank: MariaDbBank, *, cluster: str = CLUSTER, amount: int = 1) -> tu
     return made, session
 
 
-def leave(bank: MariaDbBank, session: DriverSession) -> None:
-    """Close the session, and wait until 10 ms after the server has noticed (FACTS: 0 of 20,000 lost after that)."""
-    thread = session.connection.thread_id()
-    session.close()
-    until(lambda: not bank.sql(f"SELECT 1 FROM information_schema.processlist WHERE id = {thread}"))
-    time.sleep(0.05)
-
-
 def test_read_uncommitted_as_the_servers_default_does_not_show_us_uncommitted_rows(bank: MariaDbBank) -> None:
     """Otherwise the marker of a prepared branch would prove its commit, and the outbox would send messages too early."""
     bank.sql("SET GLOBAL TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")
@@ -87,7 +79,7 @@ def test_while_the_preparing_session_is_open_a_commit_by_others_fails_with_1397(
 
 def test_after_the_session_has_closed_any_other_can_commit_and_the_marker_proves_it(bank: MariaDbBank) -> None:
     made, session = prepare(bank)
-    leave(bank, session)
+    bank.disconnect(session)
     assert [each.gid for each in bank.other.run(MY.list_prepared(CLUSTER))] == [made]
     assert bank.other.run(MY.commit_prepared(made)) is Effect.COMMITTED
     assert bank.other.run(MY.commit_prepared(made)) is Effect.COMMITTED
@@ -95,9 +87,17 @@ def test_after_the_session_has_closed_any_other_can_commit_and_the_marker_proves
     assert bank.balance() == 101
 
 
+def test_a_branch_can_be_committed_after_disconnect_even_if_the_server_is_slow(bank: MariaDbBank) -> None:
+    """Many tests rely on this. A last statement, whose answer nobody reads, delays the end of the session."""
+    made, session = prepare(bank)
+    session.connection._execute_command(COMMAND.COM_QUERY, "DO SLEEP(0.3)")
+    bank.disconnect(session)
+    assert bank.other.run(MY.commit_prepared(made)) is Effect.COMMITTED
+
+
 def test_1397_without_a_marker_is_not_a_commit(bank: MariaDbBank) -> None:
     made, session = prepare(bank)
-    leave(bank, session)
+    bank.disconnect(session)
     bank.sql(f"XA ROLLBACK {made.xid}")  # by hand
     assert bank.other.run(MY.commit_prepared(made)) is Effect.ABSENT
     assert bank.balance() == 100
@@ -106,7 +106,7 @@ def test_1397_without_a_marker_is_not_a_commit(bank: MariaDbBank) -> None:
 def test_ok_without_a_marker_is_not_a_commit(bank: MariaDbBank) -> None:
     """FACTS: 2 of 4000 answered OK and had not committed. The test forces this answer; the statements after it are real."""
     made, session = prepare(bank)
-    leave(bank, session)
+    bank.disconnect(session)
     bank.sql(f"XA ROLLBACK {made.xid}")
     steps = MY.commit_prepared(made)
     assert next(steps).sql == f"XA COMMIT {made.xid}"
@@ -148,7 +148,7 @@ def test_1402_for_a_branch_without_changes_is_handled(bank: MariaDbBank) -> None
     cursor = connection.cursor()
     for sql in (f"XA START {made.xid}", "SELECT * FROM accounts", f"XA END {made.xid}", f"XA PREPARE {made.xid}"):
         cursor.execute(sql)
-    leave(bank, drivers.session(connection, made.branch))
+    bank.disconnect(drivers.session(connection, made.branch))
     assert bank.other.run(MY.commit_prepared(made)) is Effect.ABSENT
     assert not bank.prepared()
 
@@ -345,7 +345,7 @@ def test_only_the_preparing_session_can_commit_while_it_is_open(bank: MariaDbBan
 
 def test_xa_commit_from_another_session_needs_autocommit_and_fails_with_1400_otherwise(bank: MariaDbBank) -> None:
     made, session = prepare(bank)
-    leave(bank, session)
+    bank.disconnect(session)
     connection = bank.connect()  # autocommit is off, as PEP 249 requires
     assert refused(connection, f"XA COMMIT {made.xid}") == 1400
     connection.autocommit(True)
@@ -440,7 +440,7 @@ def test_a_branch_without_changes_answers_1402_to_other_sessions(bank: MariaDbBa
     made, connection = gid.make(CLUSTER, TxId.new(), "bank"), bank.connect()
     for sql in (f"XA START {made.xid}", "SELECT * FROM accounts", f"XA END {made.xid}", f"XA PREPARE {made.xid}"):
         connection.cursor().execute(sql)
-    leave(bank, drivers.session(connection, made.branch))
+    bank.disconnect(drivers.session(connection, made.branch))
     assert refused(bank.other.connection, f"XA COMMIT {made.xid}") == 1402
 
 

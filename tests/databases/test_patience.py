@@ -174,7 +174,8 @@ class TestTheCallersConnections:
             assert tx.outcome.committed
             assert bank.prepared() == [tx.txid]
             made = gid.make(client.cluster_id(), tx.txid, "bank")
-        until(lambda: bank.other.run(bank.dialect.commit_prepared(made)) is Effect.COMMITTED, "its session has ended")
+        bank.until_released()
+        assert bank.other.run(bank.dialect.commit_prepared(made)) is Effect.COMMITTED
         assert (bank.balance(), other.balance()) == (101, 99)
 
 
@@ -240,9 +241,7 @@ class TestTheCallersAsynchronousConnections:
 
 def until_rolled_back(bank: Bank) -> None:
     """Wait until the server has noticed that the connection is closed, and has rolled back what was not prepared."""
-    if bank.kind == "mariadb":
-        others = "SELECT 1 FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()"
-        until(lambda: not bank.sql(others), "the session has ended")
+    bank.until_released()
     assert bank.balance() == 100
     assert not bank.prepared()
 

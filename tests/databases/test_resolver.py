@@ -79,13 +79,13 @@ def prepare(bank: Bank, gid: Gid, amount: int = -10) -> DriverSession:
 
 def leave(bank: Bank, gid: Gid, amount: int = -10) -> Gid:
     """Prepare a branch in a program that then dies."""
-    prepare(bank, gid, amount).close()
+    bank.disconnect(prepare(bank, gid, amount))
     return gid
 
 
 def by_hand(bank: Bank, steps: Callable[[Gid], Any], gid: Gid, effect: Effect) -> None:
-    """End a branch as an operator does. MariaDB refuses that until the session that prepared it is gone."""
-    until(lambda: bank.other.run(steps(gid)) is effect, f"{gid} is {effect.value}")
+    """End a branch as an operator does."""
+    assert bank.other.run(steps(gid)) is effect
 
 
 _numbers = itertools.count(1)

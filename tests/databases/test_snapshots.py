@@ -302,7 +302,7 @@ def test_a_transaction_whose_decision_is_lost_is_not_shown_on_one_side_only(pair
 
 
 def finish(bank: Bank, gid: Gid) -> None:
-    until(lambda: bank.other.run(bank.dialect.commit_prepared(gid)) is Effect.COMMITTED, f"{gid} is committed")
+    assert bank.other.run(bank.dialect.commit_prepared(gid)) is Effect.COMMITTED
 
 
 # -- connections --------------------------------------------------------------------------------------------------

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import psycopg
@@ -56,13 +56,12 @@ def new_gid(cluster: str = OURS, *, age_s: float = 0, branch: str = NAME) -> Gid
 
 def leave_prepared(bank: Bank, gid: Gid) -> None:
     """Prepare a branch like a program that was killed. It has its own row, so that none waits for another's lock."""
-    connection = bank.connect()
-    session = drivers.session(connection, gid.branch)
+    session = drivers.session(bank.connect(), gid.branch)
     session.enter()
     session.run(bank.dialect.begin(gid, checked=False))
     session.given.cursor().execute(f"INSERT INTO accounts VALUES ('{str(gid.txid)[-20:]}', 1)")
     session.run(bank.dialect.prepare(gid, marks=True))
-    connection.close()
+    bank.disconnect(session)
 
 
 @pytest.fixture
@@ -246,8 +245,7 @@ def test_other_clusters_and_programs_are_only_counted(
     bank: Bank = request.getfixturevalue(kind)
     for _ in range(2):
         leave_prepared(bank, new_gid(OTHER, age_s=300))
-    foreign: Callable[[str], None] = PREPARE_FOREIGN[kind]
-    foreign(bank.url)
+    PREPARE_FOREIGN[kind](bank)
     rows = judged(bank.url)
     try:
         row = having(rows, f"2 of cluster {OTHER}")
@@ -263,19 +261,20 @@ def test_other_clusters_and_programs_are_only_counted(
         bank.sql({"bank": "ROLLBACK PREPARED 'somebody'", "maria": "XA ROLLBACK 'somebody'"}[kind])
 
 
-def prepare_somebody_postgresql(url: str) -> None:
-    with psycopg.connect(url) as connection:
+def prepare_somebody_postgresql(bank: Bank) -> None:
+    with psycopg.connect(bank.url) as connection:
         connection.execute("SELECT 1")
         connection.execute("PREPARE TRANSACTION 'somebody'")
 
 
-def prepare_somebody_mariadb(url: str) -> None:
-    cursor = drivers.connect(url).connection.cursor()
+def prepare_somebody_mariadb(bank: Bank) -> None:
+    session = drivers.connect(bank.url)
+    cursor = session.connection.cursor()
     cursor.execute("XA START 'somebody'")
     cursor.execute("INSERT INTO accounts VALUES ('somebody', 1)")
     cursor.execute("XA END 'somebody'")
     cursor.execute("XA PREPARE 'somebody'")
-    cursor.connection.close()
+    bank.disconnect(session)
 
 
 PREPARE_FOREIGN = {"bank": prepare_somebody_postgresql, "maria": prepare_somebody_mariadb}

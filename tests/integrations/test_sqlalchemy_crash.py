@@ -59,15 +59,9 @@ def test_with_only_twophase_true_the_two_databases_diverge(shop: Shop, client: C
     for stop in PLAIN_STOPS:
         shop.clear(client)
         shop.kill_at("signing_up.py", "plain", stop)
-        until(lambda: not unfinished(shop))
+        shop.orders.until_released()
         roll_back_blindly(shop)
         users, addresses = shop.rows()
         if users != addresses:
             diverged.append(stop)
     assert diverged == ["second commit"]
-
-
-def unfinished(shop: Shop) -> bool:
-    """Whether sessions of the killed program still exist. MariaDB ends a branch only after that."""
-    mine = f"db = '{shop.orders.database}' AND id <> connection_id()"
-    return bool(shop.orders.sql(f"SELECT 1 FROM information_schema.processlist WHERE {mine}"))
