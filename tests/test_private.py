@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from support.forking import fork
 
 from raftcoord import private
 from raftcoord.errors import ConfigError
@@ -40,7 +41,7 @@ def place() -> Iterator[Path]:
 def as_nobody(act: Callable[[], None]) -> str:
     """The exception of ``act`` in a process of another user, or ""."""
     reading, writing = os.pipe()
-    child = os.fork()
+    child = fork()
     if not child:
         said = b""
         try:

@@ -9,7 +9,6 @@ import subprocess
 import sys
 import threading
 import time
-import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.forking import fork
 from support.ports import CLOSED_PORT
 from support.until import until
 
@@ -437,9 +437,7 @@ def test_ctrl_c_before_the_release_has_begun_does_not_keep_the_lock(client: Clie
 def in_a_child(work: Callable[[], str]) -> str:
     """What ``work`` returns after a fork, or what it raises there."""
     reads, writes = os.pipe()
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12: fork with threads
-        pid = os.fork()
+    pid = fork()
     if pid == 0:
         try:
             said = work()

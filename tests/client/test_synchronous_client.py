@@ -8,7 +8,6 @@ import socket
 import subprocess
 import sys
 import threading
-import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -18,6 +17,7 @@ from time import monotonic
 from typing import Any
 
 import pytest
+from support.forking import fork
 from support.ports import CLOSED_PORT
 
 from raftcoord import COMMIT, AsyncClient, Client, InDoubt, LocalProtocolError, State, TxId, Unavailable
@@ -138,9 +138,7 @@ def test_an_asynchronous_client_is_not_closed_from_another_loop() -> None:
 def test_a_fork_makes_it_a_clear_error() -> None:
     with a_node() as node, Client.from_addresses([node.address]) as client:
         client.nodes()
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12: fork with threads
-            pid = os.fork()
+        pid = fork()
         if pid == 0:
             code = 1
             try:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import pytest
+from support.forking import fork
 from support.ports import CLOSED_PORT
 from support.until import until
 
@@ -389,7 +390,7 @@ def test_other_errors_are_not_replaced() -> None:
 def test_statements_of_a_forked_child_are_limited_too() -> None:
     with patience.within(Line(), 60):
         pass  # to start the thread, which the child does not inherit
-    child = os.fork()
+    child = fork()
     if not child:
         slow = Line()
         with patience.within(slow, 0.05):

@@ -16,6 +16,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.effort import examples
+from support.forking import fork
 
 from raftcoord import LocalProtocolError, TxId
 from raftcoord.databases import drivers, gid
@@ -317,7 +318,7 @@ def kill_at(at: int, *, behind: bool) -> Callable[[Any, Statement], Result]:
 
 def in_a_process(program: Callable[[], None]) -> bool:
     """Whether it ended by itself, and was not killed."""
-    pid = os.fork()
+    pid = fork()
     if pid == 0:
         try:
             program()

@@ -15,6 +15,7 @@ import psycopg
 import psycopg2
 import pytest
 from client.scripted_io import ScriptedIO
+from support.forking import fork
 
 from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError, State, TxId
 from raftcoord.client.committing import Committing
@@ -343,7 +344,7 @@ async def test_a_connection_that_two_tasks_use_is_closed(
 
 def in_a_child(work: Callable[[], object]) -> None:
     """Run ``work`` in a forked process, which then ends."""
-    child = os.fork()
+    child = fork()
     if not child:
         try:
             work()

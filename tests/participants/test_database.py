@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 
 import pytest
 import theatre
+from support.forking import fork
 from support.until import until
 from theatre import AnySeats, Till
 
@@ -115,7 +116,7 @@ def work_until_killed(name: str, url: str, statements: int, together: bool, answ
 def killed_after(name: str, url: str, statements: int, together: bool) -> tuple[set[str], bool]:
     """The replies before the kill, and whether the process was killed."""
     reading, writing = os.pipe()
-    child = os.fork()
+    child = fork()
     if child == 0:
         try:
             work_until_killed(name, url, statements, together, writing)

@@ -13,6 +13,7 @@ import pytest
 import stepping
 import theatre
 from stepping import BoughtSeats, Orders, Service
+from support.forking import fork
 
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import LocalProtocolError
@@ -97,7 +98,7 @@ def killed_after(make: Callable[[], Participant], payloads: tuple[Any, Any], mom
     """The replies of a child process before it was killed, and whether it was killed. It is killed after a number of statements
     and calls."""
     reading, writing = os.pipe()
-    child = os.fork()
+    child = fork()
     if child == 0:
         try:
             step, left = make(), moments
