@@ -83,6 +83,8 @@ class Resource:
         """Why it cannot be swept at present, or ""."""
         self.tally = BranchTally(self.label, lambda: [] if self._latest is None else self._latest.prepared, wall_ms)
         """Numbers for metrics."""
+        self.sweeping = threading.Lock()
+        """``run`` holds it during each sweep, so another thread can take it to pause the sweeps."""
         self._config = config
         self._url = config.url()
         self._database = config.database()
@@ -109,7 +111,9 @@ class Resource:
     def run(self, stop: threading.Event) -> None:
         """Sweep repeatedly until ``stop`` is set."""
         while not stop.is_set():
-            stop.wait(self.step())
+            with self.sweeping:
+                pause_s = self.step()
+            stop.wait(pause_s)
         self.close()
 
     def once(self, deadline: float) -> SweepReport | None:

@@ -21,6 +21,7 @@ from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Address, Config, NodeConfig, Timing
 from raftcoord.consensus.consensus import Consensus
+from raftcoord.consensus.sync_thread import SyncThread
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.env import Env
 from raftcoord.errors import ConfigError, Halt, LocalProtocolError, Unavailable
@@ -32,7 +33,9 @@ from raftcoord.participants.interface import Participant
 from raftcoord.participants.worker import Worker
 from raftcoord.resolver import serve
 from raftcoord.resolver.listing import make_marks
+from raftcoord.resolver.resource import Resource
 from raftcoord.storage.node_db import NodeDb
+from raftcoord.testing import forks
 from raftcoord.testing.relay import Relay, fault_of
 from raftcoord.types import Branch, NodeName
 
@@ -63,6 +66,7 @@ class OneNodeCluster:
         self._stop = asyncio.Event()
         self._halted: Exception | None = None
         self._served: dict[str, tuple[Worker, asyncio.Task[None]]] = {}
+        self._resolving: list[Resource] = []
         self._open = ExitStack()
         self._is_closed = False
         self._pid = os.getpid()
@@ -143,7 +147,8 @@ class OneNodeCluster:
         try:
             self.config = self._written(port)
             if self.config.resources:
-                self._open.enter_context(_resolver(self.config))
+                self._resolving = self._open.enter_context(_resolver(self.config))
+            self._open.enter_context(forks.at_each_fork(self._pause))
         except BaseException:
             self.__exit__()
             raise
@@ -160,6 +165,15 @@ class OneNodeCluster:
         self._thread.join()
         if self._halted is not None:
             raise Halt(f"the node of the test cluster halted: {self._halted}") from self._halted
+
+    def _pause(self, stack: ExitStack) -> None:
+        """Pause the threads that use SQLite. Each may wait for the ones after it."""
+        for resource in self._resolving:
+            forks.hold(resource.sweeping, stack)
+        with suppress(RuntimeError):  # the node halted, which closed the loop
+            if threading.current_thread() is not self._thread:
+                forks.occupy(self._loop.call_soon_threadsafe, stack)
+            forks.occupy(lambda wait: self._disk.run(wait, lambda *_: None), stack)
 
     def _written(self, port: int) -> Config:
         """Write cluster.yaml for programs.
@@ -211,7 +225,8 @@ class OneNodeCluster:
         config = Config(_CLUSTER, (place,), _TIMING, resources=self._resources)
         db = NodeDb.open(config.node(_NAME).data_dir, cluster_name=_CLUSTER, node=_NAME)
         env = Env.real()
-        consensus = Consensus(config, _NAME, db, env, on_halt=self._halt)
+        self._disk = SyncThread(f"{_NAME} sync")
+        consensus = Consensus(config, _NAME, db, env, on_halt=self._halt, runner=self._disk)
 
         def look(event: object) -> None:
             if type(event) is Applied and consensus.ledger.cluster:
@@ -263,7 +278,7 @@ class OneNodeCluster:
 
 
 @contextmanager
-def _resolver(config: Config) -> Iterator[None]:
+def _resolver(config: Config) -> Iterator[list[Resource]]:
     """Create the markers in the resources of ``config``, and resolve them as the resolver's process does."""
     with Client.from_config(config, name="resolver") as client:
         cluster = client.cluster_id()
@@ -271,5 +286,5 @@ def _resolver(config: Config) -> Iterator[None]:
         for finding in make_marks(config, each, cluster).findings:
             if finding.fatal:
                 raise ConfigError(f"resource {each.name} ({each.shown()}): {finding.what}; {finding.fix}")
-    with serve.resolving(config, threading.Event()):
-        yield
+    with serve.resolving(config, threading.Event()) as resources:
+        yield resources

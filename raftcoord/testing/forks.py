@@ -1,0 +1,65 @@
+"""Pauses the threads of test clusters while the process forks.
+
+SQLite has locks that all its connections in a process share. If a thread holds one at a fork, nothing releases it in the child,
+and the child's first use of SQLite waits forever. ``Client.from_config`` is such a use.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Final
+
+Pause = Callable[[ExitStack], None]
+"""Pauses threads until the stack is closed."""
+
+_WAIT_S: Final = 2.0
+"""The longest wait for one thread (s). A thread that takes longer probably waits for a disk or a server, without such a lock."""
+
+_pauses: list[Pause] = []
+_forking = threading.local()
+
+
+@contextmanager
+def at_each_fork(pause: Pause) -> Iterator[None]:
+    """Inside the block, call ``pause`` before each fork, and resume the threads after it."""
+    _pauses.append(pause)
+    try:
+        yield
+    finally:
+        if pause in _pauses:  # a child has none
+            _pauses.remove(pause)
+
+
+def hold(lock: threading.Lock, stack: ExitStack) -> None:
+    """Pause a thread that holds ``lock`` while it works."""
+    if lock.acquire(timeout=_WAIT_S):
+        stack.callback(lock.release)
+
+
+def occupy(submit: Callable[[Callable[[], None]], object], stack: ExitStack) -> None:
+    """Pause the thread that runs the functions given to ``submit``."""
+    paused, resumed = threading.Event(), threading.Event()
+
+    def wait() -> None:
+        paused.set()
+        resumed.wait()
+
+    stack.callback(resumed.set)
+    submit(wait)
+    paused.wait(_WAIT_S)
+
+
+def _pause() -> None:
+    _forking.stack = ExitStack()
+    for pause in tuple(_pauses):
+        pause(_forking.stack)
+
+
+def _resume() -> None:
+    _forking.stack.close()
+
+
+os.register_at_fork(before=_pause, after_in_parent=_resume, after_in_child=_pauses.clear)
