@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from support.forking import fork
+from support import forking
 
 from raftcoord import private
 from raftcoord.errors import ConfigError
@@ -41,7 +41,7 @@ def place() -> Iterator[Path]:
 def as_nobody(act: Callable[[], None]) -> str:
     """The exception of ``act`` in a process of another user, or ""."""
     reading, writing = os.pipe()
-    child = fork()
+    child = forking.fork()
     if not child:
         said = b""
         try:
@@ -55,7 +55,7 @@ def as_nobody(act: Callable[[], None]) -> str:
             os.write(writing, said)
             os._exit(0)
     os.close(writing)
-    os.waitpid(child, 0)
+    forking.wait(child)
     with os.fdopen(reading, "rb") as file:
         return file.read().decode()
 

@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Final
 
 Pause = Callable[[ExitStack], None]
 """Pauses threads until the stack is closed."""
 
-_WAIT_S: Final = 2.0
+_WAIT_S: Final = 1.0
 """The longest wait for one thread (s). A thread that takes longer probably waits for a disk or a server, without such a lock."""
 
 _pauses: list[Pause] = []
@@ -33,10 +34,12 @@ def at_each_fork(pause: Pause) -> Iterator[None]:
             _pauses.remove(pause)
 
 
-def hold(lock: threading.Lock, stack: ExitStack) -> None:
-    """Pause a thread that holds ``lock`` while it works."""
-    if lock.acquire(timeout=_WAIT_S):
-        stack.callback(lock.release)
+def hold(locks: Iterable[threading.Lock], stack: ExitStack) -> None:
+    """Pause threads that each hold one of ``locks`` while they work."""
+    deadline = time.monotonic() + _WAIT_S
+    for lock in locks:
+        if lock.acquire(timeout=max(0.0, deadline - time.monotonic())):
+            stack.callback(lock.release)
 
 
 def occupy(submit: Callable[[Callable[[], None]], object], stack: ExitStack) -> None:

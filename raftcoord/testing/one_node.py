@@ -168,8 +168,10 @@ class OneNodeCluster:
 
     def _pause(self, stack: ExitStack) -> None:
         """Pause the threads that use SQLite. Each may wait for the ones after it."""
-        for resource in self._resolving:
-            forks.hold(resource.sweeping, stack)
+        if self._halted is not None:
+            return
+        files = {each.name for each in self._resources if each.database().dialect.name == "sqlite"}
+        forks.hold([each.sweeping for each in self._resolving if each.name in files], stack)
         with suppress(RuntimeError):  # the node halted, which closed the loop
             if threading.current_thread() is not self._thread:
                 forks.occupy(self._loop.call_soon_threadsafe, stack)

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.forking import fork
+from support import forking
 from support.ports import CLOSED_PORT
 from support.until import until
 
@@ -437,7 +437,7 @@ def test_ctrl_c_before_the_release_has_begun_does_not_keep_the_lock(client: Clie
 def in_a_child(work: Callable[[], str]) -> str:
     """What ``work`` returns after a fork, or what it raises there."""
     reads, writes = os.pipe()
-    pid = fork()
+    pid = forking.fork()
     if pid == 0:
         try:
             said = work()
@@ -448,7 +448,7 @@ def in_a_child(work: Callable[[], str]) -> str:
     os.close(writes)
     with os.fdopen(reads) as told:
         said = told.read()
-    os.waitpid(pid, 0)
+    forking.wait(pid)
     return said
 
 

@@ -17,7 +17,7 @@ from time import monotonic
 from typing import Any
 
 import pytest
-from support.forking import fork
+from support import forking
 from support.ports import CLOSED_PORT
 
 from raftcoord import COMMIT, AsyncClient, Client, InDoubt, LocalProtocolError, State, TxId, Unavailable
@@ -138,7 +138,7 @@ def test_an_asynchronous_client_is_not_closed_from_another_loop() -> None:
 def test_a_fork_makes_it_a_clear_error() -> None:
     with a_node() as node, Client.from_addresses([node.address]) as client:
         client.nodes()
-        pid = fork()
+        pid = forking.fork()
         if pid == 0:
             code = 1
             try:
@@ -148,7 +148,7 @@ def test_a_fork_makes_it_a_clear_error() -> None:
             finally:
                 client.close()
                 os._exit(code)
-        assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
+        assert os.waitstatus_to_exitcode(forking.wait(pid)) == 0
         assert "n1" in client.nodes()
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import pytest
-from support.forking import fork
+from support import forking
 from support.ports import CLOSED_PORT
 from support.until import until
 
@@ -390,12 +390,12 @@ def test_other_errors_are_not_replaced() -> None:
 def test_statements_of_a_forked_child_are_limited_too() -> None:
     with patience.within(Line(), 60):
         pass  # to start the thread, which the child does not inherit
-    child = fork()
+    child = forking.fork()
     if not child:
         slow = Line()
         with patience.within(slow, 0.05):
             os._exit(0 if slow.hung_up() else 1)
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+    assert os.waitstatus_to_exitcode(forking.wait(child)) == 0
 
 
 def test_a_cancellation_is_not_reported_as_a_timeout() -> None:

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support import forking
 from support.effort import examples
-from support.forking import fork
 
 from raftcoord import LocalProtocolError, TxId
 from raftcoord.databases import drivers, gid
@@ -318,14 +318,14 @@ def kill_at(at: int, *, behind: bool) -> Callable[[Any, Statement], Result]:
 
 def in_a_process(program: Callable[[], None]) -> bool:
     """Whether it ended by itself, and was not killed."""
-    pid = fork()
+    pid = forking.fork()
     if pid == 0:
         try:
             program()
             os._exit(0)
         finally:
             os._exit(1)
-    status = os.waitpid(pid, 0)[1]
+    status = forking.wait(pid)
     assert os.WIFSIGNALED(status) or os.WEXITSTATUS(status) == 0
     return not os.WIFSIGNALED(status)
 

@@ -15,7 +15,7 @@ import psycopg
 import psycopg2
 import pytest
 from client.scripted_io import ScriptedIO
-from support.forking import fork
+from support import forking
 
 from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError, State, TxId
 from raftcoord.client.committing import Committing
@@ -344,13 +344,13 @@ async def test_a_connection_that_two_tasks_use_is_closed(
 
 def in_a_child(work: Callable[[], object]) -> None:
     """Run ``work`` in a forked process, which then ends."""
-    child = fork()
+    child = forking.fork()
     if not child:
         try:
             work()
         finally:
             os._exit(0)
-    os.waitpid(child, 0)
+    forking.wait(child)
 
 
 @pytest.mark.parametrize("error", [None, SystemExit])

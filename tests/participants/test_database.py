@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 
 import pytest
 import theatre
-from support.forking import fork
+from support import forking
 from support.until import until
 from theatre import AnySeats, Till
 
@@ -116,7 +116,7 @@ def work_until_killed(name: str, url: str, statements: int, together: bool, answ
 def killed_after(name: str, url: str, statements: int, together: bool) -> tuple[set[str], bool]:
     """The replies before the kill, and whether the process was killed."""
     reading, writing = os.pipe()
-    child = fork()
+    child = forking.fork()
     if child == 0:
         try:
             work_until_killed(name, url, statements, together, writing)
@@ -125,7 +125,7 @@ def killed_after(name: str, url: str, statements: int, together: bool) -> tuple[
     os.close(writing)
     with os.fdopen(reading) as answers:
         said = set(answers.read().split())
-    return said, os.waitpid(child, 0)[1] == signal.SIGKILL
+    return said, forking.wait(child) == signal.SIGKILL
 
 
 @every_kind

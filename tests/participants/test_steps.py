@@ -13,7 +13,7 @@ import pytest
 import stepping
 import theatre
 from stepping import BoughtSeats, Orders, Service
-from support.forking import fork
+from support import forking
 
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import LocalProtocolError
@@ -98,7 +98,7 @@ def killed_after(make: Callable[[], Participant], payloads: tuple[Any, Any], mom
     """The replies of a child process before it was killed, and whether it was killed. It is killed after a number of statements
     and calls."""
     reading, writing = os.pipe()
-    child = fork()
+    child = forking.fork()
     if child == 0:
         try:
             step, left = make(), moments
@@ -133,7 +133,7 @@ def killed_after(make: Callable[[], Participant], payloads: tuple[Any, Any], mom
     os.close(writing)
     with os.fdopen(reading) as answers:
         said = set(answers.read().split())
-    return said, os.waitpid(child, 0)[1] == signal.SIGKILL
+    return said, forking.wait(child) == signal.SIGKILL
 
 
 def settled(step: Participant, said: set[str]) -> None:

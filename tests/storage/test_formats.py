@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from support.forking import fork
+from support import forking
 
 from raftcoord.core.tables.table import Part
 from raftcoord.core.tables.version import NEWEST, OLDEST
@@ -124,9 +124,9 @@ STEPS: list[tuple[Any, str]] = [
 
 def opened_until(directory: Path, step: int) -> bool:
     """Open ``directory`` in a process that dies before that step of it; whether it came to the end."""
-    child = fork()
+    child = forking.fork()
     if child:
-        return os.waitpid(child, 0)[1] == 0
+        return forking.wait(child) == 0
     steps = count()
 
     def die_in_time(*_: object) -> None:

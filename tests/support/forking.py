@@ -22,3 +22,10 @@ def fork() -> int:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.alarm(CHILD_S)
     return pid
+
+
+def wait(child: int) -> int:
+    """Wait for a child of ``fork``, and return its wait status. Fails if it was killed because it hung."""
+    status = os.waitpid(child, 0)[1]
+    assert os.waitstatus_to_exitcode(status) != -signal.SIGALRM, "the forked child hung"
+    return status

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from support.forking import fork
+from support import forking
 
 from raftcoord import COMMIT, TxId, testing
 from raftcoord.resolver.resource import Resource
@@ -27,13 +27,13 @@ def cluster(tmp_path: Path) -> Iterator[OneNodeCluster]:
 
 
 def is_true_in_a_child(condition: Callable[[], object]) -> bool:
-    pid = fork()
+    pid = forking.fork()
     if pid == 0:
         try:
             os._exit(0 if condition() else 1)
         finally:
             os._exit(2)
-    return os.waitpid(pid, 0)[1] == 0
+    return forking.wait(pid) == 0
 
 
 @pytest.mark.parametrize("thread", ["event loop", "disk", "resolver"])
