@@ -358,7 +358,10 @@ class RequestHandlers:
         question = repairs.lower_horizon(
             agreement, agreement.clock_offsets(), who, after_ms, self._env.wall_ms(), self._clocks
         )
-        self._ask(question, _mapped(lambda made: dict(made._asdict()), answer))
+        # The new horizon is computed from the time now. If a leader got it much later, txids above it could have been
+        # answered with FORGOTTEN by then.
+        timeout_ms = min(self._bounds.question_ms, self._clocks.spread_ms_max)
+        self._ask(question, _mapped(lambda made: dict(made._asdict()), answer), timeout_ms)
 
     def _participants(self, request: operations.ParticipantListing, caller: Caller, answer: OnAnswer) -> None:
         portion = listings.Portion[ParticipantRow](ParticipantRow._asdict, self._bounds.listing_bytes_max)
