@@ -44,6 +44,7 @@ from raftcoord.consensus.entries import (
 )
 from raftcoord.consensus.proposals import BarrierDone, Batch, Done, Proposals
 from raftcoord.core.machine import Ledger
+from raftcoord.core.tables.horizon import Lower
 from raftcoord.core.tables.members import Members, encode, follows
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import Halt, NotKnown, RaftcoordError, Unavailable, check
@@ -127,8 +128,6 @@ class Group:
         self._leaving_until = math.inf
         self._changing: tuple[int, int, float, MembersDone] | None = None  # (index, term, deadline, done)
         self.proposals = Proposals(bounds.proposals_max)
-        self.propose: Callable[[Command, float, Done], None] = self.proposals.propose
-        """See ``Proposals.propose``. Bound here to save a call per decision."""
         self._links: dict[int, int] = {}  # a number for each connection, by peer: a new connection gets a new one
         self._generation = 0
         self._forwarded: list[tuple[int, bytes, Sequence[Command]]] = []
@@ -175,6 +174,14 @@ class Group:
         )
 
     # -- proposing ------------------------------------------------------------------------------------------------
+
+    def propose(self, command: Command, deadline: float, done: Done) -> None:
+        """See ``Proposals.propose``.
+
+        A lowered horizon is safe only in the term of the leader that computed it. A later leader may have answered
+        FORGOTTEN for txids above it. That answer needs a read barrier, so it cannot overtake an entry of an earlier term.
+        """
+        self.proposals.propose(command, deadline, done, self.raft.term if type(command) is Lower else None)
 
     def barrier(self, deadline: float, done: BarrierDone) -> None:
         """Call ``done((term, index))`` when this node has applied everything that was committed before this call."""

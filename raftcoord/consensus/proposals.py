@@ -1,7 +1,8 @@
 """The proposals of one node that have no answer yet.
 
 Everything that is proposed between two steps gathers in a batch. When a leader is known, a batch becomes one entry, named
-(origin, boot, seq). Commands are idempotent, so an entry whose fate is not known is handed to the next leader again.
+(origin, boot, seq). Commands are idempotent, so an entry whose fate is not known is handed to the next leader again. The
+exception is a command that was proposed for one term only.
 
 Each proposal gets exactly one answer: the results of its commands or, at its deadline, an error that says whether it was handed
 to a leader (hazard H14): Unavailable if not, else NotKnown.
@@ -52,6 +53,8 @@ class Batch:
     entry: bytes = b""
     commands: list[Command] = field(default_factory=list)
     """Set, as ``seq`` and ``entry``, when the batch becomes an entry."""
+    only_term: int | None = None
+    """If set, only the leader of that term gets the batch."""
 
     def has_room(self, count: int, size: int) -> bool:
         """Whether that many commands, of ``size`` bytes, belong into this entry. One proposal always does."""
@@ -110,10 +113,12 @@ class Proposals:
         self._unplaced: list[Batch] = []  # sealed since all batches were last handed over
         self._placed_all: tuple[int, int, int] = (0, 0, 0)  # (leader, term, number of the connection) at that time
         self.earliest = NEVER
-        """The earliest deadline, or a time before it."""
+        """No deadline is earlier than this time."""
 
-    def propose(self, command: Command, deadline: float, done: Done) -> None:
+    def propose(self, command: Command, deadline: float, done: Done, only_term: int | None = None) -> None:
         """Propose a command. ``done`` gets the result from the ledger, Unavailable, or NotKnown at ``deadline`` (s).
+
+        ``only_term``: hand the command to no leader of another term.
 
         Raises Overloaded if too many proposals are open. Raises LocalProtocolError for a command that the other nodes
         would reject: if this node had it in its log, they could not replicate that log any more. In both cases nothing
@@ -125,11 +130,13 @@ class Proposals:
         def alone(results: Sequence[Result] | RaftcoordError) -> None:
             done(results if isinstance(results, RaftcoordError) else results[0])
 
-        self.propose_together((command,), encode_command(command), deadline, alone)
+        self.propose_together((command,), encode_command(command), deadline, alone, only_term)
 
-    def propose_together(self, commands: Sequence[Command], encoded: bytes, deadline: float, done: AllDone) -> None:
+    def propose_together(
+        self, commands: Sequence[Command], encoded: bytes, deadline: float, done: AllDone, only_term: int | None = None
+    ) -> None:
         """Propose commands that are within their bounds, and fit into one entry; otherwise as ``propose``."""
-        batch = self._room_for(len(commands), len(encoded))
+        batch = self._room_for(len(commands), len(encoded), only_term)
         batch.proposals.append(Proposal(commands, encoded, deadline, done))
         batch.count += len(commands)
         batch.size += len(encoded)
@@ -145,13 +152,15 @@ class Proposals:
         batch.deadline = min(batch.deadline, deadline)
         self.earliest = min(self.earliest, deadline)
 
-    def _room_for(self, count: int, size: int) -> Batch:
+    def _room_for(self, count: int, size: int, only_term: int | None = None) -> Batch:
         if self.open + count > self._open_max:
             raise Overloaded(f"{self.open} proposals are open at this node; try again in a moment, or more slowly")
         self.open += count
-        if not self.gathering or not self.gathering[-1].has_room(count, size):
-            self.gathering.append(Batch())
-        return self.gathering[-1]
+        last = self.gathering[-1] if self.gathering else None
+        if last is None or last.only_term != only_term or not last.has_room(count, size):
+            last = Batch(only_term=only_term)
+            self.gathering.append(last)
+        return last
 
     # -- handing over ---------------------------------------------------------------------------------------------
 
@@ -173,7 +182,7 @@ class Proposals:
         """The batches that the leader of ``place`` (leader, term, link generation) does not have."""
         batches = self._unplaced if place == self._placed_all else list(self.flying.values())
         self._placed_all, self._unplaced = place, []
-        return batches
+        return [batch for batch in batches if batch.only_term in (None, place[1])] if batches else batches
 
     def hand_over_again(self) -> None:
         """Hand all batches over again, because the entries that would have answered them may be lost or skipped."""

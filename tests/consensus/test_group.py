@@ -228,6 +228,27 @@ def test_a_stopping_replica_tells_apart_what_was_attempted() -> None:
 # -- leaders come and go ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("shares_a_step", [False, True])
+def test_a_deposed_leader_does_not_hand_over_a_lowered_horizon(shares_a_step: bool) -> None:
+    """The next leader may have answered FORGOTTEN for txids above that horizon."""
+    world = World()
+    old = world.elect()
+    txid = world.txid()
+    moved_ms = txid.ms + 86_400_000
+    world.propose(old, Retire(moved_ms))
+    world.until(lambda: world.settled(world.running) and world.replica(old).ledger.horizon_ms == moved_ms)
+    world.isolate(old)
+    others = [world.barrier(old, wait=60.0)] if shares_a_step else []
+    lowering = world.propose(old, Lower(moved_ms, txid.ms, "anna", 0), wait=10.0)
+    others += [world.barrier(old, wait=60.0)] if shares_a_step else []
+    world.until(lambda: world.leader not in (None, old))
+    world.heal()
+    world.until(lambda: lowering.answer is not None)
+    assert [world.replica(n).ledger.state(txid) for n in world.running] == [State.FORGOTTEN] * 3
+    assert isinstance(lowering.answer, NotKnown)
+    assert all(isinstance(each.answer, tuple) for each in others), "other proposals are handed over"
+
+
 def test_a_proposal_whose_leader_fell_is_proposed_again_and_answered_once() -> None:
     world = World(3, seed=3)
     leader = world.elect()

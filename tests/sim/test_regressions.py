@@ -1,7 +1,7 @@
 """Seeds that found bugs of raftcoord. Each holds now.
 
-What happens in a seed changes with the product and with the simulator, so it need not show the bug any more. Most bugs have their
-own test.
+What happens in a seed changes with the product and with the simulator, so it need not show the bug any more. Each bug has its own
+test.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ FOUND = {
     1305889685: "the same: a leader resigned for a node that had been asked to vote in a later term",
     1305889715: "the same: a slow disk reported its error after the last fault, and nobody started the node again",
     20000082: "the same: nobody started a participant again whose disk failed while it joined the cluster",
-    46002026: "a lowered horizon was handed to the next leader after the clocks had passed it",
+    46002026: "tests/consensus/test_group.py::test_a_deposed_leader_does_not_hand_over_a_lowered_horizon",
 }
 
 
