@@ -490,7 +490,7 @@ class AsyncClient:
         before: TxId | str | None = None,
         timeout: float = TIMEOUT_S,
     ) -> list[Row]:
-        """Recorded decisions as one node has applied them, newest first.
+        """Recorded decisions as one node has stored them, newest first. The latest changes can be missing.
 
         ``state``: "committed", "aborted", "open" (a branch has not acknowledged), or None for all. ``limit``: 1 to 1000.
         ``before``: only txids below this one, for the next page. ``timeout``: of each answer. Raises Unavailable.

@@ -243,10 +243,12 @@ class Tries:
             return InDoubt(self._call.txid, f"{ended} ({_listed(self._doubts)}){hint}")
         # An operator's request may have been carried out.
         sure = "" if self._call.txid is None else ", and nothing was changed"
+        if sure and self._call.operation.repeatable:  # an earlier request for this txid may still commit
+            sure += " by this request"
         if is_closed:
             return Unavailable(f"this client was closed before a node answered{sure} ({each}); make a new one")
         if self._overloaded:
-            return Overloaded(f"the nodes are overloaded, and nothing was changed ({each}); try again more slowly")
+            return Overloaded(f"the nodes are overloaded{sure} ({each}); try again more slowly")
         return Unavailable(
             f"no node could do it in time{sure} ({each}). `raftcoord status` shows which nodes are down: start them. If a "
             "majority runs, try again with more time"

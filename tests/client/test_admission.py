@@ -303,6 +303,23 @@ def test_an_outcome_that_comes_within_the_grace_is_learned(on_nodes: OnNodes) ->
 # -- what it is called ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize(("code", "error"), [("unavailable", Unavailable), ("overloaded", Overloaded)])
+def test_a_refused_repetition_does_not_speak_for_the_first_request(
+    on_nodes: OnNodes, code: str, error: type[Exception]
+) -> None:
+    """Both calls are repeated after InDoubt, when the first decide may still commit."""
+
+    async def script(nodes: list[Clocked], client: AsyncClient) -> None:
+        for node in nodes:
+            node.answers["decide"] = node.answers["resolve"] = RpcError(code, "not now")
+        with pytest.raises(error, match="nothing was changed by this request"):
+            await client.decide(TxId.new(), COMMIT, ["a"], timeout=0.05)
+        with pytest.raises(error, match="nothing was changed by this request"):
+            await client.resolve(TxId.new(), timeout=0.05)
+
+    on_nodes(script)
+
+
 def test_overload_that_lasts_until_the_timeout_is_called_overload(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:
