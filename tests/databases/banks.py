@@ -20,12 +20,17 @@ from raftcoord.databases import drivers
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.registry import named
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import Statement
+from raftcoord.databases.steps import Effect, SqlError, Statement
 from raftcoord.processes.database_servers import DatabaseServer
 from raftcoord.types import TxId
 
 CLUSTER, OTHER_CLUSTER = secrets.token_hex(8), secrets.token_hex(8)
 """Each worker has its own, because a server lists the branches of all clusters."""
+
+OTHER_SESSIONS = {
+    "postgresql": "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()",
+    "mariadb": "SELECT id FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()",
+}
 
 CREATE = "CREATE TABLE accounts (name VARCHAR(20) PRIMARY KEY, amount BIGINT NOT NULL)"
 
@@ -73,6 +78,26 @@ class Bank:
         cursor = connection.cursor()
         cursor.execute(f"UPDATE accounts SET amount = amount + {amount} WHERE name = 'alice'")
         cursor.close()
+
+    def commit_by_hand(self, gid: Gid) -> None:
+        """Commit a prepared branch as an operator does."""
+        assert self.other.run(self.dialect.commit_prepared(gid)) is Effect.COMMITTED
+
+    def roll_back_by_hand(self, gid: Gid) -> None:
+        """Roll back a prepared branch as an operator does."""
+        assert self.other.run(self.dialect.rollback_prepared(gid)) is Effect.ABSENT
+
+    def other_sessions(self) -> list[int]:
+        """The server's numbers of the other sessions in this database."""
+        return [number for (number,) in self.sql(OTHER_SESSIONS[self.kind])]
+
+    def end_other_sessions(self) -> None:
+        """End them as an administrator does, and wait until they have ended."""
+        for number in self.other_sessions():
+            with suppress(SqlError):  # it has already ended
+                self.sql(f"SELECT pg_terminate_backend({number})" if self.kind == "postgresql" else f"KILL {number}")
+        until(lambda: not self.other_sessions(), "the sessions have ended")
+        self.until_released()
 
     def disconnect(self, session: DriverSession) -> None:
         """Close the session. When this returns, any other session can end the branch that it has prepared."""
@@ -185,8 +210,8 @@ class MariaDbBank(Bank):
         While a session is listed, XA COMMIT and XA ROLLBACK of its branch fail with 1397. For a moment longer they can
         succeed and do nothing. The server does not show the end of that moment, hence the pause.
         """
-        which = "db = DATABASE() AND id <> CONNECTION_ID()" if thread is None else f"id = {thread}"
-        listed = f"SELECT 1 FROM information_schema.processlist WHERE {which}"
+        one = f"SELECT id FROM information_schema.processlist WHERE id = {thread}"
+        listed = OTHER_SESSIONS[self.kind] if thread is None else one
         until(lambda: not self.sql(listed), "the sessions have ended")
         time.sleep(0.05)
 

@@ -14,25 +14,12 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from support.until import until
 
 from raftcoord import Aborted, AsyncClient, Client, Unavailable
 from raftcoord.config import Config
 
 from .banks import Bank, PostgreSqlBank, SqliteBank
 from .connecting import ASYNC, SERVERS, SYNC, Made, add, async_drivers, connected, import_or_skip, pg, sync_drivers
-
-OTHERS = {
-    "postgresql": "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()",
-    "mariadb": "SELECT id FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()",
-}
-
-
-def terminate(bank: Bank) -> None:
-    """End all other sessions of the bank, and wait until the server has ended them."""
-    for (number,) in bank.sql(OTHERS[bank.kind]):
-        bank.sql(f"SELECT pg_terminate_backend({number})" if bank.kind == "postgresql" else f"KILL {number}")
-    until(lambda: not bank.sql(OTHERS[bank.kind]), "the sessions have ended")
 
 
 @asynccontextmanager
@@ -60,7 +47,7 @@ class TestSynchronous:
         def block() -> None:
             with client.transaction() as tx:
                 other.add(tx.enlist(other.connect(), "other"), -1)
-                terminate(bank)
+                bank.end_other_sessions()
                 if noticed:
                     with contextlib.suppress(Exception):
                         connection.cursor().execute("SELECT 1")
@@ -81,7 +68,7 @@ class TestSynchronous:
                     other.add(tx.enlist(other.connect(), "other"), -1)
                     bank.add(tx.enlist(connection, "bank"), 1)
                     if not again:
-                        terminate(bank)
+                        bank.end_other_sessions()
 
             if again:
                 block()
@@ -112,7 +99,7 @@ class TestAsynchronous:
 
             async def block() -> None:
                 async with asynchronous.transaction() as tx:
-                    terminate(bank)
+                    bank.end_other_sessions()
                     if noticed:
                         await asyncio.sleep(0.1)  # the event loop reads the server's last message
                     await tx.enlist(connection, "bank")
@@ -131,7 +118,7 @@ class TestAsynchronous:
                 async with asynchronous.transaction() as tx:
                     other.add(await tx.enlist(other.connect(), "other"), -1)
                     await add(await tx.enlist(connection, "bank"), 1)
-                    terminate(bank)
+                    bank.end_other_sessions()
                     if noticed:
                         await asyncio.sleep(0.1)  # the event loop reads the server's last message
 
@@ -151,7 +138,7 @@ class TestThePoolOfAsyncpg:
         self, config: Config, client: Client, bank: Bank, other: SqliteBank
     ) -> None:
         async with AsyncClient.from_config(config, grace=0.5) as asynchronous, pooled(bank) as connection:
-            stopped = [number for (number,) in bank.sql(OTHERS["postgresql"])]
+            stopped = bank.other_sessions()
 
             async def block() -> None:
                 async with asynchronous.transaction(timeout=0.5) as tx:
@@ -178,7 +165,7 @@ class TestThePoolOfAsyncpg:
                 async with asynchronous.transaction() as tx:
                     await add(await tx.enlist(connection, "bank"), 1)
                     assert not read or tx.txid
-                    terminate(bank)
+                    bank.end_other_sessions()
                     await asyncio.sleep(0.1)
 
             with pytest.raises(Aborted, match="Nothing was committed; try the transaction again"):
@@ -191,7 +178,7 @@ class TestThePoolOfAsyncpg:
         assert isinstance(bank, PostgreSqlBank)
         async with AsyncClient.from_config(config) as asynchronous, pooled(bank) as connection:
             decide = asynchronous.decide
-            monkeypatch.setattr(asynchronous, "decide", then(decide, lambda: terminate(bank)))
+            monkeypatch.setattr(asynchronous, "decide", then(decide, bank.end_other_sessions))
             async with asynchronous.transaction() as tx:
                 await add(await tx.enlist(connection, "bank"), 1)
                 other.add(await tx.enlist(other.connect(), "other"), -1)

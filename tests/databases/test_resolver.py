@@ -83,11 +83,6 @@ def leave(bank: Bank, gid: Gid, amount: int = -10) -> Gid:
     return gid
 
 
-def by_hand(bank: Bank, steps: Callable[[Gid], Any], gid: Gid, effect: Effect) -> None:
-    """End a branch as an operator does."""
-    assert bank.other.run(steps(gid)) is effect
-
-
 _numbers = itertools.count(1)
 
 
@@ -196,7 +191,7 @@ def test_a_branch_of_another_cluster_is_counted_and_never_touched(bank: Bank, no
         assert resolver.look().foreign >= 1
     assert gid.txid in bank.prepared(gid.branch)
     assert nodes.state(gid.txid) == "UNDECIDED"
-    by_hand(bank, bank.dialect.commit_prepared, gid, Effect.COMMITTED)
+    bank.commit_by_hand(gid)
     assert bank.balance() == 90
 
 
@@ -260,7 +255,7 @@ def test_a_branch_rolled_back_by_hand_is_recorded_as_damage_once_and_blocks_noth
     name = new_name()
     gid = leave(bank, nodes.gid(name))
     nodes.client.decide(gid.txid, COMMIT, [name, "other"])
-    by_hand(bank, bank.dialect.rollback_prepared, gid, Effect.ABSENT)
+    bank.roll_back_by_hand(gid)
     resolver = looking(bank, name)
     with caplog.at_level(logging.CRITICAL):
         resolver.until(lambda: resolver.total.damaged)
@@ -291,7 +286,7 @@ def test_one_look_is_not_enough_for_damage(pg: Bank, nodes: Nodes, looking: Look
 def test_a_marker_of_an_aborted_transaction_is_damage(bank: Bank, nodes: Nodes, looking: Look) -> None:
     gid = leave(bank, nodes.gid(new_name()))
     nodes.append(Decide(gid.txid, Verdict.ABORT, (gid.branch,), "no money", "", 0))
-    by_hand(bank, bank.dialect.commit_prepared, gid, Effect.COMMITTED)
+    bank.commit_by_hand(gid)
     resolver = looking(bank, gid.branch)
     resolver.until(lambda: resolver.total.damaged)
     (damage,) = [each for each in nodes.damages() if each.txid == gid.txid]
@@ -301,7 +296,7 @@ def test_a_marker_of_an_aborted_transaction_is_damage(bank: Bank, nodes: Nodes, 
 def test_a_branch_committed_by_hand_before_the_abort_is_damage(bank: Bank, nodes: Nodes, looking: Look) -> None:
     """No open decision and no prepared branch shows it, only the marker."""
     gid = leave(bank, nodes.gid(new_name()))
-    by_hand(bank, bank.dialect.commit_prepared, gid, Effect.COMMITTED)
+    bank.commit_by_hand(gid)
     assert nodes.client.resolve(gid.txid).state is State.ABORTED
     for _ in range(3):
         assert (
@@ -326,7 +321,7 @@ def test_old_aborted_transactions_are_checked_page_by_page(
     newer = [TxId.new() for _ in range(13)]
     for txid in newer:
         nodes.append(Decide(txid, Verdict.ABORT, (), "", "", 0))
-    by_hand(pg, pg.dialect.commit_prepared, gid, Effect.COMMITTED)
+    pg.commit_by_hand(gid)
     resolver = looking(pg, gid.branch)
     resolver.until(lambda: resolver.total.damaged)
     assert [each.gid for each in resolver.total.damaged] == [gid]
@@ -363,7 +358,7 @@ def test_older_commits_are_not_damage_if_the_table_of_markers_is_new(
     for _ in range(count):
         gid = leave(bank, nodes.gid(name), -1)
         nodes.client.decide(gid.txid, COMMIT, [name])
-        by_hand(bank, bank.dialect.commit_prepared, gid, Effect.COMMITTED)
+        bank.commit_by_hand(gid)
     time.sleep(0.005)  # a younger table must differ by at least a millisecond
     if how == "emptied":
         bank.sql(f"DELETE FROM {table}")
@@ -382,7 +377,7 @@ def test_older_commits_are_not_damage_if_the_table_of_markers_is_new(
     assert not [each for each in nodes.damages() if each.branch == name]
     later = leave(bank, nodes.gid(name), -1)
     nodes.client.decide(later.txid, COMMIT, [name, "other"])
-    by_hand(bank, bank.dialect.rollback_prepared, later, Effect.ABSENT)
+    bank.roll_back_by_hand(later)
     resolver.until(lambda: resolver.total.damaged)
     assert [each.gid for each in resolver.total.damaged] == [later]
 
@@ -395,7 +390,7 @@ def test_a_commit_restored_from_a_backup_of_the_cluster_is_not_damage(bank: Bank
     name, now_ms = new_name(), int(time.time() * 1000)
     older, back = (TxId.new(now_ms - limits.RETENTION_MS_MIN - ms) for ms in (9_000, 6_000))
     with running(LostSpan(1, 0, now_ms)) as nodes:
-        by_hand(bank, bank.dialect.commit_prepared, leave(bank, nodes.gid(name, older), -1), Effect.COMMITTED)
+        bank.commit_by_hand(leave(bank, nodes.gid(name, older), -1))
         nodes.client.record_outcome(back, COMMIT, [name], "ann", "as in the backup")
         resolver = looking(bank, name, nodes=nodes.client)
         for _ in range(limits.RESOLVER_DAMAGE_LOOKS + 3):
@@ -408,7 +403,7 @@ def test_acknowledged_damage_is_not_reported_again(
     pg: PostgreSqlBank, nodes: Nodes, looking: Look, caplog: pytest.LogCaptureFixture
 ) -> None:
     gid = leave(pg, nodes.gid(new_name()))
-    by_hand(pg, pg.dialect.commit_prepared, gid, Effect.COMMITTED)
+    pg.commit_by_hand(gid)
     assert nodes.client.resolve(gid.txid).state is State.ABORTED
     looking(pg, gid.branch).until(lambda: nodes.damages()[-1].txid == gid.txid)
     nodes.client.acknowledge(gid.txid, gid.branch, "ann")
@@ -889,7 +884,7 @@ def test_a_prepared_branch_does_not_block_the_deletion_of_older_markers(bank: Ba
         for _ in range(2):  # the first sweep reads the open decisions
             assert resolver.look().left
         assert bank.other.run(bank.dialect.mark_of(old)) is Effect.ABSENT
-        by_hand(bank, bank.dialect.rollback_prepared, stays, Effect.ABSENT)
+        bank.roll_back_by_hand(stays)
         resolver.resource.close()
 
 

@@ -18,7 +18,6 @@ from support.until import until
 from raftcoord import COMMIT, AsyncClient, Client, ConfigError, LocalProtocolError, TxId, Unavailable
 from raftcoord.client.snapshots import Seeing
 from raftcoord.core.tables.gap import LostSpan
-from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.steps import Effect
 from raftcoord.node.pausing import CommitPauses
@@ -297,12 +296,8 @@ def test_a_transaction_whose_decision_is_lost_is_not_shown_on_one_side_only(pair
         nodes.client.record_outcome(txid, Verdict.COMMIT, ["orders"], "ann", "the ledger has it")
         with pytest.raises(Unavailable, match=str(txid)):
             read(nodes.client, pair, timeout=0.3)
-        finish(pair[1], nodes.gid("orders", txid))
+        pair[1].commit_by_hand(nodes.gid("orders", txid))
         assert read(nodes.client, pair) == (90, 110)
-
-
-def finish(bank: Bank, gid: Gid) -> None:
-    assert bank.other.run(bank.dialect.commit_prepared(gid)) is Effect.COMMITTED
 
 
 # -- connections --------------------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from databases.banks import CLUSTER, OTHER_CLUSTER, Bank
 from databases.nodes import Nodes, running
-from databases.test_resolver import KINDS, bank_of, by_hand, leave, new_name, prepare
+from databases.test_resolver import KINDS, bank_of, leave, new_name, prepare
 
 from raftcoord import COMMIT, TxId, limits, testing
 from raftcoord.core.tables.decisions import Complete, Decide
@@ -96,7 +96,7 @@ def test_every_contradiction_is_found_and_nothing_else(bank: Bank, page: int, mo
             stuck.txid: "prepared",
         }
         assert (report.contradictions, report.agree, report.unknown, report.lost) == (6, 5, 1, 0)
-        by_hand(bank, bank.dialect.rollback_prepared, stuck, Effect.ABSENT)
+        bank.roll_back_by_hand(stuck)
 
 
 def test_younger_markers_prove_nothing(bank: Bank) -> None:

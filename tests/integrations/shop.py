@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -10,10 +9,8 @@ from databases.banks import Bank, MariaDbBank, PostgreSqlBank
 from sqlalchemy import create_engine
 from sqlalchemy.orm import sessionmaker
 from sqlalchemy.schema import CreateTable
-from support.until import until
 
 from raftcoord import ABORT, AsyncClient, Client, InDoubt, Outcome, TxId, Verdict
-from raftcoord.databases.steps import SqlError
 from raftcoord.integrations.sqlalchemy import Session, attach
 
 from .recipes.model import Address, Base, User
@@ -81,18 +78,7 @@ class Shop(Banks):
 
     def cut(self, side: int) -> None:
         """End all sessions on one side, as an administrator would, and wait until they have ended."""
-        if side == 0:
-            others = "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
-            self.ledger.sql(f"SELECT pg_terminate_backend(pid) {others}")
-            until(lambda: not self.ledger.sql(f"SELECT 1 {others}"))
-        else:
-            others = (
-                f"FROM information_schema.processlist WHERE db = '{self.orders.database}' AND id <> connection_id()"
-            )
-            for (number,) in self.orders.sql(f"SELECT id {others}"):
-                with contextlib.suppress(SqlError):  # it has already ended
-                    self.orders.sql(f"KILL {number}")
-            until(lambda: not self.orders.sql(f"SELECT 1 {others}"))
+        (self.ledger, self.orders)[side].end_other_sessions()
 
 
 def spongebob() -> User:

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 from databases.banks import Bank, MariaDbBank, PostgreSqlBank
-from databases.test_died import terminate
 from sqlalchemy import create_engine, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
@@ -142,7 +141,7 @@ def test_a_session_whose_pool_has_a_lost_connection_raises_unavailable(bank: Ban
 
         before = bank.balance()
         pay()
-        terminate(bank)
+        bank.end_other_sessions()
         with pytest.raises(Unavailable) as raised:
             pay()
         check(raised.value)
@@ -158,7 +157,7 @@ def test_a_commit_that_loses_its_connection_is_not_answered(client: Client, post
     make: Any = sessionmaker(engine, class_=Session, client=client)
     with make() as session:
         session.execute(text("UPDATE accounts SET amount = amount + 1"))
-        terminate(bank)
+        bank.end_other_sessions()
         with pytest.raises(OperationalError) as raised:
             session.commit()
     with pytest.raises(OperationalError):
@@ -176,7 +175,7 @@ def test_a_statement_in_autocommit_that_loses_its_connection_is_not_answered(
     make: Any = sessionmaker(engine, class_=Session, client=client)
     with make() as session:
         session.execute(text("UPDATE accounts SET amount = amount + 1"))
-        terminate(bank)
+        bank.end_other_sessions()
         with pytest.raises(OperationalError) as raised:
             session.execute(text("UPDATE accounts SET amount = amount + 1"))
     assert not isinstance(raised.value, Unavailable)
@@ -214,7 +213,7 @@ def test_a_block_of_django_that_loses_a_database_raises_both_errors(client: Clie
     def block() -> None:
         with atomic(client, {"default": "ledger", "orders_db": "orders"}):
             site.pay()
-            terminate(getattr(site, side))
+            getattr(site, side).end_other_sessions()
             site.pay()
 
     with pytest.raises(Unavailable) as raised:
@@ -223,7 +222,7 @@ def test_a_block_of_django_that_loses_a_database_raises_both_errors(client: Clie
     check(raised.value)
     assert site.balances() == (100, 100)
     site.pay()  # outside of a block, which connects again
-    terminate(getattr(site, side))
+    getattr(site, side).end_other_sessions()
     with pytest.raises(Unavailable) as raised, atomic(client, {"default": "ledger", "orders_db": "orders"}):
         pass
     check(raised.value)

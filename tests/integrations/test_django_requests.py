@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 from databases.banks import Bank
-from databases.test_died import terminate
 from support.ports import CLOSED_PORT
 
 from raftcoord import Aborted, Client, InDoubt, TxId
@@ -116,7 +115,7 @@ def test_a_request_that_loses_a_database_can_be_sent_again(
     site: Site, views: Views, asynchronous: bool, side: str
 ) -> None:
     def lose() -> None:
-        terminate(getattr(site, side))
+        getattr(site, side).end_other_sessions()
         site.pay()
 
     views.after = lose

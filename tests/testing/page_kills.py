@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 
 sys.path.append(str(Path(__file__).parents[1]))  # a script: pytest finds it by itself
 from killing import Tell, main
+from support import forking
 from support.pages import block
 from support.until import until
 
@@ -136,7 +137,7 @@ def kill_before(step: int) -> None:
 
 def run(config: str, consume: Callable[..., None], queue: Path, step: int) -> int:
     """Run it in its own process. Returns how it ended."""
-    pid = os.fork()
+    pid = forking.fork()
     if pid == 0:
         try:
             with Client.from_config(config, grace=0.5) as client:
@@ -147,7 +148,7 @@ def run(config: str, consume: Callable[..., None], queue: Path, step: int) -> in
         except Exception as error:
             print(f"step {step}: {error}", file=sys.stderr, flush=True)
             os._exit(1)
-    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    return os.waitstatus_to_exitcode(forking.wait(pid))
 
 
 def messages(queue: Path) -> Iterator[Message]:
