@@ -241,10 +241,8 @@ class Tries:
             # Refusals are left out, because their "nothing was attempted" is not true of the transaction.
             hint = "" if is_closed else "; `raftcoord status` shows which nodes are down"
             return InDoubt(self._call.txid, f"{ended} ({_listed(self._doubts)}){hint}")
-        # An operator's request may have been carried out.
-        sure = "" if self._call.txid is None else ", and nothing was changed"
-        if sure and self._call.operation.repeatable:  # an earlier request for this txid may still commit
-            sure += " by this request"
+        # An operator's request may have been carried out, and so may an earlier request with this txid.
+        sure = "" if self._call.txid is None else ", and nothing was changed by this request"
         if is_closed:
             return Unavailable(f"this client was closed before a node answered{sure} ({each}); make a new one")
         if self._overloaded:

@@ -307,15 +307,17 @@ def test_an_outcome_that_comes_within_the_grace_is_learned(on_nodes: OnNodes) ->
 def test_a_refused_repetition_does_not_speak_for_the_first_request(
     on_nodes: OnNodes, code: str, error: type[Exception]
 ) -> None:
-    """Both calls are repeated after InDoubt, when the first decide may still commit."""
+    """These calls are made after InDoubt, when the first request may still commit."""
 
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:
-            node.answers["decide"] = node.answers["resolve"] = RpcError(code, "not now")
+            node.answers.update(dict.fromkeys(("decide", "resolve", "submit"), RpcError(code, "not now")))
         with pytest.raises(error, match="nothing was changed by this request"):
             await client.decide(TxId.new(), COMMIT, ["a"], timeout=0.05)
         with pytest.raises(error, match="nothing was changed by this request"):
             await client.resolve(TxId.new(), timeout=0.05)
+        with pytest.raises(error, match="nothing was changed by this request"):
+            await client.submit({"a": 1}, txid=TxId.new(), timeout=0.05)
 
     on_nodes(script)
 
