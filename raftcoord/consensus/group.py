@@ -178,8 +178,9 @@ class Group:
     def propose(self, command: Command, deadline: float, done: Done) -> None:
         """See ``Proposals.propose``.
 
-        A lowered horizon is safe only in the term of the leader that computed it. A later leader may have answered
-        FORGOTTEN for txids above it. That answer needs a read barrier, so it cannot overtake an entry of an earlier term.
+        A lowered horizon is above the txids that exist when the leader computes it. A later txid must not be answered
+        with FORGOTTEN before the command is applied, so no later read barrier may overtake the command in the log.
+        Therefore the leader appends it before the entries that peers forwarded, and in this term or never.
         """
         self.proposals.propose(command, deadline, done, self.raft.term if type(command) is Lower else None)
 
@@ -267,6 +268,7 @@ class Group:
         if self._leaving and self.raft.is_leader:
             self.raft.resign(now, self._leaving)
         forwards = self._place()
+        self._append_forwarded()  # after this node's own proposals; see ``propose``
         ready = self.raft.step(now, congested)
         return ready._replace(at_once=forwards + ready.at_once) if forwards else ready
 
@@ -363,7 +365,6 @@ class Group:
 
     def _place(self) -> list[tuple[int, Message]]:
         """Hand every batch to the current leader, unless that leader already got it over this connection."""
-        self._append_forwarded()
         leader = self.reachable_leader
         if leader is None or (self._leaving and self.raft.is_leader):
             return []

@@ -5,7 +5,7 @@ Everything that is proposed between two steps gathers in a batch. When a leader 
 exception is a command that was proposed for one term only.
 
 Each proposal gets exactly one answer: the results of its commands or, at its deadline, an error that says whether it was handed
-to a leader (hazard H14): Unavailable if not, else NotKnown.
+to a leader (hazard H14): Unavailable if not, NotKnown if it may have been.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 A request is a generator. It looks at the ledger as this node has applied it:
 
-    recorded, or older than the horizon   final: any node answers at once
+    recorded                              final: any node answers at once
+    absent, and older than the horizon    FORGOTTEN after a read barrier, because the horizon may have been lowered
     absent                                proves nothing before a read barrier (Confirm); then it looks again
     absent, and the caller uses resolve   it proposes ABORT (Propose) and returns the ledger's answer
     absent, and in the gap                no node gives an outcome until an operator has recorded one (tables/gap.py)

@@ -358,10 +358,7 @@ class RequestHandlers:
         question = repairs.lower_horizon(
             agreement, agreement.clock_offsets(), who, after_ms, self._env.wall_ms(), self._clocks
         )
-        # The new horizon is computed from the time now. If it reached the log much later, txids above it could have
-        # been answered with FORGOTTEN by then. Group.propose keeps it from the leaders of later terms.
-        timeout_ms = min(self._bounds.question_ms, self._clocks.spread_ms_max)
-        self._ask(question, _mapped(lambda made: dict(made._asdict()), answer), timeout_ms)
+        self._ask(question, _mapped(lambda made: dict(made._asdict()), answer))
 
     def _participants(self, request: operations.ParticipantListing, caller: Caller, answer: OnAnswer) -> None:
         portion = listings.Portion[ParticipantRow](ParticipantRow._asdict, self._bounds.listing_bytes_max)

@@ -228,18 +228,38 @@ def test_a_stopping_replica_tells_apart_what_was_attempted() -> None:
 # -- leaders come and go ----------------------------------------------------------------------------------------------
 
 
+def move_the_horizon(world: World, leader: int, txid: TxId) -> Lower:
+    """Move the horizon a day past ``txid``. Returns the command that lowers it to ``txid``."""
+    moved_ms = txid.ms + 86_400_000
+    world.propose(leader, Retire(moved_ms))
+    world.until(lambda: world.settled(world.running) and world.replica(leader).ledger.horizon_ms == moved_ms)
+    return Lower(moved_ms, txid.ms, "anna", 0)
+
+
+def test_a_later_barrier_of_a_follower_does_not_overtake_a_lowered_horizon() -> None:
+    """If the leader was paused before its step, the barrier can be for a txid above the new horizon."""
+    world = World()
+    leader, txid = world.elect(), world.txid()
+    follower = next(n for n in world.running if n != leader)
+    world.propose(leader, move_the_horizon(world, leader, txid))
+    told: list[State] = []
+    replica = world.replica(follower)
+    replica.barrier(world.now + 5.0, lambda _: told.append(replica.ledger.state(txid)))
+    world.turn(follower)
+    world.deliver_all(follower, leader)
+    world.until(lambda: told and world.settled(world.running))
+    assert told == [replica.ledger.state(txid)] == [State.UNDECIDED]
+
+
 @pytest.mark.parametrize("shares_a_step", [False, True])
 def test_a_deposed_leader_does_not_hand_over_a_lowered_horizon(shares_a_step: bool) -> None:
     """The next leader may have answered FORGOTTEN for txids above that horizon."""
     world = World()
-    old = world.elect()
-    txid = world.txid()
-    moved_ms = txid.ms + 86_400_000
-    world.propose(old, Retire(moved_ms))
-    world.until(lambda: world.settled(world.running) and world.replica(old).ledger.horizon_ms == moved_ms)
+    old, txid = world.elect(), world.txid()
+    lower = move_the_horizon(world, old, txid)
     world.isolate(old)
     others = [world.barrier(old, wait=60.0)] if shares_a_step else []
-    lowering = world.propose(old, Lower(moved_ms, txid.ms, "anna", 0), wait=10.0)
+    lowering = world.propose(old, lower, wait=10.0)
     others += [world.barrier(old, wait=60.0)] if shares_a_step else []
     world.until(lambda: world.leader not in (None, old))
     world.heal()
