@@ -102,7 +102,8 @@ class NodeChecks:
 
     def copied(self, name: str, replica: Group) -> None:
         """A ledger copy has replaced the log. The entries that would have answered open proposals may be part of the copy."""
-        self._unplaced[name] = {batch.entry for batch in replica.proposals.flying.values()}
+        flying = replica.proposals.flying.values()
+        self._unplaced[name] = {batch.entry for batch in flying if batch.only_term is None}
         self._place.pop(name, None)
 
     def heard(self, name: str, sender: int, message: dict[str, Any]) -> None:

@@ -26,6 +26,7 @@ FOUND = {
     1305889715: "the same: a slow disk reported its error after the last fault, and nobody started the node again",
     20000082: "the same: nobody started a participant again whose disk failed while it joined the cluster",
     46002026: "tests/consensus/test_group.py::test_a_deposed_leader_does_not_hand_over_a_lowered_horizon",
+    48000739: "an alarm of the simulator's own: it expected a lowered horizon to be handed over again after a copy",
 }
 
 
