@@ -73,7 +73,8 @@ class Clocks:
         """How far that peer's clock is ahead of ours (ms), or None without a valid measurement.
 
         The time since the measurement is added to what the clock showed. So if our own clock is set to another time,
-        all offsets change. A message that took long makes the peer's clock look late, never early.
+        all offsets change. A delayed message makes the peer's clock look late by the delay. If that clock was set back
+        meanwhile, the offset describes its former setting until the next heartbeat arrives.
         """
         at, showed_ms = self._heard.get(name, (-math.inf, 0))
         age_s = self._now() - at

@@ -16,7 +16,8 @@ import os
 import random
 import zlib
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftcoord.sim.loop import Process, SimLoop
@@ -27,12 +28,17 @@ if TYPE_CHECKING:
 LATENCY_S_MIN: Final = 0.0001
 KEEPALIVE_S: Final = 25.0
 """The time until the kernel notices that the other machine has silently gone (s)."""
+_LATE_S: Final = 0.01
+"""Data counts as late if it is read this long after it was sent (s)."""
 
 
 class Pipe:
-    """One direction of a connection. ``held``: data that a clogged link holds back."""
+    """One direction of a connection.
 
-    __slots__ = ("dst", "held", "held_bytes", "last_at", "src")
+    ``held``: data that a clogged link holds back. ``sent_at``: the time of each write that the other end has not read yet.
+    """
+
+    __slots__ = ("dst", "held", "held_bytes", "last_at", "sent_at", "src")
 
     def __init__(self, src: str, dst: str) -> None:
         self.src = src
@@ -40,6 +46,7 @@ class Pipe:
         self.held: deque[tuple[End, bytes | None]] = deque()
         self.held_bytes = 0
         self.last_at = 0.0
+        self.sent_at: deque[float] = deque()
 
 
 class End(asyncio.Transport):
@@ -114,6 +121,7 @@ class End(asyncio.Transport):
         elif self._unread is not None:
             self._unread.append(data)
         elif data is not None:
+            self._network.read(self.other.out)
             self.protocol.data_received(data)
         elif not self.protocol.eof_received():
             self.close()
@@ -193,6 +201,7 @@ class Network:
         self._clogged: Counter[tuple[str, str]] = Counter()  # how often each link is clogged
         self._waiting: dict[tuple[str, str], list[Pipe]] = {}
         self._syns: dict[tuple[str, str], list[Callable[[], None]]] = {}
+        self._late: list[tuple[float, float, Pipe]] = []  # (when it was read, when it was sent, where)
         loop.network = self
 
     # -- connecting ----------------------------------------------------------------------------------------------------
@@ -272,6 +281,7 @@ class Network:
     def send(self, end: End, data: bytes | None) -> None:
         """Send data, or the end of the stream (None)."""
         pipe = end.out
+        pipe.sent_at.append(self._loop.now)
         if pipe.held or (pipe.src, pipe.dst) in self._clogged:
             if not pipe.held:
                 self._waiting.setdefault((pipe.src, pipe.dst), []).append(pipe)
@@ -293,6 +303,17 @@ class Network:
         if data is not None:
             self.digest = zlib.crc32(data, self.digest ^ int(self._loop.now * 1e6) & 0xFFFFFFFF)
         process.call(end.received, data)
+
+    def read(self, pipe: Pipe) -> None:
+        """A process reads the oldest data of that pipe."""
+        sent_at = pipe.sent_at.popleft()
+        if self._loop.now - sent_at > _LATE_S:
+            self._late.append((self._loop.now, sent_at, pipe))
+
+    def sent_since(self, src: str, readers: Container[str], read_since: float) -> float:
+        """When ``src`` sent the oldest late data that one of ``readers`` has read since that time. At most ``read_since``."""
+        recent = takewhile(lambda late: late[0] >= read_since, reversed(self._late))
+        return min([read_since, *(sent_at for _, sent_at, pipe in recent if pipe.src == src and pipe.dst in readers)])
 
     # -- faults --------------------------------------------------------------------------------------------------------
 

@@ -272,11 +272,15 @@ class World:
         machine.offset_ms = offset_ms
 
     def clocks(self, within_s: float) -> list[int]:
-        """The latest time that the clock of each node has shown within that time (ms), whether its process was running or not."""
+        """The latest time that the clock of each node has shown within that time (ms), whether its process was running or not.
+
+        An earlier setting of a clock also counts if another node has read a message of that period within that time.
+        """
         found = []
         for name in self.nodes:
             machine = self.machines[name]
-            recent = [ahead_ms for until, ahead_ms in machine.were_ms if self.loop.now - until <= within_s]
+            since = self.network.sent_since(name, self.nodes, self.loop.now - within_s)
+            recent = [ahead_ms for until, ahead_ms in machine.were_ms if until >= since]
             found.append(self._true_ms(machine) + max([machine.offset_ms, *recent]))
         return found
 

@@ -69,3 +69,19 @@ def test_the_end_of_the_faults_heals_a_link_whoever_holds_it() -> None:
     line.network.unclog_all()
     line.pass_time()
     assert line.ear.heard == b"x"
+
+
+def test_the_network_knows_when_late_data_was_sent() -> None:
+    line = Line()
+    line.say(b"x")
+    line.network.clog("a", "b")
+    sent_at = line.loop.now
+    line.say(b"y")
+    released_at = line.loop.now
+    assert line.network.sent_since("a", ["b"], released_at) == released_at
+    line.network.unclog("a", "b")
+    line.pass_time()
+    assert line.network.sent_since("a", ["b"], released_at) == sent_at
+    assert line.network.sent_since("a", ["c"], released_at) == released_at
+    assert line.network.sent_since("b", ["a", "b"], released_at) == released_at
+    assert line.network.sent_since("a", ["b"], released_at + 0.5) == released_at + 0.5

@@ -27,6 +27,8 @@ FOUND = {
     20000082: "the same: nobody started a participant again whose disk failed while it joined the cluster",
     46002026: "tests/consensus/test_group.py::test_a_deposed_leader_does_not_hand_over_a_lowered_horizon",
     48000739: "an alarm of the simulator's own: it expected a lowered horizon to be handed over again after a copy",
+    49009705: "the same: it ignored that a delayed heartbeat reports a clock as it was before it was set back",
+    348507007: "the same",
 }
 
 
