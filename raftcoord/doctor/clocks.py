@@ -26,6 +26,7 @@ _LOWER: Final = (
     "correct the clocks first (the rows of each node); then run: raftcoord horizon lower --as NAME. It explains the "
     "consequences, and changes nothing until you confirm them"
 )
+_WAIT: Final = "wait until the clocks have reached it; it is too close to them to be lowered"
 
 
 class ClockOffset(NamedTuple):
@@ -118,7 +119,8 @@ def _horizon(ahead_ms: float, error_ms: float, retention_ms: int, horizon_ms: in
             f"it is {_long_span(ahead_ms)} ahead of the nodes' clocks: until then the nodes refuse every new txid, "
             "and finished transactions are forgotten at once. A majority of the clocks was wrong, or an older release ran"
         )
-        return Row(CLUSTER, HORIZON, Severity.ERROR, what, _LOWER)
+        lowest_ms = limits.ClockBounds.future_ms_max + limits.ClockBounds.spread_ms_max  # as in core/repairs.py
+        return Row(CLUSTER, HORIZON, Severity.ERROR, what, _LOWER if ahead_ms - error_ms > lowest_ms else _WAIT)
     early_ms = ahead_ms + retention_ms - error_ms
     if early_ms > limits.ClockBounds.spread_ms_max:
         kept = _long_span(retention_ms)

@@ -160,6 +160,12 @@ def test_a_horizon_in_the_future_is_found_though_the_clock_that_moved_it_is_stil
     assert "raftcoord horizon lower" in of_horizon(24 * HOUR_MS)[-1].fix
 
 
+def test_a_horizon_that_was_just_lowered_is_to_be_waited_for() -> None:
+    lowest_ms = limits.ClockBounds.future_ms_max + limits.ClockBounds.spread_ms_max
+    assert of_horizon(lowest_ms)[-1].fix.startswith("wait until")
+    assert "raftcoord horizon lower" in of_horizon(lowest_ms + 60_000)[-1].fix
+
+
 def test_different_retentions_are_reported() -> None:
     rows = of_horizon(-HOUR_MS, retentions=(HOUR_MS, HOUR_MS, 2 * HOUR_MS))
     row = of(rows, "node n3")
