@@ -50,6 +50,10 @@ class Machine:
         """Whether its process is running."""
         return self.process is not None and self.process.alive
 
+    def ahead_ms(self, since: float) -> int:
+        """The furthest that its wall clock has been ahead since that virtual time (ms)."""
+        return max([self.offset_ms, *(ahead_ms for until, ahead_ms in self.were_ms if until >= since)])
+
 
 @dataclass
 class Points:

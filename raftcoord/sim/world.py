@@ -276,13 +276,8 @@ class World:
 
         An earlier setting of a clock also counts if another node has read a message of that period within that time.
         """
-        found = []
-        for name in self.nodes:
-            machine = self.machines[name]
-            since = self.network.sent_since(name, self.nodes, self.loop.now - within_s)
-            recent = [ahead_ms for until, ahead_ms in machine.were_ms if until >= since]
-            found.append(self._true_ms(machine) + max([machine.offset_ms, *recent]))
-        return found
+        since = {name: self.network.sent_since(name, self.nodes, self.loop.now - within_s) for name in self.nodes}
+        return [self._true_ms(self.machines[name]) + self.machines[name].ahead_ms(at) for name, at in since.items()]
 
     def kill(self, name: str, *, power_cut: bool = False) -> bool:
         """End the process at once. ``power_cut``: unsynced data is lost, and the other machines get no notice."""
