@@ -252,7 +252,7 @@ def _outcome(txid: TxId, known: TxnStatus) -> Outcome:
     """The outcome of a settled transaction. Raises ForgottenTxid if it is neither COMMITTED nor ABORTED."""
     if known.state is State.FORGOTTEN:
         raise ForgottenTxid(
-            f"txid {txid} is older than what the cluster remembers: nothing was recorded, and what became of it before is not "
-            "known any more; use a new txid"
+            f"txid {txid} is older than what the cluster remembers: nothing was recorded, and an earlier outcome is no longer "
+            "known; use a new txid only if you know that it was not committed. If this txid is new, run raftcoord doctor"
         )
     return Outcome(txid, known.state is State.COMMITTED, known.reason, known.term, known.index, known.branch or None)

@@ -229,9 +229,10 @@ def lower_horizon(
     ahead_ms = _ahead_ms(offsets, clocks.spread_ms_max)
     horizon_ms = max(now_ms + ahead_ms + clocks.future_ms_max + clocks.spread_ms_max, after_ms + 1)
     if was_ms <= horizon_ms:
+        lowest = "the time given with --after" if horizon_ms == after_ms + 1 else "the lowest safe value"
         raise LocalProtocolError(
-            f"the horizon is at {was_ms} ms (Unix time), and {horizon_ms} is the lowest safe value, so there is "
-            "nothing to lower; nothing was changed"
+            f"the horizon is {(horizon_ms - was_ms) // 1000} s before {lowest}, so there is nothing to lower; "
+            "nothing was changed"
         )
     late_ms = max((each.txid.ms for each in applied.ledger.open_decisions() if each.txid.ms < was_ms), default=0)
     if late_ms >= horizon_ms:

@@ -322,6 +322,18 @@ def test_a_refused_repetition_does_not_speak_for_the_first_request(
     on_nodes(script)
 
 
+@pytest.mark.parametrize(("code", "error"), [("unavailable", Unavailable), ("overloaded", Overloaded)])
+def test_a_refused_request_without_a_txid_makes_no_claim(on_nodes: OnNodes, code: str, error: type[Exception]) -> None:
+    async def script(nodes: list[Clocked], client: AsyncClient) -> None:
+        for node in nodes:
+            node.answers["damages"] = RpcError(code, "not now")
+        with pytest.raises(error, match="not now") as raised:
+            await client.damages(timeout=0.05)
+        assert "nothing was changed" not in str(raised.value)
+
+    on_nodes(script)
+
+
 def test_overload_that_lasts_until_the_timeout_is_called_overload(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:

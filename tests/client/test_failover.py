@@ -523,7 +523,8 @@ def test_forgotten_is_an_answer_and_not_an_outcome(client_of: ClientOf) -> None:
                 assert not answer.final
             error = await caught(client.decide(txid, COMMIT))
             assert isinstance(error, LocalProtocolError)
-            assert "use a new txid" in str(error)
+            assert "use a new txid only if" in str(error)
+            assert "raftcoord doctor" in str(error)
             assert isinstance(await caught(client.submit({"bank-a": []}, txid=txid)), InDoubt)
 
     on_cluster(script)

@@ -75,6 +75,14 @@ async def test_a_horizon_that_is_not_ahead_stays(over_ms: int) -> None:
             assert "nothing to lower" in (await client.refused("lower_horizon", "anna", 0)).message
 
 
+async def test_a_refusal_names_the_given_time_if_that_is_the_cause() -> None:
+    async with serving_one() as served:
+        client = await Caller.of(served)
+        served.consensus.log.append(Retire(MOVED_MS))
+        error = await client.refused("lower_horizon", "anna", MOVED_MS + 60_000)
+        assert "the horizon is 60 s before the time given with --after" in error.message
+
+
 async def test_a_machine_whose_clock_was_ahead_is_taken_into_account() -> None:
     async with serving_one() as served:
         client, ahead = await Caller.of(served), new_txid(NOW_MS + DAY_MS)
