@@ -3,7 +3,8 @@
 Transactions older than the horizon are forgotten, and one wrong clock must not cause that. So the leader moves the horizon only
 while its clock agrees with a majority of the clocks, its own included, within ``spread_ms_max`` (ClockBounds). A peer's clock
 that was not measured within an election timeout does not agree. The horizon stays one retention behind the time that a majority
-of the clocks has reached, and moves by at most ``retire_step_ms_max`` (NodeBounds) per minute.
+of the clocks has reached, and moves by at most ``retire_step_ms_max`` (NodeBounds) per minute. A delayed heartbeat reports a
+clock as it was, so a wrong clock still counts until its last such heartbeat is an election timeout old.
 
 All nodes delete forgotten decisions at the same moment, and neither send nor answer anything while they do. So the horizon
 moves in small steps that forget few decisions each.

@@ -64,7 +64,7 @@ class Invariants(Branches):
         self.leaders: dict[int, str] = {}
         self.decisions_committed = 0
         self.retention_ms = limits.RETENTION_MS_DEFAULT
-        self.clocks: Callable[[], list[int]] = list
+        self.clocks: Callable[[str], list[int]] = lambda reader: []
         """The latest time that the clock of each node has shown recently (ms)."""
         self._majority = len(nodes) // 2 + 1
         self._replicas: dict[str, Group] = {}
@@ -152,7 +152,7 @@ class Invariants(Branches):
         if isinstance(command, Decide) and command.verdict is Verdict.ABORT:
             self.abort_names_all(name, command)
         if isinstance(command, Retire):
-            latest = sorted(self.clocks(), reverse=True)[self._majority - 1] - self.retention_ms + _CLOCK_SLACK_MS
+            latest = sorted(self.clocks(name), reverse=True)[self._majority - 1] - self.retention_ms + _CLOCK_SLACK_MS
             self.must(
                 command.before_ms <= latest,
                 "forgets",

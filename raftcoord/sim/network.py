@@ -16,7 +16,7 @@ import os
 import random
 import zlib
 from collections import Counter, deque
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -310,10 +310,10 @@ class Network:
         if self._loop.now - sent_at > _LATE_S:
             self._late.append((self._loop.now, sent_at, pipe))
 
-    def sent_since(self, src: str, readers: Container[str], read_since: float) -> float:
-        """When ``src`` sent the oldest late data that one of ``readers`` has read since that time. At most ``read_since``."""
+    def sent_since(self, src: str, dst: str, read_since: float) -> float:
+        """A lower bound for the time at which ``src`` sent the data that ``dst`` has read since ``read_since``."""
         recent = takewhile(lambda late: late[0] >= read_since, reversed(self._late))
-        return min([read_since, *(sent_at for _, sent_at, pipe in recent if pipe.src == src and pipe.dst in readers)])
+        return min([read_since - _LATE_S, *(at for _, at, pipe in recent if (pipe.src, pipe.dst) == (src, dst))])
 
     # -- faults --------------------------------------------------------------------------------------------------------
 

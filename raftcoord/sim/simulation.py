@@ -159,7 +159,7 @@ class Simulation:
         invariants.locking = frozenset(name for name, make in settings.participants.items() if make in (bank, vault))
         invariants.sagas = settings.sagas
         invariants.retention_ms = world.config.retention_ms
-        invariants.clocks = lambda: world.clocks(CLOCKS_WITHIN_S)
+        invariants.clocks = lambda reader: world.clocks(reader, CLOCKS_WITHIN_S)
         timing = world.config.timing
         election = (timing.election_ms_min / 1000, timing.election_ms_max / 1000)
         invariants.node_checks = NodeChecks(names, invariants.must, lambda: world.loop.now, election, chosen.node)

@@ -271,12 +271,13 @@ class World:
         self.ahead_max_ms = max(self.ahead_max_ms, offset_ms)
         machine.offset_ms = offset_ms
 
-    def clocks(self, within_s: float) -> list[int]:
-        """The latest time that the clock of each node has shown within that time (ms), whether its process was running or not.
+    def clocks(self, reader: str, within_s: float) -> list[int]:
+        """The latest time that ``reader`` may assume for the clock of each node (ms), whether that node is running or not.
 
-        An earlier setting of a clock also counts if another node has read a message of that period within that time.
+        An earlier setting counts if ``reader`` may have read a message of that period within ``within_s`` on its own clock.
         """
-        since = {name: self.network.sent_since(name, self.nodes, self.loop.now - within_s) for name in self.nodes}
+        read_since = self.loop.now - within_s / self.machines[reader].clock_rate
+        since = {name: self.network.sent_since(name, reader, read_since) for name in self.nodes}
         return [self._true_ms(self.machines[name]) + self.machines[name].ahead_ms(at) for name, at in since.items()]
 
     def kill(self, name: str, *, power_cut: bool = False) -> bool:
