@@ -104,7 +104,10 @@ TABLE: Final[dict[tuple[BranchState, Ask], Rule]] = {
 _REFUSALS: Final = {
     BranchState.COMMITTED: "is already committed here and never runs twice: use a new txid",
     BranchState.ABORTED: "is already aborted here and never runs again: use a new txid",
-    BranchState.EXPIRED: "is older than what this participant remembers, so it may have run already: use a new txid",
+    BranchState.EXPIRED: (
+        "is older than what this participant remembers, so it may have run already: use a new txid only if you know that "
+        "it has not"
+    ),
 }
 
 _NOT_PREPARED: Final = {

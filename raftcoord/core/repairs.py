@@ -227,13 +227,16 @@ def lower_horizon(
     """
     was_ms = applied.ledger.horizon_ms
     ahead_ms = _ahead_ms(offsets, clocks.spread_ms_max)
-    horizon_ms = max(now_ms + ahead_ms + clocks.future_ms_max + clocks.spread_ms_max, after_ms + 1)
+    lowest_ms = now_ms + ahead_ms + clocks.future_ms_max + clocks.spread_ms_max
+    horizon_ms = max(lowest_ms, after_ms + 1)
     if was_ms <= horizon_ms:
-        lowest = "the time given with --after" if horizon_ms == after_ms + 1 else "the lowest safe value"
-        raise LocalProtocolError(
-            f"the horizon is {(horizon_ms - was_ms) // 1000} s before {lowest}, so there is nothing to lower; "
-            "nothing was changed"
-        )
+        if was_ms <= now_ms:
+            why = "is not in the future"
+        elif was_ms <= lowest_ms:
+            why = f"cannot be closer to the clocks, which reach it within {(was_ms - now_ms) // 1000 + 1} s"
+        else:
+            why = "is not later than the time given with --after"
+        raise LocalProtocolError(f"the horizon {why}, so there is nothing to lower; nothing was changed")
     late_ms = max((each.txid.ms for each in applied.ledger.open_decisions() if each.txid.ms < was_ms), default=0)
     if late_ms >= horizon_ms:
         raise LocalProtocolError(

@@ -24,7 +24,7 @@ HORIZON: Final = "horizon"
 RETENTION: Final = "retention"
 _LOWER: Final = (
     "correct the clocks first (the rows of each node); then run: raftcoord horizon lower --as NAME. It explains the "
-    "consequences, and changes nothing until you confirm them"
+    "consequences, and changes nothing until you confirm them. If it was already lowered with --after, wait instead"
 )
 _WAIT: Final = "wait until the clocks have reached it; it is too close to them to be lowered"
 
@@ -142,4 +142,4 @@ def _retentions(told: Mapping[str, int], here_ms: int) -> Iterator[Row]:
 
 def _long_span(ms: float) -> str:
     hours = ms / 3_600_000
-    return f"{hours:.1f} h" if hours >= 1 else f"{ms / 60_000:.0f} min"
+    return f"{hours:.1f} h" if hours >= 1 else _span(ms)

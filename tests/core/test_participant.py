@@ -85,3 +85,4 @@ def test_every_refusal_names_the_transaction_and_the_next_step() -> None:
     for text in texts:
         assert str(txid) in text
         assert "use a new txid" in text or "raftcoord txn show" in text
+    assert "only if you know" in participant.refusal(BranchState.EXPIRED, txid)

@@ -75,12 +75,21 @@ async def test_a_horizon_that_is_not_ahead_stays(over_ms: int) -> None:
             assert "nothing to lower" in (await client.refused("lower_horizon", "anna", 0)).message
 
 
-async def test_a_refusal_names_the_given_time_if_that_is_the_cause() -> None:
+@pytest.mark.parametrize(
+    ("horizon_ms", "why"),
+    [
+        (0, "is not in the future"),
+        (NOW_MS - DAY_MS, "is not in the future"),
+        (NOW_MS + 59_500, "which reach it within 60 s"),
+        (MOVED_MS, "the time given with --after"),
+    ],
+)
+async def test_a_refusal_says_why_there_is_nothing_to_lower(horizon_ms: int, why: str) -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
-        served.consensus.log.append(Retire(MOVED_MS))
-        error = await client.refused("lower_horizon", "anna", MOVED_MS + 60_000)
-        assert "the horizon is 60 s before the time given with --after" in error.message
+        if horizon_ms:
+            served.consensus.log.append(Retire(horizon_ms))
+        assert why in (await client.refused("lower_horizon", "anna", MOVED_MS + 60_000)).message
 
 
 async def test_a_machine_whose_clock_was_ahead_is_taken_into_account() -> None:
