@@ -125,14 +125,15 @@ def lower(who: str, after: object, say: str, why: str, config: Config, output: O
     if say != SENTENCE:
         raise click.UsageError(
             "every txid that was made until now, and in the next six minutes, is refused permanently, and forgotten outcomes "
-            f"stay forgotten. To confirm, add: --say '{SENTENCE}'"
+            "stay forgotten. If the clock of a machine with programs was ahead, give the latest time that it showed with "
+            f"--after, or its transactions could run twice. To confirm, add: --say '{SENTENCE}'"
         )
     after_ms = int(after.timestamp() * 1000) if isinstance(after, datetime) else 0
     with connect(config, "horizon") as client:
         found = client.lower_horizon(who, after_ms=after_ms, why=why)
     output.result(
         found,
-        f"the horizon was lowered from {when(found['was_ms'])} to {when(found['horizon_ms'])}; later txids are accepted",
+        f"the horizon was lowered from {when(found['was_ms'])} to {when(found['horizon_ms'])}; new txids are refused until then",
     )
 
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 from raftcoord import limits
 from raftcoord.api import operations
 from raftcoord.api.operations import Operation
+from raftcoord.api.times import clock_text
 from raftcoord.core.machine import Ledger
 from raftcoord.core.tables.acts import Acts
 from raftcoord.core.tables.gap import Fill
@@ -49,6 +50,11 @@ def _replaced(asked: Any, done: Any, _: Ledger) -> str:
     return f"state of participant {asked.name} replaced: {done['before']} by {done['identity']}" if is_own else ""
 
 
+def _lowered(asked: Any, done: Any, _: Ledger) -> str:
+    after = f", with --after {clock_text(asked.after_ms)}" if asked.after_ms else ""
+    return f"horizon lowered from {clock_text(done['was_ms'])} to {clock_text(done['horizon_ms'])}{after}"
+
+
 def _raised(_: Any, done: Any, ledger: Ledger) -> str:
     was, version = done["was"], done["version"]
     return f"version of the cluster raised from {was} to {version}" if was < version else ""
@@ -66,7 +72,7 @@ _ACTS: Final[Mapping[Operation[Any, Any], Callable[[Any, Any, Ledger], str]]] = 
     operations.CLOSE: _closed,
     operations.RECORD_OUTCOME: _recorded,
     operations.CHANGE_MEMBERS: _members_changed,
-    operations.LOWER_HORIZON: lambda _, done, __: f"horizon lowered from {done['was_ms']} to {done['horizon_ms']} ms",
+    operations.LOWER_HORIZON: _lowered,
     operations.RAISE_VERSION: _raised,
     operations.REPLACE_PARTICIPANT: _replaced,
     operations.FORGET_PARTICIPANT: lambda asked, *_: f"participant {asked.name} forgotten",

@@ -51,7 +51,9 @@ def test_a_horizon_in_the_future_is_found_and_lowered(shell: Shell) -> None:
     assert horizon_ms(shell) > now_ms() + DAY_MS
     wrong = [row for row in shell.json("doctor", code=2)["rows"] if row["verdict"] == "error"]
     assert [(row["check"], "raftcoord horizon lower --as NAME" in row["fix"]) for row in wrong] == [("horizon", True)]
-    assert f"--say '{SENTENCE}'" in shell.refusal("horizon", "lower", "--as", "anna")
+    refusal = shell.refusal("horizon", "lower", "--as", "anna")
+    assert f"--say '{SENTENCE}'" in refusal
+    assert "--after" in refusal
     before = now_ms()
     found = shell.json("horizon", "lower", "--as", "anna", "--say", SENTENCE)
     beyond_ms = limits.ClockBounds.future_ms_max + limits.ClockBounds.spread_ms_max

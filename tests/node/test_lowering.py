@@ -9,6 +9,8 @@ import pytest
 from node.local_consensus import Log
 from node.world import NOW_MS, Caller, Clock, Served, new_txid, serving, serving_one
 from raftcoord import limits
+from raftcoord.api.times import clock_text
+from raftcoord.core.tables.acts import OperatorAct
 from raftcoord.core.tables.horizon import LOWERED, Lower, Retire
 from raftcoord.types import NodeName, State, TxId, Verdict
 
@@ -101,6 +103,8 @@ async def test_a_machine_whose_clock_was_ahead_is_taken_into_account() -> None:
         assert f"a clock that showed {ahead.ms} ms" in error.message
         assert (await ask(served, client, ahead.ms))["horizon_ms"] == ahead.ms + 1
         assert await client.outcome(ahead) is State.COMMITTED
+        (act,) = served.proposed(OperatorAct)
+        assert act.what.endswith(f"to {clock_text(ahead.ms + 1)}, with --after {clock_text(ahead.ms)}")
 
 
 async def test_only_the_leader_lowers_it() -> None:
