@@ -7,6 +7,7 @@ Nothing may be taken out of it. A release adds its own: ``python tests/releases/
 from __future__ import annotations
 
 import copy
+import enum
 import importlib
 import inspect
 import json
@@ -103,6 +104,8 @@ def test_every_public_name_is_still_there_with_its_parameters(release: str) -> N
             found = attrgetter(path)(importlib.import_module(module))
         except (ImportError, AttributeError):
             lost[name] = "the name is gone: keep it, as another name of what has taken its place"
+            continue
+        if isinstance(found, enum.EnumType):  # its parameters are those of Python, and differ between its versions
             continue
         if gone := set(given.split()) - set(_parameters(found)):
             lost[name] = f"programs name these parameters: {', '.join(gone)}"
