@@ -311,13 +311,14 @@ async def start_interruptibly(cluster: DrillCluster, name: str) -> None:
     """Start a node, which may read its data for minutes. If this is cancelled, it kills the node instead of waiting."""
     starting = asyncio.ensure_future(cluster.start(name))
     try:
-        await asyncio.shield(starting)
+        await asyncio.wait([starting])  # not shield, which logs the error of the killed start in Python 3.14
     except asyncio.CancelledError:
         while not starting.done():
             await cluster.kill(name)
             await asyncio.wait([starting], timeout=_KILL_AGAIN_S)
         starting.exception()  # it was killed, so it did not start
         raise
+    starting.result()
 
 
 class PauseWatch:
