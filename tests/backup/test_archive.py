@@ -421,15 +421,18 @@ def test_missing_access_to_the_data_names_the_right_account(
     command: list[str], config: Config, backup: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """root can read everything, so the test raises the error itself."""
-    stat = Path.stat
 
-    def refusing(path: Path, **options: Any) -> Any:
-        if config.node("n1").data_dir.name in path.parts:
-            raise PermissionError(13, "Permission denied", str(path))
-        return stat(path, **options)
+    def refusing(method: Any) -> Any:
+        def call(path: Path, **options: Any) -> Any:
+            if config.node("n1").data_dir.name in path.parts:
+                raise PermissionError(13, "Permission denied", str(path))
+            return method(path, **options)
+
+        return call
 
     monkeypatch.chdir(backup.parent)
-    monkeypatch.setattr(Path, "stat", refusing)
+    for name in ("stat", "iterdir"):  # in Python 3.14, exists() no longer calls stat()
+        monkeypatch.setattr(Path, name, refusing(getattr(Path, name)))
     done = CliRunner().invoke(main, command)
     assert "Permission denied" in done.output or "use the account" in done.output
     assert "bug in raftcoord" not in done.output

@@ -175,7 +175,10 @@ def test_damage_that_sqlite_has_written_anew_is_not_taken_for_what_was_written(t
     db.close()
     db = opened(tmp_path)
     node_db = (tmp_path / "node.db").read_bytes()
-    flip(tmp_path / "node.db", node_db.index(txid(100)) + len(txid(100)) - 1, 6)
+    row = node_db.index(txid(100))
+    while node_db[row - row % PAGE_BYTES] != 10:  # not a leaf: without secure_delete, a split page keeps its old bytes
+        row = node_db.index(txid(100), row + 1)
+    flip(tmp_path / "node.db", row + len(txid(100)) - 1, 6)
     db.write(write(changes=puts(decision(101, outstanding=()))))
     assert db.decision(txid(100)) is None, "SQLite had the page in memory"
     db.close()
