@@ -94,12 +94,13 @@ async def in_thread(work: Callable[[threading.Event], T]) -> T:
     stop = threading.Event()
     working = asyncio.ensure_future(asyncio.to_thread(work, stop))
     try:
-        return await asyncio.shield(working)
+        await asyncio.wait((working,))  # not shield, which logs a later error in Python 3.14
     except asyncio.CancelledError:
         stop.set()
         with contextlib.suppress(Exception):
             await working
         raise
+    return working.result()
 
 
 async def _interruptible(work: Coroutine[Any, Any, T]) -> T:

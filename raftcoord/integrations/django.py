@@ -364,11 +364,12 @@ async def in_thread(act: Callable[..., _T], *arguments: Any) -> _T:
     """Run ``act`` in the thread of the request's asynchronous queries. A cancellation waits until it has finished."""
     acting = asyncio.ensure_future(sync_to_async(act, thread_sensitive=True)(*arguments))
     try:
-        return await asyncio.shield(acting)
+        await asyncio.wait((acting,))  # not shield, which logs a later error in Python 3.14
     except asyncio.CancelledError:
         await asyncio.wait((acting,))
         _ = acting.cancelled() or acting.exception()  # read it, or asyncio logs a warning
         raise
+    return acting.result()
 
 
 def _run(hooks: list[tuple[Any, list[Any]]]) -> None:
