@@ -44,6 +44,11 @@ class ClockBounds:
     spread_ms_max: int = 60 * 1000
     """How much the clocks of a majority may differ (ms) for the leader to move the horizon."""
 
+    @property
+    def used_ahead_ms_max(self) -> int:
+        """How far ahead of the clocks a used txid may lie (ms). A horizon cannot be lowered below that."""
+        return self.future_ms_max + self.spread_ms_max
+
 
 # -- the wire -----------------------------------------------------------------------------------------------------
 CLIENT_FRAME_BYTES_MAX: Final = 2 << 20

@@ -227,7 +227,7 @@ def lower_horizon(
     """
     was_ms = applied.ledger.horizon_ms
     ahead_ms = _ahead_ms(offsets, clocks.spread_ms_max)
-    lowest_ms = now_ms + ahead_ms + clocks.future_ms_max + clocks.spread_ms_max
+    lowest_ms = now_ms + ahead_ms + clocks.used_ahead_ms_max
     horizon_ms = max(lowest_ms, after_ms + 1)
     if was_ms <= horizon_ms:
         if was_ms <= now_ms:

@@ -120,7 +120,7 @@ def _horizon(ahead_ms: float, error_ms: float, retention_ms: int, horizon_ms: in
             f"it is {_long_span(ahead_ms)} ahead of the nodes' clocks: until then the nodes refuse every new txid, "
             "and finished transactions are forgotten at once. A majority of the clocks was wrong, or an older release ran"
         )
-        lowest_ms = limits.ClockBounds.future_ms_max + limits.ClockBounds.spread_ms_max  # as in core/repairs.py
+        lowest_ms = limits.ClockBounds().used_ahead_ms_max
         return Row(CLUSTER, HORIZON, Severity.ERROR, what, _LOWER if ahead_ms - error_ms > lowest_ms else _WAIT)
     early_ms = ahead_ms + retention_ms - error_ms
     if early_ms > limits.ClockBounds.spread_ms_max:

@@ -46,8 +46,10 @@ from raftcoord.types import State, TxId, Verdict
 _ANCHOR_TERM: Final = 0
 
 CLOCKS_WITHIN_S: Final = 0.6
+"""How long a node trusts a peer's clock after it has read a heartbeat (s). The heartbeat may have been sent much earlier."""
+
 _CLOCK_SLACK_MS: Final = 100
-"""A clock may have been set back after a node heard it, up to an election timeout ago (s), and clocks drift meanwhile (ms)."""
+"""How much clocks drift in that time (ms)."""
 
 
 class Invariants(Branches):
@@ -65,7 +67,7 @@ class Invariants(Branches):
         self.decisions_committed = 0
         self.retention_ms = limits.RETENTION_MS_DEFAULT
         self.clocks: Callable[[str], list[int]] = lambda reader: []
-        """The latest time that the clock of each node has shown recently (ms)."""
+        """The latest time that the given node may assume for the clock of each node (ms). See ``World.clocks``."""
         self._majority = len(nodes) // 2 + 1
         self._replicas: dict[str, Group] = {}
         self._ids: dict[int, str] = {}
