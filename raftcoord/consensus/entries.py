@@ -7,12 +7,12 @@ entries are kept until they are applied, so each one is decoded once.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple, NoReturn
 
 from raftcoord import limits
 from raftcoord.consensus.engine import MEMBERS, NO_OP, REGULAR, CurrentMembers, Log, NewEntries
-from raftcoord.consensus.proposals import Batch
+from raftcoord.consensus.proposals import Batch, Proposals
 from raftcoord.core.commands import Sealed, open_entry
 from raftcoord.core.tables.decisions import plain_decides
 from raftcoord.core.tables.members import Members, decode, follows
@@ -45,13 +45,11 @@ def acceptable(entry: bytes, horizon_ms_max: int = limits.TIME_MS_MAX) -> Sequen
     return _commands(_open(entry), horizon_ms_max)
 
 
-def decode_received(
-    data: bytes, name: tuple[int, int], flying: Mapping[int, Batch], horizon_ms_max: int
-) -> DecodedEntry | None:
+def decode_received(data: bytes, own: Proposals, horizon_ms_max: int) -> DecodedEntry | None:
     """Decode an entry from the leader. Returns None if it has no commands. Raises RemoteProtocolError if it must not be
     appended.
 
-    ``name``: this node's id and boot number. ``flying``: its batches that wait for their entry, by sequence number.
+    ``own``: this node's proposals.
     """
     if data == NO_OP or data[:1] == MEMBERS:  # ``DecodedEntries.open`` checks the members
         return None
@@ -59,7 +57,7 @@ def decode_received(
         _refuse("an entry of an unknown kind")
     entry = data[1:]
     sealed = _open(entry)
-    batch = flying.get(sealed.seq) if (sealed.origin, sealed.boot) == name else None
+    batch = own.batch_of(sealed)
     if batch is None:  # from another node, or a repeated one of ours that is already answered
         return DecodedEntry(data, _commands(sealed, horizon_ms_max), None)
     if batch.entry != entry:
@@ -67,12 +65,12 @@ def decode_received(
     return DecodedEntry(data, batch.commands, batch)
 
 
-def decode_logged(data: bytes, name: tuple[int, int], flying: Mapping[int, Batch]) -> DecodedEntry:
+def decode_logged(data: bytes, own: Proposals) -> DecodedEntry:
     """Decode an entry that was in the log when this node started, or that was not kept. Raises Halt if it cannot be
     applied.
     """
     sealed = open_entry(data[1:])
-    batch = flying.get(sealed.seq) if (sealed.origin, sealed.boot) == name else None
+    batch = own.batch_of(sealed)
     if batch is None:
         return DecodedEntry(data, sealed.commands(), None)
     check(batch.entry == data[1:], "the log has a different entry with the name of one that this node proposed")
@@ -94,8 +92,7 @@ class DecodedEntries:
     def open(
         self,
         new_entries: NewEntries,
-        name: tuple[int, int],
-        flying: Mapping[int, Batch],
+        own: Proposals,
         horizon_ms_max: int,
         members_before: Callable[[int], Members | None],
     ) -> list[tuple[int, int, Members]]:
@@ -107,7 +104,7 @@ class DecodedEntries:
         sets: list[tuple[int, int, Members]] = []
         before = members_before(new_entries.entries[0][1]) if new_entries.fits else None
         for data, index, term in new_entries.entries:
-            entry = decode_received(data, name, flying, horizon_ms_max)
+            entry = decode_received(data, own, horizon_ms_max)
             if entry is not None:
                 self.put(index, entry)
             elif data[:1] == MEMBERS:

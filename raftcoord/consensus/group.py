@@ -241,8 +241,7 @@ class Group:
         if not new_entries.entries:
             self.raft.receive(sender, message, now)
             return
-        name = (self.node, self.boot)
-        sets = self._decoded.open(new_entries, name, self.proposals.flying, self._horizon_ms_max(), self._sets.before)
+        sets = self._decoded.open(new_entries, self.proposals, self._horizon_ms_max(), self._sets.before)
         self.raft.receive(sender, message, now)
         self._follow_log(sets)
 
@@ -408,7 +407,7 @@ class Group:
                 )
 
     def _apply_entry(self, data: bytes, term: int, index: int) -> None:
-        entry = self._decoded.take(index, data) or decode_logged(data, (self.node, self.boot), self.proposals.flying)
+        entry = self._decoded.take(index, data) or decode_logged(data, self.proposals)
         results = self.ledger.apply_all(entry.commands, term, index)
         if entry.batch is not None:
             self.proposals.applied(entry.batch, results, term, index)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord.core.commands import encode_command, encode_entry
+from raftcoord.core.commands import Sealed, encode_command, encode_entry
 from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import LocalProtocolError, NotKnown, Overloaded, RaftcoordError, Unavailable, check
@@ -49,10 +49,12 @@ class Batch:
     count: int = 0
     size: int = 0
     deadline: float = NEVER
+    proposer: tuple[int, int] = (0, 0)
+    """(origin, boot) in the name of the entry."""
     seq: int = 0
     entry: bytes = b""
     commands: list[Command] = field(default_factory=list)
-    """Set, as ``seq`` and ``entry``, when the batch becomes an entry."""
+    """Set, as ``proposer``, ``seq`` and ``entry``, when the batch becomes an entry."""
     only_term: int | None = None
     """If set, only the leader of that term gets the batch."""
 
@@ -170,7 +172,7 @@ class Proposals:
         """
         for batch in self.gathering:
             self._seq += 1
-            batch.seq = self._seq
+            batch.proposer, batch.seq = (origin, boot), self._seq
             batch.commands = [command for each in batch.proposals for command in each.commands]
             encoded = [each.encoded for each in batch.proposals]
             batch.entry = encode_entry(origin, boot, batch.seq, encoded, batch.count)
@@ -196,6 +198,14 @@ class Proposals:
         self.earliest = waiting.earliest
 
     # -- answering ------------------------------------------------------------------------------------------------
+
+    def batch_of(self, entry: Sealed) -> Batch | None:
+        """The batch that waits for ``entry``, or None.
+
+        The node's current id is not compared: a joining node proposes before its log has reached the entry with its id.
+        """
+        batch = self.flying.get(entry.seq)
+        return batch if batch is not None and batch.proposer == (entry.origin, entry.boot) else None
 
     def applied(self, batch: Batch, results: Sequence[Result], term: int, index: int) -> None:
         """The entry of ``batch`` was applied at (term, index): answer its proposals, unless all were answered before."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from shelf import Shelf
 from test_world import TINY, Storm, tiny
 from world import Disk, Host, World, founding, identity
 
@@ -226,3 +227,28 @@ def test_a_mistake_is_found_by_the_storms(plant: str, monkeypatch: pytest.Monkey
 
     with pytest.raises((AssertionError, RaftcoordError)):
         storms()
+
+
+def test_a_node_answers_what_it_proposed_before_its_log_gave_it_an_id() -> None:
+    world = GrowingWorld(3, 0)
+    leader = world.elect()
+    group = world.replica(leader)
+    four = founding(3).confirmed().added(NodeName("n4"), identity(4), "", "")
+    for members in (founding(3).confirmed(), four):
+        group.change_members(members, world.now + 9, lambda _: None)
+        world.decide(leader)
+        world.until(lambda: group.raft.may_change_members)
+    world.note(four)
+    # After a restart, the new node has an earlier set of members. The entry that adds it is in a later message.
+    world.hosts[4] = Host(4, Disk(tables=Shelf(members=founding(3))))
+    world.start(4)
+    joining, txid = world.replica(4), world.decide(4)
+    world.turn(leader)
+    world.deliver(leader, 4)
+    world.turn(4)
+    assert joining.proposals.flying
+    assert joining.node == 0
+
+    world.until(lambda: world.answer(txid) is not None)
+    assert joining.node == 4
+    assert not isinstance(world.answer(txid), RaftcoordError)

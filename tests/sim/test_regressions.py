@@ -29,6 +29,7 @@ FOUND = {
     48000739: "an alarm of the simulator's own: it expected a lowered horizon to be handed over again after a copy",
     49009705: "the same: it ignored that a delayed heartbeat reports a clock as it was before it was set back",
     348507007: "the same",
+    51002185: "tests/consensus/test_membership_storms.py::test_a_node_answers_what_it_proposed_before_its_log_gave_it_an_id",
 }
 
 
