@@ -5,7 +5,7 @@ cut off       a leader without contact to a majority soon steps down (H11)
 handed-over   when a ledger copy replaces the log of a node, the node forwards its open proposals to the leader again
 deposed       a node that hears its leader does not vote, and no node stands without the consent of a majority (H12), unless
               the leader has resigned
-late          every proposal is answered by its deadline (H14)
+late          every proposal is answered when its node applies its entry, and at the latest by its deadline (H14)
 bounds        log, ledger and proposals in memory stay within NodeBounds
 """
 
@@ -80,6 +80,7 @@ class NodeChecks:
         self._unplaced: dict[str, set[bytes]] = {}
         """Entries that were on their way to a leader when a copy of the ledger was installed."""
         self._place: dict[str, tuple[int | None, int]] = {}
+        self._applied: dict[str, int] = {}  # the applied index after the last step
 
     def born(self, name: str) -> None:
         """The node has started. It has neither received nor sent anything."""
@@ -184,6 +185,7 @@ class NodeChecks:
         """The node has finished a step. ``local``: its own clock (s)."""
         if name in self._unplaced:
             self._handed_over(name, replica)
+        self._answered(name, replica)
         raft, now = replica.raft, self._now()
         self._terms[name] = raft.term
         if self._changed.get(name, _NO_VOTERS)[0] != raft.voters:
@@ -200,6 +202,15 @@ class NodeChecks:
         if self._looks % _BOUNDS_EVERY == 0 and now - self._stalled.get(name, 0.0) > _LATE_S:
             self._in_time(name, replica, local)
             self._bounded(name, replica)
+
+    def _answered(self, name: str, replica: Group) -> None:
+        before, self._applied[name] = self._applied.get(name, 0), replica.applied_index
+        before = max(before, replica.log.first_index)
+        if before >= replica.applied_index or not replica.proposals.flying:
+            return
+        waiting = {batch.entry for batch in replica.proposals.flying.values()}
+        for data, index, _ in replica.log.between(before, replica.applied_index):
+            self._must(data[1:] not in waiting, "late", f"{name} has applied its entry {index} and has not answered")
 
     def _leads(self, name: str, raft: Engine, now: float) -> None:
         term = raft.term
