@@ -5,7 +5,7 @@ cut off       a leader without contact to a majority soon steps down (H11)
 handed-over   when a ledger copy replaces the log of a node, the node forwards its open proposals to the leader again
 deposed       a node that hears its leader does not vote, and no node stands without the consent of a majority (H12), unless
               the leader has resigned
-late          every proposal is answered when its node applies its entry, and at the latest by its deadline (H14)
+late          every proposal is answered when its node applies its entry, or by its deadline if that is earlier (H14)
 bounds        log, ledger and proposals in memory stay within NodeBounds
 """
 
