@@ -133,7 +133,8 @@ CASES = (
         rate=50,
         nightly=True,
     ),
-    InjectedBug("give-all-one-token", "locks", "fence", "overwritten by a late holder", rate=10, nightly=True),
+    # A round shows this only if a pause begins while a program holds a lock and has not yet written.
+    InjectedBug("give-all-one-token", "locks", "fence", "overwritten by a late holder", 4, rate=10, nightly=True),
     InjectedBug("start-anew-on-damage", "torn-journal", "damage not seen", "was cut off in the middle", nightly=True),
     InjectedBug("forget-the-mark", "lost-sync", "damage not seen", "which its disk had acknowledged", 5, nightly=True),
     InjectedBug(
@@ -199,6 +200,7 @@ def test_an_injected_bug_is_found_by_its_judge(
     monkeypatch.setenv("RAFTCOORD_BUG_IN", case.module)
     monkeypatch.setenv("PYTHONPATH", str(TESTS), prepend=":")
     report = catalog.run(case.drill, DrillOptions(rounds=case.rounds, rate=case.rate, node_module="drills.broken_node"))
+    assert report.violations, f"the bug was not found: {report.verdict}"
     assert report.verdict.startswith(f"BROKEN: {case.drill}: {report.violations[0].kind}")
     found = [each for each in report.violations if re.fullmatch(case.kind, each.kind) and case.says in each.what]
     assert found, report.verdict
