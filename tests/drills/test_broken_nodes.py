@@ -134,7 +134,9 @@ CASES = (
         nightly=True,
     ),
     # A round shows this only if a pause begins while a program holds a lock and has not yet written.
-    InjectedBug("give-all-one-token", "locks", "fence", "overwritten by a late holder", 4, rate=10, nightly=True),
+    InjectedBug(
+        "give-all-one-token", "locks", "fence", "overwritten by a late holder", rounds=4, rate=10, nightly=True
+    ),
     InjectedBug("start-anew-on-damage", "torn-journal", "damage not seen", "was cut off in the middle", nightly=True),
     InjectedBug("forget-the-mark", "lost-sync", "damage not seen", "which its disk had acknowledged", 5, nightly=True),
     InjectedBug(
