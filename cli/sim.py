@@ -114,7 +114,7 @@ def run(span: str, workers: int | None, output: Output, **given: Any) -> int:
 def replay(seed: str, trace: bool, path: Path | None, output: Output, **given: Any) -> int:
     """Run one SEED again and show its history.
 
-    The same code, seed and options give the same simulation, with the same digest. Exit code 0: HELD; 6: BROKEN.
+    The same code, Python, seed and options give the same simulation, with the same digest. Exit code 0: HELD; 6: BROKEN.
     """
     from raftcoord.errors import ConfigError
     from raftcoord.sim.case import built_from
