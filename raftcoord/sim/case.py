@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import platform
 import shlex
 import subprocess
 from collections.abc import Sequence
@@ -92,10 +93,11 @@ def command(verb: str, what: str, recipe: Recipe, more: Sequence[str] = ()) -> s
 
 
 def built_from() -> str:
-    """The version of raftcoord, and the commit when it runs from a repository. A seed gives the same run only with the same
-    code.
+    """The versions of raftcoord and Python, and the commit when it runs from a repository.
+
+    A seed gives the same run only with the same code and Python.
     """
-    version = f"raftcoord {metadata.version('raftcoord')}"
+    version = f"raftcoord {metadata.version('raftcoord')}, Python {platform.python_version()}"
     root = Path(__file__).parents[2]
     if not (root / ".git").exists():
         return version

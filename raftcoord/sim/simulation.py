@@ -117,7 +117,7 @@ class Simulation:
         self._observers.append(see)
 
     def run(self) -> Report:
-        """Run the simulation. The same seed, settings and plan always give the same report, except for ``wall_s``."""
+        """Run the simulation. The same Python, seed, settings and plan give the same report, except for ``wall_s``."""
         if self._trace:
             from raftcoord.sim.timeline import Traced
 

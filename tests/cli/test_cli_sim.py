@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import platform
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -125,6 +126,7 @@ def test_a_broken_promise_is_exit_code_6_with_the_case_and_the_commands_that_run
     told = result.stdout
     assert "seed 1 broke a promise: " in told
     assert "(raftcoord 0." in told
+    assert f"Python {platform.python_version()}" in told
     assert "It takes 0 of its " in told
     assert "leads in term " in told
     assert told.splitlines()[-1].startswith("BROKEN: 1 of 1 seed; seed 1: ")
