@@ -164,6 +164,13 @@ def test_the_simulator_reaches_the_fast_paths(bug: str, invariant: str) -> None:
     assert invariant in (run(PLANTS[bug], seed, BUSY, ())[0] for seed in range(1, 1 + SEEDS))
 
 
+def test_the_simulator_finds_an_applied_proposal_without_an_answer() -> None:
+    bug = replacing((Proposals, "batch_of", lambda self, entry: None))
+    invariant, text = run(bug, 1, SHORT, ())
+    assert invariant == "late"
+    assert "has applied its entry" in text
+
+
 def test_every_invariant_has_an_injected_bug() -> None:
     """In raftcoord/sim the name of an invariant is the first literal text that ``must`` or ``violate`` receives."""
     found = set()
