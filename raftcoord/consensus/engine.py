@@ -131,7 +131,7 @@ class Engine(Protocol):
 
     @property
     def id(self) -> int:
-        """This node's id, or 0 if it is not a member."""
+        """This node's id, or 0 until its log has the entry that adds it."""
 
     @property
     def role(self) -> str:

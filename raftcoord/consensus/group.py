@@ -142,7 +142,7 @@ class Group:
 
     @property
     def node(self) -> int:
-        """This node's id, or 0 if it is not a member."""
+        """This node's id, or 0 until its log has the entry that adds it."""
         return self.raft.id
 
     # -- asking ---------------------------------------------------------------------------------------------------

@@ -5,9 +5,9 @@ An entry carries a batch: everything that one node proposed in one tick.
     entry   = [FORMAT, origin, boot, seq, [command, ...]]
     command = [kind, field, ...]                          the fields of the NamedTuple, in order
 
-``origin``, ``boot`` and ``seq`` identify the batch: the node that proposed it, a random number of 64 bits that the node
-made when it started, and a counter. A node that applies an entry of its own answers the callers that wait for it. An entry
-without commands is a read barrier.
+``origin``, ``boot`` and ``seq`` identify the batch: the id of the node that proposed it (0 while a new node has none), a
+random number of 63 bits that the node made when it started, and a counter. A node that applies an entry of its own answers the
+callers that wait for it. An entry without commands is a read barrier.
 
 If a committed entry cannot be decoded, a newer release wrote it or it is damaged. The node halts: if one node skipped an
 entry that another one applied, their ledgers would diverge (hazard H9). Every command is idempotent, so a node may propose
