@@ -234,7 +234,7 @@ class OneNodeCluster:
             if type(event) is Applied and consensus.ledger.cluster:
                 self._founded.set()
 
-        consensus.events.attach(look, decisions=False)
+        consensus.events.attach(look, holds=True, decisions=False)
         node = Node(config, _NAME, consensus, db, env, on_halt=self._halt)
         try:
             await node.start()

@@ -451,6 +451,17 @@ async def test_aborts_are_counted_by_their_cause() -> None:
     }
 
 
+async def test_a_pause_of_the_process_loses_no_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "OBSERVER_SLOW_MS", 0)  # every event counts as slow, as during a pause
+    monkeypatch.setattr(limits, "OBSERVER_REST", 10**9)
+    async with served_over_http() as world:
+        await Bank("no", prepare=NO).join(world.served)
+        for _ in range(3):
+            await world.post("submit", txid=str(new_txid()), payloads={"no": 1})
+        text = (await world.http.get("/metrics")).text
+    assert samples(text, "raftcoord_aborts_total")["voted_no"] == 3
+
+
 async def test_open_transactions_are_counted_by_their_age_and_queues_with_their_bounds() -> None:
     async with served_over_http() as world:
         stuck = await Bank("a", commit=SILENCE).join(world.served)

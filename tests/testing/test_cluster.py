@@ -323,3 +323,14 @@ def test_an_unsuitable_database_is_refused_at_once(tmp_path: Path) -> None:
     with pytest.raises(Unavailable), testing.cluster({"ledger": f"sqlite:///{tmp_path}/absent.db"}):
         raise AssertionError
     assert threading.active_count() == threads
+
+
+def test_the_cluster_starts_although_the_process_pauses() -> None:
+    """Every event counts as slow, as during a pause. A separate process is used because a failure is a start that never ends."""
+    program = (
+        "from raftcoord import limits, testing\n"
+        "limits.OBSERVER_SLOW_MS, limits.OBSERVER_REST = 0, 10**9\n"
+        "with testing.cluster(): print('started')"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=30, check=True)
+    assert done.stdout == "started\n"

@@ -159,7 +159,8 @@ class Metrics(Collector):
         registry.register(self)
         for collector in (ProcessCollector, PlatformCollector, GCCollector):
             collector(registry=registry)
-        agreement.events.attach(self._observe, decisions=False)
+        # Counting is quick. Without ``holds``, a pause of the process would look like a slow observer and lose counts.
+        agreement.events.attach(self._observe, holds=True, decisions=False)
 
     def facts(self, status: NodeStatus) -> Facts:
         """Collect the state of the node. Must be called in the node's event loop. ``status``: the node's current status."""
