@@ -111,8 +111,6 @@ class SyncedDisks:
         for data, index, term in write.append:
             self._learn(index, term, data, disk.terms[-1], name)
             disk.terms.append(term)
-            if data[:1] == engine.MEMBERS:
-                self.taken_in.update(member.identity for member in members_in(data).members)
         if write.hard_state is not None:
             disk.hard = write.hard_state
         self._introduced[name].update(write.peers or {})
@@ -122,9 +120,12 @@ class SyncedDisks:
         self._failed[name] = write
 
     def _learn(self, index: int, term: int, data: bytes, previous: int, name: str) -> None:
+        """Record an entry that is on that node's disk, whether or not its write was confirmed."""
         entry = (zlib.crc32(data), previous)
         if self._known.setdefault((index, term), entry) != entry:
             self.violate("log matching", f"{name} stored another entry {index} of term {term} than a node before it")
+        if data[:1] == engine.MEMBERS:
+            self.taken_in.update(member.identity for member in members_in(data).members)
 
     def on_installed(self, name: str, index: int, term: int) -> None:
         """On that node's disk, a copy of the ledger replaces the log up to (index, term)."""

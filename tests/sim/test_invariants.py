@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import pytest
 
+from raftcoord.consensus.engine import MEMBERS, NO_OP
 from raftcoord.core.tables.locks import Acquire
+from raftcoord.core.tables.members import encode, founded
 from raftcoord.core.tables.version import NEWEST, Raise
 from raftcoord.participants.interface import Abort, Prepare
 from raftcoord.sim.branches import Branches
-from raftcoord.sim.synced import Violation
-from raftcoord.types import TxId, Vote
+from raftcoord.sim.synced import SyncedDisks, Violation
+from raftcoord.storage.node_db import Stored
+from raftcoord.storage.records import Entry
+from raftcoord.types import NodeName, TxId, Vote
 
 OLD, NEW = (TxId.new(1_700_000_000_000 + at, bytes(10)) for at in (0, 1))
 PAYLOAD = [{"op": "add", "key": "a1", "amount": 1}]
@@ -71,3 +75,17 @@ def test_a_submit_that_two_nodes_run_is_seen_unless_two_programs_have_submitted_
         assert not found
         branches.on_asking("n2", txid, "bank", known=False)
     assert [(violation.invariant, violation.txid) for violation in found] == [("runs once", NEW)]
+
+
+@pytest.mark.parametrize("stored", [True, False])
+def test_a_write_that_failed_may_have_made_a_wiped_node_a_member(stored: bool) -> None:
+    found: list[Violation] = []
+    identities = {NodeName(f"n{number}"): str(number) * 32 for number in (1, 2, 3)}
+    members = founded({name: (int(name[1]), identity, "peer:1", "client:1") for name, identity in identities.items()})
+    disks = SyncedDisks(list(identities), found.append)
+    disks.on_wiped("n2", removed=False)
+    disks._identity["n2"] = identities[NodeName("n2")]
+    log = [Entry(NO_OP, 1, 0), Entry(MEMBERS + encode(members) if stored else NO_OP, 2, 1)]
+    disks._adopt("n1", Stored(1, None, log, 1, 0, {}, bytes(16), {}))  # what n1 finds when it starts again
+    disks.takes_part("n2", "an acknowledgement")
+    assert [violation.invariant for violation in found] == ([] if stored else ["one leader"])
