@@ -363,11 +363,12 @@ class SimRunner(Runner):
 
 
 def flip_a_stored_bit(directory: Path, rng: random.Random) -> str:
-    """Flip one bit in the journal of a stopped node. Returns a description, or "" if there is no journal.
+    """Flip one bit in the journal of a stopped node. Returns a description, or "" if no segment holds data.
 
-    Most of a journal is padding, so in half of the cases the function chooses a byte that is not zero.
+    Most of a journal is padding, so in half of the cases the function chooses a byte that is not zero. It skips
+    files that hold only padding: a crash can leave a new segment without its first batch.
     """
-    files = _journal_in(directory)
+    files = [path for path in _journal_in(directory) if any(path.read_bytes())]
     if not files:
         return ""
     path = rng.choice(files)

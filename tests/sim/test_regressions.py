@@ -31,6 +31,7 @@ FOUND = {
     348507007: "the same",
     51002185: "tests/consensus/test_membership_storms.py::test_a_node_answers_what_it_proposed_before_its_log_gave_it_an_id",
     54000528: "an alarm of the simulator's own: it overlooked members that were stored by a write that failed",
+    66005731: "the same: it tried to flip a bit in a segment of the journal that had no batch yet",
 }
 
 
