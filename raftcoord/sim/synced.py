@@ -154,16 +154,17 @@ class SyncedDisks:
         self._identity[name], self._introduced[name] = stored.node_uuid.hex(), dict(stored.peers)
         last = stored.log[-1].index
         failed = self._failed.pop(name, None)
-        least = disk.last
-        if failed is not None and failed.truncate_from is not None:
-            least = min(least, failed.truncate_from - 1 + len(failed.append))
+        least, least_term = disk.last, disk.terms[-1]
+        if failed is not None and failed.truncate_from is not None:  # the log may be shorter, or end in an older term
+            terms = [*disk.terms[: failed.truncate_from], *(entry.term for entry in failed.append)]
+            least, least_term = min(least, len(terms) - 1), min(least_term, terms[-1])
         self.must(
-            last >= least and stored.log[-1].term >= disk.terms[-1],
+            last >= least and stored.log[-1].term >= least_term,
             "nothing lost",
             f"{name} had synced its log up to {disk.last} and finds it up to {last} after a crash",
         )
         self.must(
-            (stored.term, stored.vote) == disk.hard or stored.term > disk.hard[0] or disk.hard[1] is None,
+            stored.term > disk.hard[0] or disk.hard in ((stored.term, stored.vote), (stored.term, None)),
             "nothing lost",
             f"{name} had synced (term, vote) {disk.hard} and finds {(stored.term, stored.vote)} after a crash",
         )
