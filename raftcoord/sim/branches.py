@@ -70,8 +70,8 @@ class Branches(SyncedDisks):
         self._willing: dict[tuple[TxId, str], list[Payload]] = {}
         """Requests that a participant has not refused."""
         self._doubts: dict[str, set[TxId]] = {name: set() for name in participants}
-        self._unsure: dict[str, set[TxId]] = {name: set() for name in participants}
-        """Requests that a participant received when its disk failed."""
+        self._unsure: dict[str, dict[TxId, Request]] = {name: {} for name in participants}
+        """The last outcome of each transaction that a participant received when its disk failed."""
         self._keys: dict[tuple[TxId, str], set[str]] = {}
         self._ended: dict[tuple[TxId, str], Verdict] = {}
 
@@ -181,7 +181,7 @@ class Branches(SyncedDisks):
 
     def on_failed_batch(self, name: str, batch: Sequence[Request]) -> None:
         """The participant failed during these requests. Each of them may have taken effect."""
-        self._unsure[name].update(request.txid for request in batch if not isinstance(request, Prepare))
+        self._unsure[name].update({request.txid: request for request in batch if not isinstance(request, Prepare)})
 
     def on_answered(self, name: str, replies: Sequence[tuple[Request, Reply]], prepared: Collection[TxId]) -> None:
         """A participant replies. Everything that it reports must be durable."""
@@ -220,12 +220,12 @@ class Branches(SyncedDisks):
                 case _, (NotPrepared() | AlreadyCommitted()):
                     self.violate("together", f"{name}: {reply}", txid)
         gone = doubts - set(prepared)
-        doubts -= gone & self._unsure[name]  # before the locks are checked, because these accounts are free, too
+        doubts -= gone & self._unsure[name].keys()  # before the locks are checked, because these accounts are free, too
         for txid, payload in willing.items() if name in self.locking else ():
             self._lock(name, txid, payload)
         for txid in willing if self.locks else ():
             self._alone(name, txid)
-        if gone := gone - self._unsure[name]:
+        if gone := gone - self._unsure[name].keys():
             self.violate("nobody alone", f"{name} voted yes, received no outcome, and is no longer prepared", min(gone))
 
     def _is_past(self, txid: TxId, name: str) -> bool:
@@ -317,7 +317,9 @@ class Branches(SyncedDisks):
         return {name: doubts for name, doubts in self._doubts.items() if doubts}
 
     def carried_out(self, txid: TxId, name: str) -> bool:
-        """Whether that participant has committed, or had nothing to commit."""
+        """Whether that participant has committed, even if it could not say so, or had nothing to commit."""
+        if (txid, name) not in self._ended and isinstance(self._unsure.get(name, {}).get(txid), Commit):
+            return self._votes.get((txid, name)) is VoteKind.YES and txid not in self._doubts[name]
         return self._votes.get((txid, name)) is VoteKind.READ_ONLY or self.ended(txid, name) is Verdict.COMMIT
 
     def ended(self, txid: TxId, name: str) -> Verdict | None:

@@ -172,6 +172,8 @@ class Lockers:
     def _was_wounded(self, one: _Holding) -> bool:
         """Whether an older program took the locks away before this program learned that it had them."""
         running = [machine.consensus for machine in self._world.machines.values() if machine.consensus is not None]
+        if not running:  # no ledger can show that it still has them
+            return one.wound
         newest = max(running, key=lambda consensus: consensus.group.applied_index).ledger[LockTable]
         held = {ticket.token for name in one.lock.names for ticket in newest.holders(name)}
         return one.wound and one.token not in held

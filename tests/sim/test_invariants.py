@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+from typing import Any
+
 import pytest
 
 from raftcoord.consensus.engine import MEMBERS, NO_OP
 from raftcoord.core.tables.locks import Acquire
 from raftcoord.core.tables.members import encode, founded
 from raftcoord.core.tables.version import NEWEST, Raise
-from raftcoord.participants.interface import Abort, Prepare
+from raftcoord.participants.interface import Abort, Commit, Prepare
 from raftcoord.sim.branches import Branches
+from raftcoord.sim.lockers import Lockers, _Holding
 from raftcoord.sim.synced import SyncedDisks, Violation
 from raftcoord.storage.node_db import Stored
 from raftcoord.storage.records import Entry
@@ -89,3 +93,23 @@ def test_a_write_that_failed_may_have_made_a_wiped_node_a_member(stored: bool) -
     disks._adopt("n1", Stored(1, None, log, 1, 0, {}, bytes(16), {}))  # what n1 finds when it starts again
     disks.takes_part("n2", "an acknowledgement")
     assert [violation.invariant for violation in found] == ([] if stored else ["one leader"])
+
+
+@pytest.mark.parametrize("request_", [Commit(OLD), Abort(OLD)])
+@pytest.mark.parametrize("stored", [True, False])
+def test_a_commit_whose_write_failed_is_carried_out_if_it_was_stored(request_: Commit | Abort, stored: bool) -> None:
+    found: list[Violation] = []
+    branches = Branches(["n1"], ["bank"], found.append)
+    branches.on_answered("bank", [(Prepare(OLD, PAYLOAD, 0), Vote.yes())], [OLD])
+    branches.on_failed_batch("bank", [request_])
+    branches.on_answered("bank", [], [] if stored else [OLD])  # after its restart
+    assert branches.carried_out(OLD, "bank") == (stored and isinstance(request_, Commit))
+    assert not found
+
+
+@pytest.mark.parametrize("wound", [True, False])
+def test_a_holder_may_have_been_wounded_although_no_node_runs(wound: bool) -> None:
+    world: Any = SimpleNamespace(machines={})
+    lock: Any = SimpleNamespace(names=["a"])
+    lockers = Lockers(world, SimpleNamespace(), 1)
+    assert lockers._was_wounded(_Holding("k1", lock, False, 1, wound)) == wound
