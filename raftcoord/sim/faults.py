@@ -410,7 +410,8 @@ def _late_copy(run: Nemesis, fault: Fault) -> None:
 @_kind("client-jump", 2, 4.0, value=CLOCK_ERROR_MS)
 def _client_jump(run: Nemesis, fault: Fault) -> None:
     """A client's wall clock is wrong by up to 2 hours for a while."""
-    run.set_clock_ahead(run.rng.choice(run.world.clients), int(fault.value), fault.until)
+    if run.world.clients:
+        run.set_clock_ahead(run.rng.choice(run.world.clients), int(fault.value), fault.until)
 
 
 @_kind("moved-horizon", 1, 2.0, value=FaultValue(lambda draw: draw.rng.uniform(2_000.0, 2e8)))

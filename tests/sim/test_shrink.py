@@ -165,3 +165,17 @@ def test_every_plan_that_is_drawn_can_be_carried_out_as_a_file() -> None:
         check_plan(plan, settings)
         kinds |= {fault.kind for fault in plan}
     assert kinds == set(KINDS)
+
+
+def test_a_fault_for_a_program_that_does_not_run_is_skipped() -> None:
+    """No program or client exists at time 0, and some seeds have only one resolver."""
+    settings = Settings(duration_s=1.0, databases=1.0)
+    plan = [
+        Fault(0.0, 0.5, "client-jump", (), 1000.0),
+        Fault(0.0, 0.5, "program-jump", ("p1",), 1000.0),
+        Fault(0.0, 0.5, "resolver-kill", ("r2",)),
+        Fault(0.7, 0.9, "program-jump", ("r2",), 1000.0),
+    ]
+    check_plan(plan, settings)
+    report = Simulation(1, settings, plan=plan).run()
+    assert report.held, report.violation
