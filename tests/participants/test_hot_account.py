@@ -1,11 +1,13 @@
 """Many transactions use the same accounts."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+import pytest
 from support.until import until
 
-from raftcoord import Outcome, testing
+from raftcoord import Outcome, TxId, testing
 from raftcoord.participants.sqlite import SqliteParticipant
 
 TRANSFERS = 100
@@ -13,7 +15,7 @@ TRANSFERS = 100
 
 def test_transfers_between_the_same_two_accounts_all_commit(tmp_path: Path) -> None:
     """On a busy machine, two transfers can reach the two banks in a different order. Then the older one gives up and is submitted
-    again. How often that happens depends on the load, so the test does not count it. test_sqlite.py checks the waits."""
+    again. How often that happens depends on the load, so the test does not count it."""
     with ExitStack() as opened:
         banks = {
             name: opened.enter_context(closing(SqliteParticipant(tmp_path / name))) for name in ("bank-a", "bank-b")
@@ -34,3 +36,23 @@ def test_transfers_between_the_same_two_accounts_all_commit(tmp_path: Path) -> N
             assert all(isinstance(each, Outcome) and "is locked by transaction" in each.reason for each in given_up)
             left = len(given_up)
         until(lambda: [bank.balance("alice") for bank in banks.values()] == [0, 2 * TRANSFERS], "the final balances")
+
+
+def test_a_transaction_waits_for_a_locked_account_and_then_commits(tmp_path: Path) -> None:
+    deposit = [{"op": "add", "key": "alice", "amount": 1}]
+    with ExitStack() as opened:
+        bank = opened.enter_context(closing(SqliteParticipant(tmp_path / "bank")))
+        cluster = opened.enter_context(testing.cluster())
+        client = opened.enter_context(cluster.client())
+        thread = opened.enter_context(ThreadPoolExecutor(1))
+        bank.open_account("alice", 0)
+        cluster.serve(bank, "bank")
+        with client.transaction(timeout=60) as holder:
+            holder.call("bank", deposit)
+            later = TxId.new(holder.txid.ms + 1, bytes(10))
+            waiter = thread.submit(client.submit, {"bank": deposit}, txid=later, timeout=60)
+            until(lambda: bank._waiting or waiter.done(), "the second prepare")
+            with pytest.raises(TimeoutError):
+                waiter.result(0.1)
+        assert waiter.result().committed
+        until(lambda: bank.balance("alice") == 2, "both deposits")
