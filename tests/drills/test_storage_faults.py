@@ -22,8 +22,14 @@ from raftcoord.storage.node_db import NodeDb
         (storage._lose_batches, "were acknowledged"),
     ],
 )
-def test_a_harmed_journal_is_refused(tmp_path: Path, harm: Callable[[Path, random.Random], str], says: str) -> None:
+@pytest.mark.parametrize("empty_segment", [False, True])
+def test_a_harmed_journal_is_refused(
+    tmp_path: Path, harm: Callable[[Path, random.Random], str], says: str, empty_segment: bool
+) -> None:
     directory = lived(tmp_path / "n1")
+    if empty_segment:  # the node was killed before the first batch of a new segment
+        newest = max(int(path.name.removeprefix("journal-")) for path in directory.glob("journal-*"))
+        (directory / f"journal-{newest + 1}").write_bytes(bytes(4096))
     assert harm(directory, random.Random(1)).startswith(("its journal-", "one bit"))
     with pytest.raises(CorruptionError, match=says):
         NodeDb.open(directory, cluster_name="demo", node="n1")

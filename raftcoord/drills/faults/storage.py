@@ -100,8 +100,9 @@ def _lose_batches(directory: Path, rng: random.Random) -> str:
 
 
 def _newest_journal(directory: Path) -> tuple[Path, list[int]]:
-    """The file, and the numbers of its sectors that were written."""
-    path = max(directory.glob("journal-*"), key=lambda path: int(path.name.removeprefix("journal-")))
+    """The newest segment with data, and the numbers of its written sectors. A kill can leave a newer one without any."""
+    paths = [path for path in directory.glob("journal-*") if path.read_bytes().strip(b"\0")]
+    path = max(paths, key=lambda path: int(path.name.removeprefix("journal-")))
     return path, [number for number, marker in enumerate(path.read_bytes()[SECTOR - 1 :: SECTOR]) if marker]
 
 
