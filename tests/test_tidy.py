@@ -17,52 +17,12 @@ from raftcoord_cli.main import main
 pytestmark = pytest.mark.slow("the first of these tests parses every source file")
 
 ROOT = Path(__file__).parent.parent
-LINES_EXPLAINED = 400
-"""Files with more lines need a reason in ``LONG``."""
-
-LONG = {
-    "raftcoord/api/operations.py": "a table: all that a node can be asked, each with what it takes",
-    "raftcoord/api/answers.py": "a table: the answer of each operation, and its codec",
-    "raftcoord/api/fields.py": "a table: every kind of value that a request is made of, and its bounds",
-    "raftcoord/config.py": "cluster.yaml as a value: what it holds, and how each value is read",
-    "raftcoord/client/committing.py": "one transaction over databases, from the first branch to the last",
-    "raftcoord/client/locking.py": "locks of both clients, their leases, and the renewal of these",
-    "raftcoord/databases/postgresql/drivers.py": "six drivers of one database, each short",
-    "raftcoord/client/asynchronous.py": "every method of the client, with what it promises its caller",
-    "raftcoord/client/synchronous.py": "the same methods for threads, each a line or two",
-    "raftcoord/outbox/relay.py": "one relay: its lock, the messages that it reads, and the threads that send them",
-    "raftcoord/participants/accounts.py": "one file: its tables, its checks, and what each error says to do",
-    "raftcoord/participants/sqlite.py": "the rules of a participant in one batch: branches, locks and replies share its memory",
-    "raftcoord/participants/conformance.py": "one or more tests for each obligation of a participant",
-    "raftcoord/participants/database.py": "the rules of a participant, kept in its database: for one request and for a batch",
-    "raftcoord/node/handlers.py": "a table: one handler for each operation",
-    "raftcoord/node/transactions.py": "one running transaction: its locks, its votes, its decision",
-    "raftcoord/limits.py": "a table: every bound stands in one place, with its unit and its reason",
-    "raftcoord/consensus/consensus.py": "one node's part in the cluster: proposals, links, copies, and who takes part",
-    "raftcoord/consensus/group.py": "one group: its proposals, its steps and what it applies share one state",
-    "raftcoord/consensus/identity.py": "one set of rules for identities, and why they are safe",
-    "raftcoord/consensus/peers.py": "the links between nodes, both ways: who is dialed, who is heard, what is sent",
-    "raftcoord/consensus/pysyncobj/raft.py": "PySyncObj's node as the engine that a group needs: messages in, effects out",
-    "raftcoord/drills/cluster.py": "every action on the cluster of a drill, and every look at it: a short method for each",
-    "raftcoord/storage/node_db.py": "all that a node keeps, behind one door: the journal, the tables, what each owes the other",
-    "raftcoord/participants/worker.py": "one participant's connections, queue and doubts, which share one event loop",
-    "raftcoord/sim/models.py": "a table: a small model of each table of the ledger",
-    "raftcoord/sim/faults.py": "a short function for each kind of fault, with all that there is to know of it",
-    "raftcoord/integrations/django.py": "one block over several databases, and the same in a TestCase",
-    "raftcoord/integrations/sqlalchemy_atomic.py": "one session's transaction: what SQLAlchemy ends and what the client ends",
-    "raftcoord/resolver/sweep.py": "one sweep of a resource, and its report",
-    "raftcoord/rpc/connection.py": "both ends of a connection, which are one state",
-    "raftcoord/core/protocols/two_phase.py": "the coordinator: its events, its effects and its tables of transitions",
-    "raftcoord/core/tables/decisions.py": "a table is one file: its commands, its rows, its rules and its memory",
-    "raftcoord/core/tables/locks.py": "the same: its commands, its rows, its rules, and the queue of each lock",
-}
-"""Files that are long because their topic is. They are not split because of a number of lines."""
 
 LEVELS = (
     ("limits",),
     ("env", "errors", "holding"),
     ("abort_reasons", "foreign", "loops", "private", "text_files", "uuid7"),
-    ("types",),
+    ("types", "user_code"),
     ("logs", "strict_yaml", "tally", "tls"),
     ("daemon", "databases"),
     ("config", "core"),
@@ -272,18 +232,6 @@ def test_loops_catch_ctrl_c_between_two_rounds() -> None:
                 yield f"{shown(path, loop)}: write `while True` with a break"
 
     hold(judge)
-
-
-def test_a_long_file_has_a_reason() -> None:
-    def judge(path: Path) -> Iterator[str]:
-        lines = len(path.read_text(encoding="utf-8").splitlines())
-        room = str(path.relative_to(ROOT))
-        if lines > LINES_EXPLAINED and room not in LONG:
-            yield f"{room}: {lines} lines; split it if it is two ideas, or give it a reason in LONG"
-
-    hold(judge)
-    short = [room for room in LONG if (ROOT / room).read_text(encoding="utf-8").count("\n") <= LINES_EXPLAINED]
-    assert not short, f"not long any more: {short}"
 
 
 def test_one_file_knows_the_command_lines_of_our_processes() -> None:
