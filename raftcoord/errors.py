@@ -44,8 +44,8 @@ def _rebuilt(kind: type[RaftcoordError], args: tuple[Any, ...]) -> RaftcoordErro
 class AbortCause(enum.StrEnum):
     """Why a transaction was aborted, for programs.
 
-    After VOTED_NO and REFUSED the same transaction will fail again. After any other cause it may succeed later. If a database
-    refused, the exception's ``__cause__`` is the error of its driver.
+    ``retryable`` says whether the same transaction may succeed later. The values are stored and sent over the network: never
+    change them.
     """
 
     VOTED_NO = "voted-no"
@@ -53,7 +53,9 @@ class AbortCause(enum.StrEnum):
     NO_ANSWER = "no-answer"
     """A participant did not vote in time."""
     CONNECTION_LOST = "connection-lost"
-    """A participant was asked and sent no vote: its connection was lost, or it failed."""
+    """The connection to a participant was lost before its vote arrived."""
+    PARTICIPANT_FAILED = "participant-failed"
+    """The code of a participant raised an exception. The participant's log has the traceback."""
     DECIDED_ELSEWHERE = "decided-elsewhere"
     """A participant, a resolver or an operator asked for the outcome before the transaction was decided."""
 
@@ -75,6 +77,11 @@ class AbortCause(enum.StrEnum):
     """A database refused to commit it, for example because of a constraint."""
     OTHER = "other"
     """Only ``reason`` has more information."""
+
+    @property
+    def retryable(self) -> bool:
+        """Whether the same transaction may succeed later. ``Client.run`` retries it, and the web integrations answer 503."""
+        return self not in (AbortCause.VOTED_NO, AbortCause.REFUSED)
 
 
 _CODE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,39}")

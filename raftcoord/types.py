@@ -316,20 +316,38 @@ class VoteKind(enum.IntEnum):
     """The branch has changed nothing."""
 
 
-class Vote(NamedTuple):
-    """A participant's vote: ``Vote.yes()``, ``Vote.no("why")`` or ``Vote.read_only()``. ``if vote`` is false for a no."""
-
+class _VoteFields(NamedTuple):
     kind: VoteKind
     reason: str = ""
     result: Payload = None
+    cause: AbortCause = AbortCause.VOTED_NO
+    code: str | None = None
+
+
+class Vote(_VoteFields):
+    """A participant's vote: ``Vote.yes()``, ``Vote.no("why")`` or ``Vote.read_only()``. ``if vote`` is false for a no.
+
+    ``cause`` and ``code`` explain a no to programs.
+    """
+
+    __slots__ = ()
 
     def __iter__(self) -> Iterator[Any]:
-        """Kind and reason, without the result, because programs unpack a vote as a pair."""
+        """Kind and reason only, because programs unpack a vote as a pair."""
         return iter((self.kind, self.reason))
 
+    # The inherited versions of the next three methods iterate over the tuple, and would lose the other fields.
+
     def __reduce__(self) -> tuple[Any, ...]:
-        """Include the result in copies, which ``__iter__`` leaves out."""
-        return Vote, (self.kind, self.reason, self.result)
+        return Vote, self[:]
+
+    def _asdict(self) -> dict[str, Any]:
+        return dict(zip(self._fields, self[:], strict=True))
+
+    def _replace(self, /, **changes: Any) -> Self:
+        return type(self)(**self._asdict() | changes)
+
+    __replace__ = _replace
 
     def __bool__(self) -> bool:
         return self.kind is not VoteKind.NO
@@ -343,12 +361,13 @@ class Vote(NamedTuple):
         return _YES if result is None else cls(VoteKind.YES, "", result)
 
     @classmethod
-    def no(cls, reason: str, code: str | None = None) -> Vote:
+    def no(cls, reason: str, code: str | None = None, *, cause: AbortCause = AbortCause.VOTED_NO) -> Vote:
         """The participant cannot do the work, and keeps nothing of it. The client gets ``reason``, cut at 500 characters.
 
         ``code``: the reason for programs, such as ``sold-out``: up to 40 letters, digits, ``.``, ``_`` and ``-``.
+        ``cause``: pass ``AbortCause.UNAVAILABLE`` if the same request may succeed later; ``Client.run`` then retries it.
         """
-        return cls(VoteKind.NO, with_code(reason, code)[: limits.REASON_LENGTH_MAX])
+        return cls(VoteKind.NO, with_code(reason, code)[: limits.REASON_LENGTH_MAX], None, cause, code or None)
 
     @classmethod
     def read_only(cls) -> Vote:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import subprocess
 import sys
 import threading
@@ -13,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcoord import limits, uuid7
-from raftcoord.errors import Aborted, LocalProtocolError
+from raftcoord.errors import AbortCause, Aborted, LocalProtocolError
 from raftcoord.types import (
     Answer,
     Outcome,
@@ -204,3 +205,10 @@ def test_votes() -> None:
     assert Vote.no("why") == Vote(VoteKind.NO, "why")
     at_the_bound = "x" * limits.REASON_LENGTH_MAX
     assert Vote.no(at_the_bound).reason == Vote.no(at_the_bound + "y").reason == at_the_bound
+
+
+def test_copies_of_a_vote_keep_every_field() -> None:
+    assert Vote.yes(1)._replace(reason="x") == Vote(VoteKind.YES, "x", 1)
+    no = Vote.no("busy", "full", cause=AbortCause.UNAVAILABLE)
+    for same in (no._replace(), copy.deepcopy(no), Vote(**no._asdict())):
+        assert (same.cause, same.code, tuple(same)) == (AbortCause.UNAVAILABLE, "full", (VoteKind.NO, "[full] busy"))
