@@ -90,6 +90,7 @@ def primary_and_standby() -> Iterator[Pair]:
         follow = {
             "primary_conninfo": f"host=127.0.0.1 port={primary.port} user=postgres",
             "wal_retrieve_retry_interval": "50ms",
+            "max_connections": "100",  # at least the value that initdb has recorded
         }
         standby = DatabaseServer("postgresql", settings=follow)
         stack.callback(standby.stop)
