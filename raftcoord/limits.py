@@ -466,8 +466,12 @@ class ResolverBounds:
     """The limits of one resolver."""
 
     settle_ms: int = 250
-    """How long the resolver leaves a decided branch to its program, which is committing it (ms). MariaDB must not be asked
-    just as a session ends."""
+    """How long the resolver leaves a decided branch to its program, which is committing it (ms). In MariaDB it also waits this
+    long after the end of the branch's session (resolver/holds.py)."""
+
+    held_ms: int = 3_000
+    """How long an idle MariaDB session may hold a decided branch before the resolver ends the session (ms). A running program
+    needs milliseconds, and loses only its connection if it is slower."""
 
     every_ms: int = 500
     """How often the resolver lists the prepared branches of a resource (ms)."""

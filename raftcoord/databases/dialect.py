@@ -20,6 +20,7 @@ from raftcoord.databases.steps import (
     INIT,
     BranchEnded,
     Effect,
+    Holders,
     NotPossible,
     NotSetUp,
     PreparedHere,
@@ -119,6 +120,18 @@ class Dialect(abc.ABC):
     @abc.abstractmethod
     def rollback_prepared(self, gid: Gid) -> Steps[Effect]:
         """Roll back a prepared branch, and return its state afterwards. COMMITTED means damage."""
+
+    def holders(self, gids: Sequence[Gid]) -> Steps[Holders | None]:
+        """The sessions that hold these branches, or None if a prepared branch belongs to no session in this kind of database.
+
+        Another session must not end a branch while it is held: see resolver/holds.py.
+        """
+        yield from ()
+        return None
+
+    def end_holder(self, gid: Gid, session: int, *, is_locked: bool) -> Steps[None]:
+        """End the ``session`` that holds a branch. ``is_locked``: only if it still has the lock. Raises SqlError if refused."""
+        yield from ()
 
     def proof(self, gid: Gid) -> Steps[Effect]:
         """The state of a branch. The marker is read last: a branch that is committed between the two statements then has one."""

@@ -13,7 +13,7 @@ drivers, the client and the resolver.
 from __future__ import annotations
 
 import enum
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Generator, Mapping
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftcoord.databases.gid import Gid
@@ -182,6 +182,17 @@ class PreparedHere(NamedTuple):
     database: str
     here: bool
     """Whether this session can end it. PostgreSQL also lists the branches of the server's other databases."""
+
+
+class Holders(NamedTuple):
+    """The sessions of a server in which a prepared branch stays bound to its session. Sessions are named by their ids."""
+
+    locking: Mapping[Gid, int]
+    """The session that has the lock of each branch, which it took with the prepare. Branches of older releases have no lock."""
+    sessions: frozenset[int]
+    """All other sessions that this user may see."""
+    busy: frozenset[int]
+    """Those of them that are executing a statement."""
 
 
 INIT: Final = "raftcoord resource init"

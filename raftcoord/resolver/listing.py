@@ -5,6 +5,7 @@ Only ``make_marks`` and ``roll_back`` change a database.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
@@ -12,11 +13,13 @@ from typing import Any, NamedTuple
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
 from raftcoord.databases.drivers import connect
+from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner, claim
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import ConnectionLost, Effect, Finding, LoginRefused, PreparedHere, SqlError
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable
+from raftcoord.limits import ResolverBounds
 
 _OURS = "ours"
 
@@ -150,10 +153,23 @@ def of_others(resource: ResourceConfig, cluster: str) -> list[PreparedHere]:
 
 
 def roll_back(resource: ResourceConfig, branches: list[PreparedHere]) -> int:
-    """Roll back prepared branches, whatever their cluster decided. Returns how many are no longer prepared."""
+    """Roll back prepared branches, whatever their cluster decided. Returns how many are no longer prepared.
+
+    A branch that a session still holds stays prepared.
+    """
     with _session(resource) as session:
-        effects = [session.run(session.dialect.rollback_prepared(each.gid)) for each in branches]
+        free = _not_held(session, [each.gid for each in branches])
+        effects = [session.run(session.dialect.rollback_prepared(gid)) for gid in free]
     return sum(effect is not Effect.PREPARED for effect in effects)
+
+
+def _not_held(session: DriverSession, gids: list[Gid]) -> list[Gid]:
+    """Those of ``gids`` that this session may end, by the rules of holds.py."""
+    holders = session.run(session.dialect.holders(gids))
+    if holders is None:
+        return gids
+    time.sleep(ResolverBounds().settle_ms / 1000)
+    return [gid for gid in gids if gid not in holders.locking]
 
 
 def connected(resource: ResourceConfig) -> DriverSession:

@@ -25,9 +25,10 @@ from raftcoord.api.operations import A, Operation, R
 from raftcoord.databases import gid as gids
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import ConnectionLost, Effect, PreparedHere, SqlError
+from raftcoord.databases.steps import ConnectionLost, Effect, Holders, PreparedHere, SqlError
 from raftcoord.errors import InDoubt, Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
+from raftcoord.resolver.holds import Hold
 from raftcoord.resolver.rules import ON_ANSWER, ON_EFFECT, ON_OPEN, Act, BranchTracker, TrackedBranch
 from raftcoord.types import Answer, State, TxId
 
@@ -42,6 +43,7 @@ _MISSING: Final = "committed in the ledger, but neither prepared nor marked as c
 _STUCK: Final = (
     "still prepared after an attempt to {0} it: the session that prepared it may still be open; close that session"
 )
+_HELD: Final = "decided, but connection {0} still holds it, and {1}; end it with: KILL CONNECTION {0}"
 _CLOSE: Final = (
     "whether it was committed or lost. Compare it with the other branches of the transaction, correct the data if necessary, and "
     "close the case with: raftcoord txn close {0} --all --as NAME --why TEXT"
@@ -182,6 +184,9 @@ class Sweep:
         self._now = now
         self._jitter = jitter
         self._report = SweepReport()
+        self._holders: Holders | None = None
+        self._holds: dict[Gid, Hold] = {}
+        """Kept for one connection only, because a server that restarts gives the same ids to other sessions."""
         self._open_next_at = 0.0
         self._open_before: TxId | None = None
         self._aborted_next_at = 0.0
@@ -207,7 +212,9 @@ class Sweep:
         self._oldest_prepared_ms = min(
             (each.gid.txid.ms for each in listed if each.gid.cluster == self._cluster), default=_MAX_MS
         )
-        for each in [each for each in listed if self._is_mine(each)]:
+        mine = [each for each in listed if self._is_mine(each)]
+        self._observe_sessions([each.gid for each in mine])
+        for each in mine:
             self._handle_prepared(each)
         prepared = {each.gid for each in listed}
         for row in open_rows:
@@ -296,6 +303,8 @@ class Sweep:
         return self._ledger.resolve(gid.txid, branch=gid.branch)
 
     def _finish(self, gid: Gid, act: Act, branch: TrackedBranch) -> None:
+        if self._is_held(gid, act, branch):
+            return
         end = self._dialect.commit_prepared if act is Act.COMMIT else self._dialect.rollback_prepared
         effect = self._session.run(end(gid))
         match ON_EFFECT[act, effect]:
@@ -309,12 +318,54 @@ class Sweep:
                 self._report.rolled_back += 1
             case Act.DAMAGE:
                 self._record_damage(gid, branch, _COMMITTED_AGAINST_ABORT)
+            case _ if (
+                effect is Effect.PREPARED and self._holders and self._holds[gid].refused(self._holders, self._now())
+            ):
+                self._report.failures += 1
+                self._wait(gid, self._holds[gid].wait_s(self._now()))
             case _:
                 self._report.failures += 1
                 branch.retry_later(self._now(), self._jitter())
                 if branch.tries > limits.RESOLVER_TRIES_QUIET:
                     branch.reason = _STUCK.format(act.value)
                 self._postpone(gid, branch, branch.next_at - self._now())
+
+    # -- sessions that hold prepared branches ---------------------------------------------------------------------
+
+    def _observe_sessions(self, prepared: list[Gid]) -> None:
+        self._holders = self._session.run(self._dialect.holders(prepared)) if prepared else None
+        if self._holders is None:
+            self._holds = {}
+            return
+        self._holds = {gid: self._holds.get(gid) or Hold(self._bounds) for gid in prepared}
+        now = self._now()
+        for gid, hold in self._holds.items():
+            hold.observe(gid, self._holders, now)
+
+    def _is_held(self, gid: Gid, act: Act, branch: TrackedBranch) -> bool:
+        """Whether a decided branch must wait for the end of its session. If that takes too long, end the session."""
+        hold = self._holds.get(gid)
+        if hold is None or not (wait_s := hold.wait_s(self._now())):
+            return False
+        if hold.is_overdue(self._now()):
+            branch.reason = self._end_session(gid, act, hold)
+            wait_s = min(wait_s, self._bounds.settle_ms / 1000)
+        self._postpone(gid, branch, wait_s)
+        return True
+
+    def _end_session(self, gid: Gid, act: Act, hold: Hold) -> str:
+        """End the session that holds the branch. Returns why that is not possible, or ""."""
+        assert self._holders is not None
+        if hold.session is None:
+            return _STUCK.format(act.value)
+        if hold.session in self._holders.busy:  # it may be committing the branch
+            return _HELD.format(hold.session, "is executing a statement")
+        try:
+            self._session.run(self._dialect.end_holder(gid, hold.session, is_locked=hold.is_locked))
+        except SqlError as error:
+            return _HELD.format(hold.session, f"the resolver may not end it: {self._session.database.explained(error)}")
+        log.warning("%s: ended connection %d, which still held the decided branch %s", self._name, hold.session, gid)
+        return ""
 
     # -- decisions that wait for this resource --------------------------------------------------------------------
 

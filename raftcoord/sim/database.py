@@ -9,6 +9,7 @@ Whenever a branch ends, ``Effects`` (database_world.py) is called at that moment
 
 from __future__ import annotations
 
+import itertools
 import random
 import re
 from collections.abc import Callable
@@ -67,9 +68,12 @@ class SimConnection:
         self.server = server
         self.process = process
         self.by = by
+        self.id = next(server.ids)
         self.open = True
         self.branch: SimBranch | None = None
         """The open transaction of this connection."""
+        self.locks: set[str] = set()
+        """The names of its locks, which end with the session."""
         self.view: SimView | None = None
         """The snapshot that this connection reads from."""
         self._waiting: Any = None
@@ -131,6 +135,7 @@ class SimServer:
         self.on_unlisted: Callable[[SimServer, str], None] = lambda server, gid: None
         """Called when MariaDB has confirmed a statement that had no effect."""
         self.rng = rng
+        self.ids = itertools.count(1)
         self._epoch_ms = epoch_ms
         self._effects = effects
         self._armed: tuple[int, Callable[[], None]] | None = None

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, Final
 
-from raftcoord.databases.mariadb.dialect import XAER_NOTA, XAER_OUTSIDE, XAER_RMFAIL
+from raftcoord.databases.mariadb.dialect import NO_SUCH_SESSION, XAER_NOTA, XAER_OUTSIDE, XAER_RMFAIL
 from raftcoord.databases.postgresql.dialect import FAILED_TRANSACTION, NEGATIVE_LENGTH, UNDEFINED_OBJECT
 from raftcoord.databases.steps import Result, SqlError
 from raftcoord.sim.database import SimBranch, SimConnection, SimServer, done, rows, table
@@ -126,9 +127,12 @@ for a far shorter time.
 class MariaDbServer(SimServer):
     """XA with its real behaviour, including the wrong answers.
 
-    The session that prepared a branch locks out all others (error 1397) until the server has noticed the end of that session.
+    A prepared branch belongs to its session until the server has noticed the end of that session.
     For a moment after that, XA COMMIT can still fail with 1397, or succeed without effect. In the latter case, the branch is
     neither committed nor listed until the server is restarted.
+
+    A real server can lose a branch that another session ends while its own session exists. Here the attempt fails the simulation.
+    So does a named lock that outlives its branch, and a KILL of a session without a prepared branch.
 
     The simulation assumes that the binary log is on. Then a one-phase commit reaches the disk up to a second after it was
     confirmed. If the server is killed before that, the branch is listed as prepared.
@@ -154,10 +158,43 @@ class MariaDbServer(SimServer):
             self._carry_out(connection, sql)
         return done(0)
 
+    def _uncommented(self, connection: SimConnection, sql: str) -> Result:
+        """Execute the text inside /*M! */ too."""
+        return self._carry_out(connection, re.sub(r"/\*M! | \*/", "", sql).replace(" ;", ";"))
+
+    def _get_lock(self, connection: SimConnection, name: str) -> Result:
+        if self._locking(name) is None:
+            connection.locks.add(name)
+        return done(0)
+
+    def _release_lock(self, connection: SimConnection, name: str) -> Result:
+        connection.locks.discard(name)
+        return done(0)
+
+    def _locking(self, name: str) -> SimConnection | None:
+        return next((each for each in self._connections if name in each.locks), None)
+
+    def _used_locks(self, connection: SimConnection, columns: str) -> Result:
+        found = [self._locking(name) for name in re.findall(r"'([^']+)'", columns)]
+        return rows([tuple(each and each.id for each in found)])
+
+    def _process_list(self, connection: SimConnection) -> Result:
+        return rows([(each.id, 0) for each in self._connections if each is not connection])
+
+    def _kill_locking(self, connection: SimConnection, name: str) -> Result:
+        holder = self._locking(name)
+        if holder is None:
+            raise SqlError(NO_SUCH_SESSION, "Unknown thread id: 0")
+        assert name in self.prepared, f"a {connection.by} ended a session that does not hold {name}"
+        self._noticed(holder)
+        self.loop.at(self.loop.now + self.delay(), holder.process, holder.lost)
+        return done(0)
+
     def _xa_start(self, connection: SimConnection, gtrid: str, bqual: str) -> Result:
         if connection.branch is not None:
             prepared = connection.branch.gid in self.prepared
             raise SqlError(XAER_RMFAIL if prepared else XAER_OUTSIDE, "a transaction is open")
+        assert not connection.locks, f"the locks {connection.locks} have outlived their branches"
         connection.branch = SimBranch(f"{gtrid}.{bqual}", connection)
         return done(0)
 
@@ -214,8 +251,9 @@ class MariaDbServer(SimServer):
     def _xa_prepared(self, connection: SimConnection, gid: str) -> SimBranch:
         """The branch that is prepared under ``gid``, if this session may end it now."""
         branch = self.prepared.get(gid)
-        if branch is None or not branch.listed or branch.owner not in (None, connection):
+        if branch is None or not branch.listed:
             raise SqlError(XAER_NOTA, "XAER_NOTA: Unknown XID")
+        assert branch.owner in (None, connection), f"a {connection.by} tried to end {gid}, whose session still exists"
         if branch.owner is None and self._is_haunted(branch, _QUESTION_RATE):
             raise SqlError(XAER_NOTA, "XAER_NOTA: Unknown XID")
         if branch.owner is connection:
@@ -234,6 +272,13 @@ _XID: Final = r"'([^']+)','([^']+)'"
 _OLD_MARKS: Final = r"FROM raftcoord_marks WHERE gid >= '([^']+)' AND gid < '([^']+)'"
 MariaDbServer.statements = table(
     (r"BEGIN NOT ATOMIC (.*); END$", MariaDbServer._compound),
+    (r"(/\*M! .*)$", MariaDbServer._uncommented),
+    (r"DO GET_LOCK\('([^']+)', 0\)$", MariaDbServer._get_lock),
+    (r"DO RELEASE_LOCK\('([^']+)'\)$", MariaDbServer._release_lock),
+    (r"DO 0$", lambda server, connection: done(0)),
+    (r"SELECT (/\*M! IS_USED_LOCK.*)$", MariaDbServer._used_locks),
+    (r"SELECT id, .* FROM information_schema\.processlist ", MariaDbServer._process_list),
+    (r"KILL CONNECTION IS_USED_LOCK\('([^']+)'\)$", MariaDbServer._kill_locking),
     (rf"XA START {_XID}$", MariaDbServer._xa_start),
     (rf"XA END {_XID}$", MariaDbServer._xa_end),
     (rf"XA PREPARE {_XID}$", MariaDbServer._xa_prepare),

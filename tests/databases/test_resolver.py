@@ -471,18 +471,6 @@ def test_a_branch_without_a_resource_is_reported_and_not_touched(bank: Bank, nod
     bank.other.run(bank.dialect.rollback_prepared(gid))
 
 
-def test_1397_is_retried_until_the_preparing_session_is_closed(my: Bank, nodes: Nodes, looking: Look) -> None:
-    session = prepare(my, gid := nodes.gid(new_name()))
-    nodes.client.decide(gid.txid, COMMIT, [gid.branch])
-    resolver = looking(my, gid.branch)
-    (left,) = resolver.until(lambda: resolver.total.left).left
-    assert "the session that prepared it may still be open" in left.why
-    assert (nodes.outstanding(gid.txid), resolver.total.committed) == ((gid.branch,), 0)
-    session.close()
-    resolver.until(lambda: resolver.total.committed)
-    assert (my.balance(), nodes.outstanding(gid.txid)) == (90, ())
-
-
 @pytest.mark.parametrize("behind_ms", [30 * 60_000, 366 * 86_400_000 // 2])
 def test_branches_are_finished_even_if_the_clock_of_the_node_is_behind(
     pg: Bank, nodes: Nodes, looking: Look, behind_ms: int

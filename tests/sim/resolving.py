@@ -85,6 +85,7 @@ def _unknown_is_done(self: Any, gid: Gid) -> Any:
 
 
 plant("1397 is taken for success", (MariaDb, "commit_prepared", _unknown_is_done))
+plant("the resolver ends a branch whose session exists", (Sweep, "_is_held", lambda *given: False))
 plant("nobody reads the open decisions", (Sweep, "_read_open", lambda self: iter(())))
 
 

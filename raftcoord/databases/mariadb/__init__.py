@@ -114,6 +114,7 @@ DATABASE: Final = Database(
         "1143": _MARKS_GRANT,
         "1227": _RECOVER_GRANT,
         "1401": _RECOVER_GRANT,
+        "1095": "let the resolver log in as the same user as the program, or grant its user CONNECTION ADMIN",
         "1044": "grant the resource's user that database, or correct the url",
     },
     gone="rolled back by hand, or lost with a backup. Or the server holds it without listing it: restart the server before "

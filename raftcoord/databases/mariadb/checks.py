@@ -22,6 +22,10 @@ _SETTINGS: Final = (
     "'log_bin', 'sync_binlog', 'binlog_format', 'read_only', 'wsrep_on', 'binlog_storage_engine', "
     "'legacy_xa_rollback_at_disconnect')"
 )
+_SESSIONLESS: Final = (
+    "SELECT trx_id FROM information_schema.innodb_trx WHERE trx_mysql_thread_id = 0 AND trx_state = 'RUNNING' "
+    "AND trx_rows_modified > 0"
+)
 _REPLICATES: Final = "SHOW GLOBAL STATUS LIKE 'Slaves_running'"
 
 
@@ -58,6 +62,8 @@ class MariaDbChecks(Checks):
         except SqlError as error:
             what = f"this user may not list prepared branches: {error}"
             found.append(Finding(what, (yield from _granted("XA_RECOVER_ADMIN ON *.*")), True))
+        else:
+            found += yield from _hidden()
         found += _durability(settings)
         if _is_on(settings, "log_bin"):
             found += yield from _filters()
@@ -97,6 +103,30 @@ def _marks() -> Steps[list[Finding]]:
         what = f"raftcoord_marks uses the engine {shown.rows[0][0]}: its rows survive a rollback, so that markers prove nothing"
         found.append(Finding(what, "ALTER TABLE raftcoord_marks ENGINE = InnoDB", True))
     return found
+
+
+def _hidden() -> Steps[list[Finding]]:
+    """Find transactions that InnoDB keeps without a session and without a row in XA RECOVER. This needs the right PROCESS.
+
+    InnoDB does not show XA names, so the numbers are compared. It caches its list for 0.1 s, so a suspicion is checked again.
+    """
+    try:
+        first = yield Statement(_SESSIONLESS, reads=True, outside=True)
+    except SqlError:
+        return []
+    listed = yield Statement("XA RECOVER", reads=True, outside=True)
+    if len(first.rows) <= len(listed.rows):
+        return []
+    yield Statement("DO SLEEP(0.25)", outside=True)
+    listed = yield Statement("XA RECOVER", reads=True, outside=True)
+    second = yield Statement(_SESSIONLESS, reads=True, outside=True)
+    hidden = len(set(first.rows) & set(second.rows)) - len(listed.rows)
+    if hidden <= 0:
+        return []
+    what = (
+        f"InnoDB keeps transactions, with their locks, that have no session and that XA RECOVER does not list: {hidden}"
+    )
+    return [Finding(what, "restart the server; it then lists them, and the resolver finishes them", False)]
 
 
 def _without_rollback() -> Steps[list[Finding]]:

@@ -2,8 +2,10 @@
 
 Some answers of the server prove nothing:
 
-- Success of XA COMMIT from another session than the one that prepared the branch. Just after that session has closed, InnoDB
-  can keep the transaction open and unlisted until the server restarts. So the marker is read afterwards.
+- Success of XA COMMIT or XA ROLLBACK from another session than the one that prepared the branch. While that session is closing,
+  or after it was reset, InnoDB keeps the transaction open and unlisted until the server restarts. So the session holds a named
+  lock (GET_LOCK) on the gid from the prepare to the end of the branch, and the resolver waits for it (resolver/holds.py). The
+  marker is read afterwards.
 - 1397 (XAER_NOTA, no such branch): the preparing session is still connected, or the branch is committed, or rolled back. So the
   list and the marker are read.
 - 1402 at XA COMMIT: the branch is marked for rollback, or wrote nothing. The marker shows which.
@@ -21,6 +23,7 @@ base, XA Transactions and Error Codes 1397 to 1402, 1613, 1614; X/Open XA specif
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
 from typing import Final
 
 from raftcoord.databases import gid as gids
@@ -31,6 +34,7 @@ from raftcoord.databases.owners import Marks, Owner
 from raftcoord.databases.steps import (
     BranchEnded,
     Effect,
+    Holders,
     NotPossible,
     NotSetUp,
     PreparedHere,
@@ -57,6 +61,7 @@ TRANSIENT: Final = {
     XA_RBDEADLOCK: AbortCause.DEADLOCK,
 }
 """ER_CHECKREAD (a row was changed after the snapshot), ER_LOCK_WAIT_TIMEOUT, ER_LOCK_DEADLOCK, ER_TABLE_DEF_CHANGED."""
+NO_SUCH_SESSION: Final = "1094"
 PARSE_ERROR: Final = "1064"
 IS_NULL: Final = "1048"
 """ER_BAD_NULL_ERROR. ``prepare`` causes it if the connection uses another database."""
@@ -66,6 +71,7 @@ driver had not read yet."""
 TABLE_IS_MISSING: Final = ("1146", "1046")
 """No such table; no database selected."""
 
+_LOCKS_PER_QUERY: Final = 500
 _GIVEN_UP: Final = {XAER_RMFAIL, XA_RBROLLBACK, XA_RBTIMEOUT, XA_RBDEADLOCK}
 _ENDED: Final = (
     "its transaction was ended inside the block, or the driver reconnected; leave the commit to the block, return the "
@@ -145,13 +151,13 @@ class MariaDb(Dialect):
         return f"`{name.replace('`', '``')}`."
 
     def prepare(self, gid: Gid, *, marks: bool, place: str = "") -> Steps[None]:
-        """Write the marker, XA END, XA PREPARE.
+        """Take the branch's lock, write the marker, XA END, XA PREPARE.
 
         Each fails if the server has rolled the branch back, and then the next is not run.
 
         They are one compound statement, to save round trips. MySQL refuses its syntax without running any of it, and gets them
-        one by one. If the connection uses another database than ``place``, the program may have worked in the wrong one, for
-        example because a pool gave it such a connection. The marker is then NULL, which the table refuses.
+        one by one, without the lock. If the connection uses another database than ``place``, the program may have worked in the
+        wrong one, for example because a pool gave it such a connection. The marker is then NULL, which the table refuses.
         """
         marker, xid = f"'{gid}'", gid.xid
         if place:
@@ -160,7 +166,7 @@ class MariaDb(Dialect):
         each = (f"INSERT INTO {place}{self.marks} (gid) VALUES ({marker})", f"XA END {xid}", f"XA PREPARE {xid}")
         try:
             try:
-                yield Statement(f"BEGIN {_COMPOUND} {'; '.join(each)}; END")
+                yield Statement(f"BEGIN {_COMPOUND} DO GET_LOCK('{gid}', 0); {'; '.join(each)}; END")
             except SqlError as error:
                 if error.code != PARSE_ERROR or _COMPOUND not in error.text:
                     raise
@@ -172,10 +178,11 @@ class MariaDb(Dialect):
     def commit_prepared_here(self, gid: Gid) -> Steps[Effect]:
         """On the session that prepared the branch, success proves the commit."""
         try:
-            yield Statement(f"XA COMMIT {gid.xid}")
+            yield Statement(_releasing(f"XA COMMIT {gid.xid}", gid))
         except SqlError as error:
             if error.code not in (XAER_NOTA, XA_RBROLLBACK):
                 raise
+            yield Statement(_releasing("DO 0", gid))
             return (yield from self.proof(gid))
         return Effect.COMMITTED
 
@@ -186,7 +193,8 @@ class MariaDb(Dialect):
     def rollback(self, gid: Gid, *, touched: bool) -> Steps[None]:
         with contextlib.suppress(SqlError):  # the server has rolled the branch back, or it is prepared
             yield Statement(f"XA END {gid.xid}")
-        yield Statement(f"XA ROLLBACK {gid.xid}")
+        sql = f"XA ROLLBACK {gid.xid}"
+        yield Statement(_releasing(sql, gid) if touched else sql)
 
     def list_prepared(self, cluster: str | None) -> Steps[list[PreparedHere]]:
         if cluster is not None:
@@ -194,6 +202,31 @@ class MariaDb(Dialect):
         found = yield Statement("XA RECOVER", reads=True, outside=True)
         read = [gids.parse_xa(*row[:4]) for row in found.rows]
         return [PreparedHere(gid, None, "", True) for gid in read if gid is not None and cluster in (None, gid.cluster)]
+
+    def holders(self, gids: Sequence[Gid]) -> Steps[Holders]:
+        """The locks are read first, because a session that closes releases them before it leaves the process list."""
+        locking = {}
+        for first in range(0, len(gids), _LOCKS_PER_QUERY):
+            some = gids[first : first + _LOCKS_PER_QUERY]
+            columns = ", ".join(f"/*M! IS_USED_LOCK('{gid}') + */ 0" for gid in some)  # MySQL refuses such long names
+            found = yield Statement(f"SELECT {columns}", reads=True, outside=True)
+            locking.update({gid: int(session) for gid, session in zip(some, found.rows[0], strict=True) if session})
+        listed = yield Statement(
+            "SELECT id, command = 'Query' FROM information_schema.processlist WHERE id <> CONNECTION_ID()",
+            reads=True,
+            outside=True,
+        )
+        busy = frozenset(int(session) for session, is_busy in listed.rows if is_busy)
+        return Holders(locking, frozenset(int(session) for session, _ in listed.rows), busy)
+
+    def end_holder(self, gid: Gid, session: int, *, is_locked: bool) -> Steps[None]:
+        """KILL looks the lock up itself, so that it spares a session that has just ended the branch and started other work."""
+        which = f"IS_USED_LOCK('{gid}')" if is_locked else str(session)
+        try:
+            yield Statement(f"KILL CONNECTION {which}", outside=True)
+        except SqlError as error:
+            if error.code != NO_SUCH_SESSION:
+                raise
 
     def commit_prepared(self, gid: Gid) -> Steps[Effect]:
         return (yield from self._end_prepared(f"XA COMMIT {gid.xid}", gid))
@@ -235,6 +268,11 @@ class MariaDb(Dialect):
 
     def add_owner(self, owner: Owner) -> Steps[None]:
         yield Statement(f"INSERT IGNORE INTO raftcoord_marks (gid) VALUES ('{owner}')", outside=True)
+
+
+def _releasing(sql: str, gid: Gid) -> str:
+    """One statement that runs ``sql`` and then releases the branch's lock. MySQL treats /*M! */ as a comment."""
+    return f"/*M! BEGIN {_COMPOUND} */ {sql} /*M! ; DO RELEASE_LOCK('{gid}'); END */"
 
 
 def _branch_error(error: SqlError) -> NotPossible | BranchEnded:

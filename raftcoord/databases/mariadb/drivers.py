@@ -13,7 +13,7 @@ import secrets
 from typing import Any, Final, Self
 
 from raftcoord.databases.mariadb import DATABASE
-from raftcoord.databases.patience import CONNECT_S
+from raftcoord.databases.patience import CONNECT_S, shut_down
 from raftcoord.databases.session import AsyncDriverSession, Base, DriverSession, OverlappingSession
 from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement
 from raftcoord.databases.urls import UNREADABLE, Url
@@ -165,6 +165,12 @@ class MariaDbSession(_MariaDbSyncSession):
 
     def fileno(self) -> int:
         return int(self.connection._get_socket())
+
+    def close(self) -> None:
+        """End the session. For a connection of the driver's pool, close() only resets it, and it keeps a prepared branch."""
+        with contextlib.suppress(Exception):
+            shut_down(self.fileno())
+        super().close()
 
     def _cursor(self) -> Any:
         return self.connection.cursor(named_tuple=False, dictionary=False)

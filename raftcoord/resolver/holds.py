@@ -1,0 +1,74 @@
+"""When the resolver may end a branch that is bound to the session that prepared it, as in MariaDB. No I/O, clock or randomness.
+
+If another session ends such a branch while its own session is closing or was reset, the server reports success but keeps the
+transaction, unlisted and with its locks, until it restarts. So the resolver waits for three things, in this order:
+
+1. The branch's lock is free (``Holders.locking``).
+2. The session that had the lock has left the server's list of sessions.
+3. ``settle_ms`` have passed. The server removes a session from the list just before it detaches the transaction.
+
+A branch of an older release has no lock, so only an attempt shows that its session exists. That session is one of those that were
+listed at the time, and the next attempt waits until one of them has ended.
+"""
+
+from __future__ import annotations
+
+import math
+
+from raftcoord.databases.gid import Gid
+from raftcoord.databases.steps import Holders
+from raftcoord.limits import ResolverBounds
+
+
+class Hold:
+    """The resolver's observations of the session of one branch, over one connection. All times in seconds."""
+
+    __slots__ = ("_bounds", "_changed_at", "_decided_at", "_had_lock", "_suspects", "_tried_at", "is_locked", "session")
+
+    def __init__(self, bounds: ResolverBounds) -> None:
+        self.session: int | None = None
+        """The id of the session that had the branch's lock and still exists."""
+        self.is_locked = False
+        self._bounds = bounds
+        self._had_lock = False
+        self._suspects: frozenset[int] = frozenset()
+        self._changed_at = math.inf
+        self._decided_at = math.inf
+        self._tried_at = 0.0
+
+    def observe(self, gid: Gid, holders: Holders, now: float) -> None:
+        """Record the server's sessions. ``now``: a time after they were read."""
+        locking = holders.locking.get(gid)
+        session = self.session if locking is None and self.session in holders.sessions else locking
+        if (session, locking is not None) != (self.session, self.is_locked):
+            self._changed_at = now
+        if not self._suspects <= holders.sessions:
+            self._changed_at, self._tried_at = now, -math.inf
+        self._changed_at = min(self._changed_at, now)
+        self.session, self.is_locked = session, locking is not None
+        self._had_lock = self._had_lock or self.is_locked
+        self._suspects &= holders.sessions
+
+    def wait_s(self, now: float) -> float:
+        """How long to wait before the branch may be ended, or before the sessions are read again. 0: end it now."""
+        if self.session is not None:
+            return (self._bounds.every_ms if self.is_locked else self._bounds.settle_ms) / 1000
+        if self._suspects and now < self._tried_at + self._bounds.retry_ms_max / 1000:
+            return self._bounds.every_ms / 1000
+        return max(0.0, self._changed_at + self._bounds.settle_ms / 1000 - now)
+
+    def is_overdue(self, now: float) -> bool:
+        """Whether a session has held the branch for ``held_ms`` since the first call. Call it only for a decided branch.
+
+        The time starts again when the lock is released: a program that has just ended its branch looks the same as a session
+        that was reset, until the branch is no longer listed.
+        """
+        self._decided_at = min(self._decided_at, now)
+        since = self._decided_at if self.session is None else max(self._decided_at, self._changed_at)
+        return (self.session is not None or bool(self._suspects)) and now >= since + self._bounds.held_ms / 1000
+
+    def refused(self, holders: Holders, now: float) -> bool:
+        """Record that the branch stayed prepared after an attempt. Returns whether one of ``holders`` is assumed to hold it."""
+        if not self._had_lock:
+            self._suspects, self._tried_at = self._suspects or holders.sessions, now
+        return bool(self._suspects)
