@@ -10,11 +10,12 @@ import abc
 import asyncio
 import logging
 import threading
-from concurrent.futures import FIRST_COMPLETED, Future, wait
+from concurrent.futures import CancelledError
 from typing import Any, Final
 from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 
 from raftcoord.errors import ConfigError
+from raftcoord.outbox.event_loop import AdapterLoop
 from raftcoord.outbox.messages import OutboxMessage
 from raftcoord.outbox.relay import NotDelivered
 
@@ -138,20 +139,15 @@ class _AsyncAdapter(abc.ABC):
     _broker: str
 
     def __init__(self) -> None:
-        self._loop = asyncio.new_event_loop()
+        self._loop = AdapterLoop()
         self._connecting = asyncio.Lock()
-        self._loop_ended: Future[None] = Future()
-        """Done when the event loop has stopped. A call that began at that moment has no other way to end."""
-        self._thread = threading.Thread(target=self._loop.run_forever, name="raftcoord outbox", daemon=True)
-        self._thread.start()
 
     def send(self, message: OutboxMessage) -> None:
         """See Adapter."""
-        sending = asyncio.run_coroutine_threadsafe(self._send(message), self._loop)
-        wait({sending, self._loop_ended}, return_when=FIRST_COMPLETED)
-        if sending.cancelled() or not sending.done():
-            raise NotDelivered("the relay stops")
-        sending.result()
+        try:
+            self._loop.run(self._send(message))
+        except CancelledError:
+            raise NotDelivered("the relay stops") from None
 
     async def _send(self, message: OutboxMessage) -> None:
         try:
@@ -173,28 +169,19 @@ class _AsyncAdapter(abc.ABC):
         """Close the connection, if there is one."""
 
     async def _shut(self) -> None:
-        """Cancel all tasks and close the connection. Tasks of the clients may not end when they are cancelled."""
-        ending = asyncio.ensure_future(self._cancel(asyncio.all_tasks() - {asyncio.current_task()}))
+        """Close the connection. The clients may not end when they are cancelled, so this uses no ``asyncio.timeout``."""
+        ending = asyncio.ensure_future(self._disconnect())
         await asyncio.wait({ending}, timeout=_CLOSE_S)
         if ending.done():
             await ending
-        else:
-            self._loop.set_exception_handler(lambda *_: None)  # it would log each remaining task
-
-    async def _cancel(self, tasks: set[asyncio.Task[Any]]) -> None:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-        await self._disconnect()
 
     def close(self) -> None:
         """See Adapter."""
         try:
-            asyncio.run_coroutine_threadsafe(self._shut(), self._loop).result()
+            self._loop.cancel_calls()
+            self._loop.run(self._shut())
         finally:
-            self._loop.call_soon_threadsafe(self._loop.stop)
-            self._thread.join()
-            self._loop_ended.set_result(None)
+            self._loop.stop()
 
 
 class RabbitMqExchange(_AsyncAdapter):
@@ -300,7 +287,7 @@ class NatsSubject(_AsyncAdapter):
     async def _connect(self) -> tuple[Any, asyncio.Future[None]]:
         async with self._connecting:
             if self._closed is None or self._closed.done():
-                closed = self._loop.create_future()
+                closed = asyncio.get_running_loop().create_future()
                 self._trouble = ""
 
                 async def on_close() -> None:

@@ -33,9 +33,9 @@ def is_new(connection: Any, consumer: str, message_id: str) -> bool:
     which consists of [a-z0-9-]; each consumer handles each message once. Another transaction that handles the same message waits
     until this one has ended.
 
-    Raises LocalProtocolError for invalid input and for a connection in autocommit.
+    Raises LocalProtocolError for invalid input, and for a connection that is asynchronous or in autocommit.
     """
-    session, database = transaction_of(connection)
+    session, database = transaction_of(connection, "is_new", is_async=False)
     schemas: list[str] = []
     if isinstance(session, DriverSession):
         with suppress(SqlError, ConnectionLost):  # the driver raises its own error below
@@ -47,7 +47,7 @@ def is_new(connection: Any, consumer: str, message_id: str) -> bool:
 
 async def is_new_async(connection: Any, consumer: str, message_id: str) -> bool:
     """Like ``is_new``, for an asynchronous connection."""
-    session, database = transaction_of(connection)
+    session, database = transaction_of(connection, "is_new", is_async=True)
     schemas: list[str] = []
     if isinstance(session, AsyncDriverSession):
         with suppress(SqlError, ConnectionLost):

@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 from raftcoord import limits
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.database import Database
+from raftcoord.databases.failures import _codes
 from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, Base, DriverSession
 from raftcoord.databases.sqlite.recorder import Recorder
 from raftcoord.databases.steps import ConnectionLost, SqlError, Steps, text_of
@@ -38,6 +39,9 @@ BODY_BYTES_MAX: Final = 1 << 20
 
 TOPICS_MAX: Final = 1_000
 """Topics that ``first_messages`` returns. It runs a query for each."""
+
+NO_TABLE: Final = frozenset({"42P01", "3F000", "1146", "1046", "SQLITE_ERROR"})
+"""The error codes for a missing table or schema. SQLite has only a general code, which has no other cause in these statements."""
 
 
 class OutboxMessage(NamedTuple):
@@ -61,9 +65,10 @@ def put(connection: Any, topic: str, key: str, body: Payload) -> str:
     consists of [a-z0-9-]. ``key``: messages of one topic and key are sent in the order in which their transactions were
     committed; other writers of the key wait until this transaction has ended. ``body``: any value that JSON can represent.
 
-    Raises LocalProtocolError for invalid input and for a connection in autocommit. Then nothing was written.
+    Raises LocalProtocolError for invalid input, and for a connection that is asynchronous or in autocommit. Then nothing was
+    written.
     """
-    session, database = transaction_of(connection)
+    session, database = transaction_of(connection, "put", is_async=False)
     message = _new_message(database, topic, key, body)
     found: list[str] = []
     if isinstance(session, DriverSession):
@@ -77,7 +82,7 @@ def put(connection: Any, topic: str, key: str, body: Payload) -> str:
 
 async def put_async(connection: Any, topic: str, key: str, body: Payload) -> str:
     """Like ``put``, for an asynchronous connection."""
-    session, database = transaction_of(connection)
+    session, database = transaction_of(connection, "put", is_async=True)
     message = _new_message(database, topic, key, body)
     found: list[str] = []
     if isinstance(session, AsyncDriverSession):
@@ -95,11 +100,11 @@ async def put_async(connection: Any, topic: str, key: str, body: Payload) -> str
 
 @contextmanager
 def note_missing_tables() -> Iterator[None]:
-    """Add a note to the driver's error if it concerns tables of the outbox."""
+    """Add a note to the driver's error if a table of the outbox is missing."""
     try:
         yield
     except Exception as error:
-        if "rc_outbox" in str(error) or "rc_inbox" in str(error):
+        if NO_TABLE.intersection(_codes(error)):
             error.add_note("If the tables of the outbox are missing, create them with `raftcoord outbox init RESOURCE`")
         raise
 
@@ -259,14 +264,19 @@ def _statements(database: Database, schemas: list[str], message: _NewMessage) ->
     )
 
 
-def transaction_of(connection: Any) -> tuple[Base | None, Database]:
-    """The session for ``connection``, or None for a SQLite branch.
+def transaction_of(connection: Any, function: str, *, is_async: bool) -> tuple[Base | None, Database]:
+    """The session for ``connection``, or None for a SQLite branch. ``function``: the name of the caller, without ``_async``.
 
-    Raises LocalProtocolError unless a transaction is open, or the driver begins one with the next statement.
+    Raises LocalProtocolError if the connection is not of the caller's kind, or if no transaction is open and the driver begins
+    none with the next statement.
     """
-    if isinstance(getattr(connection, "recorder", None), Recorder):
+    is_recorded = isinstance(getattr(connection, "recorder", None), Recorder)
+    session = None if is_recorded else drivers.session_of_either_kind(connection, NO_BRANCH)
+    if isinstance(session, AsyncDriverSession) is not is_async:
+        kind, right = ("synchronous", function) if is_async else ("asynchronous", f"await {function}_async")
+        raise LocalProtocolError(f"the connection is {kind}; use `{right}(...)`. Nothing was written")
+    if session is None:
         return None, registry.named("sqlite")
-    session = drivers.session_of_either_kind(connection, NO_BRANCH)
     never_begins = session.is_autocommit() or hasattr(connection, "is_in_transaction")  # asyncpg
     if never_begins and not session.is_begun():
         raise LocalProtocolError(

@@ -12,25 +12,27 @@ relay sends a message only after the earlier ones of its key were accepted.
 from __future__ import annotations
 
 import fcntl
+import inspect
 import logging
 import os
 import random
 import threading
 import time
-from collections.abc import Collection, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from queue import Empty, SimpleQueue
-from typing import Final, NamedTuple, Protocol, Self
+from typing import Any, Final, NamedTuple, Protocol, Self
 
 from raftcoord.api.times import span_text
 from raftcoord.databases import drivers
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import ConnectionLost, SqlError, text_of
-from raftcoord.errors import RaftcoordError
+from raftcoord.errors import LocalProtocolError, RaftcoordError
 from raftcoord.foreign import RateLimitedLogger, shown
 from raftcoord.limits import OutboxBounds
+from raftcoord.outbox.event_loop import AdapterLoop
 from raftcoord.outbox.messages import (
     TABLE,
     OutboxMessage,
@@ -44,6 +46,7 @@ from raftcoord.outbox.messages import (
     waiting_in,
 )
 from raftcoord.participants.records import execute
+from raftcoord.user_code import check_signature
 
 log: Final = logging.getLogger("raftcoord.outbox")
 
@@ -69,16 +72,57 @@ class NotDelivered(RaftcoordError):
 
 
 class Adapter(Protocol):
-    """Sends messages to a target."""
+    """Sends messages to a target. Both methods can be ``async def``; they then run in one event loop for this adapter."""
 
-    def send(self, message: OutboxMessage) -> None:
+    def send(self, message: OutboxMessage) -> Awaitable[None] | None:
         """Return when the target has accepted ``message``, or raise NotDelivered with the reason for the log.
 
         It is called in several threads, but never for two messages of one key at a time. A message can be sent again.
         """
 
+    def close(self) -> Awaitable[None] | None:
+        """End all running calls of ``send``; asynchronous ones are already cancelled. It is not called again."""
+
+
+class _CheckedAdapter:
+    """Calls an adapter from the relay's threads, and awaits what it returns. ``given``: see OutboxRelay."""
+
+    def __init__(self, given: Any) -> None:
+        self._loop = AdapterLoop()
+        try:
+            self._adapter = self._created(given)
+            if not hasattr(self._adapter, "send"):
+                raise LocalProtocolError(
+                    f"{type(self._adapter).__name__} is not an adapter; pass an object with the methods send(message) and close()"
+                )
+            check_signature(self._adapter.send, ["message"])
+            if hasattr(self._adapter, "close"):
+                check_signature(self._adapter.close, [])
+        except BaseException:
+            self._loop.stop()
+            raise
+
+    def _created(self, given: Any) -> Any:
+        if inspect.isawaitable(given):  # first, because a coroutine also has the methods send and close
+            return self._loop.call(lambda: given)
+        if callable(given) and not hasattr(given, "send"):
+            check_signature(given, [])
+            return self._loop.call(given)
+        return given
+
+    def send(self, message: OutboxMessage) -> None:
+        try:
+            self._loop.call(self._adapter.send, message)
+        except CancelledError:
+            raise NotDelivered("the call of the adapter was cancelled") from None
+
     def close(self) -> None:
-        """End all running calls of ``send``. It is not called again."""
+        try:
+            self._loop.cancel_calls()
+            if hasattr(self._adapter, "close"):
+                self._loop.call(self._adapter.close)
+        finally:
+            self._loop.stop()
 
 
 class _Accepted(NamedTuple):
@@ -177,6 +221,9 @@ class OutboxRelay:
 
         OutboxRelay("postgresql://app@127.0.0.1/shop", "letters", Printer()).run(threading.Event())
 
+    ``adapter``: an Adapter, or a function that returns one. An ``async def`` function runs in the adapter's event loop. Raises
+    LocalProtocolError if the adapter's methods have the wrong parameters.
+
     ``run`` blocks until its event is set. ``end_s``: how long it then waits for running calls of ``send``, before it calls
     ``close``. ``unserved``: give all relays of this database in a process the same one.
     """
@@ -185,7 +232,7 @@ class OutboxRelay:
         self,
         url: str,
         topic: str,
-        adapter: Adapter,
+        adapter: Adapter | Awaitable[Adapter] | Callable[[], Adapter | Awaitable[Adapter]],
         bounds: OutboxBounds = OutboxBounds(),
         unserved: UnservedTopics | None = None,
         end_s: float = END_S,
@@ -193,7 +240,7 @@ class OutboxRelay:
         self.topic = checked_topic(topic)
         self._unserved = unserved or UnservedTopics([topic])
         self._url = url
-        self._adapter = adapter
+        self._adapter = _CheckedAdapter(adapter)
         self._bounds: Final = bounds
         self._end_s: Final = end_s
         self._waits_for_lock = False

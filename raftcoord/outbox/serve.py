@@ -14,7 +14,7 @@ from raftcoord.databases.steps import SqlError
 from raftcoord.errors import ConfigError
 from raftcoord.outbox.adapters import TIMEOUT_S, Webhook, adapter_for
 from raftcoord.outbox.inbox import ensure_inbox
-from raftcoord.outbox.messages import WaitingMessages, checked_topic, ensure_tables, waiting_in
+from raftcoord.outbox.messages import NO_TABLE, WaitingMessages, checked_topic, ensure_tables, waiting_in
 from raftcoord.outbox.relay import END_S, OutboxRelay, UnservedTopics
 
 log: Final = logging.getLogger("raftcoord.outbox")
@@ -81,9 +81,8 @@ def waiting(config: Config, resource: str) -> list[WaitingMessages]:
     try:
         return waiting_in(session)
     except SqlError as error:
-        raise ConfigError(
-            f"the outbox of {resource} cannot be read ({error}): create it with `raftcoord outbox init {resource}`"
-        ) from None
+        advice = f": create it with `raftcoord outbox init {resource}`" if error.code in NO_TABLE else ""
+        raise ConfigError(f"the outbox of {resource} cannot be read ({error}){advice}") from None
     finally:
         session.close()
 
