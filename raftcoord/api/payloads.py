@@ -1,18 +1,18 @@
 """The payloads of transactions and sagas, checked by clients and nodes.
 
 A payload that passes can be encoded, and every node and participant can decode it. Its meaning is up to the participant.
+The functions for callers return the payload as plain values (plain.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from datetime import date, time, timedelta
-from decimal import Decimal
+from datetime import timedelta
 from hashlib import blake2b
 from typing import Any, Final
-from uuid import UUID
 
 from raftcoord import limits
+from raftcoord.api.plain import plain
 from raftcoord.core.protocols.results import check_references, filled, named_in, replaced
 from raftcoord.errors import LocalProtocolError, RemoteProtocolError
 from raftcoord.rpc import frames
@@ -25,10 +25,7 @@ _ANY: Final = "any"
 
 
 _INSTEAD: Final = (
-    (Decimal, "str(value), which keeps every digit,"),
-    ((date, time), "value.isoformat()"),  # a datetime is a date
     (timedelta, "value.total_seconds()"),
-    (UUID, "str(value)"),
     ((set, frozenset), "sorted(value)"),
 )
 """Values that database drivers return, and what to send instead."""
@@ -41,14 +38,14 @@ def checked_payloads(value: object) -> dict[str, Payload]:
     made = dict(value)
     _check_participants(made)
     for name, payload in made.items():
-        _check_payload(payload, f"the payload for {name!r}")
+        made[name] = _sendable(payload, f"the payload for {name!r}")
     _check_packed(made)
     return made
 
 
 def checked_payload(value: Payload) -> Payload:
     """The same for one payload whose participant is not known yet."""
-    _check_payload(value, "the payload")
+    value = _sendable(value, "the payload")
     _check_packed({_ANY: value})
     return value
 
@@ -146,13 +143,13 @@ def payload_with_token(payload: Payload, token: int) -> Payload:
 
     It does not become longer.
     """
-    return replaced(payload, "$lock", lambda what: token if what == "token" else {"$lock": what})
+    return replaced(plain(payload, "the payload"), "$lock", lambda what: token if what == "token" else {"$lock": what})
 
 
 def checked_result(value: object, participant: str) -> Payload:
-    """``value`` if later steps of the saga can use it as a result, else LocalProtocolError."""
+    """``value`` as plain values if later steps of the saga can use it as a result, else LocalProtocolError."""
     where = f"the result of {participant!r}"
-    _check_payload(value, where)
+    value = _sendable(value, where)
     packed = frames.packer()(value)
     if len(packed) > limits.RESULT_BYTES_MAX:
         raise LocalProtocolError(
@@ -186,6 +183,25 @@ def _check_items(packed: bytes, who_has: str, advice: str) -> None:
         ) from None
 
 
+class _NotPlain(LocalProtocolError):
+    """A payload contains a value or key of another type than the wire has."""
+
+
+def _sendable(value: Any, where: str) -> Payload:
+    """``value`` as plain values. Most payloads are plain already, and are not copied."""
+    try:
+        _check_payload(value, where)
+        return value
+    except _NotPlain:
+        pass
+    value = plain(value, where)
+    try:
+        _check_payload(value, where)
+    except _NotPlain as error:
+        raise LocalProtocolError(str(error)) from None
+    return value
+
+
 def _check_payload(payload: Any, where: str) -> None:
     """Goes level by level, so that a cycle is reported as too deep nesting instead of raising RecursionError."""
     level = [payload]
@@ -209,7 +225,7 @@ def _items(container: Any, where: str) -> Iterable[Any]:
         return container  # type: ignore[no-any-return]
     for key in container:
         if not isinstance(key, str):
-            raise LocalProtocolError(f"{where} has a dict with the key {key!r}; keys must be text")
+            raise _NotPlain(f"{where} has a dict with the key {key!r}; keys must be text")
         checked_text(key, where)
     return container.values()
 
@@ -223,9 +239,9 @@ def _check_leaf(item: Any, where: str) -> None:
         fix = next(
             (f"send {how} instead" for kind, how in _INSTEAD if isinstance(item, kind)), "send values like these"
         )
-        raise LocalProtocolError(
-            f"{where} contains a {type(item).__name__}; {fix}. A payload is made of None, bool, int, float, str, bytes, and "
-            "lists and str-keyed dicts of them"
+        raise _NotPlain(
+            f"{where} contains a {type(item).__name__}; {fix}. A payload is made of None, bool, int, float, str, bytes, Decimal, "
+            "UUID, dates and enums, and of lists, str-keyed dicts, dataclasses and models of them"
         )
     elif not _INT_MIN <= item <= _INT_MAX:
         raise LocalProtocolError(f"{where} contains an integer of more than 64 bits; send it as text")

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import abc
 import logging
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, Self
 
@@ -32,6 +32,9 @@ _POLL_MS: Final = 10
 
 class SeveralClusters(Participant):
     """A participant that can store the branches of several clusters."""
+
+    _has_threads = False
+    """What ``_start_threads`` returns."""
 
     @abc.abstractmethod
     def cluster_named(self, name: str) -> str:
@@ -51,7 +54,7 @@ class SeveralClusters(Participant):
 
     @abc.abstractmethod
     def _use(self, name: str) -> None:
-        """Use the part of the cluster ``name`` from now on. "": the part of the cluster that ``join`` has stored."""
+        """Use the part of the cluster ``name`` in this thread. "": the part of the cluster that ``join`` has stored."""
 
     @contextmanager
     def using(self, name: str) -> Iterator[Self]:
@@ -64,7 +67,8 @@ class SeveralClusters(Participant):
 
 
 class ClusterPart(Participant):
-    """The participant ``whole`` for the cluster ``name``. All parts must be used in the same thread.
+    """The participant ``whole`` for the cluster ``name``. All parts must be used in the same thread, unless
+    ``whole`` has its own threads.
 
     ``is_first``: whether a state that has served one cluster until now belongs to this one. ``owners``: shared by all parts of a
     participant; for each request without a reply, the part that got it.
@@ -78,6 +82,7 @@ class ClusterPart(Participant):
         self._open = 0
         self._replies: list[tuple[Request, Reply]] = []
         self._part: str | None = None
+        self._on_reply: Callable[[], None] | None = None
 
     def identity(self) -> str:
         """The identity of the whole state."""
@@ -109,6 +114,9 @@ class ClusterPart(Participant):
         with suppress(WrongCluster):  # the first part belongs to another cluster
             self._whole.join(cluster)
         self._part = "" if self._whole.cluster() == cluster else self._name
+        if self._on_reply is not None:
+            with self._whole.using(self._part) as whole:
+                whole._start_threads(self._on_reply)
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
         """See ``Participant``."""
@@ -149,7 +157,7 @@ class ClusterPart(Participant):
             return wall_ms()
         with self._whole.using(self._joined()) as whole:
             due = whole.due_ms()
-        if not self._open:
+        if not self._open or self._whole._has_threads:
             return due
         soon = wall_ms() + _POLL_MS
         return soon if due is None else min(soon, due)
@@ -157,6 +165,17 @@ class ClusterPart(Participant):
     def state_trouble(self) -> str:
         """Why the state cannot be used now."""
         return self._whole.state_trouble()
+
+    def _start_threads(self, on_reply: Callable[[], None]) -> bool:
+        """The part is not known before ``join``, which passes ``on_reply`` on."""
+        self._on_reply = on_reply
+        return self._whole._has_threads
+
+    def _stop_threads(self) -> Sequence[tuple[Request, Reply]]:
+        if self._part is None:
+            return ()
+        with self._whole.using(self._part) as whole:
+            return whole._stop_threads()
 
     def _joined(self) -> str:
         check(self._part is not None, "a participant was used before it has joined its cluster")

@@ -17,16 +17,18 @@ from __future__ import annotations
 
 import abc
 import logging
+import threading
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from inspect import iscoroutine, signature
-from itertools import chain
+from contextlib import nullcontext
+from enum import Enum
+from functools import partial
 from types import MappingProxyType
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 
-from raftcoord import limits, loops
-from raftcoord.abort_reasons import LATE
+from raftcoord import limits
 from raftcoord.api.payloads import checked_result
 from raftcoord.core import participant as table
 from raftcoord.core.participant import TABLE, Action, Ask, BranchState
@@ -34,9 +36,14 @@ from raftcoord.databases.failures import transient_cause
 from raftcoord.databases.patience import within
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import ConnectionLost, SqlError
+from raftcoord.env import monotonic
 from raftcoord.errors import LocalProtocolError, RaftcoordError, StorageError, broken
 from raftcoord.foreign import shown
+from raftcoord.participants import votes
 from raftcoord.participants.clusters import SeveralClusters
+from raftcoord.participants.dispatch import Dispatcher, Replies, RequestSource
+from raftcoord.participants.durable import commit_durably
+from raftcoord.participants.functions import check_parameters, result_arguments
 from raftcoord.participants.interface import (
     Abort,
     AlreadyCommitted,
@@ -47,27 +54,31 @@ from raftcoord.participants.interface import (
     Reply,
     Request,
     WrongCluster,
+    failure_of,
 )
 from raftcoord.participants.pending import BlockedPrepares, PreparedCache
 from raftcoord.participants.records import (
     PAUSES_S,
+    CommitUnconfirmed,
     DatabaseBusy,
     Records,
     StateRecord,
     ThreadSessions,
-    decode,
-    encode,
+    answer_within,
     execute,
-    split_result,
 )
-from raftcoord.participants.typed import VoteNo, reader_of, reason_of_error
+from raftcoord.participants.stored import DoesNotFit, StoredBranch
+from raftcoord.participants.typed import reader_of
+from raftcoord.participants.votes import VoteNo
 from raftcoord.types import Payload, TxId, Vote, VoteKind, checked_cluster_id, checked_name
+from raftcoord.user_code import run_to_end
 
 __all__ = ["DatabaseParticipant", "VoteNo"]
 
 _log: Final = logging.getLogger("raftcoord.participants")
-_T = TypeVar("_T")
 _SAVEPOINT: Final = "raftcoord_branch"
+_GROUP_S: Final = 0.05
+"""How long requests are added to one local transaction (s). Their replies wait for its commit."""
 
 
 class _ConcurrentChange(Exception):
@@ -75,12 +86,33 @@ class _ConcurrentChange(Exception):
 
 
 class _TransactionEnded(Exception):
-    """The function that was called for ``request`` has ended its transaction. ``reply``: the error for the node."""
+    """The local transaction cannot continue because of ``request``, whose function is not called again for this ``reply``."""
 
-    def __init__(self, request: Request, reply: ParticipantFailed) -> None:
+    def __init__(self, request: Request, reply: Vote | RaftcoordError) -> None:
         super().__init__(str(reply))
         self.request = request
         self.reply = reply
+
+
+class _ClusterBranches:
+    """The branches and requests of one cluster. ``backlog``: the requests that wait if ``concurrency`` is 1."""
+
+    def __init__(self, records: Records, serve: Callable[[Request], Replies]) -> None:
+        self.records = records
+        self.known = PreparedCache()
+        self.blocked = BlockedPrepares()
+        self.source = RequestSource(serve)
+        self.backlog: deque[Request] = deque()
+        self.is_retrying = False
+        self.is_served = False
+        """Whether a worker calls ``run`` again for the replies that are not ready."""
+
+
+class _CurrentCall(threading.local):
+    """What this thread is working on: the name of the cluster, and the deadline of the prepare (Unix time, ms)."""
+
+    cluster = ""
+    deadline_ms: int | None = None
 
 
 class DatabaseBacked(SeveralClusters):
@@ -92,6 +124,8 @@ class DatabaseBacked(SeveralClusters):
 
     _functions: ClassVar[Mapping[type[Request], str]]
     """The names of the author's functions."""
+    _first_parameter: ClassVar = "connection"
+    _always_passes_result: ClassVar = False
 
     payload: ClassVar[type | None] = None
     """A dataclass, pydantic model or msgspec Struct that your functions get. An invalid payload gets a no vote.
@@ -106,23 +140,48 @@ class DatabaseBacked(SeveralClusters):
     """How many transactions run at a time, each on its own connection. With more than 1, your functions run in several threads,
     and their statements must be safe to run at the same time."""
 
+    outcome_timeout: ClassVar[float] = 600.0
+    """How long a function of the second phase may run (s). The first phase has the deadline of its transaction.
+
+    Then a warning is logged. With PostgreSQL and MariaDB the function's connection is closed, and it is called again later."""
+
     def __init__(self, name: str, url: str, *, retention_ms: int = limits.PARTICIPANT_RETENTION_MS) -> None:
         self._name = checked_name(name, "participant")
+        self._check_class()
         self._retention_ms = retention_ms
-        self._parts = {"": (Records(name), PreparedCache(), BlockedPrepares())}
-        self._use("")
+        self._current_call = _CurrentCall()
+        self._parts = {"": _ClusterBranches(Records(name), partial(self._serve_for, ""))}
         self._read = reader_of(self.payload) if self.payload else lambda payload: payload
-        self._sessions = ThreadSessions(name, url, self._is_transient)
-        self._threads = ThreadPoolExecutor(self.concurrency, f"participant {name}") if self.concurrency > 1 else None
+        is_quick = self._first_parameter != "connection"
+        self._sessions = ThreadSessions(name, url, self._is_transient, is_quick=is_quick)
+        self._has_threads = self.concurrency > 1
+        threads = max(self.concurrency, 1)
+        self._dispatcher = Dispatcher(ThreadPoolExecutor(threads, f"participant {name}"), threads)
         self._sessions.retry(self._create)
 
+    def _check_class(self) -> None:
+        """Raise LocalProtocolError for a function or setting that would fail only after a vote."""
+        if not isinstance(self.outcome_timeout, int | float) or not self.outcome_timeout > 0:
+            raise LocalProtocolError(
+                f"outcome_timeout of {type(self).__name__} is {self.outcome_timeout!r}; give a number of seconds above 0"
+            )
+        for phase, name in self._functions.items():
+            if name == "commit":  # a step has no function for it
+                continue
+            function, parameters = getattr(self, name), [self._first_parameter, "payload"]
+            if phase is Prepare or not callable(function):
+                check_parameters(function, parameters)
+            else:
+                more, keywords = result_arguments(function, "result", always=self._always_passes_result)
+                check_parameters(function, [*parameters, *more], list(keywords))
+
     @abc.abstractmethod
-    def _perform(self, session: DriverSession, payload: Any) -> Payload:
+    def _perform(self, session: DriverSession, request: Prepare, payload: Any) -> Any:
         """Do the work of a branch, in the transaction that records it as prepared. Returns its result."""
 
     @abc.abstractmethod
-    def _finish(self, session: DriverSession, committed: bool, payload: Any, result: Payload) -> None:
-        """Carry out the outcome, in the transaction that records it. ``result``: what ``_perform`` returned."""
+    def _finish(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
+        """Carry out the outcome, in the transaction that records it."""
 
     # -- the interface --------------------------------------------------------------------------------------------
 
@@ -166,12 +225,26 @@ class DatabaseBacked(SeveralClusters):
 
     def _use(self, name: str) -> None:
         if name not in self._parts:
-            self._parts[name] = (self._parts[""][0].of_cluster(name), PreparedCache(), BlockedPrepares())
-        self._records, self._known, self._blocked = self._parts[name]
+            records = self._parts[""].records.of_cluster(name)
+            self._parts.setdefault(name, _ClusterBranches(records, partial(self._serve_for, name)))
+        self._current_call.cluster = name
+
+    @property
+    def _branches_in_use(self) -> _ClusterBranches:
+        return self._parts[self._current_call.cluster]
+
+    @property
+    def _records(self) -> Records:
+        return self._branches_in_use.records
+
+    @property
+    def _known(self) -> PreparedCache:
+        return self._branches_in_use.known
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
         """Call ``reserve`` and vote. A yes is returned after the reservation is synced to disk."""
-        vote = self._serve_alone(Prepare(txid, payload, _now_ms() + limits.TIMEOUT_MS_MAX))
+        deadline_ms = self._current_call.deadline_ms or _now_ms() + limits.TIMEOUT_MS_MAX
+        vote = self._serve_alone(Prepare(txid, payload, deadline_ms))
         return vote if isinstance(vote, Vote) else broken("prepare was answered without a vote")
 
     def commit(self, txid: TxId) -> None:
@@ -192,86 +265,149 @@ class DatabaseBacked(SeveralClusters):
         return self._known.refresh(lambda: self._sessions.retry(read))
 
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
-        """Serve the whole batch with one commit, or ``concurrency`` transactions at a time. Requests of one txid stay in order.
+        """Serve quick requests with one commit, or ``concurrency`` transactions at a time. Requests of one txid stay in order.
 
-        A prepare that another program blocks is retried later, so that it does not delay the others.
+        A prepare that another program blocks is retried later, so that it does not delay the others. A worker gets each reply
+        as soon as it is ready. Any other caller waits for the whole batch.
         """
-        due = [[request] for request in self._blocked.due(_now_ms())]
-        if self._threads is None:
-            return [*self._serve_together(batch), *chain.from_iterable(map(self._serve_each, due))]
-        by_txid: dict[TxId, list[Request]] = {}
-        for request in batch:
-            by_txid.setdefault(request.txid, []).append(request)
-        served = self._threads.map(self._serve_together, by_txid.values()), self._threads.map(self._serve_each, due)
-        return [pair for pairs in chain(*served) for pair in pairs]
+        part = self._branches_in_use
+        due = part.blocked.due(_now_ms())
+        if self._has_threads:
+            self._dispatcher.submit(part.source, [*batch, *due])
+            if not part.is_served:
+                self._dispatcher.wait(part.source)
+            return self._dispatcher.collect(part.source)
+        part.backlog += [*batch, *due]
+        replies = self._serve_backlog(part)
+        while part.backlog and not part.is_served:
+            replies += self._serve_backlog(part)
+        return replies
+
+    def _start_threads(self, on_reply: Callable[[], None]) -> bool:
+        part = self._branches_in_use
+        part.source.on_reply, part.is_served = on_reply, True
+        return self._has_threads
+
+    def _stop_threads(self) -> Sequence[tuple[Request, Reply]]:
+        part = self._branches_in_use
+        self._dispatcher.drop_waiting(part.source)
+        self._dispatcher.wait(part.source)
+        part.backlog.clear()
+        part.source.on_reply, part.is_served, part.blocked = None, False, BlockedPrepares()
+        return self._dispatcher.collect(part.source)
 
     def state_trouble(self) -> str:
         """Why the database cannot be used, or ""."""
         return self._sessions.trouble
 
     def due_ms(self) -> int | None:
-        """When the next blocked prepare is retried."""
-        return self._blocked.next_ms()
+        """Now if requests wait for the only thread, else when the next blocked prepare is retried."""
+        part = self._branches_in_use
+        return _now_ms() if part.backlog else part.blocked.next_ms()
 
     def close(self) -> None:
         """Close the connections. Prepared branches stay prepared."""
-        if self._threads is not None:
-            self._threads.shutdown()
+        self._dispatcher.close(wait=True)
         self._sessions.close()
 
     # -- batches --------------------------------------------------------------------------------------------------
 
-    def _serve_together(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
-        """Serve the batch with one commit, which syncs the disk once. If that fails, commit each request separately."""
-        replies: list[tuple[Request, Reply]] = []
+    def _serve_for(self, cluster: str, request: Request) -> Replies:
+        """Serve one request in a thread of the dispatcher."""
+        with self.using(cluster):
+            return self._serve_each([request])
+
+    def _serve_backlog(self, part: _ClusterBranches) -> Replies:
+        """Serve the next group of new requests, or retried ones, which are committed separately. The two kinds take turns."""
+        new: list[Request] = []
+        retried: list[Request] = []
+        for request in part.backlog:
+            (retried if request in part.source.failed or request in part.blocked else new).append(request)
+        part.is_retrying = bool(retried) and not (new and part.is_retrying)
+        replies = self._serve_each(retried) if part.is_retrying else self._serve_together(new)
+        answered = {id(request) for request, _ in replies}
+        part.backlog = deque(
+            each for each in part.backlog if id(each) not in answered and not part.blocked.pauses(each)
+        )
+        for request, reply in replies:
+            part.source.failed.note(request, reply)
+        return replies
+
+    def _serve_together(self, batch: Sequence[Request]) -> Replies:
+        """Serve the start of the batch with one commit, which syncs the disk once. If that fails, commit each separately."""
         if len(batch) > 1:
             try:
                 return self._sessions.retry(lambda session: self._transaction(session, batch), PAUSES_S[:1])
             except _TransactionEnded as error:
-                # Its function is not called again, because it may have committed some of its work.
-                replies.append((error.request, error.reply))
+                # The other requests are served again. This function may have committed some of its work, or may be slow.
+                return [(error.request, error.reply)]
             except Exception as error:
                 _log.debug("the requests of a batch are served separately, because of %r", error)
-        answered = {id(request) for request, _ in replies}
-        return [*replies, *self._serve_each([request for request in batch if id(request) not in answered])]
+        return self._serve_each(batch)
 
-    def _serve_each(self, requests: Iterable[Request]) -> list[tuple[Request, Reply]]:
-        """Commit each request separately. Prepares that are blocked now are left out."""
-        replies = []
+    def _serve_each(self, requests: Iterable[Request]) -> Replies:
+        """Commit the first requests separately, for as long as a group may take. Prepares that are blocked now are left out."""
+        replies: Replies = []
+        until = monotonic() + _GROUP_S
         for request in requests:
-            reply = self._attempt(request) if isinstance(request, Prepare) else self._serve(request)
-            if request not in self._blocked:
+            if not isinstance(request, Prepare):
+                replies.append((request, self._serve(request)))
+            elif (reply := self._attempt(request)) is not None:
                 replies.append((request, reply))
+            if monotonic() >= until:
+                break
         return replies
 
     def _attempt(self, request: Prepare) -> Reply:
-        """Serve one prepare. If another program blocks it, schedule a retry; the returned error is then not sent."""
-        last = self._blocked.take(request)
-        if last and request.deadline_ms <= _now_ms():
-            return last.error
+        """Serve one prepare. If another program blocks it, schedule a retry and return None."""
+        blocked = self._branches_in_use.blocked
+        last = blocked.take(request)
         try:
+            if last and request.deadline_ms - limits.LOCK_REFUSAL_MS <= _now_ms():
+                return self._give_up(request.txid, last.error)
             return self._serve_alone(request, PAUSES_S[:1])
         except DatabaseBusy as error:
-            self._blocked.add(request, error, _now_ms(), last)
+            if last and request.deadline_ms <= _now_ms():
+                return error
+            blocked.add(request, error, _now_ms(), last)
+            return None
+        except Exception as error:
+            return failure_of(self, request, error)
+
+    def _give_up(self, txid: TxId, error: DatabaseBusy) -> Vote | RaftcoordError:
+        """The reply to a prepare that stayed blocked. It is a no only if the branch is not prepared: a no gets no abort."""
+        if error.may_be_done or self._find(txid)[0] is BranchState.PREPARED:
             return error
-        except RaftcoordError as error:
-            return error
+        return votes.busy(str(error))
+
+    def _find(self, txid: TxId) -> tuple[BranchState, str]:
+        return self._sessions.retry(lambda session: self._records.find(session, txid))
 
     def _serve_alone(self, request: Request, pauses_s: Sequence[float] = PAUSES_S) -> Reply:
         """Serve one request. Raises the reply if it is an error."""
         try:
             ((_, reply),) = self._sessions.retry(lambda session: self._transaction(session, [request]), pauses_s)
         except _TransactionEnded as error:
-            raise error.reply from None
+            reply = error.reply
         if isinstance(reply, RaftcoordError):
             raise reply
         return reply
 
-    def _transaction(self, session: DriverSession, batch: Sequence[Request]) -> list[tuple[Request, Reply]]:
-        """Serve the requests in one local transaction, each inside its own savepoint."""
+    def _transaction(self, session: DriverSession, batch: Sequence[Request]) -> Replies:
+        """Serve the first requests in one local transaction, each inside its own savepoint."""
         execute(session, session.database.statements.own.begin)
-        replies = [(request, self._serve_inside(session, request)) for request in batch]
-        execute(session, "COMMIT")
+        replies: Replies = []
+        until = monotonic() + _GROUP_S
+        for request in batch:
+            try:
+                replies.append((request, self._serve_inside(session, request)))
+            except Exception as error:
+                if len(batch) == 1 or isinstance(error, _TransactionEnded) or self._is_transient(session, error):
+                    raise
+                raise _TransactionEnded(request, failure_of(self, request, error)) from None
+            if monotonic() >= until:
+                break
+        commit_durably(session, max(self._limit_s(request) for request, _ in replies))
         for request, reply in replies:
             if isinstance(reply, Vote) and reply.kind is VoteKind.YES:
                 self._known.add(request.txid)
@@ -282,19 +418,16 @@ class DatabaseBacked(SeveralClusters):
     def _serve_inside(self, session: DriverSession, request: Request) -> Reply:
         """Serve one request inside a savepoint. If the savepoint is gone afterwards, the author's function has ended it."""
         reply: Reply = None
-        end = f"RELEASE SAVEPOINT {_SAVEPOINT}"
         try:
             if isinstance(request, Prepare):
                 reply = self._reserve(session, request)
             else:
                 self._end(session, request)
-        except VoteNo as refused:
-            reply = Vote.no(str(refused) or f"participant {self._name} gave no reason")
-            end = f"ROLLBACK TO SAVEPOINT {_SAVEPOINT}"
         except (NotPrepared, AlreadyCommitted) as error:
             reply = error
+        is_no = isinstance(reply, Vote) and reply.kind is VoteKind.NO
         try:
-            execute(session, end)
+            execute(session, f"{'ROLLBACK TO' if is_no else 'RELEASE'} SAVEPOINT {_SAVEPOINT}")
         except SqlError as error:
             why = (
                 f"{self._functions[type(request)]} of participant {self._name} has ended its transaction, or continued after an "
@@ -308,30 +441,36 @@ class DatabaseBacked(SeveralClusters):
 
     def _reserve(self, session: DriverSession, request: Prepare) -> Vote:
         txid, now_ms = request.txid, _now_ms()
-        state, recorded = self._enter(session, txid, now_ms)
+        state, text = self._enter(session, txid, now_ms)
         action = TABLE[state, Ask.PREPARE].action
         if action is Action.REFUSE:
-            raise VoteNo(table.refusal(state, txid))
-        payload, text = self._read(request.payload), encode(request.payload)
+            return votes.finished(state, txid)
         if action is Action.VOTE_AGAIN:
-            first, result = split_result(recorded)
-            if first != text:
-                raise VoteNo(table.other_payload(txid))
-            return Vote.yes(result)
-        if request.deadline_ms <= now_ms:
-            raise VoteNo(LATE)
-        self._add(session, txid, BranchState.PREPARED, now_ms, text)
+            stored = StoredBranch.parse(text)
+            if not stored.has_payload(request.payload):
+                return Vote.no(table.other_payload(txid))
+            self._touch(session, txid, state)
+            return Vote.yes(stored.plain_result())
+        stored = StoredBranch.of(request.payload)
         try:
-            result = self._perform(session, payload)
-        except VoteNo:
-            raise
+            payload = self._read(stored.sent_payload())  # a copy: the function may change it, and be called again
+            if request.deadline_ms <= now_ms:
+                return votes.late()
+            if self.payload:
+                stored = stored.with_typed_payload(payload)
+            self._add(session, txid, BranchState.PREPARED, now_ms, stored.text)
+            returned = self._perform(session, request, payload)
+            if returned is not None:
+                stored = self._with_result(stored, returned)
+        except VoteNo as refused:
+            return votes.raised(refused, self._name)
         except Exception as error:
-            if self._is_transient(session, error):
+            if isinstance(error, _TransactionEnded) or self._is_transient(session, error):
                 raise
-            raise VoteNo(reason_of_error(self._functions[Prepare], self._name, error)) from None
-        if result is not None:
-            self._records.store_result(session, txid, text, result)
-        return Vote.yes(result)
+            return votes.failed(self._functions[Prepare], self._name, error)
+        if stored.result:
+            self._records.store_result(session, txid, stored.text)
+        return Vote.yes(stored.plain_result())
 
     def _end(self, session: DriverSession, request: Commit | Abort) -> None:
         txid, now_ms = request.txid, _now_ms()
@@ -344,18 +483,17 @@ class DatabaseBacked(SeveralClusters):
                 raise AlreadyCommitted(table.already_committed(txid))
             case Action.TOMBSTONE:
                 self._add(session, txid, after, now_ms)
+            case Action.DONE:
+                self._touch(session, txid, state)
             case Action.COMMIT | Action.UNDO:
                 if not self._records.end(session, txid, after, now_ms):
                     raise _ConcurrentChange
-                payload, result = split_result(text)
-                try:
-                    self._finish(session, action is Action.COMMIT, self._read(decode(payload)), result)
-                except VoteNo as refused:
-                    names = self._functions
-                    raise ParticipantFailed(
-                        f"{names[type(request)]} of transaction {txid} raised VoteNo ({refused}), which only {names[Prepare]} "
-                        "may do: correct it; it is called again"
-                    ) from None
+                self._finish(session, request, StoredBranch.parse(text))
+
+    def _touch(self, session: DriverSession, txid: TxId, state: BranchState) -> None:
+        """Before a reply is repeated. The commit that wrote the row may never have reached the synchronous standby."""
+        if not self._records.touch(session, txid, state):
+            raise _ConcurrentChange
 
     def _enter(self, session: DriverSession, txid: TxId, now_ms: int) -> tuple[BranchState, str]:
         """Set the savepoint, and find the branch."""
@@ -367,27 +505,84 @@ class DatabaseBacked(SeveralClusters):
         except SqlError as error:
             raise _ConcurrentChange(str(error)) from None
 
-    def _call(self, session: DriverSession, function: Callable[..., object], *arguments: Any) -> object:
-        """Call the author's function, which can be `async def`, and return its result."""
-        with within(session, session.answer_s):
-            returned = function(session.connection, *arguments)
-            return loops.run(returned) if iscoroutine(returned) else returned
+    # -- the author's functions -----------------------------------------------------------------------------------
 
-    def _call_to_finish(self, session: DriverSession, function: Callable[..., object], *arguments: Any) -> None:
-        """Call the author's function, which must return None: a Vote or False is probably meant as a no."""
-        returned = self._call(session, function, *arguments)
+    def _limit_s(self, request: Request) -> float:
+        """How long the function for ``request`` may run if it starts now."""
+        if isinstance(request, Prepare):
+            return max(request.deadline_ms - _now_ms(), 0) / 1000
+        return self.outcome_timeout
+
+    def _call(self, session: DriverSession | None, request: Request, /, *arguments: Any, **keywords: Any) -> Any:
+        """Call the author's function for ``request``. At its time limit, the connection of ``session`` is closed."""
+        name, limit_s = self._functions[type(request)], self._limit_s(request)
+        can_stop = session is not None and session.fileno() >= 0
+        until = monotonic() + limit_s
+        try:
+            with within(session, limit_s) if session else nullcontext():
+                return run_to_end(getattr(self, name), *arguments, **keywords)
+        finally:
+            if monotonic() >= until:
+                self._report_overrun(request, limit_s, is_stopped=can_stop)
+
+    def _report_overrun(self, request: Request, limit_s: float, *, is_stopped: bool) -> None:
+        """Log that a function has reached its time limit, and end the local transaction if its connection is closed."""
+        is_first = isinstance(request, Prepare)
+        limit = "the transaction's timeout" if is_first else f"outcome_timeout of {type(self).__name__}"
+        why = (
+            f"{self._functions[type(request)]} of participant {self._name} ran longer than {limit_s:.3g} s"
+            f"{', and was rolled back' if is_stopped else ''}: make it faster, or raise {limit}"
+        )
+        _log.warning("transaction %s: %s", request.txid, why)
+        if is_stopped:
+            reply = votes.late(why) if is_first else ParticipantFailed(why)
+            raise _TransactionEnded(request, reply)
+
+    def _call_to_finish(
+        self, session: DriverSession | None, request: Commit | Abort, first: object, payload: Any, result: Any
+    ) -> Any:
+        """Call the author's function of the second phase, and pass ``result`` if it takes it."""
+        name = self._functions[type(request)]
+        more, keywords = result_arguments(getattr(self, name), result, always=self._always_passes_result)
+        try:
+            return self._call(session, request, first, payload, *more, **keywords)
+        except VoteNo as refused:
+            raise ParticipantFailed(
+                f"{name} of transaction {request.txid} raised VoteNo ({refused}), which only {self._functions[Prepare]} may do: "
+                "correct it; it is called again"
+            ) from None
+
+    def _finish_inside(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
+        """Call a function that gets the connection. It must return None: a Vote or False is probably meant as a no."""
+        returned = self._call_to_finish(session, request, session.connection, *self._restore(request, stored))
         if returned is not None:
             raise ParticipantFailed(
-                f"{function.__name__} of participant {self._name} has returned {shown(repr(returned))}, and must return nothing"
+                f"{self._functions[type(request)]} of participant {self._name} has returned {shown(repr(returned))}, and must "
+                "return nothing"
             )
 
-    def _checked(self, result: object) -> Payload:
-        """``result``, which the author's function returned, if it can be sent to the caller."""
+    def _restore(self, request: Request, stored: StoredBranch) -> tuple[Any, Any]:
+        """The payload that the first phase got, and the result that it returned."""
+        what = "payload"
+        try:
+            payload = stored.payload(self.payload, self._read)
+            what = "result"
+            return payload, stored.returned()
+        except (DoesNotFit, VoteNo) as error:
+            raise ParticipantFailed(
+                f"the stored {what} of transaction {request.txid} does not fit its class any more ({error}), so "
+                f"{self._functions[type(request)]} was not called. Give new fields a default and keep the old ones, or run the "
+                f"previous release of participant {self._name} until its prepared branches are finished"
+            ) from None
+
+    def _with_result(self, stored: StoredBranch, returned: object, *, in_list: bool = False) -> StoredBranch:
+        """``stored`` with what the author's function ``returned``, if that can be sent and stored."""
         name = self._functions[Prepare]
-        if isinstance(result, Vote):
+        if isinstance(returned, Vote):
             raise ParticipantFailed(f"{name} of participant {self._name} has returned a vote: raise VoteNo to refuse")
         try:
-            return checked_result(result, self._name)
+            result = checked_result(returned, self._name)
+            return stored.with_result([returned], [result]) if in_list else stored.with_result(returned, result)
         except LocalProtocolError as error:
             raise ParticipantFailed(
                 f"{name} of participant {self._name} has returned a value that cannot be sent: {error}"
@@ -397,13 +592,14 @@ class DatabaseBacked(SeveralClusters):
         """Whether a retry may succeed."""
         if isinstance(error, _TransactionEnded | ParticipantFailed):
             return False
-        is_known = isinstance(error, _ConcurrentChange | SqlError | ConnectionLost)
+        is_known = isinstance(error, _ConcurrentChange | CommitUnconfirmed | SqlError | ConnectionLost)
         return is_known or transient_cause(error) is not None or session.is_closed()
 
     def _create(self, session: DriverSession) -> None:
         self._records.create(session)
-        for sql in self.schema:
-            execute(session, sql)
+        with answer_within(session, None):  # CREATE INDEX can take any time
+            for sql in self.schema:
+                execute(session, sql)
 
     def _own(self) -> StateRecord:
         own = self._sessions.retry(self._records.own)
@@ -424,37 +620,36 @@ class DatabaseParticipant(DatabaseBacked):
     _functions = MappingProxyType({Prepare: "reserve", Commit: "confirm", Abort: "cancel"})
 
     @abc.abstractmethod
-    def reserve(self, connection: Any, payload: Any) -> dict[str, Any] | None:
+    def reserve(self, connection: Any, payload: Any) -> Any:
         """Hold what the transaction needs, so that ``confirm`` cannot fail. Raise VoteNo with the reason if that is impossible.
 
         ``connection`` is the driver's (psycopg, PyMySQL, sqlite3), inside a transaction. Do not commit or roll back. Any other
-        exception also counts as a no, and is logged. If you return a dict, ``call`` returns it to the program.
+        exception also counts as a no, and is logged. If you return a dict or a dataclass, ``call`` returns it to the program.
         """
 
     @abc.abstractmethod
     def confirm(self, connection: Any, payload: Any) -> None:
         """The transaction is committed: make the reservation final. After an exception, which is logged, it is called again.
 
-        With a third parameter ``result=None`` it also gets what ``reserve`` returned.
+        With a third parameter it also gets what ``reserve`` returned.
         """
 
     @abc.abstractmethod
     def cancel(self, connection: Any, payload: Any) -> None:
         """The transaction is aborted: undo what ``reserve`` did. It has the same parameters as ``confirm``."""
 
-    def _perform(self, session: DriverSession, payload: Any) -> Payload:
-        result = self._call(session, self.reserve, payload)
-        if result is not None and not isinstance(result, dict):  # False or a text may be meant as a no
+    def _perform(self, session: DriverSession, request: Prepare, payload: Any) -> Any:
+        result = self._call(session, request, session.connection, payload)
+        is_pair = isinstance(result, tuple | list) and bool(result) and result[0] is False  # return False, "sold out"
+        if is_pair or isinstance(result, Vote | int | float | str | bytes | Enum):  # these may be meant as a no
             raise ParticipantFailed(
                 f"reserve of participant {self._name} has returned {shown(repr(result))}: return a dict or nothing, and raise "
                 "VoteNo to refuse"
             )
-        return self._checked(result)
+        return result
 
-    def _finish(self, session: DriverSession, committed: bool, payload: Any, result: Payload) -> None:
-        function: Callable[..., object] = self.confirm if committed else self.cancel
-        wants_result = list(signature(function).parameters)[2:3] == ["result"]
-        self._call_to_finish(session, function, payload, *([result] if wants_result else []))
+    def _finish(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
+        self._finish_inside(session, request, stored)
 
 
 def _now_ms() -> int:

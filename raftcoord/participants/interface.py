@@ -3,7 +3,8 @@
 A participant is a service that votes on its branch of a transaction and then carries out the decision. Derive from
 ``Participant``, follow the obligations below, and test your class with ``raftcoord.participants.conformance``.
 
-The worker (``raftcoord.participants.worker``) calls all methods from one thread, one call at a time. For one txid:
+The worker (``raftcoord.participants.worker``) calls all methods from one thread, one call at a time. They can be
+``async def``, except ``state_trouble``; each call then has its own event loop. For one txid:
 
     identity()         once at each start, before anything else
     join(cluster)      once at each start, before the calls below
@@ -21,7 +22,7 @@ Obligations
 4. ``commit`` of a txid that is neither prepared nor committed here raises ``NotPrepared``. If it returned without an error,
    the transaction would count as complete although this part of it is missing.
 5. ``abort`` of an unknown txid stores the txid as aborted (a tombstone), so that a ``prepare`` that arrives later gets a no.
-6. All three can be repeated. A finished txid never runs again: its ``prepare`` gets a no.
+6. All three can be repeated, and a repeated yes has the same result. A finished txid never runs again: its ``prepare`` gets a no.
 7. A payload that cannot be understood gets a no with a reason. It raises no exception and changes nothing.
 8. ``abort`` of a txid that is committed here raises ``AlreadyCommitted`` and changes nothing.
 9. ``join`` durably stores the first cluster id that it gets, and raises ``WrongCluster`` for any other. Another cluster does
@@ -37,12 +38,15 @@ Obligations
 from __future__ import annotations
 
 import abc
+import inspect
 import logging
-from collections.abc import Collection, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Collection, Sequence
+from typing import Final, NamedTuple
 
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
+from raftcoord.participants.functions import check_parameters
 from raftcoord.types import Payload, TxId, Vote
+from raftcoord.user_code import run_to_end
 
 _log = logging.getLogger("raftcoord.participants")
 
@@ -163,18 +167,63 @@ class Participant(abc.ABC):
     def close(self) -> None:  # noqa: B027 - optional on purpose
         """Release connections and files. Prepared transactions stay prepared."""
 
+    def _start_threads(self, on_reply: Callable[[], None]) -> bool:
+        """Return True if requests run in the participant's own threads, and its other methods are thread-safe.
+
+        ``run`` then returns without waiting, and any thread calls ``on_reply`` when ``run([])`` has more to return.
+        """
+        return False
+
+    def _stop_threads(self) -> Sequence[tuple[Request, Reply]]:
+        """Undo ``_start_threads``: drop the requests that have not started, and return the replies to the running ones."""
+        return ()
+
     def _serve(self, request: Request) -> Reply:
         try:
             match request:
-                case Prepare(txid, payload, _):
-                    return self.prepare(txid, payload)
+                case Prepare(txid, payload):
+                    vote = run_to_end(self.prepare, txid, payload)
+                    if not isinstance(vote, Vote | RaftcoordError):
+                        raise TypeError(
+                            f"prepare has returned {vote!r:.80}, and must return Vote.yes() or Vote.no(reason)"
+                        )
+                    return vote
                 case Commit(txid):
-                    self.commit(txid)
+                    run_to_end(self.commit, txid)
                 case Abort(txid):
-                    self.abort(txid)
-        except RaftcoordError as error:
-            return error
+                    run_to_end(self.abort, txid)
         except Exception as error:
-            _log.exception("%s of transaction %s failed", type(request).__name__, request.txid)
-            return ParticipantFailed(f"{type(self).__name__} failed with {type(error).__name__}: {error}; see its log")
+            return failure_of(self, request, error)
         return None
+
+
+def failure_of(participant: Participant, request: Request, error: Exception) -> RaftcoordError:
+    """The reply to a request that has raised ``error``. An unexpected error is logged."""
+    if isinstance(error, RaftcoordError):
+        return error
+    _log.error("%s of transaction %s failed", type(request).__name__, request.txid, exc_info=error)
+    return ParticipantFailed(f"{type(participant).__name__} failed with {type(error).__name__}: {error}; see its log")
+
+
+_PARAMETERS: Final = {
+    "identity": (),
+    "cluster": (),
+    "join": ("cluster",),
+    "prepare": ("txid", "payload"),
+    "commit": ("txid",),
+    "abort": ("txid",),
+    "prepared": (),
+    "run": ("batch",),
+    "due_ms": (),
+    "state_trouble": (),
+}
+
+
+def check_methods(participant: Participant) -> None:
+    """Raise LocalProtocolError if the worker cannot call a method of ``participant``."""
+    for name, parameters in _PARAMETERS.items():
+        check_parameters(getattr(participant, name), parameters)
+    if inspect.iscoroutinefunction(participant.state_trouble):
+        raise LocalProtocolError(
+            f"{type(participant).__name__}.state_trouble is asynchronous, and must return at once; remove `async`"
+        )

@@ -58,7 +58,7 @@ class IncomingRequest:
         """
         if isinstance(reply, Vote) and reply.result is not None:
             try:
-                checked_result(reply.result, "prepare")
+                reply = reply._replace(result=checked_result(reply.result, "prepare"))
             except LocalProtocolError as error:
                 reply = error
         has_failed = isinstance(self.request, Prepare) and isinstance(reply, RaftcoordError)

@@ -22,9 +22,10 @@ from typing import TYPE_CHECKING, Any, Final
 import msgpack
 
 from raftcoord.errors import RaftcoordError
-from raftcoord.participants.interface import Participant, Reply, Request
+from raftcoord.participants.interface import Participant, Reply, Request, check_methods
 from raftcoord.processes.commands import python
 from raftcoord.types import Payload, TxId, Vote, VoteKind
+from raftcoord.user_code import run_to_end
 
 if TYPE_CHECKING:
     from raftcoord.participants.conformance import ParticipantConformance
@@ -70,13 +71,14 @@ class ParticipantUnderTest:
     def restart(self) -> None:
         """Crash, and start again."""
         self.drop()
-        self._participant = self._suite.make(self._directory)
-        self._participant.join(CLUSTER)
+        self._participant = participant = run_to_end(self._suite.make, self._directory)
+        check_methods(participant)
+        run_to_end(participant.join, CLUSTER)
 
     def drop(self) -> None:
         """Crash."""
         if self._participant is not None:
-            self._suite.crash(self._participant)
+            run_to_end(self._suite.crash, self._participant)
             alive = weakref.ref(self._participant)
             self._participant = None
             for generation in range(3):  # the youngest first, because a full collection is slow
@@ -91,13 +93,15 @@ class ParticipantUnderTest:
         return self._participant
 
     def identity(self) -> str:
-        return self._next().identity()
+        identity: str = run_to_end(self._next().identity)
+        return identity
 
     def join(self, cluster: str) -> None:
-        self._next().join(cluster)
+        run_to_end(self._next().join, cluster)
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
-        return self._next().prepare(txid, payload)
+        vote: Vote = run_to_end(self._next().prepare, txid, payload)
+        return vote
 
     def must_prepare(self, txid: TxId, payload: Payload) -> None:
         """Fail unless the vote is yes."""
@@ -105,26 +109,26 @@ class ParticipantUnderTest:
         must(vote.kind is VoteKind.YES, 6, f"a good payload was answered {vote.kind.name}: {vote.reason}")
 
     def commit(self, txid: TxId) -> None:
-        self._next().commit(txid)
+        run_to_end(self._next().commit, txid)
 
     def abort(self, txid: TxId) -> None:
-        self._next().abort(txid)
+        run_to_end(self._next().abort, txid)
 
     def prepared(self) -> set[TxId]:
-        return set(self._next().prepared())
+        return set(run_to_end(self._next().prepared))
 
     def observe(self) -> object:
-        return self._suite.observe(self._next())
+        return run_to_end(self._suite.observe, self._next())
 
     def run(self, batch: list[Request]) -> dict[int, Reply]:
         """Run a batch until every request has its reply. Returns the replies by the id() of their request."""
         participant = self._next()
-        replies = list(participant.run(batch))
+        replies = list(run_to_end(participant.run, batch))
         polls = int(self._suite.patience_s / _POLL_S) + 2
         while len(replies) < len(batch) and polls:
             polls -= 1
             time.sleep(_POLL_S)
-            replies += participant.run([])
+            replies += run_to_end(participant.run, [])
         must(len(replies) == len(batch), 0, f"run() returned {len(replies)} replies to {len(batch)} requests")
         return {id(request): reply for request, reply in replies}
 
@@ -149,19 +153,19 @@ def _main(importable: str, directory: str) -> None:
     make: Any = importlib.import_module(module)
     for name in attribute.split("."):
         make = getattr(make, name)
-    participant: Participant = make(Path(directory))
+    participant: Participant = run_to_end(make, Path(directory))
     for verb, argument, payload in msgpack.unpackb(sys.stdin.buffer.read()):
         match verb:
             case "join":
-                participant.join(argument.decode())
+                run_to_end(participant.join, argument.decode())
             case "prepare":
-                vote = participant.prepare(TxId(argument), payload)
+                vote = run_to_end(participant.prepare, TxId(argument), payload)
                 if vote.kind is not VoteKind.YES:
                     raise SystemExit(f"a good payload was answered {vote.kind.name}: {vote.reason}")
             case "commit":
-                participant.commit(TxId(argument))
+                run_to_end(participant.commit, TxId(argument))
             case "abort":
-                participant.abort(TxId(argument))
+                run_to_end(participant.abort, TxId(argument))
     os.write(1, _DONE)
     os.kill(os.getpid(), signal.SIGKILL)
 

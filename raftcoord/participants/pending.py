@@ -6,9 +6,11 @@ import logging
 from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
-from raftcoord.errors import RaftcoordError, StorageError
+from raftcoord import limits
+from raftcoord.errors import StorageError
 from raftcoord.foreign import shown
 from raftcoord.participants.interface import ParticipantFailed, Prepare, Request
+from raftcoord.participants.records import DatabaseBusy
 from raftcoord.types import TxId
 
 _log: Final = logging.getLogger("raftcoord.participants")
@@ -27,6 +29,9 @@ class PreparedCache:
         self._txids: set[TxId] = set()
         self._failed = False
 
+    def __contains__(self, txid: TxId) -> bool:
+        return txid in self._txids
+
     def add(self, txid: TxId) -> None:
         """The participant has voted yes."""
         self._txids.add(txid)
@@ -38,7 +43,10 @@ class PreparedCache:
     def refresh(self, read: Callable[[], Collection[TxId]]) -> Collection[TxId]:
         """The list that ``read`` returns, or the cached one if it fails."""
         try:
-            self._txids = set(read())
+            before = self._txids.copy()  # other threads may add branches while the list is read
+            found = set(read())
+            self._txids -= before - found
+            self._txids |= found
             self._failed = False
         except (StorageError, ParticipantFailed) as error:
             if not self._failed:
@@ -48,12 +56,15 @@ class PreparedCache:
 
 
 class BlockedPrepare(NamedTuple):
-    """A prepare that failed with ``error``, and is retried at ``due_ms`` (Unix time), ``pause_ms`` after the last attempt."""
+    """A prepare that failed with ``error``, and is retried at ``due_ms`` (Unix time), ``pause_ms`` after the last attempt.
+
+    ``due_ms`` is None while it waits for a thread.
+    """
 
     request: Prepare
-    due_ms: int
+    due_ms: int | None
     pause_ms: int
-    error: RaftcoordError
+    error: DatabaseBusy
 
 
 class BlockedPrepares:
@@ -68,10 +79,15 @@ class BlockedPrepares:
     def __contains__(self, request: Request) -> bool:
         return id(request) in self._blocked
 
-    def add(self, request: Prepare, error: RaftcoordError, now_ms: int, last: BlockedPrepare | None) -> None:
+    def pauses(self, request: Request) -> bool:
+        """Whether ``due`` will return ``request`` later."""
+        return request in self and self._blocked[id(request)].due_ms is not None
+
+    def add(self, request: Prepare, error: DatabaseBusy, now_ms: int, last: BlockedPrepare | None) -> None:
         """Retry ``request`` later. ``last``: what ``take`` returned for it."""
         pause_ms = min(2 * last.pause_ms, _PAUSE_MS_MAX) if last else _PAUSE_MS_MIN
-        due_ms = min(now_ms + pause_ms, request.deadline_ms)
+        due_ms = min(now_ms + pause_ms, request.deadline_ms - limits.LOCK_REFUSAL_MS)
+        error.may_be_done |= bool(last and last.error.may_be_done)
         self._blocked[id(request)] = BlockedPrepare(request, due_ms, pause_ms, error)
 
     def take(self, request: Prepare) -> BlockedPrepare | None:
@@ -79,9 +95,12 @@ class BlockedPrepares:
         return self._blocked.pop(id(request), None)
 
     def due(self, now_ms: int) -> list[Prepare]:
-        """The requests whose pause is over."""
-        return [blocked.request for blocked in tuple(self._blocked.values()) if blocked.due_ms <= now_ms]
+        """The requests whose pause is over. Each is returned once."""
+        due = [each for each in tuple(self._blocked.values()) if each.due_ms is not None and each.due_ms <= now_ms]
+        for each in due:
+            self._blocked[id(each.request)] = each._replace(due_ms=None)
+        return [each.request for each in due]
 
     def next_ms(self) -> int | None:
         """When the next request is due (Unix time, ms)."""
-        return min((blocked.due_ms for blocked in tuple(self._blocked.values())), default=None)
+        return min((each.due_ms for each in tuple(self._blocked.values()) if each.due_ms is not None), default=None)

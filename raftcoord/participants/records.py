@@ -1,7 +1,7 @@
 """A participant's own database: its connections, and the rows that record its branches next to the author's tables.
 
     raftcoord_participants    a row per participant: its identity, its cluster, and the greatest txid that was deleted
-    raftcoord_branches        a row per txid: prepared with its payload, committed, or aborted
+    raftcoord_branches        a row per txid: prepared with its payload (stored.py), committed, or aborted
 
 A participant of several clusters has another row for each of them, under the name ``participant@cluster``. The row has the id of
 that cluster. Its branches are under the same name, except those of the cluster in the participant's first row.
@@ -16,11 +16,10 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from hashlib import sha256
 from typing import Any, Final, NamedTuple, TypeVar
-
-import msgpack
 
 from raftcoord import limits, private
 from raftcoord.core import participant as table
@@ -29,7 +28,7 @@ from raftcoord.databases import drivers, registry
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement
 from raftcoord.errors import ConfigError, StorageError
-from raftcoord.types import Payload, TxId, first_txid_of
+from raftcoord.types import TxId, first_txid_of
 
 _TABLES: Final = (
     "CREATE TABLE IF NOT EXISTS raftcoord_branches (participant VARCHAR(32) NOT NULL, txid CHAR(32) NOT NULL, "
@@ -50,8 +49,9 @@ it; the work is retried. MariaDB counts in whole seconds, and waits for one."""
 PAUSES_S: Final = (0.0, 0.02, 0.1, 0.3)
 """The pause before each attempt (s). A deadlock, a lock or a faster instance can make an attempt fail."""
 
-_RESULT: Final = ":"
-"""Separates the payload of a branch from its result."""
+ANSWER_S: Final = 10.0
+"""How long the database has for one of raftcoord's own statements (s). Then the connection is replaced, which finds a new primary
+if the old one hangs. A COMMIT and the author's functions have other limits."""
 
 _T = TypeVar("_T")
 
@@ -73,15 +73,36 @@ def execute(session: DriverSession, *statements: str, reads: bool = False) -> Re
 class DatabaseBusy(StorageError):
     """The database is running, but every attempt failed. Usually another program has locked a row."""
 
+    may_be_done = False
+    """Whether an attempt has failed at its COMMIT, which may have taken effect."""
+
+
+class CommitUnconfirmed(Exception):
+    """The database has not confirmed a COMMIT. It may be visible on the primary, and still be missing on a standby."""
+
+
+@contextmanager
+def answer_within(session: DriverSession, seconds: float | None) -> Iterator[None]:
+    """Give each statement inside this limit instead of the usual one. None: no limit."""
+    usual, session.answer_s = session.answer_s, seconds
+    try:
+        yield
+    finally:
+        session.answer_s = usual
+
 
 class ThreadSessions:
     """The connections of participant ``name`` to the database at ``url``: one per thread, opened when it is needed.
 
     A missing SQLite file is created. ``is_transient(session, error)`` returns whether a retry may succeed. Raises ConfigError if
     the file cannot be created.
+
+    ``is_quick``: all work is short. Threads then use a SQLite file in turn, because its own lock can starve one of them.
     """
 
-    def __init__(self, name: str, url: str, is_transient: Callable[[DriverSession, Exception], bool]) -> None:
+    def __init__(
+        self, name: str, url: str, is_transient: Callable[[DriverSession, Exception], bool], *, is_quick: bool = False
+    ) -> None:
         self._name = name
         self._is_transient = is_transient
         self._url = url
@@ -91,6 +112,7 @@ class ThreadSessions:
         """Why the last attempt to connect failed, or ""."""
         database = registry.of_url(url)
         file = database.place.file(url) if database else None
+        self._turn: AbstractContextManager[object] = threading.RLock() if file and is_quick else nullcontext()
         if file is not None:
             try:
                 private.make_file(file)
@@ -107,6 +129,7 @@ class ThreadSessions:
             self._drop(session)
         try:
             session = drivers.connect(self._url)
+            session.answer_s = ANSWER_S
             statements = session.database.statements
             for sql in (statements.lock_wait(_LOCK_WAIT_MS), *statements.own.settings):
                 execute(session, sql)
@@ -124,21 +147,26 @@ class ThreadSessions:
         Raises DatabaseBusy if none does, and any error that is not transient.
         """
         last: Exception | None = None
+        may_be_done = False
         for pause_s in pauses_s:
             time.sleep(pause_s)
             session, succeeded = self.mine(), False
             try:
-                result = work(session)
+                with self._turn:
+                    result = work(session)
                 succeeded = True
                 return result
             except Exception as error:
                 if not self._is_transient(session, error):
                     raise
                 last = error
+                may_be_done |= isinstance(error, CommitUnconfirmed)
             finally:  # also after Ctrl-C
                 if not succeeded:
                     self._drop(session)
-        raise DatabaseBusy(f"the database of participant {self._name} cannot do it now: {last}") from last
+        busy = DatabaseBusy(f"the database of participant {self._name} cannot do it now: {last}")
+        busy.may_be_done = may_be_done
+        raise busy from last
 
     def _drop(self, session: DriverSession) -> None:
         """Close this thread's connection after an error or an interruption, which also ends its transaction.
@@ -162,28 +190,6 @@ class StateRecord(NamedTuple):
     identity: str
     cluster: str
     forgotten: str
-
-
-def encode(payload: Payload) -> str:
-    """``payload`` as text. Equal payloads have the same text, whatever the order of their keys."""
-    return bytes(msgpack.packb(_sorted(payload))).hex()
-
-
-def decode(text: str) -> Payload:
-    """The payload that ``encode`` was given."""
-    return msgpack.unpackb(bytes.fromhex(text), strict_map_key=True)
-
-
-def split_result(text: str) -> tuple[str, Payload]:
-    """The encoded payload of a prepared branch, and its result, or None if it has none."""
-    payload, _, result = text.partition(_RESULT)
-    return payload, decode(result) if result else None
-
-
-def _sorted(payload: Payload) -> Payload:
-    if isinstance(payload, dict):
-        return {key: _sorted(payload[key]) for key in sorted(payload)}
-    return [_sorted(each) for each in payload] if isinstance(payload, list | tuple) else payload
 
 
 class Records:
@@ -265,17 +271,19 @@ class Records:
         values = f"'{self._name}', '{txid}', '{state.value}', {now_ms}, '{payload}'"
         execute(session, f"INSERT INTO raftcoord_branches VALUES ({values})")
 
-    def store_result(self, session: DriverSession, txid: TxId, payload: str, result: Payload) -> bool:
-        """Store the result of a prepared branch. Returns False if the branch is not prepared any more."""
-        text = f"{payload}{_RESULT}{encode(result)}"
-        change = f"UPDATE raftcoord_branches SET payload = '{text}'"
-        touched = execute(session, f"{change} WHERE {self._mine} AND txid = '{txid}' AND state = 'prepared'").touched
-        # MariaDB does not count a row that had these values before, because another instance stored the same result.
-        return touched == 1 or self.find(session, txid) == (BranchState.PREPARED, text)
+    def store_result(self, session: DriverSession, txid: TxId, text: str) -> bool:
+        """Replace the text of a prepared branch. Returns False if the branch is not prepared any more."""
+        # MariaDB does not count a row whose values stay the same, as when another instance has stored this result.
+        change = f"UPDATE raftcoord_branches SET payload = '{text}', at_ms = at_ms + 1"
+        return execute(session, f"{change} WHERE {self._mine} AND txid = '{txid}' AND state = 'prepared'").touched == 1
 
-    def reopen(self, session: DriverSession, txid: TxId, payload: str, result: Payload = None) -> None:
+    def touch(self, session: DriverSession, txid: TxId, state: BranchState) -> bool:
+        """Write the row of a branch again, so that the commit waits for a standby. Returns False if it has another state."""
+        which = f"{self._mine} AND txid = '{txid}' AND state = '{state.value}'"
+        return execute(session, f"UPDATE raftcoord_branches SET at_ms = at_ms + 1 WHERE {which}").touched == 1
+
+    def reopen(self, session: DriverSession, txid: TxId, text: str) -> None:
         """Mark an aborted branch as prepared again, because there may be more to undo. Other states stay as they are."""
-        text = payload if result is None else f"{payload}{_RESULT}{encode(result)}"
         change = f"UPDATE raftcoord_branches SET state = 'prepared', payload = '{text}'"
         execute(session, f"{change} WHERE {self._mine} AND txid = '{txid}' AND state = 'aborted'")
 

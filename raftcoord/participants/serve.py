@@ -2,8 +2,8 @@
 
 With a list of several clusters, the participant takes part in the transactions of all (clusters.py).
 
-SIGTERM and SIGINT end the process after the running batch, when its replies are sent. The caller must close the participant. The
-event loop is uvloop's if that is installed (the extra "fast").
+SIGTERM and SIGINT end the process after the running requests, when their replies are sent. The caller must close the
+participant. The event loop is uvloop's if that is installed (the extra "fast").
 
 A participant with a database connects to it when it is created. With ``serve(lambda: Seats("seats", url), ...)`` the process
 waits until the database can be reached, so it can be started first. ``serve`` then closes the participant.
@@ -20,7 +20,8 @@ import sqlite3
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Final, cast
 
@@ -30,12 +31,14 @@ from raftcoord.databases.steps import ConnectionLost, LoginRefused
 from raftcoord.env import Env
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, StorageError
 from raftcoord.participants.clusters import parts_of, warn_of_others
+from raftcoord.participants.functions import check_parameters
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.worker import Worker
 from raftcoord.tls.keyring import Keyring, keyring_for
 from raftcoord.tls.principals import Principal, Role
 from raftcoord.types import checked_name
+from raftcoord.user_code import await_result, run_to_end
 
 _log: Final = logging.getLogger("raftcoord.participants")
 
@@ -91,13 +94,19 @@ def run(
 ) -> None:
     """Like ``serve``, but raises errors: WrongCluster, StorageError, and exceptions of the participant's ``run``."""
     checked_name(name, "participant")
+    check_parameters(on_ready, ["line"])
     principal = Principal(Role.PARTICIPANT, name)
     clusters = [(each, keyring_for(each.tls, principal=principal)) for each in load_clusters(config)]
     if isinstance(participant, Participant | type):  # the worker refuses a class
         loops.run(_serve(cast("Participant", participant), name, clusters, on_ready, metrics))
-    elif (created := daemon.wait_for(f"the database of participant {name}", participant, _outage)) is not None:
-        with closing(created):
+        return
+    check_parameters(participant, ())
+    created = daemon.wait_for(f"the database of participant {name}", partial(run_to_end, participant), _outage)
+    if created is not None:
+        try:
             loops.run(_serve(created, name, clusters, on_ready, metrics))
+        finally:
+            run_to_end(created.close)
 
 
 def _outage(error: Exception) -> str:
@@ -232,7 +241,7 @@ async def _serve(
 
         async def announce(worker: Worker, cluster: str) -> None:
             await worker.ready.wait()
-            on_ready(ready_line(name, cluster if are_several else ""))
+            await await_result(on_ready, ready_line(name, cluster if are_several else ""))
 
         announcing = [loop.create_task(announce(*each)) for each in zip(workers, names, strict=True)]
         running = [loop.create_task(worker.run()) for worker in workers]

@@ -30,11 +30,10 @@ from typing import Final, NamedTuple
 import msgpack
 
 from raftcoord import limits
-from raftcoord.abort_reasons import LATE
 from raftcoord.core import participant as table
 from raftcoord.core.participant import TABLE, Action, Ask, BranchState
 from raftcoord.errors import LocalProtocolError, RaftcoordError, StorageError, broken
-from raftcoord.participants import operations
+from raftcoord.participants import operations, votes
 from raftcoord.participants.accounts import AccountsFile, BranchKey, Changes, PreparedBranch, WriteRefused
 from raftcoord.participants.clusters import SeveralClusters, cluster_shown
 from raftcoord.participants.interface import (
@@ -286,12 +285,12 @@ class SqliteParticipant(SeveralClusters):
         self._late = [(other, reply) for other, reply in replies if other is not request]
         if not own:  # it waits for a lock, but this call cannot wait
             key = self._key(request.txid)
-            reason = f"{self._locked_reason(key)}: try again later"
+            vote = votes.busy(f"{self._locked_reason(key)}: try again later")
             others = self._waiting[key].requests
             others[:] = [other for other in others if other is not request]
             if not others:
                 self._release(key)
-            return Vote.no(reason)
+            return vote
         if isinstance(own[0], RaftcoordError):
             raise own[0]
         return own[0]
@@ -317,7 +316,7 @@ class SqliteParticipant(SeveralClusters):
 
     def _prepare(self, request: Prepare, txid: TxId, action: Action, state: BranchState, now_ms: int) -> None:
         if action is Action.REFUSE:
-            self._reply(request, Vote.no(table.refusal(state, txid)))
+            self._reply(request, votes.finished(state, txid))
             return
         try:
             parsed = operations.parse(request.payload, self._file.stored_name)
@@ -335,7 +334,7 @@ class SqliteParticipant(SeveralClusters):
             else:
                 self._reply(request, Vote.no(table.other_payload(txid)))
         elif request.deadline_ms <= now_ms:
-            self._reply(request, Vote.no(f"{LATE}; nothing was done"))
+            self._reply(request, votes.late("nothing was done"))
         elif self._locks.acquire(txid, [operation.key for operation in parsed]):
             if not self._vote(txid, [request], digest, parsed):
                 self._release(txid)
@@ -348,7 +347,7 @@ class SqliteParticipant(SeveralClusters):
         if len(self._waiting) >= self._lock_waiters_max:
             reason = f"{self._locked_reason(txid)}, and {len(self._waiting)} others wait for locks: try again later"
             self._locks.release(txid)
-            self._reply(request, Vote.no(reason))
+            self._reply(request, votes.busy(reason))
             return
         wait_ms = limits.LOCK_WAIT_OLDER_MS if self._locks.waits_for_younger(txid) else self._lock_wait_ms
         latest_ms = max(now_ms, request.deadline_ms - limits.LOCK_REFUSAL_MS)
@@ -390,7 +389,7 @@ class SqliteParticipant(SeveralClusters):
         self._changes.finished[txid] = (verdict, now_ms)
         if txid in self._waiting:
             for request in self._waiting[txid].requests:
-                self._reply(request, Vote.no(table.refusal(_ENDED[verdict], txid)))
+                self._reply(request, votes.finished(_ENDED[verdict], txid))
         self._release(txid)
 
     def _release(self, txid: TxId) -> None:
@@ -407,7 +406,7 @@ class SqliteParticipant(SeveralClusters):
         for txid in [txid for txid, waiting in self._waiting.items() if waiting.until_ms <= now_ms]:
             if (waiting := self._waiting.get(txid)) is None:  # it got its locks from one that has just given up
                 continue
-            vote = Vote.no(f"{self._locked_reason(txid)}: try again later")
+            vote = votes.busy(f"{self._locked_reason(txid)}: try again later")
             for request in waiting.requests:
                 self._reply(request, vote)
             self._release(txid)

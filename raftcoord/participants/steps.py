@@ -16,23 +16,30 @@ functions can be called more than once.
 from __future__ import annotations
 
 import abc
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from hashlib import sha256
 from types import MappingProxyType
-from typing import Any, Final, Self
+from typing import Any, ClassVar, Final, Self, TypeVar
 
+from raftcoord import limits
 from raftcoord.abort_reasons import LATE
 from raftcoord.core.participant import BranchState
 from raftcoord.databases.session import DriverSession
 from raftcoord.env import wall_ms
-from raftcoord.errors import LocalProtocolError, RaftcoordError
+from raftcoord.errors import AbortCause, LocalProtocolError, RaftcoordError
+from raftcoord.participants import votes
 from raftcoord.participants.database import DatabaseBacked, VoteNo
-from raftcoord.participants.interface import Abort, Commit, Participant, ParticipantFailed, Prepare, Reply, Request
-from raftcoord.participants.records import decode, encode, split_result
+from raftcoord.participants.dispatch import Replies
+from raftcoord.participants.durable import commit_durably
+from raftcoord.participants.interface import Abort, Commit, ParticipantFailed, Prepare, Reply, Request
+from raftcoord.participants.records import DatabaseBusy, execute
+from raftcoord.participants.stored import StoredBranch
 from raftcoord.types import Payload, TxId, Vote, VoteKind
+from raftcoord.user_code import run_to_end
 
 __all__ = ["DatabaseStep", "RemoteStep", "VoteNo"]
 
+_T = TypeVar("_T")
 _FUNCTIONS: Final = MappingProxyType({Prepare: "do", Commit: "commit", Abort: "undo"})
 
 
@@ -44,6 +51,7 @@ class _Step(DatabaseBacked):
     """The common part of both steps."""
 
     _functions = _FUNCTIONS
+    _always_passes_result = True
 
     def __new__(cls, *_: Any, **__: Any) -> Self:
         if "undo" in cls.__abstractmethods__:
@@ -70,12 +78,12 @@ class DatabaseStep(_Step):
     def undo(self, connection: Any, payload: Any, result: Any) -> None:
         """Undo what ``do`` did; ``result`` is what it returned. After an exception, which is logged, it is called again."""
 
-    def _perform(self, session: DriverSession, payload: Any) -> Payload:
-        return self._checked(self._call(session, self.do, payload))
+    def _perform(self, session: DriverSession, request: Prepare, payload: Any) -> Any:
+        return self._call(session, request, session.connection, payload)
 
-    def _finish(self, session: DriverSession, committed: bool, payload: Any, result: Payload) -> None:
-        if not committed:
-            self._call_to_finish(session, self.undo, payload, result)
+    def _finish(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
+        if isinstance(request, Abort):
+            self._finish_inside(session, request, stored)
 
 
 class RemoteStep(_Step):
@@ -86,6 +94,16 @@ class RemoteStep(_Step):
     Two clusters can use the same txid. If the participant serves several, your functions get the txid itself for the cluster that
     it joined first, and for each other cluster a txid that is derived from it.
     """
+
+    _first_parameter = "txid"
+
+    concurrency: ClassVar[int] = 8
+    """How many calls run at a time, each in its own thread. Set it to 1 if your functions are not thread-safe."""
+
+    def __init__(self, name: str, url: str, *, retention_ms: int = limits.PARTICIPANT_RETENTION_MS) -> None:
+        self._unstored_results: dict[tuple[str, TxId], Any] = {}
+        """What ``do`` has returned, by cluster and txid, as long as it is not in the database. ``undo`` still needs it."""
+        super().__init__(name, url, retention_ms=retention_ms)
 
     @abc.abstractmethod
     def do(self, txid: TxId, payload: Any) -> Payload:
@@ -103,32 +121,50 @@ class RemoteStep(_Step):
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
         """Record the branch, call ``do``, and record its result."""
-        key = self._key(txid)
-        vote = super().prepare(txid, payload)
+        key, call = self._key(txid), self._current_call
+        request = Prepare(txid, payload, call.deadline_ms or wall_ms() + limits.TIMEOUT_MS_MAX)
+        try:
+            vote = super().prepare(txid, payload)
+        except DatabaseBusy as error:
+            if isinstance(reply := self._give_up(txid, error), Vote):
+                return reply
+            raise
         if vote.kind is not VoteKind.YES:
             return vote
         if vote.result is not None:  # a repeated request: do returned a result before
             return Vote.yes(vote.result[0])
-        read, text = self._read(payload), encode(payload)
+        state, text = self._find(txid)
+        if state is not BranchState.PREPARED:
+            return votes.finished(state, txid)
+        if request.deadline_ms <= wall_ms():
+            raise ParticipantFailed(f"{LATE}, because the database was slow to record the step")
+        return self._do_and_record(request, key, StoredBranch.parse(text)._replace(result="", typed_result=""))
+
+    def _do_and_record(self, request: Prepare, key: TxId, begun: StoredBranch) -> Vote:
+        txid, place = request.txid, (self._current_call.cluster, request.txid)
         try:
-            result = self._checked(self.do(key, read))
+            returned = self._call(None, request, key, self._restore(request, begun)[0])
+            self._unstored_results[place] = returned
+            done = self._with_result(begun, returned, in_list=True)  # the list tells None from no result
         except VoteNo as refused:
-            if not self._end_if_unchanged(txid, text) and self._find(txid)[0] is BranchState.PREPARED:
+            if not self._end_if_unchanged(txid, begun.text) and self._find(txid)[0] is BranchState.PREPARED:
                 raise ParticipantFailed(f"another instance has done it, and this one was refused: {refused}") from None
-            return Vote.no(str(refused) or f"participant {self._name} gave no reason")
+            return votes.raised(refused, self._name)
         except Exception:
-            self._sessions.retry(lambda session: self._records.reopen(session, txid, text))
+            self._write(lambda session: self._records.reopen(session, txid, begun.text))
             raise
-        if not self._sessions.retry(lambda session: self._records.store_result(session, txid, text, [result])):
-            # Another instance has aborted it, and may have called undo before do took effect. So undo is called once more.
-            self._sessions.retry(lambda session: self._records.reopen(session, txid, text, [result]))
-            self.abort(txid)
-            return Vote.no("the saga was aborted while the step was running; the step is undone")
-        return Vote.yes(result)
+        if self._write(lambda session: self._records.store_result(session, txid, done.text)):
+            self._unstored_results.pop(place, None)
+            return Vote.yes(done.plain_result()[0])
+        # Another instance has aborted it, and may have called undo before do took effect. So undo is called once more.
+        self._write(lambda session: self._records.reopen(session, txid, done.text))
+        run_to_end(self.abort, txid)
+        why = "the saga was aborted while the step was running; the step is undone"
+        return Vote.no(why, cause=AbortCause.DECIDED_ELSEWHERE)
 
     def abort(self, txid: TxId) -> None:
         """Call ``undo``, then record that. Repeat it if another instance has changed the branch since."""
-        key = self._key(txid)
+        key, request, place = self._key(txid), Abort(txid), (self._current_call.cluster, txid)
         while True:
             state, text = self._find(txid)
             if state is not BranchState.PREPARED:
@@ -136,22 +172,33 @@ class RemoteStep(_Step):
                     super().abort(txid)
                 except _BegunSince:
                     continue
-                return
-            payload, result = split_result(text)
-            try:
-                self.undo(key, self._read(decode(payload)), result[0] if result else None)
-            except VoteNo as refused:
-                raise ParticipantFailed(
-                    f"undo of transaction {txid} raised VoteNo ({refused}), which only do may do: correct it; it is called again"
-                ) from None
+                break
+            payload, result = self._restore(request, StoredBranch.parse(text))
+            self._call_to_finish(
+                None, request, key, payload, result[0] if result else self._unstored_results.get(place)
+            )
             if self._end_if_unchanged(txid, text):
-                return
+                break
+        self._unstored_results.pop(place, None)
 
-    def _serve(self, request: Request) -> Reply:
+    def prepared(self) -> Collection[TxId]:
+        """The txids of all prepared branches. Also drops the unstored results of branches that have ended elsewhere."""
+        cluster, before = self._current_call.cluster, tuple(self._unstored_results)
+        found = super().prepared()
+        for place in before:
+            if place[0] == cluster and place[1] not in found:
+                self._unstored_results.pop(place, None)
+        return found
+
+    def _attempt(self, request: Prepare) -> Reply:
         """Do not start a step whose request waited here until after its deadline."""
-        if isinstance(request, Prepare) and request.deadline_ms <= wall_ms():
+        if request.deadline_ms <= wall_ms():
             return self._late(request.txid)
-        return super()._serve(request)
+        self._current_call.deadline_ms = request.deadline_ms
+        try:
+            return self._serve(request)
+        finally:
+            self._current_call.deadline_ms = None
 
     def _late(self, txid: TxId) -> Reply:
         """Vote no only if ``do`` was not called for an earlier request: a branch that votes no gets no abort."""
@@ -159,33 +206,39 @@ class RemoteStep(_Step):
             is_begun = self._find(txid)[0] is BranchState.PREPARED
         except RaftcoordError as error:
             return error
-        return ParticipantFailed(f"{LATE}, but the step was started earlier") if is_begun else Vote.no(LATE)
+        return ParticipantFailed(f"{LATE}, but the step was started earlier") if is_begun else votes.late()
 
     def _key(self, txid: TxId) -> TxId:
         """The txid that the service gets as the idempotency key."""
-        if self._records is self._parts[""][0]:
+        if not self._current_call.cluster:
             return txid
         return TxId.new(txid.ms, sha256(txid + bytes.fromhex(self._own().cluster)).digest()[:10])
 
-    def _find(self, txid: TxId) -> tuple[BranchState, str]:
-        return self._sessions.retry(lambda session: self._records.find(session, txid))
+    def _write(self, change: Callable[[DriverSession], _T]) -> _T:
+        """Make ``change`` in its own transaction, and wait for a synchronous standby."""
+
+        def work(session: DriverSession) -> _T:
+            execute(session, session.database.statements.own.begin)
+            result = change(session)
+            commit_durably(session, self.outcome_timeout)
+            return result
+
+        return self._sessions.retry(work)
 
     def _end_if_unchanged(self, txid: TxId, text: str) -> bool:
         """Record the abort, unless the record is not ``text`` any more. Returns whether it was recorded."""
-        is_ended = self._sessions.retry(
-            lambda session: self._records.end(session, txid, BranchState.ABORTED, wall_ms(), text)
-        )
+        is_ended = self._write(lambda session: self._records.end(session, txid, BranchState.ABORTED, wall_ms(), text))
         if is_ended:
             self._known.discard(txid)
         return is_ended
 
-    def _perform(self, session: DriverSession, payload: Any) -> None:
+    def _perform(self, session: DriverSession, request: Prepare, payload: Any) -> None:
         """Only the record is written in this transaction; ``prepare`` calls ``do`` afterwards."""
 
-    def _finish(self, session: DriverSession, committed: bool, payload: Any, result: Payload) -> None:
+    def _finish(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
         """A commit needs no work. An abort calls ``undo`` outside this transaction."""
-        if not committed:
+        if isinstance(request, Abort):
             raise _BegunSince
 
-    def _serve_together(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
-        return Participant.run(self, batch)
+    def _serve_together(self, batch: Sequence[Request]) -> Replies:
+        return self._serve_each(batch)

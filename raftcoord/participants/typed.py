@@ -1,24 +1,32 @@
 """Typed payloads: the payload that a client sent, converted to the class that the participant's author chose.
 
-A wrong payload gets a no that names the field and the expected type. Values are not converted: "7" is not accepted for 7. A class
-with a type that no payload can have is refused when the participant is created.
+A wrong payload gets a no that names the field and the expected type. Values are not converted: "7" is not accepted for 7. Only
+types that the wire lacks, such as Decimal, are read from the form that api/plain.py gives them. A class with a type that no
+payload can have is refused when the participant is created.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import logging
+import json
 import types
 import typing
 from collections.abc import Callable
+from contextlib import suppress
+from datetime import date, datetime, time
+from decimal import Decimal
+from enum import Enum, Flag
 from math import isfinite
 from typing import Any, Final
+from uuid import UUID
 
-from raftcoord.errors import LocalProtocolError, did_you_mean, with_code
-from raftcoord.participants.interface import ParticipantFailed
+from raftcoord.api.plain import is_model, is_struct, plain
+from raftcoord.errors import LocalProtocolError, did_you_mean
+from raftcoord.participants.votes import VoteNo
 from raftcoord.types import Payload
 
-_log: Final = logging.getLogger("raftcoord.participants")
+__all__ = ["VoteNo", "reader_of"]
+
 _SHOWN_MAX: Final = 60
 _PLAIN: Final[dict[object, tuple[str, Callable[[Any], bool]]]] = {
     str: ("text", lambda value: type(value) is str),
@@ -31,31 +39,34 @@ _PLAIN: Final[dict[object, tuple[str, Callable[[Any], bool]]]] = {
     bytes: ("bytes", lambda value: type(value) is bytes),
     type(None): ("null", lambda value: value is None),
 }
+_FROM_TEXT: Final[dict[object, tuple[str, Callable[[str], Any]]]] = {
+    Decimal: ("a decimal number as text, such as '19.99'", Decimal),
+    UUID: ("a UUID as text", UUID),
+    datetime: ("a date and time as text, such as '2030-01-31T09:30:00+00:00'", datetime.fromisoformat),
+    date: ("a date as text, such as '2030-01-31'", date.fromisoformat),
+    time: ("a time as text, such as '09:30:00'", time.fromisoformat),
+}
+_NOT_ON_THE_WIRE: Final = frozenset(
+    {"is_instance_of", "dataclass_exact_type"}
+    | {f"{name}_type" for name in ("datetime", "date", "time", "time_delta", "tuple", "set", "frozen_set")}
+)
+"""The errors with which a strict pydantic model demands a type that the wire lacks."""
 
 Reader = Callable[[Payload, str], Any]
 """Converts a value; the text says where it is in the payload."""
-
-
-class VoteNo(Exception):
-    """Raise it to vote no. The client gets the ``reason``.
-
-    ``code`` is a short reason for programs, such as ``sold-out``: up to 40 letters, digits, ``.``, ``_`` and ``-``.
-    """
-
-    def __init__(self, reason: str = "", code: str | None = None) -> None:
-        super().__init__(with_code(reason, code))
 
 
 def reader_of(kind: type) -> Callable[[Payload], Any]:
     """A function that converts a payload to ``kind``, or raises VoteNo.
 
     ``kind``: a dataclass, a pydantic model or a msgspec Struct. pydantic and msgspec do their own conversion. The fields of a
-    dataclass can be str, int, float, bool, bytes, list[...], dict[str, ...], Literal[...], other dataclasses, and unions of
-    these, such as ``str | None``. Raises LocalProtocolError for anything else.
+    dataclass can be str, int, float, bool, bytes, Decimal, UUID, datetime, date, time, enums, list[...], tuple[...],
+    dict[str, ...], Literal[...], other dataclasses, models and Structs, and unions of these, such as ``str | None``. Raises
+    LocalProtocolError for anything else.
     """
-    if hasattr(kind, "__struct_config__"):
+    if is_struct(kind):
         return _struct(kind)
-    if hasattr(kind, "model_validate"):
+    if is_model(kind):
         return _model(kind)
     if not dataclasses.is_dataclass(kind):
         raise LocalProtocolError(
@@ -72,7 +83,7 @@ def _struct(kind: Any) -> Callable[[Payload], Any]:
 
     def read(payload: Payload) -> Any:
         try:
-            return msgspec.convert(payload, kind)
+            return msgspec.convert(payload, kind, str_keys=True)
         except msgspec.ValidationError as error:
             raise VoteNo(str(error)) from None
 
@@ -84,9 +95,22 @@ def _model(kind: Any) -> Callable[[Payload], Any]:
 
     _check_strict(kind, kind.model_config.get("extra") == "forbid", 'model_config = {"extra": "forbid"}')
 
-    def read(payload: Payload) -> Any:
+    def validate(payload: Payload) -> Any:
         try:
             return kind.model_validate(payload)
+        except ValidationError as error:
+            # A strict model accepts text for a Decimal only in JSON, and JSON has no binary data.
+            try:
+                text = json.dumps(payload)
+            except TypeError:
+                if any(each["type"] not in _NOT_ON_THE_WIRE for each in error.errors()):
+                    raise error from None
+                return kind.model_validate(payload, strict=False)
+            return kind.model_validate_json(text)
+
+    def read(payload: Payload) -> Any:
+        try:
+            return validate(payload)
         except ValidationError as error:
             wrong = (f"{'.'.join(map(str, each['loc'])) or 'the payload'}: {each['msg']}" for each in error.errors())
             raise VoteNo("; ".join(wrong)) from None
@@ -104,6 +128,8 @@ def _reader(kind: Any, where: str, known: dict[type, Reader]) -> Reader:
     origin, arguments = typing.get_origin(kind), typing.get_args(kind)
     if kind in _PLAIN:
         return _plain(*_PLAIN[kind])
+    if kind in _FROM_TEXT:
+        return _from_text(*_FROM_TEXT[kind])
     if kind is Any:
         return lambda value, _: value
     if origin is typing.Literal:
@@ -114,13 +140,20 @@ def _reader(kind: Any, where: str, known: dict[type, Reader]) -> Reader:
         return _union([_reader(each, where, known) for each in arguments])
     if origin is list:
         return _list(_reader(arguments[0], where, known))
+    if origin is tuple and arguments:
+        return _tuple([_reader(each, where, known) for each in arguments if each is not ...], arguments[-1] is ...)
     if origin is dict and arguments[0] is str:
         return _dict(_reader(arguments[1], where, known))
-    if dataclasses.is_dataclass(kind) and isinstance(kind, type):
-        return _dataclass(kind, known)
+    if isinstance(kind, type) and origin is None:
+        if issubclass(kind, Enum):
+            return _enum(kind)
+        if dataclasses.is_dataclass(kind):
+            return _dataclass(kind, known)
+        if is_model(kind) or is_struct(kind):
+            return _nested(reader_of(kind))
     raise LocalProtocolError(
-        f"{where} has the type {kind!r}, which no payload can have: use str, int, float, bool, bytes, list[...], dict[str, ...], "
-        "Literal[...] or a dataclass"
+        f"{where} has the type {kind!r}, which no payload can have: use str, int, float, bool, bytes, Decimal, UUID, datetime, "
+        "date, time, an enum, list[...], tuple[...], dict[str, ...], Literal[...] or a dataclass"
     )
 
 
@@ -133,6 +166,54 @@ def _plain(name: str, fits: Callable[[Any], bool]) -> Reader:
         if not fits(value):
             raise VoteNo(f"{where or 'the payload'} must be {name}, not {_short(value)}")
         return value
+
+    return read
+
+
+def _from_text(name: str, parse: Callable[[str], Any]) -> Reader:
+    def read(value: Payload, where: str) -> Any:
+        with suppress(ValueError, ArithmeticError):
+            if type(value) is str or (parse is Decimal and type(value) is int):  # a float has already lost digits
+                made = parse(str(value))
+                if not isinstance(made, Decimal) or made.is_finite():
+                    return made
+        raise VoteNo(f"{where or 'the payload'} must be {name}, not {_short(value)}")
+
+    return read
+
+
+def _enum(kind: type[Enum]) -> Reader:
+    members = [(plain(member, kind.__name__), member) for member in kind]
+
+    def read(value: Payload, where: str) -> Any:
+        for sent, member in members:
+            if _same(value, sent):
+                return member
+        if issubclass(kind, Flag) and type(value) is int:  # a combination of members
+            with suppress(ValueError):
+                return kind(value)
+        allowed = ", ".join(repr(sent) for sent, _ in members)
+        raise VoteNo(f"{where or 'the payload'} must be one of {allowed}, not {_short(value)}")
+
+    return read
+
+
+def _nested(read_whole: Callable[[Payload], Any]) -> Reader:
+    def read(value: Payload, where: str) -> Any:
+        try:
+            return read_whole(value)
+        except VoteNo as refused:
+            raise VoteNo(f"{where}: {refused}") from None
+
+    return read
+
+
+def _tuple(items: list[Reader], has_any_length: bool) -> Reader:
+    def read(value: Payload, where: str) -> Any:
+        if type(value) is not list or not (has_any_length or len(value) == len(items)):
+            length = "" if has_any_length else f" of {len(items)} items"
+            raise VoteNo(f"{where or 'the payload'} must be a list{length}, not {_short(value)}")
+        return tuple(items[at % len(items)](each, f"{where}[{at}]") for at, each in enumerate(value))
 
     return read
 
@@ -209,16 +290,3 @@ def _dataclass(kind: type, known: dict[type, Reader]) -> Reader:
 def _short(value: object) -> str:
     text = repr(value)
     return text if len(text) <= _SHOWN_MAX else f"{text[: _SHOWN_MAX - 3]}..."
-
-
-def reason_of_error(function: str, name: str, error: Exception) -> str:
-    """The reason of the no vote after an exception of the author's function, which is logged."""
-    text = str(error).partition("\n")[0]
-    if any(
-        base.__name__ == "IntegrityError" for base in type(error).__mro__
-    ):  # DB-API 2.0: a constraint of the database
-        return text
-    _log.error("%s of participant %s failed, and was undone", function, name, exc_info=error)
-    if not isinstance(error, ParticipantFailed):  # its message already names the function
-        text = f"{function} failed with {type(error).__name__}: {text}"
-    return f"{text}; see the log of participant {name}"

@@ -1,7 +1,8 @@
 """The worker: the event loop that serves a participant.
 
 It connects to every node of the cluster and collects their requests. While one batch runs in the participant's thread, the next
-one gathers. Each reply goes to the connection on which the request arrived.
+one gathers. Each reply goes to the connection on which the request arrived. A participant with its own threads only starts the
+requests of a batch, and wakes the worker for each reply.
 
 The worker checks that a node belongs to the right cluster before it passes on any request. If the outcome of a prepared branch is
 overdue, it asks the nodes until one returns it; it never decides by itself. Other instances can share the participant's state, so
@@ -15,6 +16,7 @@ import logging
 from collections import deque
 from collections.abc import Collection, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any, Final
 
 from raftcoord import limits
@@ -46,6 +48,7 @@ from raftcoord.participants.interface import (
     Reply,
     Request,
     WrongCluster,
+    check_methods,
 )
 from raftcoord.participants.links import IncomingRequest, WorkerLink
 from raftcoord.rpc.codes import RpcError
@@ -54,6 +57,7 @@ from raftcoord.tally import BranchTally
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Role
 from raftcoord.types import State, TxId, TxnStatus, Verdict, Vote, VoteKind, checked_cluster_id, checked_name
+from raftcoord.user_code import call_blocking, run_to_end
 
 _log = logging.getLogger("raftcoord.participants")
 
@@ -112,6 +116,7 @@ class Worker:
             raise LocalProtocolError(
                 f"{participant.__name__} is a class; serve an object of it: {participant.__name__}(...)"
             )
+        check_methods(participant)
         self.ready = asyncio.Event()
         self._participant = participant
         self._name = checked_name(name, "participant")
@@ -139,6 +144,7 @@ class Worker:
         self._troubled_at: float | None = None
         self._due = False
         self._sweep_due = False
+        self._sweeping: asyncio.Task[None] | None = None
         self._stopping = False
         self._wake = asyncio.Event()
         self._timers: dict[str, tuple[asyncio.TimerHandle, float]] = {}
@@ -150,31 +156,51 @@ class Worker:
     async def run(self) -> None:
         """Serve until ``stop``. Raises what the participant's ``run`` raises, or WrongCluster if every node is refused."""
         executor = self._executor or ThreadPoolExecutor(1, thread_name_prefix=f"participant {self._name}")
+        loop = asyncio.get_running_loop()
+
+        def on_reply() -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(self._now_due)
+
+        has_threads = self._participant._start_threads(on_reply)
+        # With a separate thread for the batches, they do not wait for a sweep or for the join of another cluster.
+        batches = ThreadPoolExecutor(1, f"participant {self._name} batches") if has_threads else executor
         try:
             await self._introduce(executor)
             for link in self._links:
                 link.start()
-            self._set_timer("unconnected", asyncio.get_running_loop().time() + UNCONNECTED_S, self._report_unconnected)
+            self._set_timer("unconnected", loop.time() + UNCONNECTED_S, self._report_unconnected)
             while not self._stopping:
                 await self._wake.wait()
                 self._wake.clear()
                 await self._admit_nodes(executor)
-                if self._sweep_due:
+                if has_threads:
+                    self._sweep_in_background(executor)
+                elif self._sweep_due:
                     await self._sweep(executor)
                 if self._queue or self._due:
-                    await self._run_batch(executor)
+                    await self._run_batch(batches)
                 if self._queue:
                     self._wake.set()
+            if has_threads:
+                self._send_replies(await loop.run_in_executor(batches, self._participant._stop_threads))
+            else:
+                self._participant._stop_threads()
         finally:
             self.ready.clear()
+            if self._sweeping is not None:
+                self._sweeping.cancel()
+                await asyncio.gather(self._sweeping, return_exceptions=True)
             await asyncio.gather(*(link.stop() for link in self._links))
             for timer, _ in self._timers.values():
                 timer.cancel()
+            if has_threads:
+                batches.shutdown()
             if self._executor is None:
                 executor.shutdown()
 
     def stop(self) -> None:
-        """End ``run`` after the current batch and its replies. The nodes send all other requests again."""
+        """End ``run`` after the running requests and their replies. The nodes send all other requests again."""
         self._stopping = True
         self._wake.set()
 
@@ -214,8 +240,8 @@ class Worker:
     async def _introduce(self, executor: Executor) -> None:
         """Get the identity and the cluster of the participant's state for the hello."""
         loop = asyncio.get_running_loop()
-        self._hello["cluster"] = await loop.run_in_executor(executor, self._participant.cluster)
-        identity = await loop.run_in_executor(executor, self._participant.identity)
+        self._hello["cluster"] = await loop.run_in_executor(executor, run_to_end, self._participant.cluster)
+        identity = await loop.run_in_executor(executor, run_to_end, self._participant.identity)
         if identity:
             self._hello["identity"] = identity
         else:
@@ -263,7 +289,7 @@ class Worker:
     async def _check_cluster(self, executor: Executor, cluster: str) -> None:
         if not self._cluster:
             checked_cluster_id(cluster)
-            await asyncio.get_running_loop().run_in_executor(executor, self._participant.join, cluster)
+            await asyncio.get_running_loop().run_in_executor(executor, run_to_end, self._participant.join, cluster)
             self._hello["cluster"] = cluster
             await self._sweep(executor)
             self._cluster = cluster  # last: if the first sweep fails, the next connection must repeat it
@@ -299,13 +325,7 @@ class Worker:
                 batch.append(incoming.request)
         loop = asyncio.get_running_loop()
         replies, due_ms = await loop.run_in_executor(executor, self._run_in_thread, batch)
-        for request, reply in replies:
-            answered = self._running.pop(id(request), None)
-            if answered is None:
-                _log.error("participant %s replied to a request that it did not get: %r", self._label, request)
-                continue
-            self._track(request, reply, answered.conn)
-            answered.reply_from_participant(reply)
+        self._send_replies(replies)
         if due_ms is not None:
             delay = min(max(due_ms - self._env.wall_ms(), 0) / 1000, _DUE_S_MAX)
             self._set_timer("due", loop.time() + delay, self._now_due)
@@ -313,7 +333,16 @@ class Worker:
         self._check_state()
 
     def _run_in_thread(self, batch: Sequence[Request]) -> tuple[Sequence[tuple[Request, Reply]], int | None]:
-        return self._participant.run(batch), self._participant.due_ms()
+        return run_to_end(self._participant.run, batch), run_to_end(self._participant.due_ms)
+
+    def _send_replies(self, replies: Sequence[tuple[Request, Reply]]) -> None:
+        for request, reply in replies:
+            answered = self._running.pop(id(request), None)
+            if answered is None:
+                _log.error("participant %s replied to a request that it did not get: %r", self._label, request)
+                continue
+            self._track(request, reply, answered.conn)
+            answered.reply_from_participant(reply)
 
     def _now_due(self) -> None:
         self._due = True
@@ -363,9 +392,12 @@ class Worker:
             request = PostponedOutcome(txid, self._name, why[: limits.REASON_LENGTH_MAX] or "it gave no reason")
             node.call(POSTPONED.methods[Role.PARTICIPANT], POSTPONED.encode(request), lambda *_: None)
 
+    def _state_trouble(self) -> str:
+        return call_blocking(self._participant.state_trouble, advice="return the text at once")
+
     def _check_state(self) -> None:
         """Report to the nodes as long as the participant's state cannot be used, and once when it can be used again."""
-        has_trouble, now = bool(self._participant.state_trouble()), asyncio.get_running_loop().time()
+        has_trouble, now = bool(self._state_trouble()), asyncio.get_running_loop().time()
         if has_trouble is (self._troubled_at is not None):
             return
         self._troubled_at = now if has_trouble else None
@@ -376,7 +408,7 @@ class Worker:
     def _report(self) -> None:
         report, now = ToReport(self._name, 2 * self._hello["instance"]), asyncio.get_running_loop().time()
         if self._troubled_at is not None:
-            why = shown(self._participant.state_trouble(), limits.REASON_LENGTH_MAX)
+            why = shown(self._state_trouble(), limits.REASON_LENGTH_MAX)
             prepared = len(self._doubts.txids())
             report = report._replace(trouble=why, trouble_ms=int((now - self._troubled_at) * 1000), prepared=prepared)
             self._set_timer("report", now + limits.REPORT_EVERY_MS / 1000, self._report)
@@ -390,15 +422,27 @@ class Worker:
         """Compare the branches in doubt with those that the participant has prepared."""
         self._sweep_due = False
         loop = asyncio.get_running_loop()
-        prepared = set(await loop.run_in_executor(executor, self._participant.prepared))
+        before = self._doubts.txids()  # the list may lack a branch that is prepared while it is read
+        prepared = set(await loop.run_in_executor(executor, run_to_end, self._participant.prepared))
         now = loop.time()
-        for txid in sorted(self._doubts.txids() - prepared):
+        for txid in sorted(before - prepared):
             self._doubts.drop(txid)
-        for txid in sorted(prepared):
+        # A step is listed while its call is still running. Its reply says how long to wait for the outcome.
+        running = {each.request.txid for each in self._running.values() if isinstance(each.request, Prepare)}
+        for txid in sorted(prepared - running):
             self._doubts.add(txid, now + RESTORED_GRACE_S, now)
         self._check_state()
         self._set_timer("sweep", now + (SWEEP_S if self._troubled_at is None else TROUBLED_SWEEP_S), self._now_sweep)
         self._plan_queries()
+
+    def _sweep_in_background(self, executor: Executor) -> None:
+        """Start a sweep if one is due and none is running. Raises the error of the last one."""
+        if self._sweeping is not None and self._sweeping.done():
+            self._sweeping.result()
+            self._sweeping = None
+        if self._sweep_due and self._sweeping is None:
+            self._sweeping = asyncio.create_task(self._sweep(executor))
+            self._sweeping.add_done_callback(lambda _: self._wake.set())
 
     def _now_sweep(self) -> None:
         self._sweep_due = True

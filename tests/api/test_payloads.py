@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from datetime import date, datetime, timedelta
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from enum import Enum
 from typing import Any
-from uuid import uuid4
+from uuid import UUID
 
+import msgspec
+import pydantic
 import pytest
 
 from raftcoord import limits
-from raftcoord.api.payloads import checked_payloads, checked_result, payload_of_step
+from raftcoord.api.payloads import checked_payloads, checked_result, payload_of_step, payload_with_token
 from raftcoord.errors import LocalProtocolError
 
 
@@ -44,15 +48,71 @@ def test_texts_and_bytes_of_other_types_are_sent_as_they_are(value: Any) -> None
     assert checked_payloads({"a": {Name("key"): value}}) == {"a": {"key": value}}
 
 
+class Size(Enum):
+    LARGE = "L"
+
+
+@dataclass
+class Parcel:
+    size: Size
+    more: Any = None
+    label: str = field(init=False, default="computed")
+
+
+class Charge(pydantic.BaseModel):
+    amount: Decimal = pydantic.Field(alias="sum")
+    proof: bytes
+    due: timedelta
+    shares: dict[int, UUID]
+
+
+class Ticket(msgspec.Struct, rename="camel"):
+    valid_until: date
+    proof: bytes
+
+
+class Login(pydantic.BaseModel):
+    password: pydantic.SecretStr
+
+
+ID = UUID(int=7)
+
+
+@pytest.mark.parametrize(
+    ("value", "sent"),
+    [
+        (Decimal("1.50"), "1.50"),
+        ({ID: (datetime(2030, 1, 2, tzinfo=UTC),)}, {str(ID): ["2030-01-02T00:00:00+00:00"]}),
+        (Parcel(Size.LARGE, [Decimal(2)]), {"size": "L", "more": ["2"]}),
+        (
+            Charge(sum=Decimal("0.10"), proof=b"\xff", due=timedelta(1), shares={1: ID}),
+            {"sum": "0.10", "proof": b"\xff", "due": "P1D", "shares": {"1": str(ID)}},
+        ),
+        (Ticket(date(2030, 1, 2), b"\xff"), {"validUntil": "2030-01-02", "proof": b"\xff"}),
+    ],
+)
+def test_the_values_of_an_application_are_sent_as_plain_values(value: Any, sent: Any) -> None:
+    assert checked_payloads({"a": value}) == {"a": sent}
+    assert checked_result(value, "a") == sent
+
+
+def test_a_token_is_filled_in_inside_a_dataclass() -> None:
+    assert payload_with_token(Parcel(Size.LARGE, {"$lock": "token"}), 7) == {"size": "L", "more": 7}
+
+
+def test_an_instance_that_contains_itself_is_refused() -> None:
+    parcel = Parcel(Size.LARGE)
+    parcel.more = [parcel, parcel]
+    with pytest.raises(LocalProtocolError, match="nested deeper"):
+        checked_payloads({"a": parcel})
+
+
 @pytest.mark.parametrize(
     ("value", "fix"),
     [
-        (Decimal("1.5"), r"str\(value\)"),
-        (datetime(2026, 1, 1), r"value\.isoformat\(\)"),
-        (date(2026, 1, 1), r"value\.isoformat\(\)"),
         (timedelta(1), r"value\.total_seconds\(\)"),
-        (uuid4(), r"str\(value\)"),
         ({1, 2}, r"sorted\(value\)"),
+        (Login(password=pydantic.SecretStr("tea")), "contains a SecretStr"),
         (object(), "A payload is made of"),
     ],
 )

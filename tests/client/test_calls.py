@@ -7,7 +7,7 @@ import sqlite3
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
-from datetime import UTC, datetime
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -278,8 +278,8 @@ def test_a_savepoint_of_the_package_transaction_takes_its_call_back(client: Clie
         (lambda tx: tx.call("orders", {}), "is a database and no participant"),
         (lambda tx: tx.call("warehouse", {1: 2}), "key"),
         (
-            lambda tx: tx.call("warehouse", {"at": datetime.now(UTC)}),
-            "the payload contains a datetime; send value.isoformat",
+            lambda tx: tx.call("warehouse", {"at": timedelta(1)}),
+            "the payload contains a timedelta; send value.total_seconds",
         ),
         (lambda tx: tx.call("Ware House", {}), "is not a name"),
         (lambda tx: tx.call("warehouse", {"item": "tea"}, timeout="2"), "timeout '2': give seconds"),

@@ -22,7 +22,7 @@ from raftcoord.databases import drivers
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.sqlite.drivers import SqliteSession
 from raftcoord.databases.steps import Statement
-from raftcoord.errors import ConfigError, StorageError
+from raftcoord.errors import AbortCause, ConfigError, StorageError
 from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Abort, Commit, NotPrepared, Participant, ParticipantFailed, Prepare
@@ -209,9 +209,11 @@ def test_an_exception_is_a_no_and_undoes_everything(
     mistaken = Mistaken("till", url)
     vote = mistaken.prepare(TxId.new(), "constraint")
     assert (vote.kind, "money" in vote.reason or "PRIMARY" in vote.reason) == (VoteKind.NO, True), vote
-    assert not caplog.records
+    assert (vote.cause, caplog.records) == (AbortCause.VOTED_NO, [])
     vote = mistaken.prepare(TxId.new(), "bug")
-    assert vote == Vote.no("reserve failed with KeyError: 'seat'; see the log of participant till")
+    assert vote == Vote.no(
+        "reserve failed with KeyError: 'seat'; see the log of participant till", cause=AbortCause.PARTICIPANT_FAILED
+    )
     assert "Traceback" in caplog.text
     assert theatre.rows(url, "SELECT free, held FROM money") == [(1_000, 0)]
     assert not mistaken.prepared()

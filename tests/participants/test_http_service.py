@@ -3,6 +3,7 @@
 import json
 import logging
 import shutil
+import socket
 import ssl
 import subprocess
 import threading
@@ -18,7 +19,7 @@ from shop_service import Connection, ShopService, answer, liar
 from support.until import until
 
 import raftcoord.testing
-from raftcoord.errors import ConfigError
+from raftcoord.errors import AbortCause, ConfigError
 from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.http.participant import AnotherState, HttpParticipant
 from raftcoord.participants.http.service import (
@@ -489,3 +490,13 @@ def test_a_transaction_over_services_commits_in_all_or_in_none(tmp_path: Path) -
         participant.close()
     for shop in shops.values():
         shop.stop()
+
+
+def test_a_refused_connection_is_a_no_that_may_be_retried() -> None:
+    with socket.socket() as silent:  # it never listens, so its port refuses connections
+        silent.bind(("127.0.0.1", 0))
+        participant = HttpParticipant(Service(f"http://127.0.0.1:{silent.getsockname()[1]}/tcc", b""))
+        vote = participant.prepare(TxId.new(), TEA)
+        participant.close()
+    assert (vote.kind, vote.cause) == (VoteKind.NO, AbortCause.UNAVAILABLE)
+    assert vote.reason.endswith("try again later")

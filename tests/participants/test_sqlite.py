@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftcoord import limits
-from raftcoord.errors import ConfigError, CorruptionError, LocalProtocolError, StorageError
+from raftcoord.errors import AbortCause, ConfigError, CorruptionError, LocalProtocolError, StorageError
 from raftcoord.participants.accounts import AccountsFile
 from raftcoord.participants.interface import (
     Abort,
@@ -318,7 +318,9 @@ def test_a_prepare_waits_as_long_as_allowed_and_then_gives_up(bank: SqlitePartic
     assert answers(bank) == []
     clock.ms += 1
     ((_, reply),) = answers(bank)
-    assert reason(reply) == f"account 'alice' is locked by transaction {first}: try again later"
+    assert reply == Vote.no(
+        f"account 'alice' is locked by transaction {first}: try again later", cause=AbortCause.UNAVAILABLE
+    )
     bank.commit(first)
     assert bank.balance("alice") == 40
 

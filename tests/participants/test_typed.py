@@ -1,6 +1,9 @@
 """A payload is converted to the author's class, or refused with the name of the wrong field."""
 
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from decimal import Decimal
+from enum import Enum
 from typing import Any, Literal
 
 import msgspec
@@ -92,6 +95,33 @@ def test_an_impossible_type_is_refused_when_the_participant_is_created() -> None
         reader_of(Impossible)
     with pytest.raises(LocalProtocolError, match="put @dataclass before its class"):
         reader_of(int)
+
+
+class Size(Enum):
+    LARGE = "L"
+
+
+@dataclass
+class Offer:
+    price: Decimal
+    until: datetime
+    size: Size
+    place: tuple[int, str]
+
+
+OFFER = {"price": "1.50", "until": "2030-01-02T00:00:00+00:00", "size": "L", "place": [1, "a"]}
+
+
+def test_types_that_the_wire_lacks_are_read_from_their_plain_form() -> None:
+    assert reader_of(Offer)(OFFER) == Offer(Decimal("1.50"), datetime(2030, 1, 2, tzinfo=UTC), Size.LARGE, (1, "a"))
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("price", 1.5), ("price", "NaN"), ("price", "1,5"), ("until", 7), ("size", "S"), ("place", [1])]
+)
+def test_a_wrong_plain_form_is_refused(name: str, value: Any) -> None:
+    with pytest.raises(VoteNo, match=f"^{name} must be "):
+        reader_of(Offer)({**OFFER, name: value})
 
 
 # -- classes of others

@@ -10,19 +10,18 @@ import json
 import logging
 import math
 import os
-import queue
 import time
-from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import ClassVar, Final
 
-from raftcoord.abort_reasons import not_now
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
 from raftcoord.env import wall_ms
 from raftcoord.errors import ConfigError
 from raftcoord.foreign import shown
+from raftcoord.participants import votes
+from raftcoord.participants.dispatch import Dispatcher, RequestSource
 from raftcoord.participants.http.protocol import (
     JoinReply,
     ServiceState,
@@ -64,7 +63,7 @@ class HttpParticipant(Participant):
     """The participant behind ``service``. ``calls``: the executor that makes the calls; by default CALLS_MAX threads."""
 
     look_s: ClassVar = 0.003
-    """How long ``run`` waits for a response (s) before it returns, so that the worker can pass on new requests."""
+    """How long ``run`` waits for a response (s) if its caller polls, as the conformance suite and the simulator do."""
 
     def __init__(
         self, service: Service, *, calls: Executor | None = None, wall_ms: Callable[[], int] = wall_ms
@@ -73,9 +72,8 @@ class HttpParticipant(Participant):
         self._wall_ms = wall_ms
         self._known = PreparedCache()
         self._identity = ""
-        self._threads = calls or ThreadPoolExecutor(CALLS_MAX, "call")
-        self._queues: dict[TxId, deque[Request]] = {}  # the first request of each queue is with the service
-        self._done: queue.SimpleQueue[tuple[Request, Reply]] = queue.SimpleQueue()
+        self._dispatcher = Dispatcher(calls or ThreadPoolExecutor(CALLS_MAX, "call"), CALLS_MAX)
+        self._source = RequestSource(lambda request: [(request, self._serve(request))])
 
     def wait_for_service(self) -> None:
         """Return when the service answers. Until then the log has the reason."""
@@ -146,46 +144,41 @@ class HttpParticipant(Participant):
 
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
         """Pass the batch to the service. Returns the replies that have arrived, to these or earlier requests."""
-        for request in batch:
-            waiting = self._queues.setdefault(request.txid, deque())
-            waiting.append(request)
-            if len(waiting) == 1:
-                self._threads.submit(self._call, request)
-        replies: list[tuple[Request, Reply]] = []
-        until = time.monotonic() + self.look_s
-        while self._queues:
-            try:
-                wait_s = 0.0 if replies else max(until - time.monotonic(), 0.0)
-                request, reply = self._done.get(wait_s > 0, wait_s or None)
-            except queue.Empty:
-                break
-            replies += self._finish(request, reply)
-        return replies
+        self._dispatcher.submit(self._source, batch)
+        return self._dispatcher.collect(self._source, 0.0 if self._source.on_reply else self.look_s)
+
+    def _start_threads(self, on_reply: Callable[[], None]) -> bool:
+        self._source.on_reply = on_reply
+        return True
+
+    def _stop_threads(self) -> Sequence[tuple[Request, Reply]]:
+        """Do not wait for the service: it finishes its calls anyway, and the nodes repeat their requests."""
+        self._dispatcher.drop_waiting(self._source)
+        self._source.on_reply = None
+        return self._dispatcher.collect(self._source)
 
     def state_trouble(self) -> str:
         """Why the service does not answer, or ""."""
         return self._service.trouble
 
     def due_ms(self) -> int | None:
-        """Now, while the service is working on a request."""
-        return self._wall_ms() if self._queues else None
+        """Now, while the service is working on a request and the caller polls."""
+        source = self._source
+        return self._wall_ms() if not source.on_reply and (source.branches or source.replies) else None
 
     def close(self) -> None:
         """Cancel the running calls. The nodes send their requests again."""
-        self._threads.shutdown(wait=False, cancel_futures=True)
+        self._dispatcher.close(wait=False)
         self._service.close()
 
     # -- calls ----------------------------------------------------------------------------------------------------
-
-    def _call(self, request: Request) -> None:
-        self._done.put((request, self._serve(request)))
 
     def _serve(self, request: Request) -> Reply:
         if not isinstance(request, Prepare):
             return super()._serve(request)
         left_s = (request.deadline_ms - self._wall_ms()) / 1000
         if left_s <= 0:
-            return Vote.no(not_now("the service was too busy to be called before the deadline; nothing was done"))
+            return votes.busy("the service was too busy to be called before the deadline; nothing was done")
         try:
             return self._prepare(request.txid, request.payload, left_s)
         except ServiceFailed as error:
@@ -194,24 +187,17 @@ class HttpParticipant(Participant):
             _log.exception("prepare of transaction %s failed", request.txid)
             return ServiceFailed(f"the prepare failed with {type(error).__name__}: {error}; see the participant's log")
 
-    def _finish(self, request: Request, reply: Reply) -> list[tuple[Request, Reply]]:
-        """Pair ``reply`` with its request and with the repetitions behind it, and start the next request of the txid."""
-        waiting = self._queues[request.txid]
-        replies = [(waiting.popleft(), reply)]
-        while waiting and not isinstance(request, Prepare) and type(waiting[0]) is type(request):
-            replies.append((waiting.popleft(), reply))
-        if waiting:
-            self._threads.submit(self._call, waiting[0])
-        else:
-            del self._queues[request.txid]
-        return replies
-
     def _prepare(self, txid: TxId, payload: Payload, timeout_s: float) -> Vote:
         try:
             _check_json(payload)
         except ValueError as error:
             return Vote.no(str(error))
-        vote = request_vote(self._service, txid, payload, timeout_s)
+        try:
+            vote = request_vote(self._service, txid, payload, timeout_s)
+        except ServiceFailed as error:
+            if error.was_sent or txid in self._known:  # a branch that votes no gets no abort
+                raise
+            return votes.busy(str(error))
         if vote.kind is VoteKind.YES:
             self._known.add(txid)
         return vote

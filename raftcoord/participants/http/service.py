@@ -95,6 +95,9 @@ def read_secret(file: Path | None) -> bytes:
 class ServiceFailed(ParticipantFailed):
     """The service gave no valid answer. It may or may not have carried out the request."""
 
+    was_sent = True
+    """False if the service could not be reached, so that it did not get the request."""
+
 
 class ServiceLate(ServiceFailed):
     """The service did not answer in time. It may still be working on the request."""
@@ -154,26 +157,26 @@ class Service:
         if self._secret:
             now_s = int(time.time())
             headers |= {TIME: str(now_s), SIGNATURE: sign(self._secret, method, path, now_s, body)}
+        self._local.has_sent = False
         try:
             answer = self._exchange(method, path, body, headers, time.monotonic() + timeout_s)
         except TimeoutError:
-            raise self._unanswered(
-                ServiceLate(f"{what} was not answered within {timeout_s:.3g} s: see what the service waits for")
-            ) from None
+            why = f"{what} was not answered within {timeout_s:.3g} s: see what the service waits for"
+            raise self._unanswered(ServiceLate, why) from None
         except ssl.SSLCertVerificationError as error:
-            raise self._unanswered(
-                ServiceFailed(f"{what} failed: {error.verify_message}; renew the certificate of the service")
-            ) from None
+            self.trouble = f"{what} failed: {error.verify_message}; renew the certificate of the service"
+            raise ServiceFailed(self.trouble) from None
         except (OSError, http.client.HTTPException) as error:
             why = error.strerror if isinstance(error, OSError) and error.strerror else repr(error)
-            raise self._unanswered(
-                ServiceFailed(f"{what} failed ({shown(why, _QUOTED_MAX)}): start the service, or correct its URL")
-            ) from None
+            why = f"{what} failed ({shown(why, _QUOTED_MAX)}): start the service, or correct its URL"
+            raise self._unanswered(ServiceFailed, why) from None
         self.trouble = ""
         return answer
 
-    def _unanswered(self, error: ServiceFailed) -> ServiceFailed:
-        self.trouble = str(error)
+    def _unanswered(self, kind: type[ServiceFailed], why: str) -> ServiceFailed:
+        self.trouble = why
+        error = kind(why)
+        error.was_sent = self._local.has_sent
         return error
 
     def close(self) -> None:
@@ -210,7 +213,7 @@ class Service:
         headers: Mapping[str, str],
         until: float,
     ) -> tuple[int, http.client.HTTPMessage, bytes]:
-        keep = False
+        keep, self._local.has_sent = False, True
         try:
             status, headers_of, answer, keep = connection.exchange(method, path, body, headers, until)
             return status, headers_of, answer

@@ -1,0 +1,83 @@
+"""Converts the application's values to the plain values that payloads and results have on the wire.
+
+    dataclass, pydantic model, msgspec Struct    a dict of its fields
+    Decimal, UUID                                text
+    datetime, date, time                         text in ISO 8601
+    enum                                         its value
+
+A participant in any language can read the result, and a typed payload (participants/typed.py) converts it back.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from datetime import date, time
+from decimal import Decimal
+from enum import Enum
+from typing import Any, Final
+from uuid import UUID
+
+from raftcoord import limits
+from raftcoord.errors import LocalProtocolError
+from raftcoord.types import Payload
+
+LEAVES: Final = (type(None), bool, int, float, str, bytes, bytearray, memoryview)
+"""The plain values that contain no others."""
+
+
+def is_model(kind: type) -> bool:
+    """Whether ``kind`` is a pydantic model. It does not import pydantic, which is optional."""
+    return hasattr(kind, "model_validate")
+
+
+def is_struct(kind: type) -> bool:
+    """Whether ``kind`` is a msgspec Struct."""
+    return hasattr(kind, "__struct_config__")
+
+
+def plain(value: Any, where: str, depth: int = 0, in_model: bool = False) -> Payload:
+    """A copy of ``value`` that consists of plain values. Unknown types stay as they are, for the caller to refuse."""
+    if depth > limits.PAYLOAD_NESTING_MAX:
+        raise LocalProtocolError(f"{where} is nested deeper than {limits.PAYLOAD_NESTING_MAX} levels; make it flatter")
+    if isinstance(value, Enum):
+        return plain(value.value, where, depth, in_model)
+    if isinstance(value, LEAVES):
+        return value
+    if isinstance(value, dict):
+        return {_key(key, where, in_model): plain(each, where, depth + 1, in_model) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [plain(each, where, depth + 1, in_model) for each in value]
+    if isinstance(value, Decimal | UUID):
+        return str(value)
+    if isinstance(value, date | time):  # a datetime is a date
+        return value.isoformat()
+    kind = type(value)
+    if dataclasses.is_dataclass(kind):
+        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(kind) if field.init}
+        return plain(fields, where, depth, in_model)
+    if not (is_model(kind) or is_struct(kind) or in_model) or hasattr(value, "get_secret_value"):
+        return value  # pydantic would replace a secret by asterisks
+    try:
+        dumped = _dumped(value)
+    except (TypeError, ValueError) as error:
+        raise LocalProtocolError(f"{where} contains a {kind.__name__} that cannot be sent: {error}") from None
+    return plain(dumped, where, depth, in_model or is_model(kind))
+
+
+def _dumped(value: Any) -> Any:
+    """A Struct, a model, or a value inside a model, as its library writes it."""
+    if is_struct(type(value)):
+        import msgspec
+
+        return msgspec.to_builtins(value, builtin_types=(bytes, bytearray, memoryview), str_keys=True)
+    if is_model(type(value)):
+        return value.model_dump(by_alias=True, round_trip=True)  # the JSON mode fails for binary data
+    from pydantic_core import to_jsonable_python
+
+    return to_jsonable_python(value)
+
+
+def _key(key: Any, where: str, in_model: bool) -> Any:
+    if isinstance(key, Enum | Decimal | UUID | date | time):
+        key = plain(key, where)
+    return str(key) if in_model and type(key) is int else key

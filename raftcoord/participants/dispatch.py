@@ -1,0 +1,161 @@
+"""Decides which request of a participant runs next, so that a slow one delays only itself.
+
+- A free thread takes the next request, and each reply is available as soon as its request has ended.
+- The requests of one branch run one at a time, in order. An outcome that is repeated while it runs gets the same reply.
+- Outcomes that have failed before get at most half of the threads.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor
+from typing import Final
+
+from raftcoord.errors import RaftcoordError
+from raftcoord.participants.interface import AlreadyCommitted, NotPrepared, Prepare, Reply, Request
+from raftcoord.types import TxId
+
+Replies = list[tuple[Request, Reply]]
+
+_FAILED_MAX: Final = 10_000
+"""How many failed outcomes are remembered. Another instance may finish them, so they do not always return."""
+
+
+class FailedOutcomes:
+    """The branches whose commit or abort has failed, and will be retried."""
+
+    def __init__(self) -> None:
+        self._txids: dict[TxId, None] = {}
+
+    def __contains__(self, request: Request) -> bool:
+        return not isinstance(request, Prepare) and request.txid in self._txids
+
+    def note(self, request: Request, reply: Reply) -> None:
+        """Take note of the reply to any request."""
+        if isinstance(request, Prepare):
+            return
+        self._txids.pop(request.txid, None)
+        if isinstance(reply, RaftcoordError) and not isinstance(reply, NotPrepared | AlreadyCommitted):
+            self._txids[request.txid] = None
+            if len(self._txids) > _FAILED_MAX:
+                del self._txids[next(iter(self._txids))]
+
+
+class RequestSource:
+    """The requests of one cluster, and their replies.
+
+    ``serve`` runs in a thread of the dispatcher. It returns the reply with its request, or nothing if the request is submitted
+    again later. ``on_reply`` is called in that thread afterwards.
+    """
+
+    def __init__(self, serve: Callable[[Request], Replies]) -> None:
+        self.serve = serve
+        self.on_reply: Callable[[], None] | None = None
+        self.branches: dict[TxId, deque[Request]] = {}
+        """The first request of each branch is running, or waits for a thread."""
+        self.failed = FailedOutcomes()
+        self.replies: Replies = []
+        self.crash: BaseException | None = None
+
+
+class Dispatcher:
+    """Runs the requests of any number of sources in ``executor``, at most ``threads`` at a time. It is thread-safe."""
+
+    def __init__(self, executor: Executor, threads: int) -> None:
+        self._executor = executor
+        self._free = threads
+        self._free_for_retries = max(1, threads // 2)
+        self._new: deque[tuple[RequestSource, Request]] = deque()
+        self._retries: deque[tuple[RequestSource, Request]] = deque()
+        self._changed = threading.Condition()
+        self._is_closed = False
+
+    def submit(self, source: RequestSource, requests: Sequence[Request]) -> None:
+        """Start the requests, or queue them."""
+        with self._changed:
+            for request in requests:
+                waiting = source.branches.setdefault(request.txid, deque())
+                waiting.append(request)
+                if len(waiting) == 1:
+                    self._queue(source, request)
+            self._start()
+
+    def collect(self, source: RequestSource, wait_s: float = 0.0) -> Replies:
+        """The replies since the last call. If there is none yet, wait up to ``wait_s`` for one.
+
+        Raises an exception that has escaped from ``serve``, such as SystemExit.
+        """
+        with self._changed:
+            if wait_s:
+                self._changed.wait_for(lambda: source.replies or not source.branches, wait_s)
+            if (crash := source.crash) is not None:
+                source.crash = None
+                raise crash
+            replies, source.replies = source.replies, []
+            return replies
+
+    def wait(self, source: RequestSource) -> None:
+        """Wait until all requests of ``source`` have ended."""
+        with self._changed:
+            self._changed.wait_for(lambda: not source.branches or self._is_closed)
+
+    def drop_waiting(self, source: RequestSource) -> None:
+        """Drop the requests of ``source`` that have not started. They get no reply."""
+        with self._changed:
+            for queue in self._new, self._retries:
+                for entry in [each for each in queue if each[0] is source]:
+                    queue.remove(entry)
+                    del source.branches[entry[1].txid]
+            for txid, waiting in source.branches.items():
+                source.branches[txid] = deque([waiting[0]])
+
+    def close(self, *, wait: bool) -> None:
+        """Start no more requests. ``wait``: return when the running ones have ended."""
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify_all()
+        self._executor.shutdown(wait=wait, cancel_futures=True)
+
+    def _queue(self, source: RequestSource, request: Request) -> None:
+        (self._retries if request in source.failed else self._new).append((source, request))
+
+    def _start(self) -> None:
+        while self._free and not self._is_closed:
+            is_retry = bool(self._retries and self._free_for_retries)
+            if not is_retry and not self._new:
+                return
+            self._free -= 1
+            self._free_for_retries -= is_retry
+            self._executor.submit(self._run, *(self._retries if is_retry else self._new).popleft(), is_retry)
+
+    def _run(self, source: RequestSource, request: Request, is_retry: bool) -> None:
+        replies: Replies = []
+        try:
+            replies = source.serve(request)
+        except BaseException as error:
+            source.crash = error
+            raise
+        finally:
+            with self._changed:
+                self._free += 1
+                self._free_for_retries += is_retry
+                self._finish(source, request, replies)
+                self._start()
+                self._changed.notify_all()
+                if source.on_reply is not None:  # under the lock, so that it is not called after ``wait`` has returned
+                    source.on_reply()
+
+    def _finish(self, source: RequestSource, request: Request, replies: Replies) -> None:
+        waiting = source.branches[request.txid]
+        waiting.popleft()
+        for _, reply in replies:
+            source.failed.note(request, reply)
+            source.replies.append((request, reply))
+            while waiting and not isinstance(request, Prepare) and type(waiting[0]) is type(request):
+                source.replies.append((waiting.popleft(), reply))
+        if waiting:
+            self._queue(source, waiting[0])
+        else:
+            del source.branches[request.txid]

@@ -1,0 +1,49 @@
+"""The parameters of the functions that a participant's author writes."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from raftcoord.user_code import check_signature
+
+_POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+
+
+def check_parameters(function: object, parameters: Sequence[str], keywords: Sequence[str] = ()) -> None:
+    """Like ``check_signature``, but a decorated function is accepted: its decorator may add arguments."""
+    if not hasattr(function, "__wrapped__"):
+        check_signature(function, parameters, keywords)
+
+
+def result_arguments(function: Callable[..., Any], result: Any, *, always: bool) -> tuple[list[Any], dict[str, Any]]:
+    """The arguments that pass ``result`` to a function of the second phase, after its first two.
+
+    ``always``: pass it to any function that can take it. Otherwise a parameter with a default other than None keeps it, unless
+    its name is ``result``.
+    """
+    parameters = _parameters(function)[2:]
+    for at, each in enumerate(parameters):
+        is_next = at == 0 and each.kind in _POSITIONAL
+        if is_next and (always or each.name == "result" or each.default is each.empty):
+            return [result], {}
+        if each.name == "result" and each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
+            return [], {"result": result}
+    for each in parameters[:1]:
+        if each.kind is each.VAR_POSITIONAL:
+            return [result] if always else [], {}
+        if each.kind is not each.VAR_KEYWORD and (each.default is None or each.default is each.empty):
+            return ([], {each.name: result}) if each.kind is each.KEYWORD_ONLY else ([result], {})
+    return [], {}
+
+
+def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
+    """The parameters of ``function``, or of the function inside if a decorator passes on all arguments."""
+    for follow_wrapped in False, True:
+        parameters = list(inspect.signature(function, follow_wrapped=follow_wrapped).parameters.values())
+        at = next((at for at, each in enumerate(parameters) if each.kind is each.VAR_POSITIONAL), None)
+        if at is None:
+            return parameters
+    assert at is not None
+    return [*[parameters[at]] * max(0, 2 - at), *parameters]  # *args also takes the first two arguments

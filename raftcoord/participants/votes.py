@@ -1,0 +1,70 @@
+"""The no votes of participants, each with its cause.
+
+Nodes of older releases derive the cause from the reason, so the texts of ``late`` and ``busy`` must not change.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from raftcoord.abort_reasons import LATE, not_now
+from raftcoord.core import participant as table
+from raftcoord.core.participant import BranchState
+from raftcoord.errors import AbortCause, with_code
+from raftcoord.participants.interface import ParticipantFailed
+from raftcoord.types import TxId, Vote
+
+_log: Final = logging.getLogger("raftcoord.participants")
+
+
+class VoteNo(Exception):
+    """Raise it to vote no. The client gets the ``reason``.
+
+    ``code`` is a short reason for programs, such as ``sold-out``: up to 40 letters, digits, ``.``, ``_`` and ``-``.
+    ``cause``: pass ``AbortCause.UNAVAILABLE`` if the same request may succeed later; ``Client.run`` then retries it.
+    """
+
+    # For subclasses that do not call __init__.
+    code: str | None = None
+    cause: AbortCause = AbortCause.VOTED_NO
+
+    def __init__(self, reason: str = "", code: str | None = None, *, cause: AbortCause = AbortCause.VOTED_NO) -> None:
+        super().__init__(with_code(reason, code))
+        self.cause = AbortCause(cause)
+        if code:
+            self.code = code
+
+
+def raised(refusal: VoteNo, participant: str) -> Vote:
+    """The vote after a function of ``participant`` has raised ``refusal``."""
+    reason = str(refusal) or f"participant {participant} gave no reason"
+    vote = Vote.no(reason, cause=refusal.cause)  # the reason already begins with the code
+    return vote._replace(code=refusal.code) if isinstance(refusal.code, str) else vote
+
+
+def late(detail: str = "") -> Vote:
+    """The deadline of the prepare has passed."""
+    return Vote.no(f"{LATE}; {detail}" if detail else LATE, cause=AbortCause.NO_ANSWER)
+
+
+def busy(why: str) -> Vote:
+    """Nothing was done, and the same request may succeed later."""
+    return Vote.no(not_now(why), cause=AbortCause.UNAVAILABLE)
+
+
+def finished(state: BranchState, txid: TxId) -> Vote:
+    """The branch has already ended. After an abort, the same work may succeed under a new txid."""
+    cause = AbortCause.DECIDED_ELSEWHERE if state is BranchState.ABORTED else AbortCause.VOTED_NO
+    return Vote.no(table.refusal(state, txid), cause=cause)
+
+
+def failed(function: str, participant: str, error: Exception) -> Vote:
+    """The author's function has raised ``error``, and its work is undone. An unexpected error is logged."""
+    text = str(error).partition("\n")[0]
+    if any(base.__name__ == "IntegrityError" for base in type(error).__mro__):  # DB-API 2.0: a violated constraint
+        return Vote.no(text or f"participant {participant} gave no reason")
+    _log.error("%s of participant %s failed, and was undone", function, participant, exc_info=error)
+    if not isinstance(error, ParticipantFailed):  # its message already names the function
+        text = f"{function} failed with {type(error).__name__}: {text}"
+    return Vote.no(f"{text}; see the log of participant {participant}", cause=AbortCause.PARTICIPANT_FAILED)

@@ -1,0 +1,86 @@
+"""A participant replies only when the synchronous standby of its database has the branch."""
+
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from typing import Any
+
+import pytest
+from support.standby import Pair, primary_and_standby, query
+from support.until import until
+
+from raftcoord.databases import drivers
+from raftcoord.databases.postgresql import DATABASE
+from raftcoord.participants.steps import DatabaseStep, RemoteStep
+from raftcoord.types import TxId, Vote
+
+pytestmark = pytest.mark.slow("two servers are started, and the standby is restarted")
+nightly = pytest.mark.nightly
+
+
+@pytest.fixture(scope="module")
+def pair(postgresql: Any) -> Iterator[Pair]:
+    """Its role does not wait for the standby, and gets no warnings."""
+    with primary_and_standby() as made:
+        query(made.primary, "ALTER ROLE postgres SET client_min_messages = error")
+        query(made.primary, "ALTER ROLE postgres SET synchronous_commit = local")
+        yield made
+
+
+class Functions:
+    calls = 0
+
+    def do(self, _: Any, payload: Any) -> None:
+        self.calls += 1
+
+    def undo(self, _: Any, payload: Any, result: Any) -> None:
+        pass
+
+
+class Local(Functions, DatabaseStep):
+    pass
+
+
+class Remote(Functions, RemoteStep):
+    pass
+
+
+def interrupted(pair: Pair, how: str, work: Callable[[], Any], meanwhile: Callable[[], bool] = lambda: True) -> Any:
+    """Stop the standby, and end the wait of ``work`` for it. It must wait again, until the standby is back."""
+    pair.standby.kill()
+    with ThreadPoolExecutor(1) as thread:
+        try:
+            done = thread.submit(work)
+            (first,) = until(lambda: pair.waiting() or (done.done() and [0]))
+            assert not done.done(), "it did not wait for the standby"
+            query(pair.primary, f"SELECT pg_{how}_backend({first})")
+            until(lambda: done.done() or set(pair.waiting()) - {first})
+            assert not done.done(), "it took the commit on the primary for a durable one"
+            assert meanwhile()
+        finally:
+            pair.standby.start()
+        return done.result()
+
+
+@pytest.mark.parametrize(
+    ("kind", "how", "driver"),
+    [
+        (Local, "terminate", "psycopg"),
+        (Remote, "cancel", "psycopg"),
+        pytest.param(Local, "cancel", "psycopg2", marks=nightly),
+        pytest.param(Local, "cancel", "pg8000", marks=nightly),
+        pytest.param(Remote, "terminate", "psycopg", marks=nightly),
+    ],
+)
+def test_a_wait_for_the_standby_that_ends_early_is_repeated(
+    pair: Pair, kind: Any, how: str, driver: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (chosen,) = [each for each in DATABASE.drivers if each.name == driver]
+    monkeypatch.setattr(drivers, "connect", chosen.session_class().connect)
+    txid = TxId.new()
+    with closing(kind("step", pair.primary.url())) as step:
+        calls_before_the_record = 1 if kind is Local else 0
+        vote = interrupted(pair, how, lambda: step.prepare(txid, {}), lambda: step.calls == calls_before_the_record)
+        assert (vote, step.calls) == (Vote.yes(), 1)
+        interrupted(pair, how, lambda: step.abort(txid))
+        assert not step.prepared()
