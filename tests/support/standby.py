@@ -20,7 +20,7 @@ from typing import Any
 import psycopg
 
 from raftcoord.processes.database_servers import DatabaseServer, children_of
-from tests.support.until import until
+from support.until import until
 
 
 def query(server: DatabaseServer, sql: str) -> list[tuple[Any, ...]]:
