@@ -30,6 +30,7 @@ from raftcoord.databases.steps import (
     Steps,
     text_of,
 )
+from raftcoord.errors import AbortCause
 from raftcoord.types import TxId, checked_branch, checked_cluster_id, first_txid_of
 
 NAMING: Final = f"gid >= '{owners.FIRST}' AND gid < '{owners.LAST}'"
@@ -69,6 +70,10 @@ class Dialect(abc.ABC):
         ``checked``: this connection already had a branch of this resource. Raises NotPossible, with what to change; the
         connection is then as it was before.
         """
+
+    def cause_of(self, error: SqlError) -> AbortCause:
+        """The cause of an abort after this error. REFUSED means that the same transaction would fail again."""
+        return AbortCause.OTHER
 
     def has_only_read(self, gid: Gid) -> Steps[bool]:
         """Whether the branch certainly has nothing to commit. Raises NotPossible or BranchEnded."""
@@ -131,6 +136,10 @@ class Dialect(abc.ABC):
 
     def end_holder(self, gid: Gid, session: int, *, is_locked: bool) -> Steps[None]:
         """End the ``session`` that holds a branch. ``is_locked``: only if it still has the lock. Raises SqlError if refused."""
+        yield from ()
+
+    def wait_for_standby(self) -> Steps[None]:
+        """Wait until synchronous standbys have everything that this session has committed or read. Raises NotReplicated."""
         yield from ()
 
     def proof(self, gid: Gid) -> Steps[Effect]:
@@ -244,11 +253,15 @@ class Dialect(abc.ABC):
             yield Statement(f"SAVEPOINT {_SAVEPOINT}")
             found = yield Statement(f"SELECT gid, {self.is_replica} FROM {self.marks} WHERE {NAMING}", reads=True)
         except SqlError as error:
-            raise NotPossible(f"{error}; if the table of markers is missing, run: {INIT} {gid.branch}") from None
+            why = f"{error}; if the table of markers is missing, run: {INIT} {gid.branch}"
+            raise NotPossible(why, self.cause_of(error)) from error.__cause__
         if owners.check(owners.read(found.rows), gid) is not Marks.NAMED:
             raise NotSetUp(f"its table of markers does not have the name of this resource; run: {INIT} {gid.branch}")
         if any(is_replica for _, is_replica in found.rows):
-            raise NotPossible("the server is a replica or read-only, and may be behind; connect to the primary")
+            raise NotPossible(
+                "the server is a replica or read-only, and may be behind; connect to the primary",
+                AbortCause.UNAVAILABLE,
+            )
 
     def seen(self, gids: Sequence[Gid]) -> Steps[frozenset[str]]:
         """Those of ``gids`` that this transaction sees as committed, as text."""

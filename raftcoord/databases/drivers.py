@@ -7,6 +7,7 @@ rows as tuples, whatever row factory the program uses, and never call the tpc_* 
 
 from __future__ import annotations
 
+import inspect
 from functools import lru_cache
 from typing import Any, Final
 
@@ -24,13 +25,17 @@ _INSTEAD: Final = {
     "django": "use raftcoord.integrations.django, whose atomic() enlists by itself",
 }
 """As Database.instead, for objects that belong to no single database."""
+_USE_ASYNC: Final = (
+    "Client takes synchronous ones; use `async with AsyncClient.transaction()` and `await tx.enlist(...)`"
+)
+_USE_SYNC: Final = "AsyncClient takes asynchronous ones, and sqlite3's; use `with Client.transaction()`"
 
 
 def session(connection: Any, branch: Branch) -> DriverSession:
     """The session for a synchronous ``connection``. Raises LocalProtocolError if its type is not supported."""
     driver = _driver(connection)
     if driver is None or driver.asynchronous:
-        raise _unsupported(connection, branch, driver, "Client.transaction() takes synchronous ones")
+        raise _unsupported(connection, branch, driver, _USE_ASYNC)
     made: DriverSession = _new_session(driver, connection, branch)
     return made
 
@@ -39,9 +44,7 @@ def async_session(connection: Any, branch: Branch) -> AsyncDriverSession | Drive
     """The session for a ``connection`` that is asynchronous or of sqlite3. Raises LocalProtocolError for any other."""
     driver = _driver(connection)
     if driver is None or not (driver.asynchronous or driver.everywhere):
-        raise _unsupported(
-            connection, branch, driver, "AsyncClient.transaction() takes asynchronous ones, and sqlite3's"
-        )
+        raise _unsupported(connection, branch, driver, _USE_SYNC)
     made: AsyncDriverSession | DriverSession = _new_session(driver, connection, branch)
     return made
 
@@ -87,7 +90,16 @@ def _driver(connection: Any) -> Driver | None:
 def _driver_of(connection: type, databases: tuple[Database, ...]) -> Driver | None:
     if _instead(connection):
         return None
-    return next((driver for each in databases for driver in each.drivers if driver.makes(connection)), None)
+    driver = next((driver for each in databases for driver in each.drivers if driver.makes(connection)), None)
+    if driver is not None and not driver.asynchronous and _has_coroutines(connection):
+        return None  # its session would drop the coroutines, so that its statements never ran
+    return driver
+
+
+def _has_coroutines(connection: type) -> bool:
+    return any(
+        inspect.iscoroutinefunction(getattr(connection, name, None)) for name in ("cursor", "commit", "rollback")
+    )
 
 
 def _unwrapped(connection: Any) -> Any:
@@ -106,7 +118,11 @@ def _unsupported(connection: Any, branch: str, driver: Driver | None, rule: str)
     kind = type(connection)
     what = f"branch {branch!r}: {kind.__module__}.{kind.__qualname__}"
     if driver is not None:
-        return LocalProtocolError(f"{what} is a connection of the other kind: {rule}")
+        return LocalProtocolError(f"{what} is a connection of the other kind: {rule}. Nothing was changed")
+    if inspect.iscoroutine(connection):
+        return LocalProtocolError(
+            f"{what} is not a connection; await the driver's connect() first. Nothing was changed"
+        )
     instead = _instead(kind) or f"enlist a connection of {_supported()}, not its wrapper"
     return LocalProtocolError(f"{what} is not a supported connection; {instead}. Nothing was changed")
 

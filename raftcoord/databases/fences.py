@@ -47,10 +47,14 @@ def moved(database: Database, name: str, token: int, mark: int, place: str = "")
     except SqlError as error:
         if error.code in database.statements.taken:
             why = f"another transaction used the fence {name!r} for the first time at the same moment; try again"
-            raise NotPossible(why, AbortCause.SERIALIZATION) from None
-        cause = database.transient.get(error.code)
-        fix = "" if cause else "; if the table of fences is missing, create it with: raftcoord lock init RESOURCE"
-        raise NotPossible(f"its fence cannot be updated: {error}{fix}", cause or AbortCause.REFUSED) from None
+            raise NotPossible(why, AbortCause.SERIALIZATION) from error.__cause__
+        cause = database.dialect.cause_of(error)
+        fix = (
+            ""
+            if cause.retryable
+            else "; if the table of fences is missing, create it with: raftcoord lock init RESOURCE"
+        )
+        raise NotPossible(f"its fence cannot be updated: {error}{fix}", cause) from error.__cause__
     return token
 
 

@@ -70,7 +70,7 @@ class _Wait:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.until = math.inf
         if self.hung_up and _watch.has_hung_up(self) and isinstance(error, ConnectionLost):
-            raise _too_late(self.seconds) from None
+            raise _too_late(self.seconds) from error.__cause__
 
 
 class _Watch:
@@ -219,9 +219,9 @@ def within_loop(
     alarm = call_later(seconds, end)
     try:
         yield
-    except ConnectionLost:
+    except ConnectionLost as error:
         if hung_up:
-            raise _too_late(seconds) from None
+            raise _too_late(seconds) from error.__cause__
         raise
     finally:
         alarm.cancel()

@@ -6,6 +6,8 @@ drivers, the client and the resolver.
 
 - SqlError means that the database refused the statement. It has the SQLSTATE or error number; protocols never decide by the text.
 - ConnectionLost means that it is not known whether the statement was executed.
+- The ``__cause__`` of both, and of a NotPossible that they lead to, is the driver's exception. Errors of connecting have none,
+  because a driver may quote the URL with its password.
 - Any other exception, such as Ctrl-C or a cancellation, closes the generator and is raised to the caller, who then closes the
   connection. So a protocol cleans up only after a RaftcoordError: no statement that it yields later would be executed.
 """
@@ -38,6 +40,8 @@ class Statement(NamedTuple):
     """SQLite only: execute it on a second connection to the same file, without any settings of the program's connection."""
     given: bool = False
     """SQLite only: execute it on the object that the program uses, which must record the change."""
+    replicated: bool = False
+    """PostgreSQL only, and not with ``reads``: it waits for synchronous standbys. Raise NotReplicated if that is cancelled."""
 
 
 class Result(NamedTuple):
@@ -116,6 +120,10 @@ class SqlError(RaftcoordError):
         self.text = text
 
 
+class NotReplicated(SqlError):
+    """The statement took effect on the primary, but its wait for a synchronous standby was cancelled. A failover may undo it."""
+
+
 class ConnectionLost(RaftcoordError):
     """The connection to the database broke, so it is not known whether the last statement was executed."""
 
@@ -129,7 +137,10 @@ class NeverSent(ConnectionLost):
 
 
 class NotPossible(RaftcoordError):
-    """A branch cannot be prepared, for the given reason. Its changes are gone once it is rolled back."""
+    """A branch cannot be prepared, for the given reason. Its changes are gone once it is rolled back.
+
+    REFUSED is final. A fault that can pass needs another ``cause``.
+    """
 
     def __init__(self, why: str, cause: AbortCause = AbortCause.REFUSED) -> None:
         super().__init__(why)
@@ -146,6 +157,9 @@ class NotSetUp(NotPossible):
 
 class Occupied(NotPossible):
     """Another transaction is in the way. The same work may succeed later."""
+
+    def __init__(self, why: str, cause: AbortCause = AbortCause.LOCKED) -> None:
+        super().__init__(why, cause)
 
 
 class BranchEnded(RaftcoordError):

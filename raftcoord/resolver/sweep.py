@@ -309,7 +309,7 @@ class Sweep:
         effect = self._session.run(end(gid))
         match ON_EFFECT[act, effect]:
             case Act.COMPLETE:
-                self._ledger.complete(gid.txid, [gid.branch])
+                self._acknowledge(gid)
                 self._report.committed += 1
             case Act.NOTHING:
                 self._report.rolled_back += 1
@@ -396,7 +396,7 @@ class Sweep:
                 branch.absent_looks = 0
             match ON_OPEN[row["state"], effect]:
                 case Act.COMPLETE:
-                    self._ledger.complete(gid.txid, [gid.branch])
+                    self._acknowledge(gid)
                     self._report.completed += 1
                 case Act.SUSPECT if gid.txid.ms < self._finished().before_ms:
                     pass  # a node that lags behind listed it as open; its marker is already deleted
@@ -496,6 +496,11 @@ class Sweep:
     def _wait(self, gid: Gid, seconds: float) -> None:
         self._report.waiting.add(gid)
         self._report.next_s = min(self._report.next_s, max(seconds, 0.0))
+
+    def _acknowledge(self, gid: Gid) -> None:
+        """The ledger may forget an acknowledged decision, so a failover must not bring the prepared branch back."""
+        self._session.run(self._dialect.wait_for_standby())
+        self._ledger.complete(gid.txid, [gid.branch])
 
     def _record_damage(self, gid: Gid, branch: TrackedBranch, what: str) -> None:
         """Record the damage once. The branch is still checked later, because an operator may repair it."""

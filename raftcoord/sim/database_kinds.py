@@ -99,6 +99,7 @@ PostgreSqlServer.statements = table(
     (r"COMMIT PREPARED '([^']+)'$", PostgreSqlServer._pg_commit_prepared),
     (r"ROLLBACK PREPARED '([^']+)'$", PostgreSqlServer._pg_rollback_prepared),
     (r"SELECT pg_is_in_recovery\(\)$", lambda server, connection: rows([(False,)])),
+    (r"DO \$\$ BEGIN IF current_setting\('synchronous_standby_names'\)", lambda server, connection: done(0, "DO")),
     (r"SET LOCAL lock_timeout = ", lambda server, connection: done(0, "SET")),
     (r"SET CONSTRAINTS ALL IMMEDIATE$", lambda server, connection: done(0, "SET CONSTRAINTS")),
     (r"SELECT l\.relation::regclass::text FROM pg_locks ", lambda server, connection: rows([])),

@@ -71,6 +71,18 @@ driver had not read yet."""
 TABLE_IS_MISSING: Final = ("1146", "1046")
 """No such table; no database selected."""
 
+_CAUSES: Final = {
+    **TRANSIENT,
+    # ER_DISK_FULL, ER_OUTOFMEMORY, ER_OUT_OF_RESOURCES, ER_RECORD_FILE_FULL, ER_LOCK_TABLE_FULL, ER_TOO_MANY_CONCURRENT_TRXS
+    **dict.fromkeys(("1021", "1037", "1041", "1114", "1206", "1637"), AbortCause.EXHAUSTED),
+    "1290": AbortCause.UNAVAILABLE,  # ER_OPTION_PREVENTS_STATEMENT: read_only, as during a switchover
+    "1969": AbortCause.TIMEOUT,  # ER_STATEMENT_TIMEOUT
+    # Missing rights, tables and columns, a duplicate key, ER_TRANS_CACHE_FULL, SIGNAL in a trigger, a READ ONLY transaction
+    **dict.fromkeys(
+        ("1044", "1142", "1143", *TABLE_IS_MISSING, "1054", "1062", "1197", "1644", "1792"), AbortCause.REFUSED
+    ),
+}
+"""MariaDB has no deferred constraints, so an error that is not listed here is a fault of the server, and may pass."""
 _LOCKS_PER_QUERY: Final = 500
 _GIVEN_UP: Final = {XAER_RMFAIL, XA_RBROLLBACK, XA_RBTIMEOUT, XA_RBDEADLOCK}
 _ENDED: Final = (
@@ -109,6 +121,9 @@ class MariaDb(Dialect):
         yield from ()
         return error.code in TABLE_IS_MISSING
 
+    def cause_of(self, error: SqlError) -> AbortCause:
+        return _CAUSES.get(error.code, AbortCause.OTHER)
+
     def begin(self, gid: Gid, *, checked: bool) -> Steps[Marks]:
         try:
             yield Statement(f"XA START {gid.xid}")
@@ -117,7 +132,7 @@ class MariaDb(Dialect):
                 raise NotPossible(
                     "the connection has a transaction open already; commit() or rollback() it before it is enlisted"
                 ) from None
-            raise NotPossible(str(error)) from None
+            raise NotPossible(str(error), self.cause_of(error)) from error.__cause__
         if checked or (yield from self._is_named(gid)):
             return Marks.NAMED
         try:
@@ -128,7 +143,7 @@ class MariaDb(Dialect):
             return marks
         except SqlError as error:
             yield from self.rollback(gid, touched=False)
-            raise NotSetUp(NO_MARKS if error.code in TABLE_IS_MISSING else str(error)) from None
+            raise NotSetUp(NO_MARKS if error.code in TABLE_IS_MISSING else str(error)) from error.__cause__
         except NotPossible:
             yield from self.rollback(gid, touched=False)
             raise
@@ -173,7 +188,7 @@ class MariaDb(Dialect):
                 for sql in each:
                     yield Statement(sql)
         except SqlError as error:
-            raise _branch_error(error) from None
+            raise _branch_error(error) from error.__cause__
 
     def commit_prepared_here(self, gid: Gid) -> Steps[Effect]:
         """On the session that prepared the branch, success proves the commit."""
@@ -291,4 +306,4 @@ def _branch_error(error: SqlError) -> NotPossible | BranchEnded:
         )
     if error.code in TABLE_IS_MISSING and "raftcoord_marks" in error.text:
         return NotSetUp(NO_MARKS)
-    return NotPossible(str(error), TRANSIENT.get(error.code, AbortCause.REFUSED))
+    return NotPossible(str(error), _CAUSES.get(error.code, AbortCause.OTHER))

@@ -83,7 +83,7 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
             finally:
                 cursor.close()
         except Exception as error:
-            raise _classified(error, self._code(error)) from None
+            raise _classified(error, self._code(error)) from error
 
     def clean(self) -> None:
         if self._queried:
@@ -116,13 +116,13 @@ class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
         try:
             self.connection._execute_command(_QUERY, statement.sql)
         except Exception as error:
-            raise _classified(error, self._code(error)) from None
+            raise _classified(error, self._code(error)) from error
 
     def answer(self, statement: Statement) -> Result:
         try:
             return Result([], None, self.connection._read_query_result())
         except Exception as error:
-            raise _classified(error, self._code(error)) from None
+            raise _classified(error, self._code(error)) from error
 
     def _cursor(self) -> Any:
         from pymysql.cursors import Cursor
@@ -193,7 +193,7 @@ class _AsyncSession(_MariaDbBase, AsyncDriverSession):
                 rows = [tuple(row) for row in await cursor.fetchall()] if cursor.description else []
                 return Result(rows, None, len(rows) if cursor.description else cursor.rowcount)
         except Exception as error:
-            raise _classified(error, _code(error)) from None
+            raise _classified(error, _code(error)) from error
 
     async def clean(self) -> None:
         if self._queried:

@@ -14,7 +14,8 @@ from raftcoord.databases.urls import ServerPlace, Url
 _PORT: Final = 5432
 _SESSIONS: Final = "raftcoord.databases.postgresql.drivers"
 _DURABLE: Final = (
-    "SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'"
+    "SELECT set_config('synchronous_commit', 'on', false) "
+    "WHERE current_setting('synchronous_commit') IN ('off', 'local')"
 )
 
 

@@ -41,7 +41,8 @@ _SETTINGS: Final = f"""SELECT current_setting('server_version_num')::int, pg_is_
     current_setting('default_transaction_read_only')::bool, current_setting('max_prepared_transactions')::int,
     current_setting('max_connections')::int, (SELECT count(*) FROM pg_prepared_xacts),
     EXISTS (SELECT FROM {MARKS}), current_setting('fsync')::bool,
-    current_setting('full_page_writes')::bool, current_setting('synchronous_commit') = 'off', current_user::text"""
+    current_setting('full_page_writes')::bool, current_setting('synchronous_commit'), current_user::text,
+    current_setting('synchronous_standby_names') <> ''"""
 _RIGHTS: Final = f"""SELECT has_schema_privilege('raftcoord', 'USAGE'), has_table_privilege(c.oid, 'SELECT'),
     has_table_privilege(c.oid, 'INSERT'), has_table_privilege(c.oid, 'DELETE')
     FROM {MARKS}"""
@@ -53,7 +54,8 @@ class PostgreSqlChecks(Checks):
 
     def check(self) -> Steps[list[Finding]]:
         shown = yield Statement(_SETTINGS, reads=True, outside=True)
-        (version, standby, read_only, allowed, connections, prepared, marks, fsync, pages, lazy, user) = shown.rows[0]
+        version, standby, read_only, allowed, connections, prepared, marks, fsync, pages = shown.rows[0][:9]
+        commits, user, has_standby = shown.rows[0][9:]
         found = list(_by_version(version))
         if standby:
             found.append(Finding("it is a standby, where no branch can be prepared or ended", _PRIMARY, True))
@@ -77,8 +79,9 @@ class PostgreSqlChecks(Checks):
         if not pages:
             what = "full_page_writes is off: a power cut in the middle of a write may damage the database"
             found.append(Finding(what, "ALTER SYSTEM SET full_page_writes = on; SELECT pg_reload_conf()", False))
-        if lazy:
-            what = "synchronous_commit is off: a crash loses the latest transactions that are committed without being prepared"
+        if commits == "off" or (commits == "local" and has_standby):
+            loss = "a crash" if commits == "off" else "a failover"
+            what = f"synchronous_commit is {commits}: {loss} loses the latest commits that were not prepared"
             found.append(Finding(what, f'ALTER ROLE "{user}" SET synchronous_commit = on', False))
         return sorted(found, key=lambda finding: not finding.fatal)
 

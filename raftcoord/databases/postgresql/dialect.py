@@ -1,6 +1,6 @@
 """PostgreSQL: a branch ends with PREPARE TRANSACTION, and a row in raftcoord.marks proves its commit.
 
-Three answers of the server can mislead:
+Four answers of the server can mislead:
 
 - In a failed transaction, PREPARE TRANSACTION and COMMIT return ROLLBACK and no error. So a statement that fails in such a
   transaction goes first, and the command tag is checked: the server sends it only after it has prepared (exec_simple_query in
@@ -9,6 +9,8 @@ Three answers of the server can mislead:
   connection to another task. So the branch has its gid in a setting that ends with the transaction (SET LOCAL), and the first
   statement fails if the setting is missing.
 - 42704 (no such gid) at COMMIT PREPARED can mean committed or rolled back. The marker shows which.
+- If the wait for a synchronous standby is cancelled, PREPARE TRANSACTION and COMMIT PREPARED succeed with a warning. The sessions
+  raise NotReplicated for it.
 
 The table of markers is optional in PostgreSQL. Without it, the state of a branch that is no longer prepared is Effect.UNKNOWN.
 Sources: PostgreSQL 15 documentation, PREPARE TRANSACTION, COMMIT PREPARED, and Appendix A (SQLSTATE).
@@ -28,6 +30,7 @@ from raftcoord.databases.steps import (
     BranchEnded,
     Effect,
     NotPossible,
+    NotReplicated,
     NotSetUp,
     Occupied,
     PreparedHere,
@@ -57,6 +60,14 @@ TRANSIENT: Final = {
     "55P03": AbortCause.LOCKED,
 }
 """serialization_failure, deadlock_detected, lock_not_available."""
+_CAUSES: Final = {
+    **TRANSIENT,
+    "57014": AbortCause.TIMEOUT,  # query_canceled, as by statement_timeout
+    READ_ONLY: AbortCause.UNAVAILABLE,  # a standby
+    INSUFFICIENT_RESOURCES_CLASS: AbortCause.EXHAUSTED,
+    **dict.fromkeys((ROLLED_BACK_CLASS, "25", "55", "57", "58", "72", "F0", "HV", "XX"), AbortCause.OTHER),
+}
+"""Faults that can pass, by code or class. Constraints, triggers and missing rights have other codes."""
 NOT_IN_STATE: Final = "55000"
 TABLE_IS_MISSING: Final = ("42P01", "3F000")
 
@@ -116,6 +127,15 @@ transaction may already be prepared and hold locks."""
 _DEFAULT_ROLE: Final = "set_config('role', NULL, true) <> ''"
 """Prepare as the login's default role, whatever role the program has set. Only the role that prepared a branch and superusers
 may end it, and the resolver has the same default role."""
+_DURABLE: Final = (
+    "set_config('client_min_messages', 'warning', true) <> '' AND (current_setting('synchronous_commit') NOT IN "
+    "('off', 'local') OR set_config('synchronous_commit', 'on', true) <> '')"
+)
+"""For this transaction only: wait for synchronous standbys, and send the warning if that wait is cancelled."""
+_WAIT_FOR_STANDBY: Final = f"""DO $$ BEGIN IF current_setting('synchronous_standby_names') <> '' AND {_DURABLE} THEN
+    BEGIN INSERT INTO raftcoord.marks (gid) VALUES (pg_backend_pid()::text); RAISE SQLSTATE 'RC000';
+    EXCEPTION WHEN SQLSTATE 'RC000' OR undefined_table OR insufficient_privilege THEN NULL; END; END IF; END $$"""
+"""A commit waits only if its transaction has written to the log. A row that is inserted and rolled back is enough."""
 _TAKE_ROLE: Final = """SELECT set_config('raftcoord.role', current_setting('role'), false), set_config('role', owner::text, false)
     FROM pg_prepared_xacts WHERE gid = '{}' AND owner <> current_user AND pg_has_role(session_user, owner, 'MEMBER')"""
 _LATEST: Final = 0.8
@@ -137,6 +157,9 @@ class PostgreSql(Dialect):
         yield from ()
         return error.code in TABLE_IS_MISSING
 
+    def cause_of(self, error: SqlError) -> AbortCause:
+        return _cause_of(error)
+
     def begin(self, gid: Gid, *, checked: bool) -> Steps[Marks]:
         """Put the gid into a setting of the program's transaction. The first time on a connection, also check the database.
 
@@ -154,7 +177,7 @@ class PostgreSql(Dialect):
                 return Marks.MISSING
             named = yield Statement(f"SELECT gid FROM {self.marks} WHERE {NAMING}", reads=True)
         except SqlError as error:
-            raise _branch_error(error) from None
+            raise _branch_error(error) from error.__cause__
         return owners.check(owners.read(named.rows), gid)
 
     def still_seen(self) -> Steps[None]:
@@ -171,7 +194,8 @@ class PostgreSql(Dialect):
             name = text_of(changed.rows[0][0])
             raise Occupied(
                 f"another transaction replaced, emptied or rewrote table {name} during the block, or changed its partitions. The "
-                "rows read from it may be wrong: read everything again"
+                "rows read from it may be wrong: read everything again",
+                AbortCause.SERIALIZATION,
             )
 
     def has_only_read(self, gid: Gid) -> Steps[bool]:
@@ -180,20 +204,21 @@ class PostgreSql(Dialect):
             found = yield Statement(f"SELECT {_in_branch(str(gid))} WHERE {_NOTHING_HERE}")
             return found.touched == 1 and (yield Statement(_NOTHING_ELSEWHERE)).touched == 1
         except SqlError as error:
-            raise _branch_error(error) from None
+            raise _branch_error(error) from error.__cause__
 
     def prepare(self, gid: Gid, *, marks: bool, place: str = "") -> Steps[None]:
         text = str(gid)
-        proof = _in_branch(text, _DEFAULT_ROLE)
+        proof = _in_branch(text, f"{_DEFAULT_ROLE} AND {_DURABLE}")
         marker = f"INSERT INTO raftcoord.marks (gid) VALUES ({proof})" if marks else f"SELECT {proof}"
         try:
-            done = yield Statement(f"PREPARE TRANSACTION '{text}'", ahead=(*_DEFERRED, marker))
+            done = yield Statement(f"PREPARE TRANSACTION '{text}'", ahead=(*_DEFERRED, marker), replicated=True)
         except SqlError as error:
-            raise _branch_error(error) from None
+            raise _branch_error(error) from error.__cause__
         _check_tag("PREPARE TRANSACTION", done.tag)
         if done.tag is None and not (yield from self.is_prepared(gid)):
             raise NotPossible(
-                "PREPARE TRANSACTION returned success, but the server does not list the branch as prepared"
+                "PREPARE TRANSACTION returned success, but the server does not list the branch as prepared",
+                AbortCause.OTHER,
             )
 
     def commit_one_phase(self, gid: Gid, within_s: float) -> Steps[None]:
@@ -207,7 +232,7 @@ class PostgreSql(Dialect):
             ahead = (f"SELECT {_in_branch(str(gid), limited)}", "SET CONSTRAINTS ALL IMMEDIATE")
             done = yield Statement("COMMIT", ahead=ahead)
         except SqlError as error:
-            raise _branch_error(error) from None
+            raise _branch_error(error) from error.__cause__
         _check_tag("COMMIT", done.tag)
 
     def rollback(self, gid: Gid, *, touched: bool) -> Steps[None]:
@@ -228,7 +253,7 @@ class PostgreSql(Dialect):
 
     def commit_prepared(self, gid: Gid) -> Steps[Effect]:
         try:
-            yield from _end_prepared("COMMIT PREPARED", gid)
+            yield from _end_prepared("COMMIT PREPARED", gid, replicated=True)
         except SqlError as error:
             if error.code != UNDEFINED_OBJECT:
                 raise
@@ -243,6 +268,9 @@ class PostgreSql(Dialect):
                 raise
             return (yield from self.proof(gid))
         return Effect.ABSENT
+
+    def wait_for_standby(self) -> Steps[None]:
+        yield Statement(_WAIT_FOR_STANDBY, outside=True, replicated=True)
 
     def is_prepared(self, gid: Gid) -> Steps[bool]:
         found = yield Statement(
@@ -298,11 +326,11 @@ class PostgreSql(Dialect):
         yield Statement(f"INSERT INTO raftcoord.marks (gid) VALUES ('{owner}') ON CONFLICT DO NOTHING", outside=True)
 
 
-def _end_prepared(words: str, gid: Gid) -> Steps[None]:
+def _end_prepared(words: str, gid: Gid, *, replicated: bool = False) -> Steps[None]:
     """End a prepared branch. If the session's role may not do that, try it as the role that prepared the branch."""
-    sql = f"{words} '{gid}'"
+    statement = Statement(f"{words} '{gid}'", outside=True, replicated=replicated)
     try:
-        yield Statement(sql, outside=True)
+        yield statement
         return
     except SqlError as error:
         if error.code != NO_RIGHT:
@@ -313,7 +341,7 @@ def _end_prepared(words: str, gid: Gid) -> Steps[None]:
         raise refused
     again: SqlError | None = None
     try:
-        yield Statement(sql, outside=True)
+        yield statement
     except SqlError as error:
         again = error
     yield Statement("SELECT set_config('role', current_setting('raftcoord.role'), false)", outside=True)
@@ -333,13 +361,19 @@ def _in_branch(gid: str, applied: str = "true") -> str:
 
 def _check_tag(wanted: str, tag: str | None) -> None:
     if tag not in (None, wanted):
-        raise NotPossible(f"the server answered {wanted} with {tag}: {_SWALLOWED}")
+        raise NotPossible(f"the server answered {wanted} with {tag}: {_SWALLOWED}", AbortCause.OTHER)
+
+
+def _cause_of(error: SqlError) -> AbortCause:
+    return _CAUSES.get(error.code) or _CAUSES.get(error.code[:2], AbortCause.REFUSED)
 
 
 def _branch_error(error: SqlError) -> NotPossible | BranchEnded:
     """The meaning of an error before or at prepare. The codes: PostgreSQL documentation, Appendix A."""
+    if isinstance(error, NotReplicated):
+        return NotPossible(f"{error}; check the standby, and try the transaction again", AbortCause.UNAVAILABLE)
     if error.code == FAILED_TRANSACTION:
-        return NotPossible(_SWALLOWED)
+        return NotPossible(_SWALLOWED, AbortCause.OTHER)  # the first error is not known, and may have been a deadlock
     if error.code == NEGATIVE_LENGTH:
         return BranchEnded(_ENDED)
     if error.code == READ_ONLY:
@@ -353,11 +387,11 @@ def _branch_error(error: SqlError) -> NotPossible | BranchEnded:
             f"{error}; LISTEN, NOTIFY, temporary objects and held cursors cannot be prepared: keep them out of it"
         )
     if error.code.startswith(ROLLED_BACK_CLASS):
-        return NotPossible(f"{error}; try the transaction again", TRANSIENT.get(error.code, AbortCause.OTHER))
+        return NotPossible(f"{error}; try the transaction again", _cause_of(error))
     if error.code.startswith(INSUFFICIENT_RESOURCES_CLASS):
         return NotPossible(
             f"{error}. If there are too many prepared transactions, {MAX_PREPARED}", AbortCause.EXHAUSTED
         )
     if error.code == NOT_IN_STATE:
         return NotSetUp(f"{error}; {MAX_PREPARED}")
-    return NotPossible(str(error), TRANSIENT.get(error.code, AbortCause.REFUSED))
+    return NotPossible(str(error), _cause_of(error))

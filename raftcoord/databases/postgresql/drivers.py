@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections.abc import Callable
 from functools import cache
 from importlib import import_module
+from itertools import takewhile
 from typing import Any, Final, Self
 
 from raftcoord.databases.patience import CONNECT_S, shut_down
@@ -23,6 +25,7 @@ from raftcoord.databases.steps import (
     ConnectionLost,
     LoginRefused,
     NeverSent,
+    NotReplicated,
     Result,
     SqlError,
     Statement,
@@ -43,6 +46,41 @@ _FATAL_ERROR: Final = 7
 """PGRES_FATAL_ERROR of ExecStatusType (libpq-fe.h)."""
 _ENDS: Final = re.compile(r"(COMMIT|ROLLBACK)$|PREPARE TRANSACTION ")
 """Statements after which no transaction is open."""
+_WAITING_FUNCTION: Final = "SyncRepWaitForLSN"
+"""The source of the warning about a cancelled wait for a standby. It has no SQLSTATE of its own, and its text is translated."""
+_MILD: Final = ("DEBUG", "LOG", "INFO", "NOTICE")
+"""Severities below WARNING."""
+
+
+def _not_replicated() -> NotReplicated:
+    return NotReplicated(
+        "57014", "the wait for the synchronous standby was cancelled, so only the primary has the change"
+    )
+
+
+class _StandbyWarning:
+    """A context manager around a statement that is ``replicated``. ``add`` and ``remove`` register a handler for notices."""
+
+    __slots__ = ("_add", "_is_seen", "_remove")
+
+    def __init__(self, add: Callable[[Any], object], remove: Callable[[Any], object]) -> None:
+        self._add, self._remove, self._is_seen = add, remove, False
+
+    def __enter__(self) -> None:
+        self._add(self._receive)
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._remove(self._receive)
+        if self._is_seen and error is None:
+            raise _not_replicated()
+
+    def _receive(self, *given: Any) -> None:
+        """psycopg passes a notice, asyncpg the connection and a notice."""
+        source = given[0].source_function if len(given) == 1 else given[1].server_source_function
+        self._is_seen = self._is_seen or source == _WAITING_FUNCTION
+
+
+_UNWATCHED: Final = contextlib.nullcontext()
 
 
 def _classified(error: Exception, code: object) -> SqlError | ConnectionLost:
@@ -130,6 +168,12 @@ class _Psycopg(_PostgreSqlBase):
     def is_in_transaction(self) -> bool:
         return bool(self.connection.pgconn.transaction_status != _IDLE)
 
+    def _watched(self, statement: Statement) -> contextlib.AbstractContextManager[None]:
+        conn = self.connection
+        return (
+            _StandbyWarning(conn.add_notice_handler, conn.remove_notice_handler) if statement.replicated else _UNWATCHED
+        )
+
 
 def _send_simple(conn: Any, statement: Statement) -> None:
     """Send the statement, and those ahead of it, as one string in PostgreSQL's simple query protocol.
@@ -200,14 +244,15 @@ class PsycopgSession(_Psycopg, _PostgreSqlSyncSession, OverlappingSession):
         try:
             _send_simple(self.connection, statement)
         except _psycopg().Error as error:
-            raise _classified(error, error.sqlstate) from None
+            raise _classified(error, error.sqlstate) from error
 
     def answer(self, statement: Statement) -> Result:
         conn = self.connection
         try:
-            return _last_of(conn.wait(_psycopg().generators.execute(conn.pgconn)), conn)
+            with self._watched(statement):
+                return _last_of(conn.wait(_psycopg().generators.execute(conn.pgconn)), conn)
         except _psycopg().Error as error:
-            raise _classified(error, error.sqlstate) from None
+            raise _classified(error, error.sqlstate) from error
 
     def execute(self, statement: Statement) -> Result:
         if not statement.reads:
@@ -223,7 +268,7 @@ class PsycopgSession(_Psycopg, _PostgreSqlSyncSession, OverlappingSession):
                 rows = cursor.fetchall() if cursor.description else []
                 return Result(rows, _tag_of(cursor.statusmessage), cursor.rowcount)
         except psycopg.Error as error:
-            raise _classified(error, error.sqlstate) from None
+            raise _classified(error, error.sqlstate) from error
 
 
 class AsyncPsycopgSession(_Psycopg, AsyncDriverSession):
@@ -237,7 +282,8 @@ class AsyncPsycopgSession(_Psycopg, AsyncDriverSession):
         try:
             if not statement.reads:
                 _send_simple(conn, statement)
-                return _last_of(await conn.wait(psycopg.generators.execute(conn.pgconn)), conn)
+                with self._watched(statement):
+                    return _last_of(await conn.wait(psycopg.generators.execute(conn.pgconn)), conn)
             if self._must_switch(statement):
                 await self.connection.set_autocommit(True)
                 self._switched = True
@@ -248,7 +294,7 @@ class AsyncPsycopgSession(_Psycopg, AsyncDriverSession):
                 rows = await cursor.fetchall() if cursor.description else []
                 return Result(rows, _tag_of(cursor.statusmessage), cursor.rowcount)
         except psycopg.Error as error:
-            raise _classified(error, error.sqlstate) from None
+            raise _classified(error, error.sqlstate) from error
 
     async def clean(self) -> None:
         if not self.connection.autocommit:
@@ -296,6 +342,22 @@ class Psycopg2Session(_PostgreSqlSyncSession):
         return super()._must_switch(statement) and not self.is_in_transaction()
 
     def execute(self, statement: Statement) -> Result:
+        """psycopg2 shows only the severity and text of a notice, so any warning counts as that about the standby."""
+        if not statement.replicated:
+            return self._execute(statement)
+        received: list[str] = []
+        kept, self.connection.notices = self.connection.notices, received
+        try:
+            result = self._execute(statement)
+        finally:
+            self.connection.notices = kept
+            for notice in received:
+                kept.append(notice)
+        if not all(notice.startswith(_MILD) for notice in received):
+            raise _not_replicated()
+        return result
+
+    def _execute(self, statement: Statement) -> Result:
         import psycopg2
         import psycopg2.extensions
 
@@ -306,7 +368,7 @@ class Psycopg2Session(_PostgreSqlSyncSession):
                 rows = cursor.fetchall() if cursor.description else []
                 return Result(rows, _tag_of(cursor.statusmessage), cursor.rowcount)
         except psycopg2.Error as error:
-            raise _classified(error, error.pgcode) from None
+            raise _classified(error, error.pgcode) from error
 
 
 class Pg8000Session(_PostgreSqlSyncSession):
@@ -358,7 +420,13 @@ class Pg8000Session(_PostgreSqlSyncSession):
             self._step_outside(statement)
             cursor = self.connection.cursor()
             try:
+                notices = self.connection.notices
+                newest = notices[-1] if notices else None
                 cursor.execute(statement.sql)
+                if statement.replicated:
+                    received = takewhile(lambda notice: notice is not newest, reversed(notices))
+                    if any(notice.get(b"R") == _WAITING_FUNCTION.encode() for notice in received):
+                        raise _not_replicated()
                 if _ENDS.match(statement.sql) and self.is_in_transaction():
                     raise ConnectionLost(
                         "an answer on this connection was never read, so later answers may belong to other statements"
@@ -367,11 +435,8 @@ class Pg8000Session(_PostgreSqlSyncSession):
                 return Result(rows, None, cursor.rowcount)
             finally:
                 cursor.close()
-        except pg8000.dbapi.InterfaceError as error:  # in a failed transaction, or the connection was lost
-            failed = self.is_failed() and not self.is_closed() and "network" not in str(error)
-            raise _classified(error, "25P02" if failed else None) from None
         except (pg8000.dbapi.Error, OSError) as error:
-            raise _classified(error, _pg8000_code(error)) from None
+            raise _classified(error, _pg8000_code(error)) from error
 
 
 class AsyncpgSession(AsyncDriverSession):
@@ -408,7 +473,7 @@ class AsyncpgSession(AsyncDriverSession):
         try:
             await self._transaction.start()
         except Exception as error:
-            raise _classified(error, getattr(error, "sqlstate", None)) from None
+            raise _classified(error, getattr(error, "sqlstate", None)) from error
 
     async def execute(self, statement: Statement) -> Result:
         self._check_held()
@@ -416,9 +481,17 @@ class AsyncpgSession(AsyncDriverSession):
             if statement.reads:
                 rows = [tuple(row) for row in await self.connection.fetch(statement.sql)]
                 return Result(rows, None, len(rows))
-            status = await self.connection.execute(statement.sql)
+            inner = self._inner
+            with (
+                _StandbyWarning(inner.add_log_listener, inner.remove_log_listener)
+                if statement.replicated
+                else _UNWATCHED
+            ):
+                status = await self.connection.execute(statement.sql)
+        except NotReplicated:
+            raise
         except Exception as error:
-            raise _classified(error, getattr(error, "sqlstate", None)) from None
+            raise _classified(error, getattr(error, "sqlstate", None)) from error
         number = status.rpartition(" ")[2]
         return Result([], _tag_of(status), int(number) if number.isdigit() else -1)
 

@@ -46,6 +46,12 @@ from raftcoord.errors import AbortCause, RaftcoordError
 from raftcoord.types import checked_cluster_id
 
 TRANSIENT: Final = dict.fromkeys(("SQLITE_BUSY", "SQLITE_BUSY_RECOVERY", "SQLITE_BUSY_SNAPSHOT"), AbortCause.LOCKED)
+_CAUSES: Final = {
+    **dict.fromkeys(("SQLITE_BUSY", "SQLITE_LOCKED", "SQLITE_PROTOCOL"), AbortCause.LOCKED),
+    **dict.fromkeys(("SQLITE_FULL", "SQLITE_NOMEM"), AbortCause.EXHAUSTED),
+    **dict.fromkeys(("SQLITE_INTERRUPT", "SQLITE_SCHEMA", "SQLITE_ABORT"), AbortCause.OTHER),
+}
+"""Faults that can pass, by primary result code."""
 _T = TypeVar("_T")
 _ENDED: Final = "its transaction was ended inside the block; leave commit and rollback to the block"
 _SAVEPOINT: Final = "raftcoord_branch"
@@ -80,7 +86,7 @@ class Sqlite(Dialect):
         except RaftcoordError as error:
             yield wait_again
             if isinstance(error, SqlError) and error.code in TRANSIENT:
-                raise Occupied(f"the file is in use by another writer: {error}") from None
+                raise Occupied(f"the file is in use by another writer: {error}") from error.__cause__
             raise
         yield wait_again
         try:
@@ -105,6 +111,9 @@ class Sqlite(Dialect):
             raise
         return marks
 
+    def cause_of(self, error: SqlError) -> AbortCause:
+        return _cause_of(error)
+
     def has_only_read(self, gid: Gid) -> Steps[bool]:
         """The branch touched no row, and the savepoint exists, so the program has not committed the branch itself."""
         if (yield Statement("SELECT 1 FROM raftcoord_touched LIMIT 1", reads=True)).rows:
@@ -118,7 +127,7 @@ class Sqlite(Dialect):
             deferred = yield from foreign_keys.deferred()
         except SqlError as error:
             yield from _to_savepoint()
-            raise _refused(error) from None
+            raise _refused(error) from error.__cause__
         yield from _to_savepoint()
         try:
             work = (yield from rows.work_of(end)).pack()
@@ -133,7 +142,7 @@ class Sqlite(Dialect):
             yield Statement("COMMIT")
             yield from _on_second_connection(_try_commit(gid, deferred))
         except SqlError as error:
-            raise _refused(error) from None
+            raise _refused(error) from error.__cause__
 
     def commit_one_phase(self, gid: Gid, within_s: float) -> Steps[None]:
         """This process writes the file itself. So after an error it is certain that nothing is committed."""
@@ -145,7 +154,7 @@ class Sqlite(Dialect):
         try:
             yield Statement("COMMIT")
         except SqlError as error:
-            raise _refused(error) from None
+            raise _refused(error) from error.__cause__
 
     def rollback(self, gid: Gid, *, touched: bool) -> Steps[None]:
         yield from _roll_back()
@@ -205,8 +214,13 @@ class Sqlite(Dialect):
         )
 
 
+def _cause_of(error: SqlError) -> AbortCause:
+    primary = "_".join(error.code.split("_")[:2])  # SQLITE_BUSY_TIMEOUT is an extended code of SQLITE_BUSY
+    return _CAUSES.get(primary, AbortCause.REFUSED)
+
+
 def _refused(error: SqlError) -> NotPossible:
-    return NotPossible(str(error), TRANSIENT.get(error.code, AbortCause.REFUSED))
+    return NotPossible(str(error), _cause_of(error))
 
 
 def _to_savepoint() -> Steps[None]:
@@ -252,7 +266,7 @@ def _try_commit(gid: Gid, deferred: Sequence[ForeignKey]) -> Steps[None]:
     """Commit the branch and roll that back. Raises SqlError or NotPossible if it could not be committed."""
     work = yield from _work_of(gid)
     if work is None:
-        raise NotPossible("it was rolled back already")
+        raise NotPossible("it was rolled back already", AbortCause.DECIDED_ELSEWHERE)
 
     def trial() -> Steps[None]:
         checks = yield from foreign_keys.violations_before(work, deferred)

@@ -129,7 +129,7 @@ class SqliteSession(DriverSession):
             try:
                 self._recorder.check()
             except sqlite3.Error as error:
-                raise _classified(error, self.is_closed()) from None
+                raise _classified(error, self.is_closed()) from error
 
     def execute(self, statement: Statement) -> Result:
         try:
@@ -148,7 +148,7 @@ class SqliteSession(DriverSession):
                 cursor.close()
                 conn.text_factory = text_factory
         except sqlite3.Error as error:
-            raise _classified(error, self.is_closed()) from None
+            raise _classified(error, self.is_closed()) from error
 
     def clean(self) -> None:
         self._end()

@@ -179,7 +179,7 @@ def apply(work: Work) -> Steps[None]:
         except SqlError as error:
             if error.code == REPLAY_FAILED:
                 raise
-            raise _failed(change, f"cannot be written: {error}") from None
+            raise _failed(change, f"cannot be written: {error}") from error.__cause__
     for name, values in work.sequence:
         yield Statement("DELETE FROM main.sqlite_sequence WHERE name = ?", (name,))
         for value in values:
