@@ -34,7 +34,7 @@ class SeveralClusters(Participant):
     """A participant that can store the branches of several clusters."""
 
     _has_threads = False
-    """What ``_start_threads`` returns."""
+    """The result of ``_start_threads``."""
 
     @abc.abstractmethod
     def cluster_named(self, name: str) -> str:

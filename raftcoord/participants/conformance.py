@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Final
 from unittest import mock
 
+from raftcoord.api.plain import plain
 from raftcoord.participants.interface import (
     Abort,
     AlreadyCommitted,
@@ -209,8 +210,10 @@ class ParticipantConformance:
         """Obligation 6."""
         for subject in self._subjects(tmp_path):
             txid = TxId.new()
-            subject.must_prepare(txid, self.good_payload(1))
-            subject.must_prepare(txid, self.good_payload(1))
+            first = subject.must_prepare(txid, self.good_payload(1))
+            again = subject.must_prepare(txid, self.good_payload(1))
+            is_same = plain(again.result, "the result") == plain(first.result, "the result")
+            must(is_same, 6, f"a repeated prepare had the result {again.result!r}, and the first {first.result!r}")
             must(subject.prepared() == {txid}, 6, "a repeated prepare changed the prepared branches")
 
     def test_a_prepared_txid_with_another_payload_is_refused(self, tmp_path: Path) -> None:

@@ -109,7 +109,7 @@ class _ClusterBranches:
 
 
 class _CurrentCall(threading.local):
-    """What this thread is working on: the name of the cluster, and the deadline of the prepare (Unix time, ms)."""
+    """The cluster that this thread is serving, and the deadline of its prepare (Unix time, ms)."""
 
     cluster = ""
     deadline_ms: int | None = None
@@ -140,10 +140,12 @@ class DatabaseBacked(SeveralClusters):
     """How many transactions run at a time, each on its own connection. With more than 1, your functions run in several threads,
     and their statements must be safe to run at the same time."""
 
-    outcome_timeout: ClassVar[float] = 600.0
+    outcome_timeout: ClassVar[float] = 60.0
     """How long a function of the second phase may run (s). The first phase has the deadline of its transaction.
 
-    Then a warning is logged. With PostgreSQL and MariaDB the function's connection is closed, and it is called again later."""
+    Then a warning is logged. With PostgreSQL and MariaDB the function's connection is closed, and it is called again later.
+    The limit also ends the wait for a primary that hangs.
+    """
 
     def __init__(self, name: str, url: str, *, retention_ms: int = limits.PARTICIPANT_RETENTION_MS) -> None:
         self._name = checked_name(name, "participant")
@@ -156,7 +158,7 @@ class DatabaseBacked(SeveralClusters):
         self._sessions = ThreadSessions(name, url, self._is_transient, is_quick=is_quick)
         self._has_threads = self.concurrency > 1
         threads = max(self.concurrency, 1)
-        self._dispatcher = Dispatcher(ThreadPoolExecutor(threads, f"participant {name}"), threads)
+        self._request_dispatcher = Dispatcher(ThreadPoolExecutor(threads, f"participant {name}"), threads)
         self._sessions.retry(self._create)
 
     def _check_class(self) -> None:
@@ -273,10 +275,10 @@ class DatabaseBacked(SeveralClusters):
         part = self._branches_in_use
         due = part.blocked.due(_now_ms())
         if self._has_threads:
-            self._dispatcher.submit(part.source, [*batch, *due])
+            self._request_dispatcher.submit(part.source, [*batch, *due])
             if not part.is_served:
-                self._dispatcher.wait(part.source)
-            return self._dispatcher.collect(part.source)
+                self._request_dispatcher.wait(part.source)
+            return self._request_dispatcher.collect(part.source)
         part.backlog += [*batch, *due]
         replies = self._serve_backlog(part)
         while part.backlog and not part.is_served:
@@ -290,11 +292,11 @@ class DatabaseBacked(SeveralClusters):
 
     def _stop_threads(self) -> Sequence[tuple[Request, Reply]]:
         part = self._branches_in_use
-        self._dispatcher.drop_waiting(part.source)
-        self._dispatcher.wait(part.source)
+        self._request_dispatcher.drop_waiting(part.source)
+        self._request_dispatcher.wait(part.source)
         part.backlog.clear()
         part.source.on_reply, part.is_served, part.blocked = None, False, BlockedPrepares()
-        return self._dispatcher.collect(part.source)
+        return self._request_dispatcher.collect(part.source)
 
     def state_trouble(self) -> str:
         """Why the database cannot be used, or ""."""
@@ -307,7 +309,7 @@ class DatabaseBacked(SeveralClusters):
 
     def close(self) -> None:
         """Close the connections. Prepared branches stay prepared."""
-        self._dispatcher.close(wait=True)
+        self._request_dispatcher.close(wait=True)
         self._sessions.close()
 
     # -- batches --------------------------------------------------------------------------------------------------
@@ -364,7 +366,7 @@ class DatabaseBacked(SeveralClusters):
         last = blocked.take(request)
         try:
             if last and request.deadline_ms - limits.LOCK_REFUSAL_MS <= _now_ms():
-                return self._give_up(request.txid, last.error)
+                return self._reply_to_blocked(request.txid, last.error)
             return self._serve_alone(request, PAUSES_S[:1])
         except DatabaseBusy as error:
             if last and request.deadline_ms <= _now_ms():
@@ -374,13 +376,13 @@ class DatabaseBacked(SeveralClusters):
         except Exception as error:
             return failure_of(self, request, error)
 
-    def _give_up(self, txid: TxId, error: DatabaseBusy) -> Vote | RaftcoordError:
+    def _reply_to_blocked(self, txid: TxId, error: DatabaseBusy) -> Vote | RaftcoordError:
         """The reply to a prepare that stayed blocked. It is a no only if the branch is not prepared: a no gets no abort."""
-        if error.may_be_done or self._find(txid)[0] is BranchState.PREPARED:
+        if error.may_be_done or self._find_branch(txid)[0] is BranchState.PREPARED:
             return error
         return votes.busy(str(error))
 
-    def _find(self, txid: TxId) -> tuple[BranchState, str]:
+    def _find_branch(self, txid: TxId) -> tuple[BranchState, str]:
         return self._sessions.retry(lambda session: self._records.find(session, txid))
 
     def _serve_alone(self, request: Request, pauses_s: Sequence[float] = PAUSES_S) -> Reply:
@@ -407,7 +409,7 @@ class DatabaseBacked(SeveralClusters):
                 raise _TransactionEnded(request, failure_of(self, request, error)) from None
             if monotonic() >= until:
                 break
-        commit_durably(session, max(self._limit_s(request) for request, _ in replies))
+        commit_durably(session, max(self._time_limit_s(request) for request, _ in replies))
         for request, reply in replies:
             if isinstance(reply, Vote) and reply.kind is VoteKind.YES:
                 self._known.add(request.txid)
@@ -449,7 +451,7 @@ class DatabaseBacked(SeveralClusters):
             stored = StoredBranch.parse(text)
             if not stored.has_payload(request.payload):
                 return Vote.no(table.other_payload(txid))
-            self._touch(session, txid, state)
+            self._touch_branch(session, txid, state)
             return Vote.yes(stored.plain_result())
         stored = StoredBranch.of(request.payload)
         try:
@@ -484,13 +486,13 @@ class DatabaseBacked(SeveralClusters):
             case Action.TOMBSTONE:
                 self._add(session, txid, after, now_ms)
             case Action.DONE:
-                self._touch(session, txid, state)
+                self._touch_branch(session, txid, state)
             case Action.COMMIT | Action.UNDO:
                 if not self._records.end(session, txid, after, now_ms):
                     raise _ConcurrentChange
                 self._finish(session, request, StoredBranch.parse(text))
 
-    def _touch(self, session: DriverSession, txid: TxId, state: BranchState) -> None:
+    def _touch_branch(self, session: DriverSession, txid: TxId, state: BranchState) -> None:
         """Before a reply is repeated. The commit that wrote the row may never have reached the synchronous standby."""
         if not self._records.touch(session, txid, state):
             raise _ConcurrentChange
@@ -507,7 +509,7 @@ class DatabaseBacked(SeveralClusters):
 
     # -- the author's functions -----------------------------------------------------------------------------------
 
-    def _limit_s(self, request: Request) -> float:
+    def _time_limit_s(self, request: Request) -> float:
         """How long the function for ``request`` may run if it starts now."""
         if isinstance(request, Prepare):
             return max(request.deadline_ms - _now_ms(), 0) / 1000
@@ -515,7 +517,7 @@ class DatabaseBacked(SeveralClusters):
 
     def _call(self, session: DriverSession | None, request: Request, /, *arguments: Any, **keywords: Any) -> Any:
         """Call the author's function for ``request``. At its time limit, the connection of ``session`` is closed."""
-        name, limit_s = self._functions[type(request)], self._limit_s(request)
+        name, limit_s = self._functions[type(request)], self._time_limit_s(request)
         can_stop = session is not None and session.fileno() >= 0
         until = monotonic() + limit_s
         try:
@@ -554,14 +556,14 @@ class DatabaseBacked(SeveralClusters):
 
     def _finish_inside(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
         """Call a function that gets the connection. It must return None: a Vote or False is probably meant as a no."""
-        returned = self._call_to_finish(session, request, session.connection, *self._restore(request, stored))
+        returned = self._call_to_finish(session, request, session.connection, *self._stored_arguments(request, stored))
         if returned is not None:
             raise ParticipantFailed(
                 f"{self._functions[type(request)]} of participant {self._name} has returned {shown(repr(returned))}, and must "
                 "return nothing"
             )
 
-    def _restore(self, request: Request, stored: StoredBranch) -> tuple[Any, Any]:
+    def _stored_arguments(self, request: Request, stored: StoredBranch) -> tuple[Any, Any]:
         """The payload that the first phase got, and the result that it returned."""
         what = "payload"
         try:

@@ -36,7 +36,7 @@ def commit_durably(session: DriverSession, seconds: float) -> None:
                 execute(session, _BEFORE_COMMIT, "COMMIT")
     except ConnectionLost as error:
         raise CommitUnconfirmed(str(error)) from None
-    # The warning has no code of its own. One from a deferred trigger costs only a retry, which does not fire the trigger again.
+    # The warning has no specific code. One from a deferred trigger costs only a retry, which does not fire the trigger again.
     if warnings:
         raise CommitUnconfirmed(
             "PostgreSQL answered COMMIT with a warning; the wait for its standby may have been cancelled"

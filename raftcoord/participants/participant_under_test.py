@@ -103,10 +103,11 @@ class ParticipantUnderTest:
         vote: Vote = run_to_end(self._next().prepare, txid, payload)
         return vote
 
-    def must_prepare(self, txid: TxId, payload: Payload) -> None:
-        """Fail unless the vote is yes."""
+    def must_prepare(self, txid: TxId, payload: Payload) -> Vote:
+        """Return the vote, and fail unless it is yes."""
         vote = self.prepare(txid, payload)
         must(vote.kind is VoteKind.YES, 6, f"a good payload was answered {vote.kind.name}: {vote.reason}")
+        return vote
 
     def commit(self, txid: TxId) -> None:
         run_to_end(self._next().commit, txid)

@@ -102,7 +102,7 @@ class RemoteStep(_Step):
 
     def __init__(self, name: str, url: str, *, retention_ms: int = limits.PARTICIPANT_RETENTION_MS) -> None:
         self._unstored_results: dict[tuple[str, TxId], Any] = {}
-        """What ``do`` has returned, by cluster and txid, as long as it is not in the database. ``undo`` still needs it."""
+        """The results of ``do`` that are not in the database, by cluster and txid. ``undo`` still needs them."""
         super().__init__(name, url, retention_ms=retention_ms)
 
     @abc.abstractmethod
@@ -126,14 +126,14 @@ class RemoteStep(_Step):
         try:
             vote = super().prepare(txid, payload)
         except DatabaseBusy as error:
-            if isinstance(reply := self._give_up(txid, error), Vote):
+            if isinstance(reply := self._reply_to_blocked(txid, error), Vote):
                 return reply
             raise
         if vote.kind is not VoteKind.YES:
             return vote
         if vote.result is not None:  # a repeated request: do returned a result before
             return Vote.yes(vote.result[0])
-        state, text = self._find(txid)
+        state, text = self._find_branch(txid)
         if state is not BranchState.PREPARED:
             return votes.finished(state, txid)
         if request.deadline_ms <= wall_ms():
@@ -143,21 +143,21 @@ class RemoteStep(_Step):
     def _do_and_record(self, request: Prepare, key: TxId, begun: StoredBranch) -> Vote:
         txid, place = request.txid, (self._current_call.cluster, request.txid)
         try:
-            returned = self._call(None, request, key, self._restore(request, begun)[0])
+            returned = self._call(None, request, key, self._stored_arguments(request, begun)[0])
             self._unstored_results[place] = returned
             done = self._with_result(begun, returned, in_list=True)  # the list tells None from no result
         except VoteNo as refused:
-            if not self._end_if_unchanged(txid, begun.text) and self._find(txid)[0] is BranchState.PREPARED:
+            if not self._end_if_unchanged(txid, begun.text) and self._find_branch(txid)[0] is BranchState.PREPARED:
                 raise ParticipantFailed(f"another instance has done it, and this one was refused: {refused}") from None
             return votes.raised(refused, self._name)
         except Exception:
-            self._write(lambda session: self._records.reopen(session, txid, begun.text))
+            self._write_record(lambda session: self._records.reopen(session, txid, begun.text))
             raise
-        if self._write(lambda session: self._records.store_result(session, txid, done.text)):
+        if self._write_record(lambda session: self._records.store_result(session, txid, done.text)):
             self._unstored_results.pop(place, None)
             return Vote.yes(done.plain_result()[0])
         # Another instance has aborted it, and may have called undo before do took effect. So undo is called once more.
-        self._write(lambda session: self._records.reopen(session, txid, done.text))
+        self._write_record(lambda session: self._records.reopen(session, txid, done.text))
         run_to_end(self.abort, txid)
         why = "the saga was aborted while the step was running; the step is undone"
         return Vote.no(why, cause=AbortCause.DECIDED_ELSEWHERE)
@@ -166,14 +166,14 @@ class RemoteStep(_Step):
         """Call ``undo``, then record that. Repeat it if another instance has changed the branch since."""
         key, request, place = self._key(txid), Abort(txid), (self._current_call.cluster, txid)
         while True:
-            state, text = self._find(txid)
+            state, text = self._find_branch(txid)
             if state is not BranchState.PREPARED:
                 try:
                     super().abort(txid)
                 except _BegunSince:
                     continue
                 break
-            payload, result = self._restore(request, StoredBranch.parse(text))
+            payload, result = self._stored_arguments(request, StoredBranch.parse(text))
             self._call_to_finish(
                 None, request, key, payload, result[0] if result else self._unstored_results.get(place)
             )
@@ -203,7 +203,7 @@ class RemoteStep(_Step):
     def _late(self, txid: TxId) -> Reply:
         """Vote no only if ``do`` was not called for an earlier request: a branch that votes no gets no abort."""
         try:
-            is_begun = self._find(txid)[0] is BranchState.PREPARED
+            is_begun = self._find_branch(txid)[0] is BranchState.PREPARED
         except RaftcoordError as error:
             return error
         return ParticipantFailed(f"{LATE}, but the step was started earlier") if is_begun else votes.late()
@@ -214,20 +214,23 @@ class RemoteStep(_Step):
             return txid
         return TxId.new(txid.ms, sha256(txid + bytes.fromhex(self._own().cluster)).digest()[:10])
 
-    def _write(self, change: Callable[[DriverSession], _T]) -> _T:
+    def _write_record(self, change: Callable[[DriverSession], _T]) -> _T:
         """Make ``change`` in its own transaction, and wait for a synchronous standby."""
 
         def work(session: DriverSession) -> _T:
             execute(session, session.database.statements.own.begin)
             result = change(session)
-            commit_durably(session, self.outcome_timeout)
+            left_s = ((self._current_call.deadline_ms or 0) - wall_ms()) / 1000
+            commit_durably(session, max(left_s, self.outcome_timeout))
             return result
 
         return self._sessions.retry(work)
 
     def _end_if_unchanged(self, txid: TxId, text: str) -> bool:
         """Record the abort, unless the record is not ``text`` any more. Returns whether it was recorded."""
-        is_ended = self._write(lambda session: self._records.end(session, txid, BranchState.ABORTED, wall_ms(), text))
+        is_ended = self._write_record(
+            lambda session: self._records.end(session, txid, BranchState.ABORTED, wall_ms(), text)
+        )
         if is_ended:
             self._known.discard(txid)
         return is_ended

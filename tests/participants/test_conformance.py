@@ -85,6 +85,7 @@ MEANT: dict[type[Toy], str] = {
     toys.RunsAgain: "test_a_finished_txid_never_runs_again",
     toys.TakesAnyPayload: "test_a_prepared_txid_with_another_payload_is_refused",
     toys.SaysNoToARepeat: "test_a_repeated_prepare_gets_the_same_yes",
+    toys.ForgetsItsResult: "test_a_repeated_prepare_gets_the_same_yes",
     toys.CommitsTwice: "test_repeated_outcomes_change_nothing",
     toys.RaisesOnABadPayload: "test_a_bad_payload_is_a_no_with_a_reason",
     toys.RaisesOnNothing: "test_no_payload_whatever_raises",

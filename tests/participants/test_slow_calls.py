@@ -80,6 +80,18 @@ def test_a_slow_call_delays_only_its_own_txid(flights: Flights) -> None:
     asyncio.run(test())
 
 
+def test_a_prepare_that_is_repeated_while_it_runs_calls_do_once(flights: Flights) -> None:
+    async def test() -> None:
+        nodes, txid = (FakeNode("n1"), FakeNode("n2")), TxId.new()
+        async with serving(flights, *nodes) as worker:
+            votes = asyncio.gather(*(node.prepare(txid, "slow") for node in nodes))
+            await async_until(lambda: flights.calls and len(worker._running) == 2)
+            flights.gate.set()
+            assert (await votes, flights.calls) == ([YES, YES], ["do slow"])
+
+    asyncio.run(test())
+
+
 def test_retried_outcomes_leave_half_of_the_threads_free(flights: Flights) -> None:
     async def test() -> None:
         node, txids = FakeNode(), [TxId.new() for _ in range(10)]

@@ -6,11 +6,12 @@ from contextlib import closing
 from typing import Any
 
 import pytest
-from support.standby import Pair, primary_and_standby, query
+from support.standby import Pair, hung, primary_and_standby, query
 from support.until import until
 
 from raftcoord.databases import drivers
 from raftcoord.databases.postgresql import DATABASE
+from raftcoord.participants import records
 from raftcoord.participants.steps import DatabaseStep, RemoteStep
 from raftcoord.types import TxId, Vote
 
@@ -84,3 +85,17 @@ def test_a_wait_for_the_standby_that_ends_early_is_repeated(
         assert (vote, step.calls) == (Vote.yes(), 1)
         interrupted(pair, how, lambda: step.abort(txid))
         assert not step.prepared()
+
+
+@nightly
+def test_a_participant_follows_a_failover_from_a_primary_that_hangs(
+    postgresql: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(records, "ANSWER_S", 2.0)
+    txid = TxId.new()
+    with primary_and_standby() as pair, closing(Local("step", pair.url())) as step:
+        assert step.prepare(txid, {})
+        with hung(pair.primary):
+            pair.promote()
+            step.commit(txid)
+        assert query(pair.standby, "SELECT state FROM raftcoord_branches") == [("committed",)]

@@ -357,8 +357,8 @@ def test_work_of_another_instance_during_an_abort_is_undone(is_begun: bool, tmp_
     class Looking(BoughtSeats):
         has_looked = False
 
-        def _find(self, txid: TxId) -> Any:
-            found = super()._find(txid)
+        def _find_branch(self, txid: TxId) -> Any:
+            found = super()._find_branch(txid)
             if not is_begun:
                 self.let_the_other_do_it()
             return found

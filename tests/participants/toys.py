@@ -165,6 +165,12 @@ class SaysNoToARepeat(Toy):
         return Vote.no("once only") if str(txid) in self.state["prepared"] else super().prepare(txid, payload)
 
 
+class ForgetsItsResult(Toy):
+    def prepare(self, txid: TxId, payload: Payload) -> Vote:
+        is_first, vote = str(txid) not in self.state["prepared"], super().prepare(txid, payload)
+        return Vote.yes({"id": 7}) if vote and is_first else vote
+
+
 class CommitsTwice(Toy):
     def commit(self, txid: TxId) -> None:
         again = self.state["finished"].get(str(txid)) == "committed"

@@ -157,6 +157,10 @@ def _check_repeated_prepare(service: ServiceUnderCheck) -> None:
         all(vote.kind is VoteKind.YES for vote in votes),
         f"the same prepare was sent {_THREADS} times at once, and once more: {', '.join(vote.kind.name for vote in votes)}",
     )
+    must(
+        all(vote.result == votes[0].result for vote in votes),
+        "the same prepare got different results: store the result with the branch, and answer with that one",
+    )
     other = service.payload()
     if other != payload:
         vote = service.prepare(txid, other)
