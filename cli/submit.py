@@ -101,9 +101,8 @@ def submit(
     attempted, else 2 if one was refused, else 3. If lines have a "txid" next to "branches", you can submit the same file
     again: finished transactions do not run again, and their outcomes are reported.
     """
-    from raftcoord.abort_reasons import LOST_REASON
     from raftcoord.client.rules import RECOVERED
-    from raftcoord.errors import InDoubt, Unavailable
+    from raftcoord.errors import DecisionLost, Unavailable
     from raftcoord.types import TxId
 
     if many:
@@ -127,8 +126,8 @@ def submit(
     except KeyboardInterrupt as interrupt:
         interrupt.add_note(f"it may have been decided: raftcoord txn resolve {chosen}")
         raise
-    except InDoubt as doubt:
-        if txid is None and doubt.why == LOST_REASON:  # the txid is new, so its decision cannot be lost
+    except DecisionLost:
+        if txid is None:  # the txid is new, so its decision cannot be lost
             raise Unavailable(RECOVERED) from None
         raise
     output.outcome(_value(outcome), _text(outcome))

@@ -178,7 +178,7 @@ def resolve(txid: str, timeout: float, config: Config, output: Output) -> int:
 
 def _answered(answer: Answer, output: Output) -> int:
     """Print the state of a transaction. Returns the exit code."""
-    from raftcoord.abort_reasons import LOST_REASON
+    from raftcoord.abort_reasons import LOST_CODE
     from raftcoord.types import State
 
     value = {
@@ -190,7 +190,7 @@ def _answered(answer: Answer, output: Output) -> int:
     }
     why = f": {safe(answer.reason)}" if answer.reason else ""
     output.outcome(value, f"{answer.state} {answer.txid} (term {answer.term}, index {answer.index}){why}")
-    is_lost = answer.reason == LOST_REASON
+    is_lost = answer.code == LOST_CODE
     return IN_DOUBT if is_lost else {State.ABORTED: ABORTED, State.UNDECIDED: IN_DOUBT}.get(answer.state, 0)
 
 

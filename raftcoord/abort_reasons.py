@@ -1,15 +1,15 @@
-"""The reasons that nodes record for an abort, and the cause that each of them means to a program.
+"""The reasons that nodes record for an abort, and how to find the cause in a text of an earlier release.
 
-The ledger stores a text and the branch that caused the abort. ``cause_of`` recognises the texts that the functions here write,
-so the cause is known for every recorded decision, including those of earlier releases. Any other text is the reason that a
-participant gave for its no vote. A participant that may accept the same work later ends its reason with "try again later".
+From cluster version 6 on, the cause and the code of an abort are fields of the vote, the decision and the answer. Earlier
+releases store and send only a text. ``cause_of`` recognises their texts, and is used for nothing else. They also search the
+texts that this release writes, so the wording of the functions here must stay as it is.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from raftcoord.errors import AbortCause
+from raftcoord.errors import AbortCause, code_of
 
 PRESUMED: Final = "(presumed abort)"
 LATER: Final = "try again later"
@@ -22,6 +22,8 @@ LOST_REASON: Final = (
     "it may have been decided before the cluster was recovered, and that decision is lost; look at what its other branches did, "
     "and record its outcome (raftcoord txn record)"
 )
+LOST_CODE: Final = "lost"
+"""The code of a FORGOTTEN answer whose decision may be lost. An ordinary FORGOTTEN has no code."""
 
 
 def presumed_abort(who: str = "") -> str:
@@ -68,7 +70,9 @@ def not_now(why: str) -> str:
 
 
 def cause_of(reason: str, branch: str | None) -> AbortCause:
-    """The cause of an abort. ``reason`` and ``branch`` are as recorded; other text may precede the reason."""
+    """The cause of an abort that has none as a field. ``reason`` and ``branch`` are as recorded."""
+    if branch and code_of(reason):
+        return AbortCause.VOTED_NO
     if reason.endswith(PRESUMED):
         return AbortCause.DECIDED_ELSEWHERE
     if not branch:

@@ -23,7 +23,8 @@ import difflib
 import enum
 import re
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from types import EllipsisType
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeGuard
 
 if TYPE_CHECKING:
     from raftcoord.types import TxId
@@ -84,24 +85,39 @@ class AbortCause(enum.StrEnum):
         return self not in (AbortCause.VOTED_NO, AbortCause.REFUSED)
 
 
-_CODE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,39}")
+_CAUSES: Final = {cause.value: cause for cause in AbortCause}
+
+
+def cause_named(value: object) -> AbortCause:
+    """The cause with this stored or received value. A cause that a later release has added is OTHER."""
+    return _CAUSES.get(value, AbortCause.OTHER) if isinstance(value, str) else AbortCause.OTHER
+
+
+CODE_LENGTH_MAX: Final = 40
+CODE_PATTERN: Final = f"[A-Za-z0-9][A-Za-z0-9._-]{{0,{CODE_LENGTH_MAX - 1}}}"
+_CODE: Final = re.compile(CODE_PATTERN)
 _CODE_PREFIX: Final = re.compile(rf"\[({_CODE.pattern})\] ")
 
 
 def with_code(reason: str, code: str | None) -> str:
     """``reason`` with the participant's code in front: ``[sold-out] there is no tea left``. ValueError for an invalid code.
 
-    A reason is stored and sent as one text, so releases without codes can store and show it too.
+    The code also travels as a field. The copy in the text is for people, and for releases before cluster version 6.
     """
     if not code:
         return reason
-    if not isinstance(code, str) or not _CODE.fullmatch(code):
+    if not is_code(code):
         raise ValueError(f"the code {code!r} must have 1 to 40 letters, digits, '.', '_' or '-', such as 'sold-out'")
     return f"[{code}] {reason}"
 
 
+def is_code(value: object) -> TypeGuard[str]:
+    """Whether ``value`` has the form of a participant's code."""
+    return isinstance(value, str) and _CODE.fullmatch(value) is not None
+
+
 def code_of(reason: str) -> str | None:
-    """The participant's code in a reason, or None."""
+    """The participant's code in a reason that has no separate code, or None."""
     found = _CODE_PREFIX.match(reason)
     return found and found[1]
 
@@ -109,12 +125,18 @@ def code_of(reason: str) -> str | None:
 class Aborted(RaftcoordError):
     """The transaction was aborted. No database and no service keeps any change of it.
 
-    ``txid``: the transaction. ``reason``: why, in words. ``cause``: the same for programs, or None if it is not known.
-    ``branch``: the database or service that caused the abort, or None. To try again, start a new transaction.
+    ``txid``: the transaction. ``reason``: why, in words. ``cause``: the same for programs. ``branch``: the database or service
+    that caused the abort, or None. ``code``: the participant's code, such as ``sold-out``, or None. If a database refused the
+    transaction, ``__cause__`` is the error of its driver. To try again, start a new transaction.
     """
 
     def __init__(
-        self, txid: TxId, reason: str, branch: str | None = None, cause: AbortCause = AbortCause.OTHER
+        self,
+        txid: TxId,
+        reason: str,
+        branch: str | None = None,
+        cause: AbortCause = AbortCause.OTHER,
+        code: str | EllipsisType | None = ...,
     ) -> None:
         where = f" by branch {branch!r}" if branch else ""
         super().__init__(f"transaction {txid} was aborted{where}: {reason}")
@@ -122,11 +144,7 @@ class Aborted(RaftcoordError):
         self.reason = reason
         self.branch = branch
         self.cause = cause
-
-    @property
-    def code(self) -> str | None:
-        """The code that the participant gave with its no vote, such as ``sold-out``, or None."""
-        return code_of(self.reason)
+        self.code = code_of(reason) if isinstance(code, EllipsisType) else code
 
 
 class Declined(RaftcoordError):
@@ -135,20 +153,27 @@ class Declined(RaftcoordError):
     ``participant``: its name. ``reason``: why, as the participant reported it. ``txid``: the transaction. The participant has
     kept nothing, so you can catch this exception and continue without it. If the exception leaves the block, the transaction
     is aborted.
+
+    ``code``: the participant's code, such as ``sold-out``, or None. ``cause``: VOTED_NO, or PARTICIPANT_FAILED if the
+    participant's function raised an exception and was rolled back.
     """
 
     cause = AbortCause.VOTED_NO
 
-    def __init__(self, participant: str, reason: str, txid: TxId | None = None) -> None:
+    def __init__(
+        self,
+        participant: str,
+        reason: str,
+        txid: TxId | None = None,
+        cause: AbortCause = AbortCause.VOTED_NO,
+        code: str | EllipsisType | None = ...,
+    ) -> None:
         super().__init__(f"participant {participant!r} declined: {reason or 'it gave no reason'}")
         self.txid = txid
         self.participant = participant
         self.reason = reason
-
-    @property
-    def code(self) -> str | None:
-        """The code that the participant gave with its no vote, such as ``sold-out``, or None."""
-        return code_of(self.reason)
+        self.cause = cause
+        self.code = code_of(reason) if isinstance(code, EllipsisType) else code
 
 
 class InDoubt(RaftcoordError):
@@ -167,6 +192,18 @@ class InDoubt(RaftcoordError):
         self.why = why
 
 
+class DecisionLost(InDoubt):
+    """The decision may have been lost with the disks of a majority of the nodes. An operator must record the outcome."""
+
+
+class VoteMissing(InDoubt):
+    """A participant was called and sent no vote, so it may be prepared. ``cause``: why the vote is missing."""
+
+    def __init__(self, txid: TxId, why: str, cause: AbortCause) -> None:
+        super().__init__(txid, why)
+        self.cause = cause
+
+
 class NotKnown(RaftcoordError):
     """The leader received a proposal and did not confirm it in time. It may still be applied, so ask for the outcome."""
 
@@ -177,7 +214,26 @@ class NotKnown(RaftcoordError):
 
 
 class Unavailable(RaftcoordError):
-    """No node, or no majority of the nodes, could be reached. Nothing was done, so it is safe to try again."""
+    """No node, or no majority of the nodes, could be reached. Nothing was done, so it is safe to try again.
+
+    ``txid``: the transaction that the request was about, or None.
+    """
+
+    txid: TxId | None = None
+
+
+class ParticipantUnavailable(Unavailable):
+    """A participant that was called could not take the request now, and did nothing. The transaction is still open.
+
+    ``participant``: its name. ``cause`` and ``code``: as in Aborted.
+    """
+
+    def __init__(self, message: str, txid: TxId, participant: str, cause: AbortCause, code: str | None = None) -> None:
+        super().__init__(message)
+        self.txid = txid
+        self.participant = participant
+        self.cause = cause
+        self.code = code
 
 
 class NotYet(Unavailable):
@@ -240,8 +296,12 @@ class FutureTxid(LocalProtocolError):
 class ForgottenTxid(LocalProtocolError):
     """The transaction is so old that the cluster has deleted its outcome.
 
-    It may have been committed. This call changed nothing.
+    It may have been committed. This call changed nothing. ``txid``: the transaction.
     """
+
+    def __init__(self, message: str = "", txid: TxId | None = None) -> None:
+        super().__init__(message)
+        self.txid = txid
 
 
 class TxidUsed(LocalProtocolError):

@@ -14,13 +14,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from inspect import iscoroutinefunction
 from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord.core.tables.table import Command
-from raftcoord.types import Cause, NodeName, State, TxId, Verdict, Vote
+from raftcoord.errors import AbortCause, LocalProtocolError
+from raftcoord.types import NodeName, State, TxId, Verdict, Vote
+from raftcoord.user_code import call_blocking, check_signature, name_of
 
 log: Final = logging.getLogger("raftcoord.events")
+
+_ADVICE: Final = "write it with `def`, and start a task in it if necessary"
 
 # -- transactions, at the node or program that coordinates them ----------------------------------------------------------
 
@@ -71,7 +76,16 @@ class Decided(NamedTuple):
     txid: TxId
     state: State
     first: bool = True
-    cause: Cause | None = None
+    cause: AbortCause | None = None
+
+
+class AbortReported(NamedTuple):
+    """This node has reported an abort to the program that submitted or decided the transaction. ``branch``: its cause, or ""."""
+
+    txid: TxId
+    cause: AbortCause
+    branch: str
+    code: str | None
 
 
 class Delivering(NamedTuple):
@@ -210,6 +224,9 @@ class Observers:
         ``decisions``: it needs the events that ``decisions_wanted`` describes. ``consensus``: those of ``wanted``. It may
         receive them even if it does not need them.
         """
+        check_signature(observer, ["event"])
+        if iscoroutinefunction(observer):
+            raise LocalProtocolError(f"{name_of(observer)} is asynchronous, and observers are not awaited; {_ADVICE}")
         self._observed = (*self._observed, _Observed(observer, holds, decisions, consensus))
         self._count()
 
@@ -253,7 +270,7 @@ class _Observed:
 
     def tell(self, event: object) -> None:
         try:
-            self.observer(event)
+            call_blocking(self.observer, event, advice=_ADVICE)
         except Exception:
             if not self._failed:
                 self._failed = True

@@ -423,6 +423,27 @@ RESOLVER_SAFETY_MS: Final = 1_200
 first prepare. MariaDB does not report the age of a branch, so ``every_ms`` comes on top. The locks of a dead program are free
 within two seconds."""
 
+HEARTBEAT_EVERY_MS: Final = 300
+"""How long a block has prepared branches before it reports that it is alive, and how often it repeats that (ms)."""
+
+HEARTBEAT_VALID_MS: Final = RESOLVER_SAFETY_MS
+"""How long a heartbeat protects a transaction from the resolver (ms). Three in a row may be late."""
+
+HEARTBEAT_TXIDS_MAX: Final = 1_000
+"""Transactions in one heartbeat."""
+
+HEARTBEATS_HELD_MAX: Final = 100_000
+"""Transactions whose heartbeats a node keeps: about 20 MB."""
+
+RELEASE_WAIT_MS: Final = 1_000
+"""How long the end of a block, or the closing of a client, waits until reservations are released (ms)."""
+
+BACKGROUND_REQUEST_MS: Final = 10_000
+"""How long a client then keeps trying in the background (ms). An election or a restart of a participant takes less."""
+
+BACKGROUND_REQUESTS_MAX: Final = 256
+"""Such background requests of one client at a time. Each has a thread."""
+
 RESOLVER_OPEN_PAGES: Final = 10
 """Pages of ROWS_MAX open decisions that the resolver reads in one pass. The next pass continues where this one ended."""
 

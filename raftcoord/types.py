@@ -6,7 +6,7 @@ import enum
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import repeat
 from typing import Any, Final, NamedTuple, NewType, Self, TypeGuard, TypeVar, TypeVarTuple, cast
@@ -221,7 +221,8 @@ class Answer:
     """The state of a transaction at the position (``term``, ``index``) of the replicated log.
 
     ``state`` is COMMITTED, ABORTED (both are final), UNDECIDED or FORGOTTEN. ``reason`` explains an abort or a forgotten
-    outcome.
+    outcome. After an abort, ``branch``, ``cause`` and ``code`` are those of Outcome. FORGOTTEN has the ``code`` "lost" if the
+    decision may have been lost with the disks of the nodes.
 
     ``if answer`` is true for a commit and false for an abort. It raises InDoubt if the transaction is not decided yet, and
     ForgottenTxid if its outcome was forgotten, so that a program does not mistake either for an abort.
@@ -232,6 +233,9 @@ class Answer:
     reason: str
     term: int
     index: int
+    branch: str | None = field(default=None, compare=False)
+    cause: AbortCause | None = field(default=None, compare=False)
+    code: str | None = field(default=None, compare=False)
 
     @property
     def final(self) -> bool:
@@ -242,7 +246,9 @@ class Answer:
         if self.state is State.UNDECIDED:
             raise InDoubt(self.txid, f"it was not decided as of term {self.term}, index {self.index}")
         if self.state is State.FORGOTTEN:
-            raise ForgottenTxid(f"whether transaction {self.txid} was committed is no longer known: {self.reason}")
+            raise ForgottenTxid(
+                f"whether transaction {self.txid} was committed is no longer known: {self.reason}", self.txid
+            )
         return self.state is State.COMMITTED
 
 
@@ -251,7 +257,8 @@ class Outcome:
     """The outcome of a transaction, as recorded in the ledger at (``term``, ``index``). It never changes.
 
     ``if outcome`` is true for a commit. After an abort, ``reason`` says why, and ``branch`` names the database or service that
-    caused it, or is None.
+    caused it, or is None. ``cause`` is the reason for programs, and None for a commit. ``code`` is the code that a participant
+    gave with its no vote, such as ``sold-out``, or None.
     """
 
     txid: TxId
@@ -260,6 +267,13 @@ class Outcome:
     term: int
     index: int
     branch: str | None = None
+    cause: AbortCause | None = field(default=None, compare=False)
+    code: str | None = field(default=None, compare=False)
+
+    def __post_init__(self) -> None:
+        if not self.committed and self.cause is None:  # created with the arguments of an earlier release
+            object.__setattr__(self, "cause", cause_of(self.reason, self.branch))
+            object.__setattr__(self, "code", code_of(self.reason))
 
     @property
     def state(self) -> State:
@@ -269,20 +283,10 @@ class Outcome:
     def __bool__(self) -> bool:
         return self.committed
 
-    @property
-    def cause(self) -> AbortCause | None:
-        """Why the transaction was aborted, for programs; None for a commit."""
-        return None if self.committed else cause_of(self.reason, self.branch)
-
-    @property
-    def code(self) -> str | None:
-        """The code that the participant gave with its no vote, such as ``sold-out``, or None."""
-        return code_of(self.reason)
-
     def raise_if_aborted(self) -> None:
         """Raise Aborted if the transaction was aborted."""
         if not self.committed:
-            raise Aborted(self.txid, self.reason, self.branch, cause_of(self.reason, self.branch))
+            raise Aborted(self.txid, self.reason, self.branch, self.cause or AbortCause.OTHER, self.code)
 
 
 @dataclass(frozen=True, slots=True)
@@ -380,13 +384,18 @@ _READ_ONLY: Final = Vote(VoteKind.READ_ONLY)
 
 
 class TxnStatus(NamedTuple):
-    """The status of a transaction as of (term, index). ``branch``: the one that caused an abort, or ""."""
+    """The status of a transaction as of (term, index). ``branch``: the one that caused an abort, or "".
+
+    ``cause``: of an abort, else None. ``code``: see Answer.
+    """
 
     state: State
     reason: str
     branch: str
     term: int
     index: int  # type: ignore[assignment]
+    cause: AbortCause | None = None
+    code: str | None = None
 
 
 class TicketState(enum.IntEnum):
@@ -405,7 +414,7 @@ class TicketState(enum.IntEnum):
 
 
 class Cause(enum.Enum):
-    """Why a transaction was aborted, for statistics."""
+    """The labels of the metric raftcoord_aborts_total that exist from the start of a node. Programs use AbortCause."""
 
     NO_VOTE = "voted_no"
     SILENCE = "no_answer"

@@ -39,11 +39,12 @@ INJECTED: Final = "planted or injected or test_plants or test_broken_nodes"
 DATABASES: Final = ("tests/databases", "tests/outbox", "tests/integrations")
 
 HUNTS: Final = {
-    "--nodes 3": 0.35,
+    "--nodes 3": 0.3,
     "--nodes 5": 0.2,
     "--settings raftcoord.sim.sagas:settings": 0.08,
     "--settings raftcoord.sim.over_http:settings": 0.08,
     "--settings raftcoord.sim.snapshots:settings": 0.08,
+    "--settings raftcoord.sim.blocks:settings": 0.05,
     "--settings raftcoord.sim.locks:settings": 0.14,
     "--faults none --settings raftcoord.sim.locks:settings": 0.07,
 }
@@ -173,7 +174,7 @@ def shown(command: tuple[str, ...] | list[str], environment: dict[str, str] | No
 
 
 def simulator(night: Night) -> None:
-    """New seeds of the simulator keep every promise: transactions, sagas, HTTP services, snapshots, locks."""
+    """New seeds of the simulator keep every promise: transactions, sagas, HTTP services, snapshots, locks, blocks."""
     for options, share in HUNTS.items():
         night.hunt(share, *options.split())
 

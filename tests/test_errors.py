@@ -12,7 +12,7 @@ import pytest
 import raftcoord
 from raftcoord import Aborted, Declined, InDoubt, TxId
 from raftcoord.databases.steps import SqlError
-from raftcoord.errors import AbortCause, NotKnown, RaftcoordError, TxidUsed
+from raftcoord.errors import AbortCause, NotKnown, ParticipantUnavailable, RaftcoordError, TxidUsed
 from raftcoord.rpc.codes import RpcError
 
 TXID = TxId.parse("0123456789ab7def8123456789abcdef")
@@ -21,6 +21,7 @@ SPECIAL: dict[type[BaseException], Callable[[], BaseException]] = {
     Declined: lambda: Declined("warehouse", "sold out"),
     InDoubt: lambda: InDoubt(TXID, "no node answered"),
     TxidUsed: lambda: TxidUsed("another transaction has used it", TXID, ("COMMITTED",)),
+    ParticipantUnavailable: lambda: ParticipantUnavailable("busy", TXID, "warehouse", AbortCause.UNAVAILABLE),
     NotKnown: NotKnown,
     SqlError: lambda: SqlError("40001", "try again"),
     RpcError: lambda: RpcError("busy", "try later"),

@@ -10,14 +10,15 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, Generic, NamedTuple, TypedDict, TypeVar
 
 from raftcoord import limits
-from raftcoord.errors import LocalProtocolError, RemoteProtocolError
+from raftcoord.abort_reasons import LOST_CODE, LOST_REASON, cause_of
+from raftcoord.errors import AbortCause, LocalProtocolError, RemoteProtocolError, cause_named, code_of, is_code
 from raftcoord.types import State, TxId, TxnStatus, Vote, VoteKind
 
 T = TypeVar("T")
 
 Row = dict[str, Any]
-"""One transaction as a node shows it: txid (TxId), state (State), branches, outstanding, reason, branch, at_ms, term,
-index.
+"""One transaction as a node shows it: txid (TxId), state (State), branches, outstanding, reason, branch, cause
+(AbortCause or None), code, at_ms, term, index.
 
 ``running``: the progress, if this node coordinates it. ``closed``: branches that an operator has closed."""
 
@@ -194,13 +195,31 @@ _STATES: Final[dict[int | None, State]] = {int(state): state for state in State}
 
 def _known(result: Any) -> TxnStatus:
     try:
-        number, reason, branch, term, index = result
+        number, reason, branch, term, index, *more = result
         state = _STATES[number if type(number) is int else None]
     except (TypeError, ValueError, KeyError):
         raise UnreadableAnswer(result) from None
     if type(reason) is str and type(branch) is str and type(term) is int and type(index) is int:
-        return TxnStatus(state, reason, branch, term, index)
+        if not more:
+            return TxnStatus(state, reason, branch, term, index, *_inferred(state, reason, branch))
+        match more:
+            case [str() | None as cause, code] if code is None or is_code(code):
+                known = cause_named(cause) if state is State.ABORTED else None
+                return TxnStatus(state, reason, branch, term, index, known, code)
     raise UnreadableAnswer(result)
+
+
+def _inferred(state: State, reason: str, branch: str) -> tuple[AbortCause | None, str | None]:
+    """The cause and the code of an answer without these fields. A node of an earlier release sends only the text."""
+    if state is State.ABORTED:
+        return cause_of(reason, branch), code_of(reason)
+    return None, LOST_CODE if reason == LOST_REASON and state is State.FORGOTTEN else None
+
+
+def _write_known(known: TxnStatus) -> tuple[Any, ...]:
+    if known.cause is None and known.code is None:
+        return known[:5]
+    return (*known[:5], known.cause and known.cause.value, known.code)
 
 
 def _settled(result: Any) -> TxnStatus:
@@ -210,8 +229,8 @@ def _settled(result: Any) -> TxnStatus:
     return known
 
 
-KNOWN: Final[Codec[TxnStatus]] = Codec(_known, _as_it_is)
-SETTLED: Final[Codec[TxnStatus]] = Codec(_settled, _as_it_is)
+KNOWN: Final[Codec[TxnStatus]] = Codec(_known, _write_known)
+SETTLED: Final[Codec[TxnStatus]] = Codec(_settled, _write_known)
 """The same, except that UNDECIDED is not a valid answer."""
 
 # -- rows ---------------------------------------------------------------------------------------------------------
@@ -255,6 +274,7 @@ _ROW: Final[dict[str, Callable[[object], bool]]] = {
     **dict.fromkeys(("state", "term", "index"), _is_number),
     **dict.fromkeys(("branches", "outstanding"), _is_names),
     **dict.fromkeys(("reason", "branch"), _is_text),
+    "code": lambda value: value is None or is_code(value),
     "at_ms": is_time_ms,
     "running": _is_progress,
     "closed": lambda value: value is None or (type(value) is list and all(map(_is_closing, value))),
@@ -264,7 +284,12 @@ _ROW: Final[dict[str, Callable[[object], bool]]] = {
 def _row(result: Any) -> Row:
     if type(result) is dict and all(is_good(result.get(field)) for field, is_good in _ROW.items()):
         try:
-            return {**result, "txid": TxId(result["txid"]), "state": State(result["state"])}
+            state = State(result["state"])
+            if "cause" in result:
+                cause, code = cause_named(result["cause"]) if state is State.ABORTED else None, result.get("code")
+            else:
+                cause, code = _inferred(state, result["reason"], result["branch"])
+            return {**result, "txid": TxId(result["txid"]), "state": state, "cause": cause, "code": code}
         except (ValueError, LocalProtocolError):
             pass
     raise UnreadableAnswer(result)
@@ -421,15 +446,19 @@ def _vote(result: Any) -> Vote:
             return Vote.yes(returned)
         case {"vote": "read-only"}:
             return Vote.read_only()
-        case {"vote": "no", "reason": str(reason)}:
-            return Vote.no(reason)
+        case {"vote": "no", "reason": str(reason), "cause": str(cause), "code": code} if code is None or is_code(code):
+            return Vote.no(reason)._replace(cause=cause_named(cause), code=code)
+        case {"vote": "no", "reason": str(reason)}:  # from an earlier release
+            return Vote.no(reason)._replace(cause=cause_of(reason, "participant"), code=code_of(reason))
     raise UnreadableAnswer(result)
 
 
 def _write_vote(vote: Vote) -> dict[str, Any]:
     if vote.kind is VoteKind.YES:
         return {"vote": "yes", "result": vote.result}
-    return {"vote": "read-only"} if vote.kind is VoteKind.READ_ONLY else {"vote": "no", "reason": vote.reason}
+    if vote.kind is VoteKind.READ_ONLY:
+        return {"vote": "read-only"}
+    return {"vote": "no", "reason": vote.reason, "cause": vote.cause.value, "code": vote.code}
 
 
 VOTE: Final[Codec[Vote]] = Codec(_vote, _write_vote)

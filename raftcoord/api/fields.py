@@ -22,7 +22,7 @@ from raftcoord.api.payloads import (
     read_payloads,
     read_steps,
 )
-from raftcoord.errors import LocalProtocolError
+from raftcoord.errors import CODE_PATTERN, AbortCause, LocalProtocolError, cause_named, is_code
 from raftcoord.foreign import is_printable
 from raftcoord.types import VERDICTS, BranchesByTxid, State, TxId, Verdict, checked_name, is_identity, received_txid
 
@@ -200,6 +200,17 @@ def _counted(found: list[tuple[TxId, tuple[str, ...]]]) -> BranchesByTxid:
     return tuple(found)
 
 
+def _txids(check: Callable[[Any], TxId], value: object) -> tuple[TxId, ...]:
+    if not isinstance(value, list | tuple) or len(value) > limits.HEARTBEAT_TXIDS_MAX:
+        raise LocalProtocolError(f"txids {_short(value)}: give a list of at most {limits.HEARTBEAT_TXIDS_MAX}")
+    return tuple(map(check, value))
+
+
+TXIDS: Final = WireField(
+    functools.partial(_txids, txid),
+    functools.partial(_txids, received_txid),
+    {"type": "array", "items": TXID_SCHEMA, "maxItems": limits.HEARTBEAT_TXIDS_MAX},
+)
 TXID: Final = WireField(txid, received_txid, TXID_SCHEMA)
 VERDICT: Final = WireField(_verdict, _read_verdict, _one_of(Verdict.__members__))
 TIMEOUT_MS: Final = checked_by(_timeout_ms, _whole(limits.TIMEOUT_MS_MIN, limits.TIMEOUT_MS_MAX))
@@ -300,6 +311,25 @@ def _read_what(value: object) -> str:
     return value[: limits.REASON_LENGTH_MAX]
 
 
+def _cause(value: object) -> AbortCause:
+    if isinstance(value, str) and value in tuple(AbortCause):
+        return AbortCause(value)
+    raise LocalProtocolError(f"{_short(value)} is not a cause; use one of {', '.join(AbortCause)}")
+
+
+def _read_cause(value: object) -> AbortCause:
+    """A cause of a later release is accepted, because an abort must not fail for that."""
+    return cause_named(value) if type(value) is str else _cause(value)
+
+
+def _code(value: object) -> str:
+    if is_code(value):
+        return value
+    raise LocalProtocolError(f"{_short(value)} is not a code: give 1 to 40 letters, digits, '.', '_' or '-'")
+
+
+CAUSE: Final = WireField(_cause, _read_cause, _one_of(cause.value for cause in AbortCause))
+CODE: Final = checked_by(_code, {"type": "string", "pattern": f"^{CODE_PATTERN}$"})
 WHO: Final = checked_by(_who, line_of(limits.WHO_LENGTH_MAX))
 """The name of the person or program that acts."""
 WHY: Final = checked_by(_why, line_of(limits.REASON_LENGTH_MAX))

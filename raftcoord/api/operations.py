@@ -34,7 +34,7 @@ from raftcoord.api.payloads import digest_of
 from raftcoord.api.problems import ToReport
 from raftcoord.api.tracing import TRACE as TRACE_ANSWER
 from raftcoord.api.watching import WATCH_PAGE
-from raftcoord.errors import LocalProtocolError
+from raftcoord.errors import AbortCause, LocalProtocolError
 from raftcoord.tls.principals import Role
 from raftcoord.types import BranchesByTxid, Payload, TxId, Verdict
 
@@ -121,6 +121,9 @@ class Operation(Generic[R, A]):
             return (dict(zip(self.names, request, strict=True)),)
         if not self._defaults:
             return request
+        end = len(request) - len(self._defaults)
+        if request[end:] == self._defaults:  # the fast path, which every commit takes
+            return request[:end]
         end = len(request)
         for value, default in zip(reversed(request), reversed(self._defaults), strict=False):
             if value != default:
@@ -132,7 +135,7 @@ class Operation(Generic[R, A]):
         """The request with these parameters from the wire. Raises LocalProtocolError if one of them is invalid."""
         if self.as_map:
             params = self._of_map(params)
-        if len(params) == self._count:  # the fast path, which every decision takes
+        if len(params) == self._count:
             return self._make(map(call, self._reads, params))
         return self._checked(self._reads, params)
 
@@ -142,8 +145,7 @@ class Operation(Generic[R, A]):
             raise LocalProtocolError(
                 f"{len(values)} parameters were given; {self.name} takes [{', '.join(self.names)}]"
             )
-        checked = [check(value) for check, value in zip(checks, values, strict=False)]
-        return self._make([*checked, *self._defaults[-left_out:]])
+        return self._make((*map(call, checks, values), *self._defaults[-left_out:]))
 
     def _of_map(self, params: list[Any]) -> list[Any]:
         if len(params) != 1 or type(params[0]) is not dict or not params[0].keys() <= set(self.names):
@@ -179,13 +181,19 @@ class OfBranch(NamedTuple):
 
 
 class ToDecide(NamedTuple):
-    """Propose an outcome. ``branches``: those that must carry it out; ``reason``: of an abort, "" for a commit."""
+    """Propose an outcome. ``branches``: those that must carry it out; ``reason``: of an abort, "" for a commit.
+
+    ``cause``: of an abort, for programs; ``branch``: the one that caused it; ``code``: the code of that branch's no vote.
+    """
 
     txid: _Txid
     verdict: Annotated[Verdict, fields.VERDICT]
     branches: Annotated[tuple[str, ...], fields.BRANCHES]
     reason: Annotated[str, fields.REASON]
     timeout_ms: _Timeout
+    cause: Annotated[AbortCause | None, fields.optional(fields.CAUSE)] = None
+    branch: Annotated[str | None, fields.optional(fields.BRANCH)] = None
+    code: Annotated[str | None, fields.optional(fields.CODE)] = None
 
 
 class ToSubmit(NamedTuple):
@@ -238,6 +246,28 @@ class ToCall(NamedTuple):
     payload: Annotated[Payload, fields.PAYLOAD]
     held_ms: Annotated[int, fields.TIMEOUT_MS]
     timeout_ms: Annotated[int, fields.TIMEOUT_MS]
+
+
+class ToReportAlive(NamedTuple):
+    """Report that the program of these transactions is alive, so that the resolver does not abort them for a second."""
+
+    txids: Annotated[tuple[TxId, ...], fields.TXIDS]
+
+
+class ToTakeBack(NamedTuple):
+    """Abort the branches of called ``participants``, and wait until they have. The caller must not name them in a COMMIT."""
+
+    txid: _Txid
+    participants: Annotated[tuple[str, ...], fields.BRANCHES]
+    timeout_ms: _Timeout
+
+
+class ToFinish(NamedTuple):
+    """Wait until called ``participants`` have carried out the outcome. An undecided transaction is aborted."""
+
+    txid: _Txid
+    participants: Annotated[tuple[str, ...], fields.BRANCHES]
+    timeout_ms: _Timeout
 
 
 class ToResolve(NamedTuple):
@@ -437,6 +467,9 @@ SUBMIT: Final = Operation(
 )
 SAGA: Final = Operation("saga", ToRunSaga, answers.SETTLED, _named("saga", _CLIENT), repeatable=False, settles=True)
 CALL: Final = Operation("call", ToCall, answers.VOTE, _named("call", _CLIENT), repeatable=False, settles=True)
+ALIVE: Final = Operation("alive", ToReportAlive, answers.DONE, _named("alive", _CLIENT))
+TAKE_BACK: Final = Operation("take_back", ToTakeBack, answers.DONE, _named("take_back", _CLIENT))
+FINISH: Final = Operation("finish", ToFinish, answers.DONE, _named("finish", _CLIENT))
 STATUS: Final = Operation("status", OfTxid, answers.KNOWN, _named("status", _OBSERVER), reads=True)
 STATUS_OF_BRANCH: Final = Operation(
     "status_of_branch", OfBranch, answers.KNOWN, _named("status", _PARTICIPANT), reads=True
@@ -504,6 +537,9 @@ OPERATIONS: Final[tuple[Operation[Any, Any], ...]] = (
     SUBMIT,
     SAGA,
     CALL,
+    ALIVE,
+    TAKE_BACK,
+    FINISH,
     STATUS,
     STATUS_OF_BRANCH,
     RESOLVE,

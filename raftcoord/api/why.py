@@ -12,12 +12,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from raftcoord.abort_reasons import LOST_REASON, is_presumed
+from raftcoord.abort_reasons import LOST_CODE
 from raftcoord.api.answers import DamageRow, Row
 from raftcoord.api.problems import Problem, ProblemKind
 from raftcoord.api.times import clock_text, span_text
 from raftcoord.api.tracing import NO_VOTE, BranchVote, StepKind, Trace, TraceStep, votes_of
-from raftcoord.errors import RaftcoordError
+from raftcoord.errors import AbortCause, RaftcoordError
 from raftcoord.types import Answer, State, TxId
 
 _BRANCHES_SHOWN: Final = 5
@@ -127,7 +127,7 @@ class _Explanation:
 
     def _outcome(self, row: Row) -> Iterator[str]:
         # A presumed abort was caused by a request for the outcome, not by the coordinator.
-        at, by = clock_text(row["at_ms"]), "" if is_presumed(row["reason"]) else self._coordinator()
+        at, by = clock_text(row["at_ms"]), "" if _is_presumed(row) else self._coordinator()
         how = f"{at}{f' by {by}' if by else ''} in term {row['term']}"
         if row["state"] is State.COMMITTED:
             yield f"Committed at {how}."
@@ -206,7 +206,7 @@ class _Explanation:
 
     def _undecided(self, answer: Answer) -> Iterator[str]:
         if answer.state is State.FORGOTTEN:
-            if answer.reason == LOST_REASON:
+            if answer.code == LOST_CODE:
                 yield f"No outcome is known: {answer.reason}."
                 return
             yield "It is older than what the cluster remembers: it was finished, or never committed."
@@ -272,7 +272,7 @@ class _Explanation:
         """Report that a node may have taken part and no longer remembers it."""
         row = self._row or {"at_ms": self._txid.ms, "reason": ""}
         kinds = {step.kind for trace in self._traces for step in trace.steps}
-        if StepKind.SUBMITTED in kinds or (StepKind.DECIDED in kinds and not is_presumed(row["reason"])):
+        if StepKind.SUBMITTED in kinds or (StepKind.DECIDED in kinds and not _is_presumed(row)):
             return
         since_ms = max(trace.since_ms for trace in self._traces)
         # The txid has the time of the client's clock, which may be ahead.
@@ -280,7 +280,7 @@ class _Explanation:
         if self._silent or began_ms < since_ms or any(self._unseen()):
             how = "began" if kinds else "went"
             yield f"No node that answers remembers how it {how}; they remember what began after {clock_text(since_ms)}."
-        elif is_presumed(row["reason"]):
+        elif _is_presumed(row):
             yield "None of the nodes that answer saw it begin: a program ran it itself, or the node that ran it was restarted."
         elif not kinds and self._row is not None:
             yield "A program ran it over its own connections; the nodes only recorded the decision."
@@ -356,6 +356,11 @@ def _decided_row(traces: Iterable[Trace]) -> Row | None:
     """The decision from the node that knows most acknowledgements, because others may lag."""
     rows = [trace.row for trace in traces if trace.row and trace.row["state"] is not State.UNDECIDED]
     return min(rows, key=lambda row: len(row["outstanding"]), default=None)
+
+
+def _is_presumed(row: Row) -> bool:
+    """Whether the transaction was aborted because its outcome was asked for."""
+    return row.get("cause") == AbortCause.DECIDED_ELSEWHERE
 
 
 def _find(trace: Trace, kind: StepKind, branch: str = "") -> TraceStep | None:

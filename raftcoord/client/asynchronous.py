@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import random
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
@@ -16,6 +17,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
+from raftcoord import limits
 from raftcoord.api import fields, operations
 from raftcoord.api.answers import ActRow, DamagePage, DamageRow, NodeStatus, Page, ParticipantRow, Row
 from raftcoord.api.leading import leader_among
@@ -26,6 +28,7 @@ from raftcoord.api.tracing import Trace
 from raftcoord.api.watching import OutcomesMissed, WatchedOutcome, WatchPosition
 from raftcoord.api.why import Why, explained
 from raftcoord.client.async_link import AsyncLink
+from raftcoord.client.blocking_link import BlockingLink, ThreadRuntime
 from raftcoord.client.completing import Completing
 from raftcoord.client.deadlines import ATTEMPTS, GRACE_S, TIMEOUT_S, Deadlines
 from raftcoord.client.following import LEADER, Following, is_following
@@ -33,11 +36,12 @@ from raftcoord.client.link import ClusterIdentity, Link, NodeAddress
 from raftcoord.client.locking import TTL_S, AsyncLock, ClientLocks
 from raftcoord.client.nodes import Nodes
 from raftcoord.client.open_block import warn_inside
-from raftcoord.client.rules import Rules
+from raftcoord.client.rules import Rules, as_answer
 from raftcoord.client.runtime import Planned
+from raftcoord.client.side_channel import SideChannel
 from raftcoord.client.submitting import CONCURRENCY, Submissions, Transactions
 from raftcoord.env import Env
-from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable
+from raftcoord.errors import AbortCause, ConfigError, LocalProtocolError, RaftcoordError, Unavailable
 from raftcoord.events import Observers
 from raftcoord.foreign import shown
 from raftcoord.rpc.dial import briefly
@@ -51,6 +55,9 @@ if TYPE_CHECKING:
     from raftcoord.config import Config
 
 _T = TypeVar("_T")
+
+RELEASED_POLL_S: Final = 0.005
+"""How often ``close`` checks whether the background requests have ended (s)."""
 
 WATCH_S: Final = 30.0
 """How long a watcher tries to reach a node."""
@@ -146,6 +153,12 @@ class AsyncClient:
         self._completing: Completing
         self._following: Following | None = None
         self._closed = False
+        self._side_runtime = ThreadRuntime()
+        parts = (self._nodes.cluster, self._clocks, None, keyring, lambda conn: None, name)
+        self._side_links = [BlockingLink(each, *parts) for each in self._endpoints]
+        side = Nodes(self._nodes.cluster, random.Random())
+        side.begin(self._side_links, self._side_runtime)
+        self._side_channel = SideChannel(self._nodes if self._simulated else side)  # a simulation has no threads
 
     @classmethod
     def from_config(
@@ -235,11 +248,23 @@ class AsyncClient:
         async with AsyncExitStack() as ends:  # each runs, even if the one before was cancelled
             ends.push_async_callback(self._hang_up)
             if self._loop is not None:
+                ends.push_async_callback(self._wait_for_releases)
                 ends.push_async_callback(self._completing.close)
                 ends.push_async_callback(self._locking.close)
 
+    async def _wait_for_releases(self) -> None:
+        until = self._time() + limits.RELEASE_WAIT_MS / 1000
+        while self._side_channel.is_busy and self._time() < until:  # noqa: ASYNC110 - other threads end them
+            await asyncio.sleep(RELEASED_POLL_S)
+
+    def _close_side_channel(self) -> None:
+        for link in self._side_links:
+            link.close()
+        self._side_runtime.close()
+
     async def _hang_up(self) -> None:
         self._closed = True
+        self._close_side_channel()
         if self._loop is None:
             return
         self._loop = None
@@ -385,17 +410,23 @@ class AsyncClient:
         reason: str = "",
         *,
         timeout: float = TIMEOUT_S,
+        cause: AbortCause | None = None,
+        branch: str | None = None,
+        code: str | None = None,
     ) -> Outcome:
         """Propose the outcome of a transaction that the caller coordinates. The first proposal counts.
 
         Returns the recorded outcome, which can differ from ``verdict``. ``branches``: those that must carry it out; report
-        them with ``complete``. ``reason``: of an abort. The call can be repeated with the same txid, also after InDoubt.
+        them with ``complete``. ``reason``, ``cause``, ``branch`` and ``code`` explain an abort, as in Outcome. The call can be
+        repeated with the same txid, also after InDoubt.
 
         Raises Unavailable or Overloaded if nothing was attempted within ``timeout`` seconds, and InDoubt if no node confirms
         the outcome within the client's ``grace`` after that. Raises LocalProtocolError if a COMMIT with other branches is
         recorded, or the txid is older than the horizon.
         """
-        return await self._rules_here().decide(txid, verdict, branches, reason, timeout, self.grace)
+        return await self._rules_here().decide(
+            txid, verdict, branches, reason, timeout, self.grace, cause, branch, code
+        )
 
     async def complete(
         self, txid: TxId | str, branches: Iterable[str] | None = None, *, timeout: float = TIMEOUT_S
@@ -406,7 +437,9 @@ class AsyncClient:
         """
         await self.ask(operations.COMPLETE, txid, branches, timeout=timeout)
 
-    def transaction(self, *, timeout: float = TIMEOUT_S, locks: Iterable[str] = ()) -> AsyncTransaction:
+    def transaction(
+        self, *, timeout: float = TIMEOUT_S, locks: Iterable[str] = (), wait: str = "decided"
+    ) -> AsyncTransaction:
         """A transaction over your database connections, and participants that you call.
 
             async with client.transaction(timeout=10) as tx:
@@ -418,11 +451,14 @@ class AsyncClient:
 
         ``locks``: names of up to 64 locks that the transaction holds until all databases have carried out the outcome. If one
         is not free in time, the block raises NotLocked or Deadlock before it begins.
+
+        ``wait``: "decided", or "completed" to end the block after every called participant has carried out the outcome, or
+        when ``timeout`` has passed.
         """
         warn_inside(self, "transaction")
         from raftcoord.client.transaction import AsyncTransaction
 
-        return AsyncTransaction(self, timeout, self._locking.of_transaction(locks))
+        return AsyncTransaction(self, timeout, self._locking.of_transaction(locks), wait)
 
     def snapshot(self, *, timeout: float = TIMEOUT_S, **connections: Any) -> AsyncSnapshot:
         """Read several databases at one moment: each transaction is visible in all of them or in none.
@@ -443,7 +479,9 @@ class AsyncClient:
         """Before when decisions may be lost, as far as nodes have told."""
         return max((link.lost_until_ms for link in self._links), default=0)
 
-    async def run(self, work: Work[_T], *, attempts: int = ATTEMPTS, timeout: float = TIMEOUT_S) -> _T:
+    async def run(
+        self, work: Work[_T], *, attempts: int = ATTEMPTS, timeout: float = TIMEOUT_S, wait: str = "decided"
+    ) -> _T:
         """Call ``work(tx)`` in a transaction, and again in a new one if nothing was committed. Returns the result of ``work``.
 
             async def buy(tx):
@@ -452,17 +490,19 @@ class AsyncClient:
 
             await client.run(buy, timeout=10)
 
-        It repeats after Aborted, Unavailable and Overloaded, and after a deadlock, serialization failure or lock timeout of a
-        database. If the outcome is in doubt, it asks for it first. It raises any other error, and the last one.
+        It retries after an abort whose ``cause`` is retryable, after Unavailable and Overloaded, and after a deadlock,
+        serialization failure or lock timeout of a database. If the outcome is in doubt, it asks for it first. It raises any
+        other error, and the last one.
 
-        Only work on enlisted connections is undone between attempts. ``attempts``: how many at most. ``timeout``: seconds of
-        each. The pauses grow from 50 ms to 2 s.
+        Work on enlisted connections and calls of participants are undone before the next attempt; other work is not.
+        ``attempts``: how many at most. ``timeout`` and ``wait``: as in ``transaction``, for each attempt. The pauses grow
+        from 50 ms to 2 s.
         """
         warn_inside(self, "run")
         self._bind(asyncio.get_running_loop())
         from raftcoord.client import repeating
 
-        return await repeating.run_async(self, work, attempts, timeout, self._rng)
+        return await repeating.run_async(self, work, attempts, timeout, self._rng, wait)
 
     async def admit(self, txid: TxId, timeout: float) -> str:
         """The cluster's id. Raises Unavailable, FutureTxid or ForgottenTxid if no transaction can begin under ``txid``."""
@@ -743,7 +783,7 @@ class AsyncClient:
         """
         made = fields.txid(txid)
         known = await self.ask(operations.RECORD_OUTCOME, made, verdict, branches, who, why, timeout=timeout)
-        return Answer(made, known.state, known.reason, known.term, known.index)
+        return as_answer(made, known)
 
     # -- locks ----------------------------------------------------------------------------------------------------
 

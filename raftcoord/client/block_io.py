@@ -20,10 +20,12 @@ from raftcoord import limits
 from raftcoord.api import fields
 from raftcoord.api.operations import A, Operation, R
 from raftcoord.client.runtime import OneProcess, run_now
+from raftcoord.client.side_channel import SideChannel
 from raftcoord.databases.patience import Patience, within_loop
 from raftcoord.databases.session import AsyncDriverSession, Base, DriverSession
 from raftcoord.databases.steps import BranchEnded, ConnectionLost, NotPossible, SqlError, Steps
 from raftcoord.env import monotonic
+from raftcoord.errors import AbortCause
 from raftcoord.events import Observers
 from raftcoord.types import Outcome, TxId, Verdict
 
@@ -44,6 +46,8 @@ class BlockIO(OneProcess, abc.ABC):
 
     time: Callable[[], float]
     """A monotonic clock (s)."""
+    side_channel: SideChannel
+    """For requests in the background."""
     answer_by = math.inf
     """Until when databases may answer, by ``time``."""
 
@@ -129,9 +133,9 @@ class BlockIO(OneProcess, abc.ABC):
 
     @abc.abstractmethod
     async def decide(
-        self, txid: TxId, verdict: Verdict, branches: tuple[str, ...], reason: str, seconds: float
+        self, txid: TxId, verdict: Verdict, branches: tuple[str, ...], reason: str, seconds: float, **why: Any
     ) -> Outcome:
-        """Propose an outcome; returns the recorded one. See AsyncClient.decide."""
+        """Propose an outcome; returns the recorded one. ``why``: ``cause``, ``branch`` and ``code``. See AsyncClient.decide."""
 
     @abc.abstractmethod
     async def ask(self, operation: Operation[R, A], *given: Any, seconds: float) -> A:
@@ -149,6 +153,8 @@ class BlockIO(OneProcess, abc.ABC):
 class BlockClient(Protocol):
     """The methods of a synchronous client that a block uses. The integration with SQLAlchemy has them too."""
 
+    _side_channel: SideChannel
+
     @property
     def resources(self) -> frozenset[str]:
         """The names that branches may have; none: any."""
@@ -165,7 +171,16 @@ class BlockClient(Protocol):
         """See AsyncClient.admit."""
 
     def decide(
-        self, txid: TxId, verdict: Verdict, branches: tuple[str, ...], reason: str, *, timeout: float
+        self,
+        txid: TxId,
+        verdict: Verdict,
+        branches: tuple[str, ...],
+        reason: str,
+        *,
+        timeout: float,
+        cause: AbortCause | None = None,
+        branch: str | None = None,
+        code: str | None = None,
     ) -> Outcome:
         """See AsyncClient.decide."""
 
@@ -184,6 +199,7 @@ class ThreadIO(BlockIO):
     def __init__(self, client: BlockClient, complete_later: Callable[[TxId, tuple[str, ...]], None]) -> None:
         super().__init__()
         self._client = client
+        self.side_channel = client._side_channel
         self._patience = Patience()
         self._complete_later = complete_later
 
@@ -235,9 +251,9 @@ class ThreadIO(BlockIO):
         return self._client.admit(txid, seconds)
 
     async def decide(
-        self, txid: TxId, verdict: Verdict, branches: tuple[str, ...], reason: str, seconds: float
+        self, txid: TxId, verdict: Verdict, branches: tuple[str, ...], reason: str, seconds: float, **why: Any
     ) -> Outcome:
-        return self._client.decide(txid, verdict, branches, reason, timeout=bounded(seconds))
+        return self._client.decide(txid, verdict, branches, reason, timeout=bounded(seconds), **why)
 
     async def ask(self, operation: Operation[R, A], *given: Any, seconds: float) -> A:
         return self._client.ask(operation, *given, timeout=bounded(seconds))
@@ -258,6 +274,7 @@ class LoopIO(BlockIO):
         self.time = loop.time
         self._call_later = loop.call_later
         self._client = client
+        self.side_channel = client._side_channel
         self._started: dict[Base, asyncio.Task[Any]] = {}
         self._hung_up: set[Base] = set()
         """Sessions whose connection was closed because the answer took too long, even if it has arrived since."""
@@ -311,9 +328,9 @@ class LoopIO(BlockIO):
         return await self._client.admit(txid, seconds)
 
     async def decide(
-        self, txid: TxId, verdict: Verdict, branches: tuple[str, ...], reason: str, seconds: float
+        self, txid: TxId, verdict: Verdict, branches: tuple[str, ...], reason: str, seconds: float, **why: Any
     ) -> Outcome:
-        return await self._client.decide(txid, verdict, branches, reason, timeout=bounded(seconds))
+        return await self._client.decide(txid, verdict, branches, reason, timeout=bounded(seconds), **why)
 
     async def ask(self, operation: Operation[R, A], *given: Any, seconds: float) -> A:
         return await self._client.ask(operation, *given, timeout=bounded(seconds))

@@ -7,11 +7,16 @@ even while the system looks up a host name.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from functools import partial
+from operator import call
+from queue import SimpleQueue
+from typing import Any, TypeVar, cast
 
 from raftcoord import limits
 from raftcoord.client.link import CONNECT_S_MAX, MUTE_S, ClusterIdentity, Follower, Link, NodeAddress
+from raftcoord.client.runtime import Planned, run_now
 from raftcoord.env import monotonic
 from raftcoord.errors import RaftcoordError
 from raftcoord.holding import holding
@@ -20,6 +25,8 @@ from raftcoord.rpc import shared
 from raftcoord.rpc.codes import SILENT
 from raftcoord.rpc.shared import SharedConnection
 from raftcoord.tls.keyring import Keyring
+
+_T = TypeVar("_T")
 
 
 class BlockingLink(Link):
@@ -125,3 +132,49 @@ def spawn(work: Callable[[], None], name: str) -> threading.Thread | None:
         work()
         return None
     return made
+
+
+class ThreadRuntime:
+    """See Runtime. Its coroutines block, and so end in their first step. ``busily``: see Client."""
+
+    def __init__(self, busily: Callable[[Callable[[], Any]], Any] = call) -> None:
+        self.time = monotonic
+        self._busily = busily
+        self._open = threading.Lock()  # held until ``close``; unlike an Event, a signal handler may release it
+        self._open.acquire()
+
+    def close(self) -> None:
+        """End all pauses, now and later."""
+        with suppress(RuntimeError):
+            self._open.release()
+
+    async def rest(self, seconds: float) -> None:
+        if self._open.acquire(timeout=seconds):
+            self.close()
+
+    def later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> Planned:
+        timer = threading.Timer(seconds, lambda: self._busily(lambda: run_now(work())))
+        timer.daemon = True
+        with suppress(RuntimeError):  # the interpreter ends and makes no more threads
+            timer.start()
+        return timer
+
+    async def together(self, each: Sequence[Coroutine[Any, Any, _T]], is_enough: Callable[[_T], bool]) -> list[_T]:
+        """Each runs in a thread. Those that are not waited for end at their own deadlines."""
+        ended: SimpleQueue[tuple[_T | None, BaseException | None]] = SimpleQueue()
+
+        def run(one: Coroutine[Any, Any, _T]) -> None:
+            try:
+                ended.put((self._busily(lambda: run_now(one)), None))
+            except BaseException as error:
+                ended.put((None, error))
+
+        for one in each:
+            spawn(partial(run, one), "raftcoord look")
+        found: list[_T] = []
+        while len(found) < len(each) and not (found and is_enough(found[-1])):
+            result, error = ended.get()
+            if error is not None:
+                raise error
+            found.append(cast("_T", result))
+        return found

@@ -22,19 +22,24 @@ Branches that have only read are not prepared. They stay open, with their locks 
 committed.
 
 After Ctrl-C or a cancellation nothing more is sent to any database: the connections are closed. The exception gets a note that
-says whether the transaction is committed.
+says whether the transaction is committed. Called participants and locks are then released in the background.
+
+From the first call or prepare until the end of the block, the nodes get heartbeats (side_channel.py). So the resolver aborts the
+transaction only if the program is dead or paused, or its timeout has passed.
 """
 
 from __future__ import annotations
 
 import contextlib
 import enum
+import logging
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from raftcoord import limits
-from raftcoord.api import operations
+from raftcoord.api import fields, operations
 from raftcoord.api.payloads import payload_with_token
+from raftcoord.client.abort_reason import AbortReason, explained
 from raftcoord.client.block_io import REFUSED, BlockIO
 from raftcoord.client.branches import (
     Enlisted,
@@ -47,8 +52,9 @@ from raftcoord.client.branches import (
     start_all,
     worth_asking,
 )
-from raftcoord.client.calling import Calls
+from raftcoord.client.calling import BACKGROUND_S, Calls
 from raftcoord.client.holding import HeldLocks, TransactionLocks, names_of
+from raftcoord.client.rules import Rules
 from raftcoord.databases.fences import moved, place_of, still_passed
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Marks
@@ -69,13 +75,13 @@ from raftcoord.errors import (
     AbortCause,
     Aborted,
     ConfigError,
-    Declined,
     ForgottenTxid,
     FutureTxid,
     InDoubt,
     LocalProtocolError,
     LockLost,
     Overloaded,
+    ParticipantUnavailable,
     RaftcoordError,
     Unavailable,
 )
@@ -93,6 +99,12 @@ REPORT_S: Final = 1.0
 
 RECORD_ABORT_S: Final = 1.0
 """How long a transaction that is already rolled back waits for the nodes to record that (s)."""
+
+_RELEASE_S: Final = limits.RELEASE_WAIT_MS / 1000
+
+_INTERRUPTED: Final = AbortReason("rolled back by the application: its commit did not finish", AbortCause.OTHER)
+
+_log: Final = logging.getLogger("raftcoord.client")
 
 _TAKEN_BACK: Final = (
     "its fence was taken back by a rollback inside the block, or was interrupted; pass it before any savepoint"
@@ -114,7 +126,7 @@ class Committing:
     """One transaction. ``timeout``: seconds from now.
 
     ``resources``: the names that branches may have; none: any. ``grace``: seconds after ``timeout`` in which a decided
-    transaction is still finished. ``locks``: held until the transaction is complete.
+    transaction is still finished. ``locks``: held until the transaction is complete. ``wait``: see Client.transaction.
     """
 
     def __init__(
@@ -126,7 +138,9 @@ class Committing:
         grace: float = _GRACE_S,
         events: Observers | None = None,
         locks: TransactionLocks | None = None,
+        wait: str = fields.DECIDED,
     ) -> None:
+        self._waits_for_all = fields.WAIT.give(wait) == fields.COMPLETED
         self.outcome: Outcome | None = None
         """The recorded outcome, once it is known."""
         self.is_over = False
@@ -140,6 +154,8 @@ class Committing:
         io.answer_by = self._deadline + grace
         self._stage = CommitStage.OPEN
         self._was_read = False
+        self._was_refused = False
+        """The program got an error with the txid. If it continues, that counts as reading the txid."""
         self._is_local = False
         """One database commits it by itself, without the nodes."""
         self._cluster = ""
@@ -147,7 +163,11 @@ class Committing:
         self._branches: list[Enlisted] = []
         self._readers: list[Enlisted] = []
         """The branches that were found to have only read."""
-        self._calls = Calls(txid)
+        self._calls = Calls(io, txid)
+        self._why = _INTERRUPTED
+        """What to record if it is aborted."""
+        self._left_to_resolver: tuple[str, ...] = ()
+        """The databases that this program could not commit after the decision."""
         self.savepoints = Savepoints(io, self._branches, self._calls)
         self._fences: dict[Enlisted, dict[str, int]] = {}
         """The fences that it has passed or was about to pass: the token of each lock, by branch."""
@@ -186,16 +206,19 @@ class Committing:
             await self.locks.take(self._io, self._txid, self.left)
         except GeneratorExit:
             raise
-        except BaseException:
+        except BaseException as error:
             self.is_over = True
-            await self._free_locks(self.locks)
+            self._why = explained(error)
+            try:
+                await self._free_locks(self.locks)
+            finally:
+                self._release_later()
             raise
 
     async def _free_locks(self, locks: TransactionLocks) -> None:
         """Record an abort, which releases the locks at once. Otherwise the nodes do that when the timeout has passed."""
-        reason = "it was given up by its program"
         try:
-            self.outcome = await self._io.decide(self._txid, Verdict.ABORT, (), reason, RECORD_ABORT_S)
+            await self._propose_abort()
         except GeneratorExit:
             raise
         except BaseException as error:
@@ -230,14 +253,19 @@ class Committing:
         return name
 
     def _check_room(self) -> None:
-        if len(self._branches) + len(self._calls.names) >= limits.BRANCHES_MAX:
+        if len(self._branches) + len(self._calls.called) >= limits.BRANCHES_MAX:
             raise LocalProtocolError(f"at most {limits.BRANCHES_MAX} branches are allowed in one transaction")
 
     async def enlist(self, session: Base) -> None:
         """Begin a branch on the connection of ``session``, and verify that it leads to the database of that name."""
         await self._io.check_fit(session)
         if not self._cluster:
-            self._cluster = await self._io.admit(self._txid, self.left())
+            try:
+                self._cluster = await self._io.admit(self._txid, self.left())
+            except (Unavailable, ForgottenTxid):
+                self._was_refused = True
+                raise
+            self._was_read |= self._was_refused
             if session.is_closed():  # it was lost while the nodes were asked
                 session.check_fit()
         try:
@@ -312,7 +340,8 @@ class Committing:
         self._was_read = True  # the participant asks the nodes for the outcome, so it has to be recorded
         if self.locks is not None:
             payload = payload_with_token(payload, self.locks.token)
-        return await self._calls.call(self._io, participant, payload, timeout, self.left())
+        self._io.side_channel.start_heartbeats(self._txid, self.left())
+        return await self._calls.call(participant, payload, timeout, self.left())
 
     def mark_calls(self) -> Callable[[], None]:
         """A function that takes back the calls made from here on, for the savepoints of an integration."""
@@ -387,23 +416,34 @@ class Committing:
 
     async def abandon(self, because: BaseException | None = None) -> None:
         """The block ended with an exception: roll back."""
+        self._why = explained(because)
+        if because is not None and not isinstance(because, Exception):  # after Ctrl-C or a cancellation, do not wait
+            self._waits_for_all = False
         await self._end(self._abandon(because))
 
     async def _end(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run ``work``, then close the connections that are still open and release the locks."""
-        self.is_over = True
+        """Run ``work``, then close the connections that are still open, and release the locks and the participants."""
+        self.is_over = self._calls.is_closed = True
         try:
             try:
-                await work
+                try:
+                    await work
+                finally:
+                    self._io.side_channel.stop_heartbeats(self._txid)
             except GeneratorExit:
                 raise
-            except BaseException:
+            except BaseException as error:
                 await self._let_go()
+                if isinstance(error, RaftcoordError):
+                    await self._release()
                 raise
             await self._let_go()
+            await self._release()
         except (GeneratorExit, RaftcoordError):
             raise
         except BaseException as error:
+            self._io.side_channel.stop_heartbeats(self._txid)  # again, in case Ctrl-C has interrupted that
+            self._release_later()
             branch = next((each.gid.branch for each in self._writers()), "")
             error.add_note(f"{self._name()}: {self._stage.value.format(branch=branch)}")
             raise
@@ -440,6 +480,7 @@ class Committing:
         if failure := self.savepoints.failure():
             await self._give_up(*failure)
         if failed := self._calls.failure():
+            self._why = explained(failed)
             await self._abandon()
             raise failed
         await self._check_fences()
@@ -457,14 +498,20 @@ class Committing:
         The abort is recorded if a participant waits for it, or if the program has read the txid and may resolve it.
         """
         await self._roll_back_all()
-        if self._calls or (self._was_read and not isinstance(because, Unavailable)):
-            await self._record_abort(str(because) if isinstance(because, Declined) else "its program gave it up")
+        if self._calls.unfinished() or (self._was_read and not _is_outage(because)):
+            await self._record_abort()
 
-    async def _record_abort(self, reason: str) -> None:
-        """If this fails, the next one who resolves the transaction records the abort. Participants hold their rows until then."""
-        reason = reason[: limits.REASON_LENGTH_MAX]
+    async def _record_abort(self) -> None:
+        """If this fails, the next one who resolves the transaction records the abort."""
         with contextlib.suppress(RaftcoordError):
-            self.outcome = await self._io.decide(self._txid, Verdict.ABORT, self._calls.names, reason, RECORD_ABORT_S)
+            await self._propose_abort()
+
+    async def _propose_abort(self) -> None:
+        reason, cause, branch, code = self._why
+        outcome = self.outcome = await self._io.decide(
+            self._txid, Verdict.ABORT, self._calls.names, reason, RECORD_ABORT_S, cause=cause, branch=branch, code=code
+        )
+        self._calls.are_named = outcome.reason == reason  # otherwise another ABORT came first
 
     def _writers(self) -> list[Enlisted]:
         """The branches that take part in the decision."""
@@ -516,11 +563,12 @@ class Committing:
             ) from None
         except REFUSED as error:
             await self._roll_back_all()
-            raise self._reason(error, branch) from None
+            raise self._reason(error, branch) from error.__cause__
         self._stage = CommitStage.COMMITTED_ALONE
         await self._clean(branch)
 
     async def _prepare_all(self) -> None:
+        self._io.side_channel.start_heartbeats(self._txid, self.left())
         for branch in self._writers():
             branch.touched = True
         await self._ask_all(self._writers(), self._prepare)
@@ -555,11 +603,13 @@ class Committing:
             self._stage = CommitStage.OPEN
             await self._roll_back_all()
             why = f"no node took the decision, and it was rolled back: {error}"
+            self._why = AbortReason(why, AbortCause.UNAVAILABLE)
             raise self.aborted(why, cause=AbortCause.UNAVAILABLE) from None
         except InDoubt:
             raise
         except RaftcoordError as error:
             raise InDoubt(self._txid, str(error)) from None
+        self._calls.are_named = outcome.committed
         self._stage = CommitStage.COMMITTED if outcome.committed else CommitStage.ABORTED
         if self._events.transactions_wanted:
             self._events.tell(Decided(self._txid, State.COMMITTED if outcome.committed else State.ABORTED))
@@ -572,6 +622,8 @@ class Committing:
         writers = self._writers()
         await start_all(self._io, writers, self._commit_prepared)
         done = tuple([branch.gid.branch for branch in files_first(writers) if await self._commit_one(branch)])
+        if len(done) < len(writers):
+            self._left_to_resolver = tuple(each.gid.branch for each in writers if each.gid.branch not in done)
         if done:
             await self._report(done)
 
@@ -612,10 +664,11 @@ class Committing:
         left_over = any(branch.prepared for branch in self._branches)
         if failed is not None and isinstance(error, ConnectionLost):
             await self._close(failed)
+        self._why = explained(self._reason(error, failed))
         await self._roll_back_all()
         if left_over or self._was_read:
-            await self._record_abort(str(error))
-        raise self._reason(error, failed) from None
+            await self._record_abort()
+        raise self._reason(error, failed) from error.__cause__
 
     async def _roll_back_all(self) -> None:
         for branch in self._branches:
@@ -636,6 +689,67 @@ class Committing:
     async def _close(self, branch: Enlisted) -> None:
         await self._io.close(branch.session)
         branch.ended = True
+
+    # -- releasing participants and locks -----------------------------------------------------------------------------
+
+    async def _release(self) -> None:
+        """Have the participants released that no decision names. With ``wait="completed"``, wait for every branch."""
+        if not (self._calls.called or self.locks is not None or self._left_to_resolver):
+            return
+        if self.outcome is not None and self._waits_for_all:
+            await self._wait_until_complete()
+        elif self.outcome is not None and (names := self._calls.unknown_to_nodes()):
+            with contextlib.suppress(RaftcoordError):
+                await self._calls.finish(names, _RELEASE_S)
+        self._release_later()
+
+    async def _wait_until_complete(self) -> None:
+        with contextlib.suppress(RaftcoordError):
+            if names := self._calls.unfinished():
+                await self._calls.finish(names, max(self.left(), _RELEASE_S))
+        # The ledger shows the rest: databases that the resolver finishes, and all branches at a node of an earlier release.
+        waiting = {*self._left_to_resolver, *self._calls.unfinished()}
+        while waiting and self.left() > 0:
+            with contextlib.suppress(RaftcoordError):
+                row = await self._io.ask(operations.SHOW, self._txid, seconds=self.left())
+                if row is not None:
+                    waiting.intersection_update(row["outstanding"])
+            await self._io.rest(_LOOK_S_MAX if waiting else 0)
+        if waiting:
+            _log.warning(
+                "transaction %s is decided, but %s had not carried out the outcome at its timeout; see raftcoord txn why %s",
+                self._txid,
+                ", ".join(sorted(waiting)),
+                self._txid,
+            )
+
+    async def wait_until_released(self) -> bool:
+        """After an abort: whether the called participants release their reservations within the timeout."""
+        try:
+            if names := self._calls.unfinished():
+                await self._calls.finish(names, self.timeout)
+        except LocalProtocolError:  # a node of an earlier release cannot tell
+            pass
+        except RaftcoordError:
+            return False
+        return True
+
+    def _release_later(self) -> None:
+        """Release in the background what the end of the block could not. A COMMIT that was proposed before still wins."""
+        txid, names, (reason, cause, branch, code) = self._txid, self._calls.names, self._why
+        left = self._calls.unknown_to_nodes()
+        holds_locks = self.locks is not None and self._stage is not CommitStage.PROPOSED
+        must_abort = self.outcome is None and bool(left or holds_locks)
+
+        async def release(rules: Rules) -> None:
+            if must_abort:
+                with contextlib.suppress(ForgottenTxid):
+                    await rules.decide(txid, Verdict.ABORT, names, reason, BACKGROUND_S, 0.0, cause, branch, code)
+            if left:
+                await rules.ask(operations.FINISH, (txid, left), BACKGROUND_S)
+
+        if must_abort or left:
+            self._io.side_channel.send(release)
 
     # -- texts --------------------------------------------------------------------------------------------------------
 
@@ -660,6 +774,11 @@ class Committing:
                 f"{error}. Nothing was committed; try the transaction again", name, AbortCause.NOT_CONNECTED
             )
         return self.aborted(str(error), name, error.cause if isinstance(error, NotPossible) else AbortCause.OTHER)
+
+
+def _is_outage(error: BaseException | None) -> bool:
+    """Whether the nodes may be down, so that an attempt to record the abort would only cost time."""
+    return isinstance(error, Unavailable) and not isinstance(error, ParticipantUnavailable)
 
 
 def _can_commit_alone(writers: list[Enlisted]) -> bool:

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from raftcoord import limits
 from raftcoord.api import leading
 from raftcoord.api.operations import NODE
-from raftcoord.core.tables.version import OLDEST
+from raftcoord.core.tables.version import NEWEST, OLDEST
 from raftcoord.errors import ConfigError
 from raftcoord.foreign import shown
 from raftcoord.limits import ClockBounds
@@ -137,7 +137,12 @@ class Link(ABC):
 
     def introduction(self, client_name: str) -> dict[str, Any]:
         """The details in the hello of a client."""
-        said = {"name": client_name, "cluster": self._cluster.id, leading.FOLLOWS: self._follower is not None}
+        said = {
+            "name": client_name,
+            "cluster": self._cluster.id,
+            leading.FOLLOWS: self._follower is not None,
+            "newest_version": NEWEST,
+        }
         return said if self._keyring is None else said | self._keyring.introduction
 
     def greeted(self, conn: Any, hello: dict[str, Any], now: float) -> None:

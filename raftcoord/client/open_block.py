@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar, Token
 from typing import TYPE_CHECKING, Any, Final
@@ -38,6 +39,10 @@ class TransactionBlock:
     def outcome(self) -> Outcome | None:
         """The outcome that the ledger has recorded. None: it has recorded none, or the block has not ended."""
         return self._committing.outcome
+
+    def mark_calls(self) -> Callable[[], None]:
+        """For integrations that undo their own savepoints: returns a function that takes back the calls made from here on."""
+        return self._committing.mark_calls()
 
     def _enter(self) -> None:
         if self._entered:

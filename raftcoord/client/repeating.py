@@ -2,11 +2,15 @@
 
 The end of the transaction decides whether the function is repeated:
 
-    aborted, unavailable, overloaded     repeat after a pause
+    aborted or declined                  repeat after a pause, if the cause is retryable
+    unavailable, overloaded              repeat after a pause
     a transient error of a database      repeat after a pause; everything is rolled back by then (databases/failures.py)
     in doubt                             resolve the transaction. Committed: return. Aborted: repeat. Unknown: raise InDoubt
     the function took too long           raise: it would take as long again
     any other exception                  raise
+
+The next attempt starts when the called participants have released the reservations of the last one. Otherwise it could be refused
+because of these. A wait that reaches the timeout counts as an attempt.
 
 Only an InDoubt of this transaction is resolved. The function may also raise one of another transaction.
 """
@@ -19,10 +23,11 @@ import random
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack, contextmanager
 from functools import partial, wraps
-from inspect import iscoroutine, isgenerator
+from inspect import isasyncgen, isawaitable, isgenerator
 from time import sleep
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, overload
 
+from raftcoord.api.fields import DECIDED
 from raftcoord.client.committing import Committing
 from raftcoord.client.deadlines import ATTEMPTS, TIMEOUT_S
 from raftcoord.client.transaction import AsyncTransaction, Transaction
@@ -30,6 +35,7 @@ from raftcoord.databases.failures import transient_cause
 from raftcoord.errors import (
     AbortCause,
     Aborted,
+    Declined,
     InDoubt,
     LocalProtocolError,
     NotYet,
@@ -38,6 +44,7 @@ from raftcoord.errors import (
     Unavailable,
 )
 from raftcoord.types import Answer, State
+from raftcoord.user_code import await_result, call_blocking, check_signature, name_of
 
 if TYPE_CHECKING:
     from raftcoord.client.asynchronous import AsyncClient
@@ -75,6 +82,13 @@ class Attempts:
             0.5 + self._rng.random() / 2
         )  # jitter, so that many programs do not retry at the same moment
 
+    async def pause_when_released(self, error: Exception, attempt: Committing) -> float | None:
+        """The same, after the participants of ``attempt`` have released their reservations."""
+        pause_s = self.pause_after(error)
+        while pause_s is not None and not await attempt.wait_until_released():
+            pause_s = self.pause_after(error)
+        return pause_s
+
 
 class TookTooLong(Aborted):
     """The function returned after the timeout of its transaction."""
@@ -92,15 +106,17 @@ def check_in_time(committing: Committing) -> None:
 def _may_pass(error: Exception) -> bool:
     if isinstance(error, TookTooLong):
         return False
+    if isinstance(error, (Aborted, Declined)):
+        return error.cause.retryable
     if isinstance(error, RaftcoordError):
-        return isinstance(error, (Aborted, Unavailable, Overloaded)) and not isinstance(error, NotYet)
+        return isinstance(error, (Unavailable, Overloaded)) and not isinstance(error, NotYet)
     return transient_cause(error) is not None
 
 
 def check_committed(doubt: InDoubt, answer: Answer) -> None:
     """Return if the transaction is committed. Raises Aborted, or ``doubt`` if the outcome is still unknown."""
     if answer.state is State.ABORTED:
-        raise Aborted(doubt.txid, answer.reason) from None
+        raise Aborted(doubt.txid, answer.reason, answer.branch, answer.cause or AbortCause.OTHER, answer.code) from None
     if answer.state is not State.COMMITTED:
         raise doubt
 
@@ -117,8 +133,8 @@ def giving_back(branch: str) -> Iterator[None]:
 class Attempt(Transaction):
     """The transaction that ``Client.run`` gives to the function: one attempt."""
 
-    def __init__(self, client: Client, timeout: float) -> None:
-        super().__init__(client, timeout, client._complete_later)
+    def __init__(self, client: Client, timeout: float, wait: str = DECIDED) -> None:
+        super().__init__(client, timeout, client._complete_later, wait=wait)
         self._resolve = partial(client.resolve, timeout=timeout)
         self._borrowed = ExitStack()
 
@@ -126,6 +142,11 @@ class Attempt(Transaction):
         """Take a connection from ``source``, such as ``pool.connection()``, and enlist it. It goes back when the transaction has
         ended.
         """
+        if not isinstance(source, AbstractContextManager):
+            raise LocalProtocolError(
+                f"{type(source).__name__} is not a context manager: pass pool.connection(), enlist a connection with "
+                "tx.enlist, or use AsyncClient for an asynchronous pool"
+            )
         connection = source.__enter__()
 
         def give_back(*error: Any) -> None:
@@ -142,7 +163,7 @@ class Attempt(Transaction):
         has_returned = False
         try:
             with self._borrowed, self:
-                result = _carried_out(work(self))
+                result = _carried_out(call_blocking(work, self, advice="use AsyncClient"))
                 check_in_time(self._committing)
                 has_returned = True
         except InDoubt as doubt:
@@ -160,11 +181,8 @@ class Attempt(Transaction):
 
 
 def _carried_out(result: _T) -> _T:
-    """``result``. Raises LocalProtocolError if it is a coroutine or a generator, because then the function has not run."""
-    if iscoroutine(result):
-        result.close()
-        raise LocalProtocolError("the function is asynchronous, and this client would not await it; use AsyncClient")
-    if isgenerator(result):
+    """``result``. Raises LocalProtocolError if it is a generator, because then the work has not run."""
+    if isgenerator(result) or isasyncgen(result):
         raise LocalProtocolError(
             "the function returns a generator, which would run after the transaction; return a list"
         )
@@ -174,15 +192,18 @@ def _carried_out(result: _T) -> _T:
 Work = Callable[[Attempt], _T]
 
 
-def run(client: Client, work: Work[_T], attempts: int, timeout: float, rng: random.Random) -> _T:
+def run(client: Client, work: Work[_T], attempts: int, timeout: float, rng: random.Random, wait: str = DECIDED) -> _T:
     """See AsyncClient.run."""
+    check_signature(work, ["tx"])
     tried = Attempts(attempts, rng)
     while True:
-        attempt = Attempt(client, timeout)
+        attempt = Attempt(client, timeout, wait)
         try:
             return attempt.carry_out(work)
         except Exception as error:
-            pause_s = tried.pause_after(error)
+            if attempt._io.is_child():
+                raise
+            pause_s = attempt._io.drive(tried.pause_when_released(error, attempt._committing))
             if pause_s is None:
                 raise
         sleep(pause_s)
@@ -194,13 +215,18 @@ def run(client: Client, work: Work[_T], attempts: int, timeout: float, rng: rand
 class AsyncAttempt(AsyncTransaction):
     """The transaction that ``AsyncClient.run`` gives to the function: one attempt."""
 
-    def __init__(self, client: AsyncClient, timeout: float) -> None:
-        super().__init__(client, timeout)
+    def __init__(self, client: AsyncClient, timeout: float, wait: str = DECIDED) -> None:
+        super().__init__(client, timeout, wait=wait)
         self._resolve = partial(client.resolve, timeout=timeout)
         self._borrowed = AsyncExitStack()
 
     async def borrow(self, source: AbstractAsyncContextManager[_T], branch: str) -> _T:
         """See Attempt.borrow. Here ``source`` is asynchronous, such as ``pool.acquire()``."""
+        if not isinstance(source, AbstractAsyncContextManager):
+            raise LocalProtocolError(
+                f"{type(source).__name__} is not an asynchronous context manager: pass pool.acquire() or pool.connection(), "
+                "enlist a connection with tx.enlist, or use Client for a synchronous pool"
+            )
         connection = await source.__aenter__()
 
         async def give_back(*error: Any) -> None:
@@ -217,7 +243,7 @@ class AsyncAttempt(AsyncTransaction):
         has_returned = False
         try:
             async with self._borrowed, self:
-                result = await work(self)
+                result: _T = _carried_out(await await_result(_started, work, self))
                 check_in_time(self._committing)
                 has_returned = True
         except InDoubt as doubt:
@@ -233,18 +259,29 @@ class AsyncAttempt(AsyncTransaction):
             raise doubt from None
 
 
+def _started(work: Callable[[AsyncAttempt], Awaitable[_T]], attempt: AsyncAttempt) -> Awaitable[_T]:
+    """The awaitable of ``work``. A plain function cannot have awaited ``tx.enlist`` or ``tx.call``, so it must not commit."""
+    result = _carried_out(work(attempt))
+    if not isawaitable(result):
+        raise LocalProtocolError(f"{name_of(work)} is not asynchronous; write it with `async def`, or use Client")
+    return result
+
+
 AsyncWork = Callable[[AsyncAttempt], Awaitable[_T]]
 
 
-async def run_async(client: AsyncClient, work: AsyncWork[_T], attempts: int, timeout: float, rng: random.Random) -> _T:
+async def run_async(
+    client: AsyncClient, work: AsyncWork[_T], attempts: int, timeout: float, rng: random.Random, wait: str = DECIDED
+) -> _T:
     """See AsyncClient.run."""
+    check_signature(work, ["tx"])
     tried = Attempts(attempts, rng)
     while True:
-        attempt = AsyncAttempt(client, timeout)
+        attempt = AsyncAttempt(client, timeout, wait)
         try:
             return await attempt.carry_out(work)
         except Exception as error:
-            pause_s = tried.pause_after(error)
+            pause_s = await tried.pause_when_released(error, attempt._committing)
             if pause_s is None:
                 raise
         await asyncio.sleep(pause_s)
@@ -278,11 +315,16 @@ def transactional(work: Callable[Concatenate[Attempt, _P], _T], /) -> Callable[C
 
 
 @overload
-def transactional(*, attempts: int = ATTEMPTS, timeout: float = TIMEOUT_S) -> Transactional: ...
+def transactional(*, attempts: int = ATTEMPTS, timeout: float = TIMEOUT_S, wait: str = DECIDED) -> Transactional: ...
 
 
 def transactional(
-    work: Callable[..., Any] | None = None, /, *, attempts: int = ATTEMPTS, timeout: float = TIMEOUT_S
+    work: Callable[..., Any] | None = None,
+    /,
+    *,
+    attempts: int = ATTEMPTS,
+    timeout: float = TIMEOUT_S,
+    wait: str = DECIDED,
 ) -> Any:
     """Run a function in a transaction, and again if nothing was committed and another attempt can succeed.
 
@@ -293,13 +335,13 @@ def transactional(
         buy(client, "tea")
 
     The caller passes a Client, and the function receives the transaction in its place. A coroutine function takes an AsyncClient
-    and is awaited. With options: ``@transactional(attempts=3)``; ``attempts`` and ``timeout`` are those of AsyncClient.run.
+    and is awaited. With options: ``@transactional(attempts=3)``; they are those of AsyncClient.run.
     """
 
     def decorate(work: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(work)
         def begin(client: Any, /, *args: Any, **kwargs: Any) -> Any:
-            return client.run(lambda tx: work(tx, *args, **kwargs), attempts=attempts, timeout=timeout)
+            return client.run(lambda tx: work(tx, *args, **kwargs), attempts=attempts, timeout=timeout, wait=wait)
 
         return begin
 

@@ -21,13 +21,12 @@ import itertools
 from typing import Any, Final, Generic
 
 from raftcoord import limits
-from raftcoord.abort_reasons import LOST_REASON
 from raftcoord.api.answers import UnreadableAnswer
 from raftcoord.api.fields import milliseconds
 from raftcoord.api.operations import DECIDE, A, Operation, R
 from raftcoord.client.link import MUTE_S, Link
 from raftcoord.client.nodes import Nodes
-from raftcoord.core.tables.version import DIGESTS
+from raftcoord.core.tables.version import CAUSES, DIGESTS
 from raftcoord.errors import InDoubt, NotYet, Overloaded, RaftcoordError, Unavailable
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import SILENT, RpcError
@@ -75,6 +74,8 @@ class Call(Generic[A]):
                     "release on every node, and then run `raftcoord upgrade`"
                 )
             params = params[: self._digest_at]
+        if version < CAUSES and self.operation is DECIDE:
+            params = params[: at + 1]
         if at < 0:
             return params
         return (*params[:at], milliseconds(duration_s), *params[at + 1 :])
@@ -109,8 +110,9 @@ def said(failure: RpcError) -> str:
 class FateUnknown(RaftcoordError):
     """A request that must not be repeated may have been carried out. ``link``: the node that received it."""
 
-    def __init__(self, link: Link, why: str) -> None:
-        super().__init__(why)
+    def __init__(self, link: Link, failure: RpcError) -> None:
+        super().__init__(said(failure))
+        self.failure = failure
         self.link = link
 
 
@@ -220,8 +222,8 @@ class Tries:
         if failure is SILENT:
             link.suspect(self._time(), failure.message)
         if not self._call.operation.repeatable:
-            raise FateUnknown(link, said(failure))
-        if said(failure) == LOST_REASON:  # no other node has more information
+            raise FateUnknown(link, failure)
+        if codes.is_decision_lost(failure):  # no other node has more information
             raise codes.to_error(failure)
         if self._call.txid is not None:
             self.touched(link, said(failure))

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from raftcoord import limits, telemetry
-from raftcoord.abort_reasons import LOST_REASON
+from raftcoord.abort_reasons import LOST_CODE, cause_of
 from raftcoord.api import fields, operations
 from raftcoord.api.operations import A, Operation, R
 from raftcoord.client import admission, retry
@@ -19,7 +19,18 @@ from raftcoord.client.holding import SubmittedLocks
 from raftcoord.client.link import Link
 from raftcoord.client.nodes import Nodes
 from raftcoord.client.retry import Call, FateUnknown, Tries, share_of
-from raftcoord.errors import ForgottenTxid, InDoubt, LocalProtocolError, Overloaded, TxidUsed, Unavailable
+from raftcoord.errors import (
+    AbortCause,
+    DecisionLost,
+    ForgottenTxid,
+    InDoubt,
+    LocalProtocolError,
+    Overloaded,
+    TxidUsed,
+    Unavailable,
+    VoteMissing,
+)
+from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import Answer, Outcome, Payload, State, TxId, TxnStatus, Verdict
 
@@ -72,11 +83,13 @@ class Rules:
                 except TxidUsed:
                     known = await self._submitted_before(operation, request, deadline + grace)
             except FateUnknown as lost:
-                if txid is None and str(lost) == LOST_REASON:  # it is new, so no decision for it can be lost
+                if txid is None and codes.is_decision_lost(
+                    lost.failure
+                ):  # it is new, so no decision for it can be lost
                     raise Unavailable(RECOVERED) from None
                 return await self._settle(made, request.digest, lost, deadline + grace)
             if known.state is State.FORGOTTEN:  # from a node of an earlier release: it may have been committed before
-                raise InDoubt(made, _why_unknown(known))
+                raise _unknown(made, known)
             return _outcome(made, known)
 
     async def _submitted_before(self, operation: Operation[Any, TxnStatus], request: Any, until: float) -> TxnStatus:
@@ -104,13 +117,13 @@ class Rules:
 
     async def status(self, txid: TxId | str, timeout: float) -> Answer:
         made = fields.txid(txid)
-        return _as_answer(made, await self.ask(operations.STATUS, (made,), timeout))
+        return as_answer(made, await self.ask(operations.STATUS, (made,), timeout))
 
     async def resolve(self, txid: TxId | str, branch: str | None, timeout: float) -> Answer:
         made = fields.txid(txid)
         if branch is None:
-            return _as_answer(made, await self.ask(operations.RESOLVE, (made,), timeout))
-        return _as_answer(made, await self.ask(operations.RESOLVE_BRANCH, (made, branch), timeout))
+            return as_answer(made, await self.ask(operations.RESOLVE, (made,), timeout))
+        return as_answer(made, await self.ask(operations.RESOLVE_BRANCH, (made, branch), timeout))
 
     async def outcome(self, txid: TxId | str, timeout: float) -> Answer:
         made, deadline = fields.txid(txid), self._nodes.runtime.time() + fields.seconds(timeout)
@@ -125,23 +138,37 @@ class Rules:
                 if known is None:
                     raise
                 break  # it was undecided in the last answer
-        return _as_answer(made, known)
+        return as_answer(made, known)
 
     async def decide(
-        self, txid: TxId | str, verdict: Verdict, branches: Iterable[str], reason: str, timeout: float, grace: float
+        self,
+        txid: TxId | str,
+        verdict: Verdict,
+        branches: Iterable[str],
+        reason: str,
+        timeout: float,
+        grace: float,
+        cause: AbortCause | None = None,
+        branch: str | None = None,
+        code: str | None = None,
     ) -> Outcome:
         if verdict is Verdict.ABORT:
             reason = "the caller decided so" if reason == "" else reason
         elif reason and verdict is Verdict.COMMIT:
             raise LocalProtocolError(f"a commit has no reason, and {str(reason)[:60]!r} was given; leave it out")
         seconds = fields.seconds(timeout)
-        request = operations.DECIDE.given(txid, verdict, branches, reason, fields.milliseconds(seconds))
+        why = (cause, branch, code) if cause or branch or code else ()
+        request = operations.DECIDE.given(txid, verdict, branches, reason, fields.milliseconds(seconds), *why)
         deadline = self._nodes.runtime.time() + seconds
         with telemetry.asking("decide", request.txid):
             return _outcome(request.txid, await self._answer(operations.DECIDE, request, deadline, grace))
 
     async def admit(self, txid: TxId, timeout: float) -> str:
-        return await admission.admit(self._nodes, txid, timeout)
+        try:
+            return await admission.admit(self._nodes, txid, timeout)
+        except (Unavailable, ForgottenTxid) as error:
+            error.txid = txid
+            raise
 
     async def pause_commits(self, reader: str, branches: tuple[str, ...]) -> None:
         """Ask every connected node, because any of them may receive a decision. All readers ask in the same order.
@@ -178,8 +205,10 @@ class Rules:
         try:
             return await self._answer(operation, request, self._nodes.runtime.time() + seconds)
         except FateUnknown as lost:
+            if lost.failure is codes.SILENT:  # the caller may repeat it, and should reach another node
+                self._nodes.deal(self._nodes.runtime.time())
             if operation.settles:
-                raise InDoubt(request.txid, str(lost)) from None
+                raise _in_doubt(request, lost) from None
             raise Unavailable(
                 f"whether it was done is not known: {lost.link} was asked ({lost}); look, and ask again only if it was not"
             ) from None
@@ -202,17 +231,21 @@ class Rules:
         now = nodes.runtime.time()
         link = nodes.deal(now) if nodes.is_dealing else nodes.in_use
         conn = link.ready
-        if conn is None:
-            return call.read(await self._persist(Tries(call, nodes, deadline, grace)))
-        share = share_of(call, deadline - now, len(nodes.links))
-        reply = await link.put(
-            conn, operation.method, call.params(share, link.version), now + share + retry.PATIENCE_S, call.mute_s
-        )
-        if type(reply) is not RpcError:
-            return call.read(reply)
-        tries = Tries(call, nodes, deadline, grace, last=link)
-        tries.judge(link, reply)
-        return call.read(await self._persist(tries))
+        try:
+            if conn is None:
+                return call.read(await self._persist(Tries(call, nodes, deadline, grace)))
+            share = share_of(call, deadline - now, len(nodes.links))
+            reply = await link.put(
+                conn, operation.method, call.params(share, link.version), now + share + retry.PATIENCE_S, call.mute_s
+            )
+            if type(reply) is not RpcError:
+                return call.read(reply)
+            tries = Tries(call, nodes, deadline, grace, last=link)
+            tries.judge(link, reply)
+            return call.read(await self._persist(tries))
+        except (Unavailable, ForgottenTxid) as error:
+            error.txid = getattr(request, "txid", None)
+            raise
 
     async def _persist(self, tries: Tries) -> Any:
         try:
@@ -232,20 +265,33 @@ class Rules:
         tries.touched(lost.link, str(lost))
         known = call.read(await self._persist(tries))
         if known.state is State.FORGOTTEN:
-            raise InDoubt(txid, _why_unknown(known))
+            raise _unknown(txid, known)
         found = _outcome(txid, known)
         if found.committed:
             return found
         why = f"resolved after {lost.link} was lost ({lost}): {found.reason}"
-        return Outcome(txid, False, why[: limits.REASON_LENGTH_MAX], found.term, found.index, found.branch)
+        return replace(found, reason=why[: limits.REASON_LENGTH_MAX])
 
 
-def _why_unknown(known: TxnStatus) -> str:
-    return known.reason if known.reason == LOST_REASON else _OLDER
+def _in_doubt(request: Any, lost: FateUnknown) -> InDoubt:
+    """The error for a request that may have been carried out. VoteMissing: the node has answered a call, without a vote."""
+    reported = codes.to_error(lost.failure)
+    if not isinstance(reported, InDoubt):
+        return InDoubt(request.txid, str(lost))
+    if type(reported) is InDoubt and isinstance(request, operations.ToCall):  # an earlier release sends only the text
+        return VoteMissing(request.txid, reported.why, cause_of(reported.why, request.participant))
+    return reported
 
 
-def _as_answer(txid: TxId, known: TxnStatus) -> Answer:
-    return Answer(txid, known.state, known.reason, known.term, known.index)
+def _unknown(txid: TxId, forgotten: TxnStatus) -> InDoubt:
+    return DecisionLost(txid, forgotten.reason) if forgotten.code == LOST_CODE else InDoubt(txid, _OLDER)
+
+
+def as_answer(txid: TxId, known: TxnStatus) -> Answer:
+    """The status of ``txid`` as a program gets it."""
+    return Answer(
+        txid, known.state, known.reason, known.term, known.index, known.branch or None, known.cause, known.code
+    )
 
 
 def _outcome(txid: TxId, known: TxnStatus) -> Outcome:
@@ -253,6 +299,16 @@ def _outcome(txid: TxId, known: TxnStatus) -> Outcome:
     if known.state is State.FORGOTTEN:
         raise ForgottenTxid(
             f"txid {txid} is older than what the cluster remembers: nothing was recorded, and an earlier outcome is no longer "
-            "known; use a new txid only if you know that it was not committed. If this txid is new, run raftcoord doctor"
+            "known; use a new txid only if you know that it was not committed. If this txid is new, run raftcoord doctor",
+            txid,
         )
-    return Outcome(txid, known.state is State.COMMITTED, known.reason, known.term, known.index, known.branch or None)
+    return Outcome(
+        txid,
+        known.state is State.COMMITTED,
+        known.reason,
+        known.term,
+        known.index,
+        known.branch or None,
+        known.cause,
+        known.code,
+    )

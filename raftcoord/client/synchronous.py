@@ -14,22 +14,21 @@ import os
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
-from queue import SimpleQueue
 from time import sleep
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
+from raftcoord import limits
 from raftcoord.api import operations
 from raftcoord.api.answers import ActRow, DamagePage, DamageRow, NodeStatus, Page, ParticipantRow, Row
 from raftcoord.api.locking import LockRow
 from raftcoord.api.operations import A, Operation, R
 from raftcoord.api.watching import OutcomesMissed, WatchedOutcome, WatchPosition
 from raftcoord.api.why import Why
-from raftcoord.client.asynchronous import WATCH_S, AsyncClient, not_an_address
+from raftcoord.client.asynchronous import RELEASED_POLL_S, WATCH_S, AsyncClient, not_an_address
 from raftcoord.client.background import Background
-from raftcoord.client.blocking_link import BlockingLink, spawn
+from raftcoord.client.blocking_link import BlockingLink, ThreadRuntime
 from raftcoord.client.completing import CompletionReport, ThreadCompleting
 from raftcoord.client.deadlines import ATTEMPTS, GRACE_S, TIMEOUT_S
 from raftcoord.client.following import LEADER, Following
@@ -38,10 +37,10 @@ from raftcoord.client.locking import TTL_S, Lock, flow_of_thread
 from raftcoord.client.nodes import Nodes
 from raftcoord.client.open_block import warn_inside
 from raftcoord.client.rules import Rules
-from raftcoord.client.runtime import Planned, run_now
+from raftcoord.client.runtime import run_now
 from raftcoord.client.submitting import CONCURRENCY, Submissions, Transactions
 from raftcoord.env import monotonic
-from raftcoord.errors import LocalProtocolError, RaftcoordError
+from raftcoord.errors import AbortCause, LocalProtocolError, RaftcoordError
 from raftcoord.events import Observers
 from raftcoord.rpc.shared import SharedConnection
 from raftcoord.types import Answer, NoOutcome, Outcome, Payload, State, TxId, Verdict
@@ -94,9 +93,10 @@ class Client:
             asynchronous._name,
         )
         self._links = [BlockingLink(each, *parts) for each in asynchronous._endpoints]
-        self._nodes.begin(self._links, _ThreadRuntime(self._busily))
+        self._nodes.begin(self._links, ThreadRuntime(self._busily))
         self._rules = Rules(self._nodes, TxId.new)
         self._events = Observers(monotonic)
+        self._side_channel = asynchronous._side_channel
 
     @classmethod
     def from_config(
@@ -168,6 +168,10 @@ class Client:
         self._closed = True
         # A signal handler may have stopped the reader.
         self._completing.close(may_wait=threading.get_ident() not in self._busy)
+        until = monotonic() + limits.RELEASE_WAIT_MS / 1000
+        while self._side_channel.is_busy and monotonic() < until:
+            sleep(RELEASED_POLL_S)
+        self._client._close_side_channel()
         if self._following is not None:
             self._following.close()
         for link in self._links:
@@ -310,17 +314,23 @@ class Client:
         reason: str = "",
         *,
         timeout: float = TIMEOUT_S,
+        cause: AbortCause | None = None,
+        branch: str | None = None,
+        code: str | None = None,
     ) -> Outcome:
         """Propose the outcome of a transaction that the caller coordinates. The first proposal counts.
 
         Returns the recorded outcome, which can differ from ``verdict``. ``branches``: those that must carry it out; report
-        them with ``complete``. ``reason``: of an abort. The call can be repeated with the same txid, also after InDoubt.
+        them with ``complete``. ``reason``, ``cause``, ``branch`` and ``code`` explain an abort, as in Outcome. The call can be
+        repeated with the same txid, also after InDoubt.
 
         Raises Unavailable or Overloaded if nothing was attempted within ``timeout`` seconds, and InDoubt if no node confirms
         the outcome within the client's ``grace`` after that. Raises LocalProtocolError if a COMMIT with other branches is
         recorded, or the txid is older than the horizon.
         """
-        return self._bring(lambda rules: rules.decide(txid, verdict, branches, reason, timeout, self.grace))
+        return self._bring(
+            lambda rules: rules.decide(txid, verdict, branches, reason, timeout, self.grace, cause, branch, code)
+        )
 
     def complete(self, txid: TxId | str, branches: Iterable[str] | None = None, *, timeout: float = TIMEOUT_S) -> None:
         """Report that ``branches`` (None: all) have carried out the outcome, so that it can be forgotten later.
@@ -329,7 +339,9 @@ class Client:
         """
         return self._bring(lambda rules: rules.ask(operations.COMPLETE, (txid, branches), timeout))
 
-    def transaction(self, *, timeout: float = TIMEOUT_S, locks: Iterable[str] = ()) -> Transaction:
+    def transaction(
+        self, *, timeout: float = TIMEOUT_S, locks: Iterable[str] = (), wait: str = "decided"
+    ) -> Transaction:
         """A transaction over your database connections, and participants that you call.
 
             with client.transaction(timeout=10) as tx:
@@ -341,11 +353,14 @@ class Client:
 
         ``locks``: names of up to 64 locks that the transaction holds until all databases have carried out the outcome. If one
         is not free in time, the block raises NotLocked or Deadlock before it begins.
+
+        ``wait``: "decided", or "completed" to end the block after every called participant has carried out the outcome, or
+        when ``timeout`` has passed.
         """
         warn_inside(self, "transaction")
         from raftcoord.client.transaction import Transaction
 
-        return Transaction(self, timeout, self._complete_later, self._locks_of_transaction(locks))
+        return Transaction(self, timeout, self._complete_later, self._locks_of_transaction(locks), wait)
 
     def snapshot(self, *, timeout: float = TIMEOUT_S, **connections: Any) -> Snapshot:
         """Read several databases at one moment: each transaction is visible in all of them or in none.
@@ -364,7 +379,7 @@ class Client:
     def _lost_until_ms(self) -> int:
         return max((link.lost_until_ms for link in self._links), default=0)
 
-    def run(self, work: Work[_T], *, attempts: int = ATTEMPTS, timeout: float = TIMEOUT_S) -> _T:
+    def run(self, work: Work[_T], *, attempts: int = ATTEMPTS, timeout: float = TIMEOUT_S, wait: str = "decided") -> _T:
         """Call ``work(tx)`` in a transaction, and again in a new one if nothing was committed. Returns the result of ``work``.
 
             def buy(tx):
@@ -373,16 +388,18 @@ class Client:
 
             client.run(buy, timeout=10)
 
-        It repeats after Aborted, Unavailable and Overloaded, and after a deadlock, serialization failure or lock timeout of a
-        database. If the outcome is in doubt, it asks for it first. It raises any other error, and the last one.
+        It retries after an abort whose ``cause`` is retryable, after Unavailable and Overloaded, and after a deadlock,
+        serialization failure or lock timeout of a database. If the outcome is in doubt, it asks for it first. It raises any
+        other error, and the last one.
 
-        Only work on enlisted connections is undone between attempts. ``attempts``: how many at most. ``timeout``: seconds of
-        each. The pauses grow from 50 ms to 2 s.
+        Work on enlisted connections and calls of participants are undone before the next attempt; other work is not.
+        ``attempts``: how many at most. ``timeout`` and ``wait``: as in ``transaction``, for each attempt. The pauses grow
+        from 50 ms to 2 s.
         """
         warn_inside(self, "run")
         from raftcoord.client import repeating
 
-        return repeating.run(self, work, attempts, timeout, self._client._rng)
+        return repeating.run(self, work, attempts, timeout, self._client._rng, wait)
 
     def cluster_id(self, *, timeout: float = TIMEOUT_S) -> str:
         """The cluster's id: 16 hexadecimal digits. Raises Unavailable if no node answers within ``timeout`` seconds."""
@@ -719,41 +736,3 @@ class Client:
     def _report(self, done: CompletionReport, seconds: float) -> None:
         with suppress(RaftcoordError):  # the transaction stays open, and the resolver completes it
             self._carry(lambda rules: rules.ask(operations.COMPLETE, (done.txid, done.branches), seconds))
-
-
-class _ThreadRuntime:
-    """See Runtime. Its coroutines block, and so end in their first step. ``busily``: see Client."""
-
-    def __init__(self, busily: Callable[[Callable[[], Any]], Any]) -> None:
-        self.time = monotonic
-        self._busily = busily
-
-    async def rest(self, seconds: float) -> None:
-        sleep(seconds)  # noqa: ASYNC251  no loop runs it
-
-    def later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> Planned:
-        timer = threading.Timer(seconds, lambda: self._busily(lambda: run_now(work())))
-        timer.daemon = True
-        with suppress(RuntimeError):  # the interpreter ends and makes no more threads
-            timer.start()
-        return timer
-
-    async def together(self, each: Sequence[Coroutine[Any, Any, _T]], is_enough: Callable[[_T], bool]) -> list[_T]:
-        """Each runs in a thread. Those that are not waited for end at their own deadlines."""
-        ended: SimpleQueue[tuple[_T | None, BaseException | None]] = SimpleQueue()
-
-        def run(one: Coroutine[Any, Any, _T]) -> None:
-            try:
-                ended.put((self._busily(lambda: run_now(one)), None))
-            except BaseException as error:
-                ended.put((None, error))
-
-        for one in each:
-            spawn(partial(run, one), "raftcoord look")
-        found: list[_T] = []
-        while len(found) < len(each) and not (found and is_enough(found[-1])):
-            result, error = ended.get()
-            if error is not None:
-                raise error
-            found.append(cast("_T", result))
-        return found

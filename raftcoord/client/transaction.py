@@ -54,10 +54,11 @@ class Transaction(TransactionBlock):
         timeout: float,
         complete_later: Callable[[TxId, tuple[str, ...]], None],
         locks: TransactionLocks | None = None,
+        wait: str = fields.DECIDED,
     ) -> None:
         self._io = ThreadIO(client, complete_later)
         of_client = client.resources, client.grace, client.events
-        super().__init__(client, Committing(self._io, TxId.new(), fields.seconds(timeout), *of_client, locks))
+        super().__init__(client, Committing(self._io, TxId.new(), fields.seconds(timeout), *of_client, locks, wait))
 
     def __enter__(self) -> Self:
         self._enter()
@@ -89,8 +90,8 @@ class Transaction(TransactionBlock):
         participant once. ``timeout``: seconds for its answer; None: what the block has left.
 
         Raises Declined if it votes no, and Unavailable or Overloaded if it was not asked. It holds nothing then, and the block
-        can continue. Raises Aborted if it may have prepared and gave no answer: the block can only be aborted then. A savepoint
-        of this transaction that is undone takes a call back.
+        can continue. Raises Aborted if it may have prepared and gave no answer: the block can only be aborted then. If a
+        savepoint is rolled back, the calls made after it are aborted at once.
         """
         self._check_open()
         return self._io.drive(self._committing.call(participant, payload, timeout))
@@ -135,10 +136,6 @@ class Transaction(TransactionBlock):
         """For integrations: set the name of a branch again, after a ROLLBACK TO a savepoint that is older than the branch."""
         self._io.drive(self._committing.name_again(session))
 
-    def mark_calls(self) -> Callable[[], None]:
-        """For integrations that undo their own savepoints: returns a function that takes back the calls made from here on."""
-        return self._committing.mark_calls()
-
     def aborted(self, reason: str, branch: str) -> Aborted:
         """For integrations: the exception to raise after the block was rolled back because of ``branch``."""
         return self._committing.aborted(reason, branch)
@@ -158,10 +155,12 @@ class AsyncTransaction(TransactionBlock):
     event loop while it works.
     """
 
-    def __init__(self, client: AsyncClient, timeout: float, locks: TransactionLocks | None = None) -> None:
+    def __init__(
+        self, client: AsyncClient, timeout: float, locks: TransactionLocks | None = None, wait: str = fields.DECIDED
+    ) -> None:
         self._io = LoopIO(client)
         of_client = client.resources, client.grace, client.events
-        super().__init__(client, Committing(self._io, client._mint(), fields.seconds(timeout), *of_client, locks))
+        super().__init__(client, Committing(self._io, client._mint(), fields.seconds(timeout), *of_client, locks, wait))
 
     async def __aenter__(self) -> Self:
         self._enter()

@@ -25,7 +25,7 @@ from collections.abc import Container, Generator
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from raftcoord import limits
-from raftcoord.abort_reasons import LOST_REASON, presumed_abort
+from raftcoord.abort_reasons import LOST_CODE, LOST_REASON, cause_of, presumed_abort
 from raftcoord.core.machine import Ledger
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Complete, Decide, DecideResult
@@ -33,6 +33,8 @@ from raftcoord.core.tables.gap import Fill
 from raftcoord.core.tables.table import Command
 from raftcoord.core.tables.version import DIGESTS
 from raftcoord.errors import (
+    AbortCause,
+    DecisionLost,
     ForgottenTxid,
     FutureTxid,
     InDoubt,
@@ -40,11 +42,14 @@ from raftcoord.errors import (
     NotKnown,
     TxidUsed,
     Unavailable,
+    cause_named,
+    code_of,
 )
 from raftcoord.limits import ClockBounds
 from raftcoord.types import State, TxId, TxnStatus, Verdict, maker
 
 RUNS_HERE: Final = "the node that was asked coordinates it, and decides it by its deadline"
+PROGRAM_ALIVE: Final = "its program is alive, and decides it by its timeout"
 FATE_UNKNOWN: Final = "the decision was proposed, but no majority confirmed it in time"
 FORGOTTEN_SINCE: Final = (
     "it was proposed and may have been recorded, but it is now older than what the cluster remembers"
@@ -93,12 +98,25 @@ Question = Generator[Confirm | Propose, Any, _T]
 
 
 def status_of_decision(decision: Decision) -> TxnStatus:
-    return _make_status((decision.state, decision.reason, decision.branch, decision.term, decision.index))
+    cause, code = (None, None) if decision.verdict else cause_and_code(decision)
+    return _make_status((decision.state, decision.reason, decision.branch, decision.term, decision.index, cause, code))
 
 
-def running(known: TxnStatus) -> TxnStatus:
-    """Add the reason to an UNDECIDED status. Only the node that coordinates the transaction does this."""
-    return known._replace(reason=RUNS_HERE) if known.state is State.UNDECIDED else known
+def cause_and_code(abort: Decision) -> tuple[AbortCause, str | None]:
+    """Why the transaction was aborted. A decision from before version CAUSES has only a text."""
+    if abort.cause is None:
+        return cause_of(abort.reason, abort.branch), code_of(abort.reason)
+    return cause_named(abort.cause), abort.code
+
+
+def abort_command(applied: AppliedState, txid: TxId, reason: str, cause: AbortCause, now_ms: int) -> Decide:
+    """The ABORT that a node proposes for a transaction whose branches it does not know."""
+    return Decide(txid, Verdict.ABORT, (), reason, "", now_ms, None, cause.value).for_version(applied.ledger.version)
+
+
+def running(known: TxnStatus, reason: str = RUNS_HERE) -> TxnStatus:
+    """Add the reason to an UNDECIDED status. It has one only while a coordinator is expected to decide the transaction."""
+    return known._replace(reason=reason) if known.state is State.UNDECIDED else known
 
 
 def status_of_result(txid: TxId, result: DecideResult, applied: AppliedState) -> TxnStatus:
@@ -108,8 +126,8 @@ def status_of_result(txid: TxId, result: DecideResult, applied: AppliedState) ->
 
 def forgotten(txid: TxId, applied: AppliedState) -> TxnStatus:
     """FORGOTTEN, as of the last entry that was applied here."""
-    reason = LOST_REASON if applied.ledger.in_gap(txid) else FORGOTTEN_REASON
-    return TxnStatus(State.FORGOTTEN, reason, "", applied.applied_term, applied.applied_index)
+    reason, code = (LOST_REASON, LOST_CODE) if applied.ledger.in_gap(txid) else (FORGOTTEN_REASON, None)
+    return TxnStatus(State.FORGOTTEN, reason, "", applied.applied_term, applied.applied_index, None, code)
 
 
 def is_past(txid: TxId, applied: AppliedState) -> bool:
@@ -157,11 +175,11 @@ def for_branch(known: TxnStatus, txid: TxId, branch: str, applied: AppliedState)
             return known
         if applied.ledger.damage(txid, branch) is not None:
             return TxnStatus(State.FORGOTTEN, DAMAGED_REASON, "", known.term, known.index)
-        return TxnStatus(State.ABORTED, known.reason, "", known.term, known.index)
+        return TxnStatus(State.ABORTED, known.reason, "", known.term, known.index, AbortCause.OTHER)
     if known.state is State.COMMITTED:
         decision = applied.ledger.decision(txid)
         if decision is None or not (branch in decision.branches or recorded_by_operator(decision, applied)):
-            return TxnStatus(State.ABORTED, NOT_NAMED_REASON, "", known.term, known.index)
+            return TxnStatus(State.ABORTED, NOT_NAMED_REASON, "", known.term, known.index, AbortCause.OTHER)
     return known
 
 
@@ -215,8 +233,11 @@ def resolve(
         known = final(txid, applied)
     if known is None:
         check_decidable(txid, now_ms)
+        reason = presumed_abort(who or (f"branch {branch!r}" if branch else ""))
         try:
-            result: DecideResult = yield Propose(Decide(txid, Verdict.ABORT, (), presumed_abort(who), "", now_ms))
+            result: DecideResult = yield Propose(
+                abort_command(applied, txid, reason, AbortCause.DECIDED_ELSEWHERE, now_ms)
+            )
         except NotKnown:
             raise InDoubt(txid, FATE_UNKNOWN) from None
         known = status_of_result(txid, result, applied)
@@ -300,11 +321,12 @@ def check_new(
             txid,
         )
     if applied.ledger.in_gap(txid):
-        raise InDoubt(txid, LOST_REASON)
+        raise DecisionLost(txid, LOST_REASON)
     if txid.ms < applied.ledger.horizon_ms:
         raise ForgottenTxid(
             f"txid {txid} is older than the horizon, before which finished transactions are forgotten, so it may have run "
-            "before: use a new txid only if you know that it has not"
+            "before: use a new txid only if you know that it has not",
+            txid,
         )
     if txid.ms > now_ms + clocks.future_ms_max:
         raise FutureTxid(

@@ -62,14 +62,17 @@ _packb = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 def encode_command(command: Command) -> bytes:
     """One command as MessagePack. It is encoded when proposed, so that the size of a batch is known while it grows.
 
-    A last field that is None is omitted. Most decisions have no digest.
+    Fields at the end that are None are omitted. Most decisions have no digest and no cause.
     """
     row = (_KIND_OF[type(command)], *command)
-    return _packb(row if row[-1] is not None else row[:-1])  # type: ignore[no-any-return]
+    end = len(row)
+    while row[end - 1] is None:
+        end -= 1
+    return _packb(row[:end])  # type: ignore[no-any-return]
 
 
 def encode_decisions(commands: Sequence[Decide]) -> bytes:
-    """Several decisions without a digest, each encoded as ``encode_command`` does it. At most 65535."""
+    """Several decisions without optional fields, each encoded as ``encode_command`` does it. At most 65535."""
     rows = [(DECIDE_NUMBER, *command[:6]) for command in commands]
     return _packb(rows)[len(_array_head(len(rows))) :]  # type: ignore[no-any-return]
 

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord.abort_reasons import LOST_REASON
+from raftcoord.abort_reasons import LOST_CODE
 from raftcoord.api import operations
 from raftcoord.api.answers import Row
 from raftcoord.client.synchronous import Client
@@ -256,7 +256,7 @@ class Audit:
         horizon_ms = self._horizon_ms() if waiting else 0
         for txid, names in sorted(waiting.items()):
             answer = self._client.status(txid)
-            if answer.state is State.FORGOTTEN and answer.reason == LOST_REASON:
+            if answer.state is State.FORGOTTEN and answer.code == LOST_CODE:
                 self._tell_lost(txid, names, horizon_ms)
 
     def _tell_lost(self, txid: TxId, names: list[str], horizon_ms: int) -> None:

@@ -27,7 +27,7 @@ from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transaction import Transaction
 from raftcoord.databases.session import DriverSession
-from raftcoord.errors import LocalProtocolError
+from raftcoord.errors import AbortCause, LocalProtocolError
 from raftcoord.integrations import sqlalchemy_branches
 from raftcoord.types import Branch, Outcome, Payload, TxId, Verdict
 
@@ -330,6 +330,7 @@ class _InGreenlet:
         self._client = client
         self.resources = client.resources
         self.events = client.events
+        self._side_channel = client._side_channel
 
     @property
     def grace(self) -> float:
@@ -339,9 +340,20 @@ class _InGreenlet:
         return await_only(self._client.admit(txid, timeout))
 
     def decide(
-        self, txid: TxId, verdict: Verdict, branches: tuple[str, ...], reason: str, *, timeout: float
+        self,
+        txid: TxId,
+        verdict: Verdict,
+        branches: tuple[str, ...],
+        reason: str,
+        *,
+        timeout: float,
+        cause: AbortCause | None = None,
+        branch: str | None = None,
+        code: str | None = None,
     ) -> Outcome:
-        return await_only(self._client.decide(txid, verdict, branches, reason, timeout=timeout))
+        return await_only(
+            self._client.decide(txid, verdict, branches, reason, timeout=timeout, cause=cause, branch=branch, code=code)
+        )
 
     def ask(self, operation: Operation[R, A], *given: Any, timeout: float) -> A:
         return await_only(self._client.ask(operation, *given, timeout=timeout))

@@ -21,8 +21,17 @@ from raftcoord.core import asking
 from raftcoord.core.machine import Ledger
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Decide, DecideResult, Decisions, Result, make_decide
+from raftcoord.core.tables.version import CAUSES
 from raftcoord.env import Env
-from raftcoord.errors import InDoubt, LocalProtocolError, Overloaded, RaftcoordError, Unavailable
+from raftcoord.errors import (
+    AbortCause,
+    DecisionLost,
+    InDoubt,
+    LocalProtocolError,
+    Overloaded,
+    RaftcoordError,
+    Unavailable,
+)
 from raftcoord.events import Decided
 from raftcoord.node import callers
 from raftcoord.node.agreement import Agreement
@@ -31,6 +40,7 @@ from raftcoord.node.delivery import Delivery
 from raftcoord.node.handlers import NOT_ATTEMPTED, RequestHandlers
 from raftcoord.node.pausing import CommitPauses
 from raftcoord.node.sessions import Sessions
+from raftcoord.node.transactions import abort_event
 from raftcoord.rpc import frames
 from raftcoord.types import VERDICTS, State, TxId, TxnStatus, Verdict, first_txid_of, txids_of
 
@@ -98,7 +108,13 @@ class DecideRequests:
                 if ids:
                     reply(
                         ids,
-                        TxnStatus(state, "", "", self._agreement.applied_term, self._agreement.applied_index),
+                        (
+                            state,
+                            "",
+                            "",
+                            self._agreement.applied_term,
+                            self._agreement.applied_index,
+                        ),  # as answers.SETTLED
                     )
             if self._events.decisions_wanted:
                 for command, result in zip(commands, results, strict=True):
@@ -120,7 +136,7 @@ class DecideRequests:
         A COMMIT with a reason is refused. It would look like one that an operator recorded after a recovery, and every
         prepared branch follows such a COMMIT.
         """
-        if request.reason and request.verdict is Verdict.COMMIT:
+        if request.verdict is Verdict.COMMIT and (request.reason or any(request[5:])):
             raise LocalProtocolError("a commit cannot have a reason; nothing was decided; leave it out")
         if request.reason:
             request = request._replace(reason=callers.reason_given(caller, request.reason))
@@ -139,7 +155,7 @@ class DecideRequests:
         self._handlers.after_read_barrier(NOT_ATTEMPTED, propose, answer, request.timeout_ms)
 
     def _propose(self, request: operations.ToDecide, ledger: Ledger, answer: OnAnswer) -> None:
-        txid, verdict, branches, reason, timeout_ms = request
+        txid, verdict, branches, reason, timeout_ms, cause, branch, code = request
 
         def done(result: Result | RaftcoordError) -> None:
             answer(self._answer_to(txid, verdict, branches, result))
@@ -148,6 +164,8 @@ class DecideRequests:
                     self._tell_participants(result.decision)
                 if self._events.decisions_wanted:
                     self._events.tell(Decided(txid, result.state, result.first))
+                if self._events.transactions_wanted and (abort := abort_event(result)):
+                    self._events.tell(abort)
 
         known = ledger.decision(txid)
         if known is not None:
@@ -156,7 +174,11 @@ class DecideRequests:
         now_ms = self._env.wall_ms()
         asking.check_decidable(txid, now_ms)
         deadline = self._loop.time() + timeout_ms / 1000
-        self._pauses.propose(make_decide((txid, verdict, branches, reason, "", now_ms, None)), deadline, done)
+        command = make_decide((txid, verdict, branches, reason, "", now_ms, None, None, None))
+        # Without its cause, a branch would make every abort look like a no vote (abort_reasons.cause_of).
+        if (cause or branch or code) and ledger.version >= CAUSES:
+            command = command._replace(branch=branch or "", cause=(cause or AbortCause.OTHER).value, code=code)
+        self._pauses.propose(command, deadline, done)
 
     def _answer_to(
         self, txid: TxId, verdict: Verdict, branches: tuple[str, ...], result: Result | RaftcoordError
@@ -167,7 +189,7 @@ class DecideRequests:
         decision = result.decision
         if decision is None:
             in_gap = self._agreement.ledger.in_gap(txid)
-            return InDoubt(txid, LOST_REASON if in_gap else asking.FORGOTTEN_SINCE)
+            return DecisionLost(txid, LOST_REASON) if in_gap else InDoubt(txid, asking.FORGOTTEN_SINCE)
         if verdict and not result.first and asking.is_other(decision, branches, self._agreement):
             return asking.used(txid, decision)
         return asking.status_of_decision(decision)
@@ -205,6 +227,6 @@ def _new_decisions(requests: Sequence[frames.Message], now_ms: int) -> tuple[lis
         return None
     if max(txids) >= first_txid_of(now_ms + limits.DECIDE_FUTURE_MS_MAX):
         return None
-    known = map(VERDICTS.__getitem__, verdicts)
-    rows = zip(txids, known, branches, repeat(""), repeat(""), repeat(now_ms), repeat(None))
+    known, none = map(VERDICTS.__getitem__, verdicts), repeat(None)
+    rows = zip(txids, known, branches, repeat(""), repeat(""), repeat(now_ms), none, none, none)
     return list(map(make_decide, rows)), shortest

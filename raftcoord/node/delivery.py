@@ -61,7 +61,7 @@ class _Outcome:
     def __init__(self, txid: TxId, verdict: Verdict) -> None:
         self.txid = txid
         self.verdict = verdict
-        self.on_acknowledged: OnAcknowledged | None = None
+        self.on_acknowledged: tuple[OnAcknowledged, ...] = ()
         self.session: ParticipantSession | None = None
         self.alarm: Alarm | None = None
         self.attempt = 0
@@ -156,7 +156,7 @@ class _Route:
             if len(self.pending) > self._bounds.deliveries_pending_max:
                 self._drop_oldest()
         if on_acknowledged is not None:
-            outcome.on_acknowledged = on_acknowledged
+            outcome.on_acknowledged += (on_acknowledged,)
         self._send_ready()
 
     def connected(self) -> None:
@@ -307,8 +307,8 @@ class _Route:
         if outcome.session is not None:
             self._end_attempt(outcome)
         self._alarms.cancel(outcome.alarm)
-        if outcome.on_acknowledged is not None:
-            outcome.on_acknowledged()
+        for notify in outcome.on_acknowledged:
+            notify()
 
     def _drop_oldest(self) -> None:
         oldest = next((outcome for outcome in self.pending.values() if outcome.session is None), None)

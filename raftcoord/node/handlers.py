@@ -38,6 +38,7 @@ from raftcoord.node.acts import text_of
 from raftcoord.node.admission import Admission
 from raftcoord.node.agreement import Agreement, ask
 from raftcoord.node.callers import Caller, OnAnswer
+from raftcoord.node.heartbeats import Heartbeats
 from raftcoord.node.listings import StoredDecisions
 from raftcoord.node.pausing import CommitPauses
 from raftcoord.node.sessions import Reports, Sessions
@@ -91,6 +92,7 @@ class RequestHandlers:
         self._traces = traces
         self._pauses = pauses
         self._reports = Reports(sessions, self._loop.time)
+        self._heartbeats = Heartbeats(self._loop.time, env.wall_ms())
         self._env = env
         self._clocks: Final = env.clocks
         self._bounds: Final = bounds
@@ -101,6 +103,7 @@ class RequestHandlers:
         self._all: list[OperationHandler] = []
         self.add(operations.SUBMIT, self._submit)
         self.add(operations.SAGA, self._saga)
+        self.add(operations.ALIVE, self._heartbeats.take)
         self.add(operations.STATUS, self._status)
         self.add(operations.STATUS_OF_BRANCH, self._status_of_branch)
         self.add(operations.RESOLVE, self._resolve)
@@ -253,7 +256,9 @@ class RequestHandlers:
         self._ask(asking.confirmed(otherwise), confirmed, timeout_ms)
 
     def _status(self, request: operations.OfTxid, caller: Caller, answer: OnAnswer) -> None:
-        self._ask(asking.status(self._agreement, request.txid), answer)
+        self._ask(
+            asking.status(self._agreement, request.txid), _mapped(partial(self._with_alive, request.txid), answer)
+        )
 
     def _status_of_branch(self, request: operations.OfBranch, caller: Caller, answer: OnAnswer) -> None:
         callers.check_own(caller, request.branch)
@@ -261,7 +266,12 @@ class RequestHandlers:
         self._ask(asking.status(self._agreement, request.txid, request.branch), answer)
 
     def _with_running(self, txid: TxId) -> Callable[[TxnStatus], TxnStatus]:
-        return lambda known: asking.running(known) if self._transactions.may_be_decided(txid) else known
+        return lambda known: (
+            asking.running(known) if self._transactions.may_be_decided(txid) else self._with_alive(txid, known)
+        )
+
+    def _with_alive(self, txid: TxId, known: TxnStatus) -> TxnStatus:
+        return asking.running(known, asking.PROGRAM_ALIVE) if self._heartbeats.may_be_alive(txid) else known
 
     def _resolve(self, request: operations.ToResolve, caller: Caller, answer: OnAnswer) -> None:
         who, now_ms = callers.operator(caller), self._env.wall_ms()

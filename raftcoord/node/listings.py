@@ -17,6 +17,7 @@ from typing import Any, Final, Generic, Protocol
 from raftcoord import limits
 from raftcoord.api.answers import FinishedSpan, Page, Row, T
 from raftcoord.api.operations import Listing
+from raftcoord.core.asking import status_of_decision
 from raftcoord.core.machine import Ledger
 from raftcoord.core.tables.decision import Decision
 from raftcoord.errors import Overloaded
@@ -64,6 +65,7 @@ class Portion(Generic[T]):
 
 def row(decision: Decision) -> Row:
     """A recorded decision as a row."""
+    status = status_of_decision(decision)
     return {
         "txid": decision.txid,
         "state": decision.state,
@@ -71,6 +73,8 @@ def row(decision: Decision) -> Row:
         "outstanding": decision.outstanding,
         "reason": decision.reason,
         "branch": decision.branch,
+        "cause": status.cause and status.cause.value,
+        "code": status.code,
         "at_ms": decision.at_ms,
         "term": decision.term,
         "index": decision.index,
@@ -81,7 +85,7 @@ def row(decision: Decision) -> Row:
 def undecided_row(txid: TxId) -> Row:
     """The row of a transaction without a recorded decision."""
     empty = {"branches": (), "outstanding": (), "reason": "", "branch": "", "at_ms": 0, "term": 0, "index": 0}
-    return {"txid": txid, "state": State.UNDECIDED, **empty}
+    return {"txid": txid, "state": State.UNDECIDED, "cause": None, "code": None, **empty}
 
 
 def decisions(stored: StoredDecisions, wanted: Listing, bounds: NodeBounds) -> Pages:

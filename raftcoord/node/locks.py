@@ -13,12 +13,12 @@ from raftcoord import limits
 from raftcoord.api import operations
 from raftcoord.api.answers import Page
 from raftcoord.api.locking import LockAnswer, LockListing, LockRow, ToBreakLock, ToLock, ToRenew, ToUnlock
-from raftcoord.core.asking import Propose, Question, check_decidable, confirmed
-from raftcoord.core.tables.decisions import Decide, Result
+from raftcoord.core.asking import Propose, Question, abort_command, check_decidable, confirmed
+from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.locks import Acquire, Break, Expire, Lease, LockTable, Release, Released, Renew, Ticket
 from raftcoord.core.tables.table import Command
 from raftcoord.env import Env
-from raftcoord.errors import LocalProtocolError, NotKnown, RaftcoordError, Unavailable
+from raftcoord.errors import AbortCause, LocalProtocolError, NotKnown, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.agreement import Agreement, ask, try_propose
 from raftcoord.node.alarms import Alarms
@@ -26,7 +26,7 @@ from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.node.handlers import RequestHandlers
 from raftcoord.node.listings import Portion
 from raftcoord.node.lock_queue import LockQueue
-from raftcoord.types import TicketState, TxId, Verdict
+from raftcoord.types import TicketState, TxId
 
 log: Final = logging.getLogger("raftcoord.node")
 
@@ -126,7 +126,7 @@ class LockHandlers:
         is_free = False
         for txid in self._table.undecided(name).values():  # it could still commit while another program holds the lock
             reason = f"its lock {name!r} was broken by {who}: {why}"[: limits.REASON_LENGTH_MAX]
-            yield Propose(Decide(txid, Verdict.ABORT, (), reason, "", self._env.wall_ms()))
+            yield Propose(abort_command(self._agreement, txid, reason, AbortCause.LOCKED, self._env.wall_ms()))
             is_free = self._agreement.ledger.open_decision(txid) is None
         if not is_free:
             told = f"{who} has broken it: {why}"[: limits.REASON_LENGTH_MAX]
@@ -206,7 +206,7 @@ class LeaseExpiry:
         ]
         for txid in undecided[: limits.LEASES_EXPIRED_MAX]:
             log.info("transaction %s held locks and was not decided in time, so it is aborted", txid)
-            self._propose(Decide(txid, Verdict.ABORT, (), OUT_OF_TIME, "", self._env.wall_ms()))
+            self._propose(abort_command(self._agreement, txid, OUT_OF_TIME, AbortCause.TIMEOUT, self._env.wall_ms()))
 
     def _propose(self, command: Command) -> None:
         # If this fails, the next look repeats it.

@@ -110,7 +110,9 @@ class Node:
         telemetry.observe(self.events, self.config.name)
         self._watching = watching = OutcomeWatchers(self.consensus, self.handlers, self._alarms, bounds)
         deciding = DecideRequests(self.consensus, self.sessions, self.delivery, self._pauses, self.handlers, env)
-        ParticipantCalls(self.consensus, self.sessions, self.transactions, self.handlers, self._alarms, env)
+        self._calls = ParticipantCalls(
+            self.consensus, self.sessions, self.transactions, self.handlers, self._alarms, env
+        )
         LockHandlers(self.consensus, queue, self.handlers, self._alarms, env, bounds)
         LeaseExpiry(self.consensus, self._alarms, env, bounds)
         leader_hints = LeaderHints(self.consensus, self._alarms, env, bounds)
@@ -171,6 +173,7 @@ class Node:
     async def stop(self) -> None:
         """Refuse new work, finish undecided transactions, hand over leadership and leave the cluster."""
         await self._leave()
+        self._calls.is_stopping = True
         if self._server is not None:
             self._server.close()
             await self._server.wait_closed()

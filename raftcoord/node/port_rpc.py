@@ -11,12 +11,22 @@ from functools import partial
 from typing import Any, Final
 
 from raftcoord import limits
-from raftcoord.abort_reasons import not_now
+from raftcoord.abort_reasons import cause_of, not_now
 from raftcoord.api.leading import LEADING
-from raftcoord.api.operations import DECIDE, Operation
-from raftcoord.core.tables.version import NEWEST
+from raftcoord.api.operations import ALIVE, DECIDE, Operation
+from raftcoord.core.tables.version import CAUSES, NEWEST, OLDEST
 from raftcoord.env import Env
-from raftcoord.errors import ConfigError, LocalProtocolError, NotTrusted, RemoteProtocolError, Unavailable
+from raftcoord.errors import (
+    AbortCause,
+    ConfigError,
+    LocalProtocolError,
+    NotTrusted,
+    RemoteProtocolError,
+    Unavailable,
+    cause_named,
+    code_of,
+    is_code,
+)
 from raftcoord.foreign import shown
 from raftcoord.limits import NodeBounds
 from raftcoord.node.admission import Admission
@@ -34,7 +44,7 @@ from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.frames import Message
 from raftcoord.tls.issued import token_id
 from raftcoord.tls.principals import Principal, Role
-from raftcoord.types import Payload, TxId, Verdict, Vote, VoteKind, checked_name
+from raftcoord.types import Payload, TxId, TxnStatus, Verdict, Vote, VoteKind, checked_name
 
 log: Final = logging.getLogger("raftcoord.node")
 
@@ -48,11 +58,15 @@ _NOT_SENT: Final = frozenset({codes.UNAVAILABLE, codes.OVERLOADED})
 
 
 class RpcEndpoint:
-    """A participant that has connected. It is busy if it has ``busy_from`` or more requests to answer."""
+    """A participant that has connected. It is busy if it has ``busy_from`` or more requests to answer.
 
-    __slots__ = ("_busy_from", "_conn")
+    ``version``: the newest cluster version of its release.
+    """
 
-    def __init__(self, conn: Connection, busy_from: int) -> None:
+    __slots__ = ("_busy_from", "_conn", "_version")
+
+    def __init__(self, conn: Connection, busy_from: int, version: int = OLDEST) -> None:
+        self._version = version
         self._conn = conn
         self._busy_from = busy_from
 
@@ -71,8 +85,11 @@ class RpcEndpoint:
     def waiting(self) -> int:
         return self._conn.open_calls
 
-    def prepare(self, txid: TxId, payload: Payload, timeout_ms: int, voted: OnVote) -> None:
-        self._conn.call("prepare", [txid, payload, timeout_ms], partial(_voted, voted))
+    def prepare(self, txid: TxId, payload: Payload, timeout_ms: int, voted: OnVote, is_call: bool = False) -> None:
+        params = [txid, payload, timeout_ms]
+        if is_call and self._version >= CAUSES:
+            params.append(True)
+        self._conn.call("prepare", params, partial(_voted, voted))
 
     def finish(self, txid: TxId, verdict: Verdict, finished: OnFinished) -> None:
         self._conn.call(_METHOD[verdict], [txid], partial(_finished, finished))
@@ -84,22 +101,38 @@ class RpcEndpoint:
 def _voted(voted: OnVote, error: RpcError | None, result: Any) -> None:
     if error is None:
         vote = _read_vote(result)
-        voted(NoVote(f"it answered {str(result)[:60]!r}, which is not a vote") if vote is None else vote)
+        voted(
+            NoVote(f"it answered {str(result)[:60]!r}, which is not a vote", AbortCause.PARTICIPANT_FAILED)
+            if vote is None
+            else vote
+        )
     elif error.code in _NOT_SENT:
-        voted(Vote.no(not_now(error.message)))
+        voted(Vote.no(not_now(error.message), cause=AbortCause.UNAVAILABLE))
     else:
-        voted(NoVote(error.message))
+        is_lost = error.code == codes.CONNECTION_LOST
+        voted(NoVote(error.message, AbortCause.CONNECTION_LOST if is_lost else AbortCause.PARTICIPANT_FAILED))
 
 
 def _read_vote(result: Any) -> Vote | None:
-    """Read [kind, reason], or [1, "", result] from a step of a saga. A match statement would take three times as long."""
-    if type(result) is not list or not 2 <= len(result) <= 3:
+    """Read [kind, reason], [YES, "", result] or [NO, reason, cause, code]. A match statement would take three times as long."""
+    if type(result) is not list or len(result) < 2:
         return None
-    kind, reason, *returned = result
+    kind, reason, *more = result
     known = _VOTES.get(kind) if type(kind) is int and type(reason) is str else None  # excludes True, which equals 1
-    if known is None or (returned and known is not VoteKind.YES):
-        return None
-    return Vote.yes(returned[0]) if returned else Vote(known, reason[: limits.REASON_LENGTH_MAX])
+    if known is VoteKind.NO:
+        return _read_no(reason[: limits.REASON_LENGTH_MAX], more)
+    if known is VoteKind.YES and len(more) == 1:
+        return Vote.yes(more[0])
+    return None if known is None or more else Vote(known, reason[: limits.REASON_LENGTH_MAX])
+
+
+def _read_no(reason: str, more: list[Any]) -> Vote | None:
+    match more:
+        case []:  # from an earlier release
+            return Vote(VoteKind.NO, reason, None, cause_of(reason, "participant"), code_of(reason))
+        case [str(cause), code] if code is None or is_code(code):
+            return Vote(VoteKind.NO, reason, None, cause_named(cause), code)
+    return None
 
 
 def _finished(finished: OnFinished, error: RpcError | None, result: Any) -> None:
@@ -111,10 +144,15 @@ def _finished(finished: OnFinished, error: RpcError | None, result: Any) -> None
         finished(None)
 
 
+def _version_of(hello: dict[str, Any]) -> int:
+    version = hello.get("newest_version")
+    return version if type(version) is int else OLDEST
+
+
 class RpcCaller:
     """A caller on a connection. ``methods``: the handlers that it may use; ``principal``: None without TLS."""
 
-    __slots__ = ("_conn", "_said", "methods", "name", "principal", "session", "token")
+    __slots__ = ("_conn", "_said", "methods", "name", "principal", "session", "token", "version")
 
     def __init__(
         self,
@@ -132,6 +170,8 @@ class RpcCaller:
         self.token = ""
         """The digest of the token that has proven its identity; "" if a certificate has."""
         self.session = session
+        self.version = OLDEST
+        """The newest cluster version of its release."""
         self.name = own_branch(principal) if session is None else session.name
 
     @property
@@ -211,6 +251,7 @@ class ClientPort:
             raise LocalProtocolError(
                 f"role {role[:60]!r} is not served on this port; it serves 'client' and 'participant'"
             )
+        conn.context.version = _version_of(details)
         if principal is not None and conn.principal is None:
             conn.context.token = token_id(details["token"])
         ledger = self._agreement.ledger
@@ -261,7 +302,9 @@ class ClientPort:
             return
         self._sessions.check_free(name)
         identity = self._admission.check(name, details.get("identity"))
-        session = self._sessions.add(name, instance, RpcEndpoint(conn, self._prepares_max), identity)
+        session = self._sessions.add(
+            name, instance, RpcEndpoint(conn, self._prepares_max, _version_of(details)), identity
+        )
         conn.context = RpcCaller(conn, self._handlers.methods(Role.PARTICIPANT), principal, session)
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
@@ -273,7 +316,7 @@ class ClientPort:
                 raise LocalProtocolError(str(unknown_method(method)))
             raise self._handlers.refusal(method, caller.principal)
         operation, handle = served
-        if self._leaving and not operation.reads:
+        if self._leaving and not operation.reads and operation is not ALIVE:
             raise Unavailable("this node is stopping; ask another one")
         try:
             handle(operation.decode(params), caller, partial(self._answer, conn, request_id, operation))
@@ -319,8 +362,10 @@ class ClientPort:
         if isinstance(result, Exception):
             self._handlers.refused(operation, result)
             conn.failed(request_id, operation.name, result)
-        else:
-            conn.reply(request_id, operation.write(result))
+            return
+        if type(result) is TxnStatus and conn.context.version < CAUSES:
+            result = result._replace(cause=None, code=None)  # an earlier release refuses the longer answer
+        conn.reply(request_id, operation.write(result))
 
 
 def _of_another_cluster(details: dict[str, Any], ours: str, name: str) -> str:

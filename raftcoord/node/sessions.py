@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from raftcoord import limits
 from raftcoord.api.problems import ReceivedReport, ToReport
-from raftcoord.errors import LocalProtocolError, Overloaded
+from raftcoord.errors import AbortCause, LocalProtocolError, Overloaded
 from raftcoord.foreign import RateLimitedLogger
 from raftcoord.node.callers import Caller, OnAnswer, check_own
 from raftcoord.types import Payload, TxId, Verdict, Vote
@@ -26,6 +26,7 @@ class NoVote(NamedTuple):
     """The branch was asked for its vote, and no vote will come, so it may be prepared. ``why``: a clause."""
 
     why: str
+    cause: AbortCause = AbortCause.CONNECTION_LOST
 
 
 class NotDone(NamedTuple):
@@ -60,8 +61,11 @@ class Endpoint(Protocol):
     def waiting(self) -> int:
         """The number of open requests."""
 
-    def prepare(self, txid: TxId, payload: Payload, timeout_ms: int, voted: OnVote) -> None:
-        """Ask for its vote. Raises LocalProtocolError if the request cannot be sent; then ``voted`` is not called."""
+    def prepare(self, txid: TxId, payload: Payload, timeout_ms: int, voted: OnVote, is_call: bool = False) -> None:
+        """Ask for its vote. Raises LocalProtocolError if the request cannot be sent; then ``voted`` is not called.
+
+        ``is_call``: a program coordinates the transaction, so the transaction outlives this node.
+        """
 
     def finish(self, txid: TxId, verdict: Verdict, finished: OnFinished) -> None:
         """Send it the outcome."""

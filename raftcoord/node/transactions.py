@@ -23,6 +23,7 @@ from raftcoord.abort_reasons import deadlock, lock_not_free, not_connected
 from raftcoord.api.locking import LockAnswer
 from raftcoord.api.payloads import checked_result, payload_of_step, payload_with_token
 from raftcoord.api.times import Durations
+from raftcoord.core.asking import cause_and_code
 from raftcoord.core.protocols.results import NoSuchResult
 from raftcoord.core.protocols.saga import Saga
 from raftcoord.core.protocols.two_phase import (
@@ -52,7 +53,7 @@ from raftcoord.core.protocols.two_phase import (
 from raftcoord.core.tables.decisions import Decide, DecideResult, Result
 from raftcoord.core.tables.locks import Acquire
 from raftcoord.env import Env
-from raftcoord.errors import Halt, LocalProtocolError, NotKnown, Overloaded, RaftcoordError, Unavailable
+from raftcoord.errors import AbortCause, Halt, LocalProtocolError, NotKnown, Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.agreement import Agreement
 from raftcoord.node.alarms import Alarm, Alarms
@@ -100,6 +101,15 @@ def coordinator_of(request: SubmitRequest) -> Coordinator:
     """The protocol for ``request``."""
     kind = Saga if request.in_order else Coordinator
     return kind(request.payloads, wait_completed=request.wait_completed, digest=request.digest)
+
+
+def abort_event(result: DecideResult) -> events.AbortReported | None:
+    """The event for a proposal that was answered with ABORT, else None."""
+    decision = result.decision
+    if decision is None or decision.verdict is Verdict.COMMIT:
+        return None
+    cause, code = cause_and_code(decision)
+    return events.AbortReported(decision.txid, cause, decision.branch, code)
 
 
 class Transactions:
@@ -225,7 +235,7 @@ class RunningTransaction:
             self._waits_for = lambda: f"{absent} to connect"
             self._alarms.append(owner.alarms.after(_CONNECT_LOOK_MS, partial(self.await_locks, locks)))
         else:
-            self.feed(NotBegun(not_connected(absent), absent))
+            self.feed(NotBegun(not_connected(absent), absent, AbortCause.NOT_CONNECTED))
 
     def _take_locks(self, locks: RequestedLocks) -> None:
         owner, request = self._owner, self._request
@@ -253,13 +263,13 @@ class RunningTransaction:
                 self._request = self._request._replace(payloads=given)
                 self.start(frozenset(branch for branch in self._request.payloads if owner.sessions.pick(branch)))
             case LockAnswer(_, TicketState.WAITING, _, why):
-                self.feed(NotBegun(lock_not_free(called, why)))
+                self.feed(NotBegun(lock_not_free(called, why), "", AbortCause.LOCKED))
             case LockAnswer(_, TicketState.DEADLOCK, _, why):
-                self.feed(NotBegun(deadlock(called, why)))
+                self.feed(NotBegun(deadlock(called, why), "", AbortCause.DEADLOCK))
             case LockAnswer(_, _, _, why):
-                self.feed(NotBegun(f"the lock {called} was not granted: {why}"))
+                self.feed(NotBegun(f"the lock {called} was not granted: {why}", "", AbortCause.LOCKED))
             case NotKnown():
-                self.feed(NotBegun(f"no majority has confirmed the lock {called} in time"))
+                self.feed(NotBegun(f"no majority has confirmed the lock {called} in time", "", AbortCause.LOCKED))
             case _:
                 self._refuse(answer)
 
@@ -336,7 +346,7 @@ class RunningTransaction:
             if request.in_order and not 0 < self._connect_until <= owner.alarms.time():
                 self._await_participant(branch)
             else:
-                self._feed_later(BranchVoted(branch, Vote.no(not_connected(branch))))
+                self._feed_later(BranchVoted(branch, Vote.no(not_connected(branch), cause=AbortCause.NOT_CONNECTED)))
             return
         self._connect_until = 0.0
         try:
@@ -366,16 +376,16 @@ class RunningTransaction:
 
     def _voted(self, branch: str, vote: Vote | NoVote) -> None:
         if isinstance(vote, Vote) and vote.reason:
-            vote = Vote(vote.kind, own_words(f"participant {branch}", vote.reason), vote.result)
+            vote = vote._replace(reason=own_words(f"participant {branch}", vote.reason))
         if self._request.in_order and isinstance(vote, Vote) and vote.result is not None:
             try:
                 self._results[branch] = checked_result(vote.result, branch)
             except LocalProtocolError as error:
-                vote = NoVote(str(error))
+                vote = NoVote(str(error), AbortCause.PARTICIPANT_FAILED)
         told = self._owner.events
         if told.transactions_wanted:
             told.tell(events.Voted(self._request.txid, branch, vote.why if isinstance(vote, NoVote) else vote))
-        self.feed(Lost(branch, vote.why) if isinstance(vote, NoVote) else BranchVoted(branch, vote))
+        self.feed(Lost(branch, *vote) if isinstance(vote, NoVote) else BranchVoted(branch, vote))
 
     # -- the decision ---------------------------------------------------------------------------------------------
 
@@ -390,7 +400,9 @@ class RunningTransaction:
             proposal.branch,
             owner.env.wall_ms(),
             self._request.digest,
-        )
+            proposal.cause and proposal.cause.value,
+            proposal.code,
+        ).for_version(owner.agreement.ledger.version)
         try:
             owner.agreement.propose(command, self._deadline, partial(self._decided, proposal))
         except (Overloaded, Unavailable):
@@ -407,8 +419,12 @@ class RunningTransaction:
         if isinstance(result, DecideResult):
             self._owner.durations.add(self._owner.alarms.time() - self._began)
             if self._owner.events.transactions_wanted:
-                cause = self.coordinator.cause(result)
-                self._owner.events.tell(events.Decided(self._request.txid, result.state, result.first, cause))
+                abort = abort_event(result)
+                self._owner.events.tell(
+                    events.Decided(self._request.txid, result.state, result.first, abort and abort.cause)
+                )
+                if abort is not None:
+                    self._owner.events.tell(abort)
         if not isinstance(result, DecideResult):
             self.feed(ProposalNotKnown())
         elif result.decision is None and self._owner.agreement.ledger.in_gap(self._request.txid):

@@ -5,10 +5,12 @@ seconds of the event loop's clock, and passed in.
 
 A query is ``status`` or ``resolve``. ``status`` changes nothing: the coordinator may still be collecting votes. ``resolve``
 aborts the transaction if it is undecided. It is allowed from a certain time on, or as soon as the coordinator's connection has
-ended: no other node continues to collect the votes, and the branch would hold its locks for nothing.
+ended: no other node continues to collect the votes, and the branch would hold its locks for nothing. A branch of
+``tx.call`` has PROGRAM as its coordinator, and keeps its time whatever happens to the nodes.
 
 After a restart the coordinator is not known. The queries then go to one node after another. The coordinator reports that it runs
-the transaction, and ``resolve`` is not sent before every node was asked.
+the transaction, and ``resolve`` is not sent before every node was asked. Every node reports that for a living program, so
+the search starts again if that node is lost.
 """
 
 from __future__ import annotations
@@ -31,6 +33,9 @@ BACKOFF_S_MAX: Final = 5.0
 RUNS_S: Final = 60.0
 """How long to wait for a coordinator after its last report that it runs a transaction (s). It is asked every few seconds. A
 paused process keeps its connection but does not answer, and the locks must not wait for it."""
+
+PROGRAM: Final = object()
+"""The coordinator of a branch that was prepared by ``tx.call``."""
 
 _HEAP_SLACK: Final = 1_024
 
@@ -95,6 +100,8 @@ class Doubts:
         for txid, doubt in self._doubts.items():
             if doubt.coordinator is coordinator and doubt.resolve_at > resolve_at:
                 doubt.resolve_at = resolve_at
+                if doubt.runs:
+                    doubt.coordinator, doubt.runs, doubt.asked = None, False, 0
                 if doubt.ask_at > resolve_at and not doubt.open:
                     doubt.ask_at = resolve_at
                     self._push(resolve_at, txid)
@@ -102,7 +109,7 @@ class Doubts:
     def coordinator_found(self, txid: TxId, coordinator: object, now: float) -> None:
         """The node at the other end of ``coordinator`` reports that it runs the transaction. Wait for its decision."""
         doubt = self._doubts.get(txid)
-        if doubt is not None:
+        if doubt is not None and doubt.coordinator is not PROGRAM:
             doubt.coordinator, doubt.runs, doubt.resolve_at = coordinator, True, now + RUNS_S
 
     def does_not_run(self, txid: TxId, node: object, now: float) -> None:

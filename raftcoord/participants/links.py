@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from raftcoord import limits
 from raftcoord.api.payloads import checked_result
 from raftcoord.config import Address
+from raftcoord.core.tables.version import CAUSES, NEWEST
 from raftcoord.env import Env
 from raftcoord.errors import LocalProtocolError, RaftcoordError
 from raftcoord.participants.interface import (
@@ -26,7 +27,7 @@ from raftcoord.participants.interface import (
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.dial import Dialer
 from raftcoord.tls.session import MakeSession
-from raftcoord.types import TxId, Vote
+from raftcoord.types import TxId, Vote, VoteKind
 
 if TYPE_CHECKING:
     from raftcoord.participants.worker import Worker
@@ -36,11 +37,23 @@ ALREADY_COMMITTED = "already_committed"
 
 
 class IncomingRequest:
-    """A request, and the connection for its reply. ``conn``: None if the worker itself made the request."""
+    """A request, and the connection for its reply. ``conn``: None if the worker itself made the request.
 
-    __slots__ = ("conn", "number", "request")
+    ``is_call``: a prepare from ``tx.call``. ``sends_cause``: the node can read the cause and the code of a no vote.
+    """
 
-    def __init__(self, request: Request, conn: Connection | None = None, number: int = 0) -> None:
+    __slots__ = ("conn", "is_call", "number", "request", "sends_cause")
+
+    def __init__(
+        self,
+        request: Request,
+        conn: Connection | None = None,
+        number: int = 0,
+        is_call: bool = False,
+        sends_cause: bool = False,
+    ) -> None:
+        self.is_call = is_call
+        self.sends_cause = sends_cause
         self.request = request
         self.conn = conn
         self.number = number
@@ -70,6 +83,8 @@ class IncomingRequest:
         if conn is None or conn.closed:
             return
         match reply:
+            case Vote(VoteKind.NO, reason, _, cause, code) if self.sends_cause:
+                conn.reply(self.number, [int(VoteKind.NO), reason, cause.value, code])
             case Vote(kind, reason, None):
                 conn.reply(self.number, [int(kind), reason])
             case Vote(kind, reason, result):
@@ -107,6 +122,7 @@ class WorkerLink:
         self._worker = worker
         self._conn: Connection | None = None
         self._admitted = False
+        self._sends_cause = False
         self._waiting: list[IncomingRequest] = []
         self._dialer = Dialer(
             address.host,
@@ -162,15 +178,17 @@ class WorkerLink:
     # -- called by the connection ---------------------------------------------------------------------------------
 
     def _introduce(self) -> dict[str, Any]:
-        details = dict(self._details())
+        details: dict[str, Any] = dict(self._details())
         self.said_cluster = details.get("cluster", "")
-        return details
+        return details | {"newest_version": NEWEST}
 
     def _up(self, conn: Connection, hello: dict[str, Any]) -> None:
         self._conn = conn
         self._admitted = False
         self._waiting.clear()
         self.node = str(hello.get("node") or self.address)
+        version = hello.get("newest_version")
+        self._sends_cause = type(version) is int and version >= CAUSES
         self._worker.connected(self, conn, str(hello.get("cluster", "")), str(hello.get("cluster_name", "")))
 
     def on_open(self, conn: Connection) -> None:
@@ -182,7 +200,9 @@ class WorkerLink:
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
         """Pass a prepare, commit or abort to the worker."""
-        incoming = IncomingRequest(_parse_request(method, params, self._env.wall_ms), conn, request_id)
+        is_call = method == "prepare" and params[3:] == [True]
+        request = _parse_request(method, params[:3] if is_call else params, self._env.wall_ms)
+        incoming = IncomingRequest(request, conn, request_id, is_call, self._sends_cause)
         if self._admitted:
             self._worker.enqueue(incoming)
         else:

@@ -37,7 +37,7 @@ from raftcoord.config import Address
 from raftcoord.env import Env
 from raftcoord.errors import LocalProtocolError, Overloaded, StorageError
 from raftcoord.foreign import RateLimitedLogger, shown
-from raftcoord.participants.doubts import LEFT_S, Doubts
+from raftcoord.participants.doubts import LEFT_S, PROGRAM, Doubts
 from raftcoord.participants.interface import (
     Abort,
     AlreadyCommitted,
@@ -341,14 +341,14 @@ class Worker:
             if answered is None:
                 _log.error("participant %s replied to a request that it did not get: %r", self._label, request)
                 continue
-            self._track(request, reply, answered.conn)
+            self._track(request, reply, answered.conn, answered.is_call)
             answered.reply_from_participant(reply)
 
     def _now_due(self) -> None:
         self._due = True
         self._wake.set()
 
-    def _track(self, request: Request, reply: Reply, conn: Connection | None) -> None:
+    def _track(self, request: Request, reply: Reply, conn: Connection | None, is_call: bool) -> None:
         """Update the branches in doubt and the metrics after a reply of the participant."""
         txid, tally = request.txid, self.tally
         if isinstance(reply, Vote):
@@ -360,11 +360,11 @@ class Worker:
                 left_ms = request.deadline_ms - self._env.wall_ms()
                 # Limited, because the clock may have been set.
                 left_s = min(max(left_ms, 0), limits.TIMEOUT_MS_MAX) / 1000 + GRACE_S
-                if conn is not None and conn.closed:
+                if conn is not None and conn.closed and not is_call:
                     left_s = ORPHANED_GRACE_S
                 resolve_at = asyncio.get_running_loop().time() + left_s
                 if isinstance(reply, Vote):
-                    self._doubts.add(txid, resolve_at, resolve_at, conn)
+                    self._doubts.add(txid, resolve_at, resolve_at, PROGRAM if is_call else conn)
                 else:  # the branch may be prepared, and its coordinator may not send an outcome
                     self._set_timer("sweep", resolve_at, self._now_sweep)
             case _, (NotPrepared() | AlreadyCommitted()) as error:

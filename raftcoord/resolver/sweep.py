@@ -34,6 +34,8 @@ from raftcoord.types import Answer, State, TxId
 
 log: Final = logging.getLogger("raftcoord.resolver")
 
+_ALIVE_AGAIN_S: Final = limits.HEARTBEAT_EVERY_MS / 1000
+"""When to ask again about a transaction whose program is alive (s)."""
 _MAX_MS: Final = (1 << 48) - 1
 """The largest time that a txid can have (ms)."""
 _COMMITTED_AGAINST_ABORT: Final = (
@@ -286,7 +288,7 @@ class Sweep:
             answer = self._ask(gid, final=age_s >= self._safety_s)
             act = ON_ANSWER[answer.state]
             if act is Act.AGAIN:
-                self._wait(gid, self._safety_s - age_s)
+                self._wait(gid, self._safety_s - age_s if age_s < self._safety_s else _ALIVE_AGAIN_S)
             elif act is Act.LEAVE:
                 branch.reason = answer.reason
                 branch.ask_again(now, len(self._report.left))
@@ -295,11 +297,10 @@ class Sweep:
                 self._finish(gid, act, branch)
 
     def _ask(self, gid: Gid, *, final: bool) -> Answer:
-        """The ledger's outcome for the branch. Only if ``final``, an undecided transaction is aborted by the question."""
-        if not final:
-            answer = self._ledger.status(gid.txid)
-            if answer.state is State.UNDECIDED:
-                return answer
+        """The ledger's outcome for the branch. If ``final``, an undecided transaction is aborted, unless its program is alive."""
+        answer = self._ledger.status(gid.txid)
+        if answer.state is State.UNDECIDED and (answer.reason or not final):  # see asking.running
+            return answer
         return self._ledger.resolve(gid.txid, branch=gid.branch)
 
     def _finish(self, gid: Gid, act: Act, branch: TrackedBranch) -> None:

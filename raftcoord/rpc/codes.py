@@ -13,8 +13,10 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftcoord import limits
+from raftcoord.abort_reasons import LOST_CODE, LOST_REASON
 from raftcoord.errors import (
     ConfigError,
+    DecisionLost,
     ForgottenTxid,
     FutureTxid,
     InDoubt,
@@ -28,6 +30,8 @@ from raftcoord.errors import (
     Superseded,
     TxidUsed,
     Unavailable,
+    VoteMissing,
+    cause_named,
 )
 from raftcoord.types import TxId
 
@@ -96,7 +100,11 @@ def to_rpc(error: RaftcoordError) -> RpcError:
     if isinstance(error, RpcError):
         return error
     if isinstance(error, InDoubt):
-        return RpcError(IN_DOUBT, str(error), {"txid": bytes(error.txid), "why": error.why})
+        code = LOST_CODE if isinstance(error, DecisionLost) else None
+        cause = error.cause.value if isinstance(error, VoteMissing) else None
+        return RpcError(
+            IN_DOUBT, str(error), {"txid": bytes(error.txid), "why": error.why, "code": code, "cause": cause}
+        )
     if isinstance(error, FutureTxid):
         return RpcError(BAD_REQUEST, str(error), {_CLOCK: True})
     if isinstance(error, ForgottenTxid):
@@ -147,6 +155,13 @@ def needs_action_first(error: RpcError) -> bool:
     return error.code == UNAVAILABLE and error.detail.get(_FIRST) is True
 
 
+def is_decision_lost(error: RpcError) -> bool:
+    """Whether the outcome is in doubt because its decision may be lost. An earlier release sends only the text."""
+    if error.code != IN_DOUBT:
+        return False
+    return error.detail["code"] == LOST_CODE if "code" in error.detail else error.detail.get("why") == LOST_REASON
+
+
 def _txid_of(error: RpcError) -> TxId | None:
     try:
         return TxId(error.detail.get("txid", b""))
@@ -158,7 +173,11 @@ def _in_doubt(error: RpcError) -> RaftcoordError:
     txid = _txid_of(error)
     if txid is None:
         return RemoteProtocolError(f"an in-doubt error without its txid: {error.message}")
-    return InDoubt(txid, str(error.detail.get("why", "")) or error.message)
+    why = str(error.detail.get("why", "")) or error.message
+    if is_decision_lost(error):
+        return DecisionLost(txid, why)
+    cause = error.detail.get("cause")
+    return InDoubt(txid, why) if cause is None else VoteMissing(txid, why, cause_named(cause))
 
 
 def unknown_method(method: str) -> RemoteProtocolError:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
-from raftcoord.abort_reasons import PRESUMED_ABORT
+from raftcoord.abort_reasons import is_presumed
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.locks import Expire
 from raftcoord.core.tables.table import Command
@@ -42,6 +42,8 @@ class Branches(SyncedDisks):
         """
         self.untouched: set[TxId] = set()
         """Transactions whose only caller received the answer that nothing had been attempted."""
+        self.given_up: set[tuple[TxId, str]] = set()
+        """Called participants that their program will not commit. They may abort before the decision."""
         self.sagas = False
         """Whether clients submit sagas. The steps of a saga run one after the other, and none begins after the decision."""
         self.locking: frozenset[str] = frozenset()
@@ -64,8 +66,8 @@ class Branches(SyncedDisks):
         self.is_carried_out: Callable[[TxId, str], bool] = lambda txid, name: False
         self._participants = frozenset(participants)
         self._asked: dict[TxId, set[str]] = {}
-        self._asked_by: dict[tuple[TxId, str], str] = {}
-        """The node that asked for the votes. If a program called the participant: the node that asked for that vote."""
+        self._asked_by: dict[TxId, str] = {}
+        """The node that asked for the votes of a submitted transaction. A program may repeat its call at another node."""
         self._votes: dict[tuple[TxId, str], VoteKind] = {}
         self._willing: dict[tuple[TxId, str], list[Payload]] = {}
         """Requests that a participant has not refused."""
@@ -80,7 +82,7 @@ class Branches(SyncedDisks):
     def abort_names_all(self, name: str, command: Decide) -> None:
         """An ABORT must name every participant that was asked: it may have prepared even if its vote never arrived."""
         txid = command.txid
-        if txid not in self.submitted or txid in self.reused or command.reason == PRESUMED_ABORT:
+        if txid not in self.submitted or txid in self.reused or is_presumed(command.reason):
             return  # decided by a caller, not by the only coordinator
         released = (VoteKind.NO, VoteKind.READ_ONLY)
         asked = {bank for bank in self._asked.get(txid, ()) if self._votes.get((txid, bank)) not in released}
@@ -161,7 +163,7 @@ class Branches(SyncedDisks):
 
     def on_asking(self, node: str, txid: TxId, step: str, known: bool) -> None:
         """A node asks a branch to prepare. ``known``: the node had already applied a decision."""
-        first = self._asked_by.setdefault((txid, "" if txid in self.submitted else step), node)
+        first = self._asked_by.setdefault(txid, node) if txid in self.submitted else node
         self.must(
             first == node or txid in self.reused,
             "runs once",
@@ -287,6 +289,7 @@ class Branches(SyncedDisks):
         elif self._votes.get((txid, name)) is VoteKind.YES:
             good = known is not None and (known.verdict is Verdict.ABORT or name not in known.branches)
             good = good or (known is None and self.model.state(txid) is State.FORGOTTEN)
+            good = good or (known is None and (txid, name) in self.given_up)
             self.must(good, "together", f"{name} aborted, and the ledger says {self.says(txid)}", txid)
 
     def says(self, txid: TxId) -> str:

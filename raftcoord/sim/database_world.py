@@ -29,6 +29,7 @@ from raftcoord.sim.database_kinds import MariaDbServer, PostgreSqlServer
 from raftcoord.sim.events import note
 from raftcoord.sim.fault import PROGRAMS, RESOLVERS, SERVERS
 from raftcoord.sim.invariants import Invariants
+from raftcoord.sim.living_programs import LivingPrograms
 from raftcoord.sim.loop import Process
 from raftcoord.sim.models import ModelDecision
 from raftcoord.sim.programs import Program, ResolverSession, SnapshotReader
@@ -72,6 +73,12 @@ class DatabaseWorld:
         """Whether programs begin no more transactions."""
         self._pauses: dict[str, tuple[int, float]] = {}
         self.effects.watch(self.servers)
+        self.living = LivingPrograms(world.loop, invariants, self._safety_s == max(_SAFETY_S))
+        invariants.on_command = self._on_command
+
+    def _on_command(self, command: Command) -> None:
+        self.effects.on_command(command)
+        self.living.on_command(command)
 
     def _server(self, name: str) -> SimServer:
         world = self._world
@@ -293,7 +300,6 @@ class Effects:
         self._servers = servers
         self._invariants.databases = frozenset(servers)
         self._invariants.is_carried_out = lambda txid, name: (txid, name) in self._committed
-        self._invariants.on_command = self.on_command
         before = self._invariants.on_decided
 
         def decided(txid: TxId, made: ModelDecision) -> None:

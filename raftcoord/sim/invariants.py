@@ -16,6 +16,7 @@
     isolated               a transaction prepares only when every earlier transaction with the same lock has finished
     in turn                a saga step begins after the step before it, and never after the decision
     forgets                the horizon moves only to times that are past the retention on a majority of the clocks
+    kept, released         see living_programs.py
     of nodes               see node_checks.py
     snapshot = replay      a stored or copied ledger equals the replay of the log (``compare``)
 

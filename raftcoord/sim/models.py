@@ -27,7 +27,7 @@ from raftcoord.core.tables.locks import Acquire, Break, Expire, LockTable, Relea
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Command
-from raftcoord.core.tables.version import DIGESTS, Raise
+from raftcoord.core.tables.version import CAUSES, DIGESTS, Raise
 from raftcoord.types import State, TxId, Verdict
 
 LAST: Final = 1 << 62
@@ -118,10 +118,14 @@ class VersionModel(TableModel):
     def apply(self, command: Command, term: int, index: int) -> None:
         if isinstance(command, Raise):
             self.version = max(self.version, command.version)
-        elif SINCE.get(type(command), 0) > self.version or (
-            isinstance(command, Decide) and command.digest is not None and self.version < DIGESTS
-        ):
+        elif self._version_needed(command) > self.version:
             self.too_early = self.too_early or command
+
+    @staticmethod
+    def _version_needed(command: Command) -> int:
+        if not isinstance(command, Decide):
+            return SINCE.get(type(command), 0)
+        return CAUSES if command.cause is not None else DIGESTS if command.digest is not None else 0
 
     def expected(self) -> Any:
         return {"version": self.version, "too early": None}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from raftcoord import limits
@@ -22,7 +22,7 @@ from raftcoord.errors import Aborted, Declined, InDoubt, RaftcoordError
 from raftcoord.sim.blocking import Blocking
 from raftcoord.sim.database import READ, UPDATE, SimConnection
 from raftcoord.sim.loop import Process
-from raftcoord.types import Branch, TxId
+from raftcoord.types import Branch, Payload, TxId
 
 if TYPE_CHECKING:
     from raftcoord.sim.database_world import DatabaseWorld
@@ -134,7 +134,14 @@ class Program:
             await asyncio.sleep(self._rng.expovariate(1 / _GAP_S))
             tx = self._client.transaction(timeout=self._rng.choice((0.3, 1.0, 3.0)))
             txid = tx._committing.minted  # not through tx.txid: reading that changes how the block commits
-            self._databases.counted(self._process.name, txid, await self._transaction(tx, txid))
+            self._databases.living.begun(txid, tx._committing.timeout)
+            block = asyncio.create_task(self._transaction(tx, txid))
+            await asyncio.wait((block,))
+            outcome = "cancelled" if block.cancelled() else block.result()
+            if outcome not in ("committed", "InDoubt"):
+                self._databases.living.given_up(txid, sorted(tx._committing._calls.called))
+            self._databases.living.ended(txid)
+            self._databases.counted(self._process.name, txid, outcome)
 
     async def _transaction(self, tx: AsyncTransaction, txid: TxId) -> str:
         rng = self._rng
@@ -149,8 +156,12 @@ class Program:
                     await tx.enlist_session(session)
                     work = READ if name == reading else f"{UPDATE}{0 if reading else part}"
                     await session.execute(Statement(work, reads=name == reading))
-                for participant, payload in calls.items():
-                    await tx.call(participant, payload)
+                if not await self._call(tx, txid, calls):
+                    calls = {}
+                if calls and rng.random() < 0.3:
+                    await asyncio.sleep(rng.random() * 2)  # other work, while the participants wait
+                if rng.random() < 0.05:
+                    await _cancel_repeatedly()
                 if rng.random() < 0.1:
                     raise _OutOfStock
                 if rng.random() < 0.3 and tx.txid is not None:
@@ -168,6 +179,21 @@ class Program:
         self._databases.effects.committed(txid, [*(name for name in names if name != reading), *calls])
         return "committed"
 
+    async def _call(self, tx: AsyncTransaction, txid: TxId, calls: Mapping[str, Payload]) -> bool:
+        """Call the participants. False: a savepoint has taken the calls back."""
+        take_back = tx.mark_calls()
+        for participant, payload in calls.items():
+            try:
+                await tx.call(participant, payload)
+            except Declined:
+                self._databases.living.given_up(txid, [participant])
+                raise
+        if calls and self._rng.random() < 0.2:
+            self._databases.living.given_up(txid, calls)
+            take_back()
+            return False
+        return True
+
     def _session(self, name: str) -> ProgramSession:
         """A session, sometimes over the previous connection."""
         connection = self._pool.pop(name, None)
@@ -177,6 +203,19 @@ class Program:
             connection = self._databases.servers[name].connect(self._process, "program")
         self._pool[name] = connection
         return ProgramSession(connection, Branch(name), lambda label: self._databases.point(self._process, label))
+
+
+async def _cancel_repeatedly() -> None:
+    """Cancel the current task at every await, as a cancel scope of anyio does."""
+    task = asyncio.current_task()
+    assert task is not None
+
+    def cancel() -> None:
+        if task.cancel():
+            task.get_loop().call_soon(cancel)
+
+    cancel()
+    await asyncio.sleep(0)
 
 
 class _OutOfStock(Exception):

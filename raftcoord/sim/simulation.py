@@ -180,6 +180,8 @@ class Simulation:
                 rng = world.rng("plan of services")
                 plan = sorted([*plan, *draw_for_services(rng, settings.services, settings.duration_s, settings.kinds)])
         report.plan = list(plan)
+        if databases is not None:
+            databases.living.plan = plan
         nemesis = Nemesis(world, plan, databases)
         workload = Workload(world, invariants, settings.payloads, settings.audit, settings.clients, settings.gap_s)
         workload.sagas = settings.sagas

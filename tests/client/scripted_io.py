@@ -66,6 +66,19 @@ class Session(DriverSession):
         raise AssertionError
 
 
+class ScriptedSideChannel:
+    """Records what a block leaves to the background. ``beating``: the transactions that get heartbeats."""
+
+    def __init__(self) -> None:
+        self.beating: set[TxId] = set()
+        self.sent: list[Any] = []
+        self.send = self.sent.append
+        self.stop_heartbeats = self.beating.discard
+
+    def start_heartbeats(self, txid: TxId, seconds: float) -> None:
+        self.beating.add(txid)
+
+
 class ScriptedIO(BlockIO):
     """Records each step in ``done``, and answers it with ``answer``."""
 
@@ -74,6 +87,7 @@ class ScriptedIO(BlockIO):
         self.now = 0.0
         self.time = lambda: self.now
         self.done: list[Step] = []
+        self.side_channel = self.background = ScriptedSideChannel()  # type: ignore[assignment]
 
     def step(self, step: Step) -> Any:
         self.done.append(step)
@@ -125,7 +139,7 @@ class ScriptedIO(BlockIO):
         self.now += seconds
 
     async def decide(
-        self, txid: TxId, verdict: Verdict, branches: tuple[str, ...], reason: str, seconds: float
+        self, txid: TxId, verdict: Verdict, branches: tuple[str, ...], reason: str, seconds: float, **why: Any
     ) -> Outcome:
         outcome: Outcome = self.step(Step("decide", None, verdict))
         return outcome

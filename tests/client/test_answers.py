@@ -25,7 +25,7 @@ ROW: dict[str, Any] = {
 
 
 def test_a_row_as_a_node_shows_it_is_read() -> None:
-    assert answers.ROW.read(ROW) == {**ROW, "txid": TXID, "state": State.COMMITTED}
+    assert answers.ROW.read(ROW) == {**ROW, "txid": TXID, "state": State.COMMITTED, "cause": None, "code": None}
     progress = {"phase": "preparing", "ballots": {"a": "asked"}}
     assert answers.ROW.read({**ROW, "running": progress})["running"] == progress
 

@@ -743,11 +743,11 @@ def test_transactions_and_show_give_rows() -> None:
         all_answer(nodes, "show", in_turn(row, None, 5))
         async with asynchronous_client_of(nodes, nodes[0]) as client:
             (found,) = await client.transactions("committed", limit=1, before=txid)
-            assert found == row
+            assert found == {**row, "cause": None, "code": None}
             assert isinstance(found["txid"], TxId)
             assert found["state"] is State.COMMITTED
             assert nodes[0].asked[-1] == ("txns", [{"state": "committed", "limit": 1, "before": raw(txid)}])
-            assert await client.show(txid) == row
+            assert await client.show(txid) == found
             assert await client.show(txid) is None
             assert isinstance(await caught(client.show(txid)), RemoteProtocolError)
 

@@ -153,9 +153,10 @@ def test_ctrl_c_at_any_line_ends_every_connection_and_its_note_is_true(options: 
         if not interrupt.function:
             break
         if not course.done:
-            assert line <= 6, "only before the commit has begun"
+            assert line <= 7, "only before the commit has begun"
             continue
         assert all(course.endings(session) for session in course.sessions), interrupt.function
+        assert not course.background.beating, interrupt.function
         if notes:
             check_note(course, *notes)
         else:
@@ -275,7 +276,7 @@ def test_ctrl_c_between_the_calls_and_the_branches_of_a_savepoint_ends_the_trans
     def interrupted() -> None:
         raise KeyboardInterrupt
 
-    calls = Calls(TxId.new())
+    calls = Calls(ScriptedIO(), TxId.new())
     monkeypatch.setattr(calls, "mark", lambda: interrupted)
     savepoints = Savepoints(ScriptedIO(), [], calls)
     name = run_now(savepoints.set())

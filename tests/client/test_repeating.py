@@ -294,7 +294,12 @@ def lazy(tx: object) -> Iterator[int]:
 
 @pytest.mark.parametrize(
     ("work", "what_to_do"),
-    [(asynchronous, "use AsyncClient"), (lambda tx: asynchronous(tx), "use AsyncClient"), (lazy, "return a list")],
+    [
+        (asynchronous, "use AsyncClient"),
+        (lambda tx: asynchronous(tx), "use AsyncClient"),
+        (lazy, "use `return`"),
+        (lambda tx: lazy(tx), "return a list"),
+    ],
 )
 def test_a_function_that_has_not_begun_is_not_taken_for_done(work: Callable[[Any], Any], what_to_do: str) -> None:
     with (

@@ -235,7 +235,7 @@ def test_a_txid_begins_once_and_within_the_bounds_of_time() -> None:
     here.apply(decide(COMMIT, "a"))
     with pytest.raises(TxidUsed) as caught:
         asking.check_new(here, T, (), NOW_MS, CLOCKS)
-    assert caught.value.recorded == (COMMITTED, "", "", 3, 1)
+    assert caught.value.recorded == (COMMITTED, "", "", 3, 1, None, None)
     for command in (Complete(((T, ("a",)),)), Retire(NOW_MS + 1)):
         here.apply(command)
     with pytest.raises(ForgottenTxid):

@@ -32,8 +32,10 @@ moments = st.integers(0, limits.TIME_MS_MAX)
 pairs = st.lists(st.tuples(txids, branches), max_size=4).map(tuple)
 identities = st.binary(min_size=16, max_size=16).map(bytes.hex)
 numbers = st.lists(times, max_size=4).map(tuple)
+maybe_text = st.none() | texts
 commands: st.SearchStrategy[Command] = st.one_of(
-    st.builds(Decide, txids, st.sampled_from(Verdict), branches, texts, texts, times),
+    st.builds(Decide, txids, st.sampled_from(Verdict), branches, texts, texts, times, maybe_text, st.none(), st.none()),
+    st.builds(Decide, txids, st.just(Verdict.ABORT), branches, texts, texts, times, maybe_text, texts, maybe_text),
     st.builds(Complete, st.lists(st.tuples(txids, branches), max_size=4).map(tuple)),
     st.builds(Retire, st.integers(0, (1 << 48) - 1)),
     st.builds(Found, texts),

@@ -42,7 +42,7 @@ from raftcoord.core.protocols.two_phase import (
 )
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import FORGOTTEN, DecideResult
-from raftcoord.errors import Halt
+from raftcoord.errors import AbortCause, Halt
 from raftcoord.types import TxId, Verdict, Vote
 
 TXID = TxId.new(1_700_000_000_000, bytes(10))
@@ -258,8 +258,8 @@ def test_the_exploration_reaches_every_move_and_every_standing_rule() -> None:
 
 def test_what_was_not_begun_is_aborted_and_nobody_has_to_hear_of_it() -> None:
     """It waited for its locks, and nobody was asked for a vote."""
-    expected = ProposeDecide(Verdict.ABORT, (), "the lock is not free", "")
-    assert Coordinator("ab").handle(NotBegun("the lock is not free")) == [expected]
+    expected = ProposeDecide(Verdict.ABORT, (), "the lock is not free", "", AbortCause.LOCKED)
+    assert Coordinator("ab").handle(NotBegun("the lock is not free", "", AbortCause.LOCKED)) == [expected]
 
 
 # -- the tables ---------------------------------------------------------------------------------------------------
@@ -372,7 +372,7 @@ def test_a_no_aborts_at_once_and_names_the_branch_and_its_reason() -> None:
     coordinator = preparing("a", "b", "c")
     coordinator.handle(BranchVoted("a", Vote.yes()))
     made = proposal(coordinator.handle(BranchVoted("b", Vote.no("alice has only 5"))))
-    assert made == ProposeDecide(Verdict.ABORT, ("a", "c"), "alice has only 5", "b")
+    assert made == ProposeDecide(Verdict.ABORT, ("a", "c"), "alice has only 5", "b", AbortCause.VOTED_NO)
 
 
 def test_a_no_without_a_reason_gets_one() -> None:
@@ -390,14 +390,16 @@ def test_a_timed_out_vote_is_a_proposal_to_abort_and_names_who_was_late() -> Non
     coordinator = preparing("a", "b")
     coordinator.handle(BranchVoted("a", Vote.yes()))
     made = proposal(coordinator.handle(PrepareDeadline(4000)))
-    assert made == ProposeDecide(Verdict.ABORT, ("a", "b"), "participant 'b' did not vote within 4000 ms", "b")
+    assert made == ProposeDecide(
+        Verdict.ABORT, ("a", "b"), "participant 'b' did not vote within 4000 ms", "b", AbortCause.NO_ANSWER
+    )
 
 
 def test_a_branch_that_was_never_asked_is_not_told_anything() -> None:
     coordinator = Coordinator(["a", "b"])
     assert coordinator.handle(Started(frozenset({"a"}))) == [SendPrepare("a")]
     made = proposal(coordinator.handle(ConnectDeadline()))
-    assert made == ProposeDecide(Verdict.ABORT, ("a",), not_connected("b"), "b")
+    assert made == ProposeDecide(Verdict.ABORT, ("a",), not_connected("b"), "b", AbortCause.NOT_CONNECTED)
 
 
 def test_a_participant_that_connects_in_time_is_asked_then() -> None:

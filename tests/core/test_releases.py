@@ -102,7 +102,7 @@ def test_each_command_that_the_release_before_does_not_know_has_its_version() ->
 def test_a_version_that_this_release_does_not_know_halts_the_node() -> None:
     entry = encode_entry(1, 2, 3, [encode_command(Raise(NEWEST + 1))])
     with pytest.raises(
-        Halt, match=r"version 6 of the cluster, and this release knows 5\. The log was written by a newer"
+        Halt, match=r"version 7 of the cluster, and this release knows 6\. The log was written by a newer"
     ):
         open_entry(entry).commands()
 

@@ -25,7 +25,7 @@ class Here:
         self.busy = False
         self.waiting = 0
 
-    def prepare(self, txid: TxId, payload: Any, timeout_ms: int, voted: OnVote) -> None:
+    def prepare(self, txid: TxId, payload: Any, timeout_ms: int, voted: OnVote, is_call: bool = False) -> None:
         self.heard.append((txid, payload))
         asyncio.get_running_loop().call_soon(voted, self.vote)
 

@@ -28,9 +28,9 @@ from raftcoord.storage.schema import connect
 pytestmark = pytest.mark.cluster
 
 ROOT = Path(__file__).parents[2]
-BEFORE = "2ead508"
+BEFORE = "c6556bf5"
 """The commit of the release before this one. With the next release it becomes that of this one."""
-VERSION_BEFORE = 4
+VERSION_BEFORE = 5
 """The version of a cluster that was founded with it."""
 
 

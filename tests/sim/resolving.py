@@ -133,9 +133,9 @@ plant("a program commits what is in doubt", (Committing, "_decide", _decided_or_
 plant("the decision omits a participant that was called", (Calls, "names", property(lambda self: ())))
 
 
-async def _no_is_silence(self: Any, io: Any, participant: str, payload: Any, timeout: float | None, left: float) -> Any:
+async def _no_is_silence(self: Any, participant: str, payload: Any, timeout: float | None, left: float) -> Any:
     try:
-        return await _call(self, io, participant, payload, timeout, left)
+        return await _call(self, participant, payload, timeout, left)
     except Declined:
         self.prepared.append(participant)
         return None

@@ -17,10 +17,12 @@ import pytest
 from plants import Plant, replacing  # tests/consensus/plants.py
 
 import raftcoord.sim
+from raftcoord.client.calling import Calls
+from raftcoord.client.side_channel import SideChannel
 from raftcoord.consensus.proposals import Proposals
 from raftcoord.core.tables.locks import LockTable
 from raftcoord.sim import sagas
-from raftcoord.sim.fault import Fault
+from raftcoord.sim.fault import SERVERS, Fault
 from raftcoord.sim.models import LocksModel, TicketModel
 from raftcoord.sim.simulation import Settings
 from sim import test_locks, test_sagas
@@ -35,6 +37,7 @@ FIVE = replace(SHORT, nodes=5)
 ONE = replace(SHORT, nodes=1)
 BUSY = replace(SHORT, clients=6, gap_s=0.05)
 LOCKS = replace(SHORT, clients=1, locks=4)
+BLOCKS = replace(SHORT, clients=1, databases=1.0, duration_s=4.0)
 NODES = ("n1", "n2", "n3")
 BANKS = ("bank-a", "bank-b", "bank-c")
 
@@ -126,6 +129,13 @@ BUGS: dict[str, InjectedBug] = {
     "isolated": InjectedBug(
         test_locks.AMONG_PROGRAMS["a transaction does not wait for its locks"], settings=replace(LOCKS, clients=3)
     ),
+    "kept": InjectedBug(
+        replacing((SideChannel, "start_heartbeats", lambda self, txid, seconds: None)),
+        [Fault(0.6, 3.0, "database-silent", (SERVERS[0],), 4)],
+        BLOCKS,
+        5,
+    ),
+    "released": InjectedBug(replacing((Calls, "_release_later", lambda self, names: None)), settings=BLOCKS),
     "one holder": InjectedBug(
         replacing(
             (LockTable, "_is_free", lambda self, ticket: True), (TicketModel, "awaits", lambda self, other: False)

@@ -37,8 +37,8 @@ from typing import Final, NamedTuple
 from raftcoord import limits
 from raftcoord.abort_reasons import no_vote, not_connected, too_late
 from raftcoord.core.tables.decisions import DecideResult
-from raftcoord.errors import broken, check
-from raftcoord.types import Cause, State, Verdict, Vote, VoteKind
+from raftcoord.errors import AbortCause, broken, check
+from raftcoord.types import State, Verdict, Vote, VoteKind
 
 # -- events -------------------------------------------------------------------------------------------------------
 
@@ -54,6 +54,7 @@ class NotBegun(NamedTuple):
 
     reason: str
     branch: str = ""
+    cause: AbortCause = AbortCause.OTHER
 
 
 class Connected(NamedTuple):
@@ -72,6 +73,7 @@ class Lost(NamedTuple):
 
     branch: str
     why: str
+    cause: AbortCause = AbortCause.CONNECTION_LOST
 
 
 class ConnectDeadline(NamedTuple):
@@ -134,6 +136,8 @@ class ProposeDecide(NamedTuple):
     branches: tuple[str, ...]
     reason: str
     branch: str
+    cause: AbortCause | None = None
+    code: str | None = None
 
 
 class Reply(NamedTuple):
@@ -282,14 +286,6 @@ REPLIES: Final[dict[tuple[Verdict, Meaning], tuple[type[Reply | ReplyTxidUsed | 
     (Verdict.ABORT, Meaning.FORGOTTEN): (ReplyInDoubt, Verdict.ABORT),
 }
 
-_CAUSES: Final = {
-    Ballot.NO: Cause.NO_VOTE,
-    Ballot.ASKED: Cause.SILENCE,
-    Ballot.SILENT: Cause.LOST,
-    Ballot.ABSENT: Cause.ABSENT,
-}
-"""By the ballot of the branch that the proposal names."""
-
 _SAID: Final = {VoteKind.YES: BallotEvent.YES, VoteKind.NO: BallotEvent.NO, VoteKind.READ_ONLY: BallotEvent.READ_ONLY}
 _MAY_HAVE_PREPARED: Final = frozenset({Ballot.ASKED, Ballot.YES, Ballot.SILENT})
 _IN_FAVOUR: Final = frozenset({Ballot.YES, Ballot.READ_ONLY})
@@ -320,16 +316,6 @@ class Coordinator:
         """Whether no event can have an effect any more."""
         return self.phase is Phase.DONE
 
-    def cause(self, result: DecideResult) -> Cause | None:
-        """Why the transaction was aborted, or None if it was not. ``result``: the ledger's answer to the proposal."""
-        proposed, decision = self._proposed, result.decision
-        if result.state is not State.ABORTED or proposed is None or decision is None:
-            return None
-        if (decision.reason, decision.branch) != (proposed.reason, proposed.branch):
-            return Cause.ASKED
-        ballot = self.ballots.get(proposed.branch)
-        return Cause.LOCKS if ballot is None else _CAUSES.get(ballot)
-
     def handle(self, event: Event) -> list[Effect]:
         """The effects of ``event``, in order."""
         move = MOVES.get((self.phase, type(event)))
@@ -340,19 +326,19 @@ class Coordinator:
         match event:
             case Started(connected):
                 return self._begin(connected)
-            case NotBegun(reason, branch):
-                return self._abort(reason, branch)
+            case NotBegun(reason, branch, cause):
+                return self._abort(reason, branch, cause)
             case Connected(branch):
                 return self._connected(branch)
             case BranchVoted(branch, vote):
                 return self._voted(branch, vote)
-            case Lost(branch, why):
+            case Lost(branch, why, cause):
                 self._note(branch, BallotEvent.LOST)
-                return self._abort(no_vote(branch, why), branch)
+                return self._abort(no_vote(branch, why), branch, cause)
             case ConnectDeadline():
                 return self._give_up_absent()
             case PrepareDeadline(after_ms):
-                return self._give_up_absent() or self._abort(*self._late(after_ms))
+                return self._give_up_absent() or self._abort(*self._late(after_ms), AbortCause.NO_ANSWER)
             case ProposalDecided(result):
                 return self._conclude(result)
             case ProposalNotKnown():
@@ -383,7 +369,8 @@ class Coordinator:
     def _voted(self, branch: str, vote: Vote) -> list[Effect]:
         self._note(branch, _SAID[vote.kind])
         if vote.kind is VoteKind.NO:
-            return self._abort(vote.reason or f"participant {branch!r} voted no and gave no reason", branch)
+            reason = vote.reason or f"participant {branch!r} voted no and gave no reason"
+            return self._abort(reason, branch, vote.cause, vote.code)
         if not _IN_FAVOUR.issuperset(self.ballots.values()):
             return []
         prepared = tuple(branch for branch, ballot in self.ballots.items() if ballot is Ballot.YES)
@@ -400,7 +387,7 @@ class Coordinator:
 
     def _give_up_absent(self) -> list[Effect]:
         absent = self._first(Ballot.ABSENT)
-        return [] if absent is None else self._abort(not_connected(absent), absent)
+        return [] if absent is None else self._abort(not_connected(absent), absent, AbortCause.NOT_CONNECTED)
 
     def _late(self, after_ms: int) -> tuple[str, str]:
         late = self._first(Ballot.ASKED)
@@ -411,9 +398,11 @@ class Coordinator:
     def _first(self, ballot: Ballot) -> str | None:
         return next((branch for branch, its in self.ballots.items() if its is ballot), None)
 
-    def _abort(self, reason: str, branch: str) -> list[Effect]:
+    def _abort(self, reason: str, branch: str, cause: AbortCause, code: str | None = None) -> list[Effect]:
         prepared = tuple(branch for branch, ballot in self.ballots.items() if ballot in _MAY_HAVE_PREPARED)
-        return self._propose(ProposeDecide(Verdict.ABORT, prepared, reason[: limits.REASON_LENGTH_MAX], branch))
+        return self._propose(
+            ProposeDecide(Verdict.ABORT, prepared, reason[: limits.REASON_LENGTH_MAX], branch, cause, code)
+        )
 
     def _propose(self, proposal: ProposeDecide) -> list[Effect]:
         self._proposed = proposal

@@ -42,6 +42,7 @@ SPAN_MS: Final = 1 << SPAN_BITS
 GROUP_MAX: Final = 512
 """Decisions in a group. To look one up, all of them are read."""
 
+_COLUMNS_WITHOUT_CAUSES: Final = 7
 _TXID_BYTES: Final = 16
 ABOVE_ALL: Final = b"\xff" * (_TXID_BYTES + 1)
 """Sorts after every txid."""
@@ -68,7 +69,7 @@ STATES: Final = (State.ABORTED, State.COMMITTED)
 class Decision(NamedTuple):
     """A recorded decision. ``outstanding``: the branches that have not acknowledged it; (term, index): its log entry.
 
-    ``closed``: branches that are not outstanding because an operator closed them. ``digest``: see Decide.
+    ``closed``: branches that are not outstanding because an operator closed them. ``digest``, ``cause``, ``code``: see Decide.
     """
 
     txid: TxId
@@ -82,6 +83,8 @@ class Decision(NamedTuple):
     index: int  # type: ignore[assignment]
     closed: tuple[Closing, ...] = ()
     digest: str | None = None
+    cause: str | None = None
+    code: str | None = None
 
     @property
     def state(self) -> State:
@@ -98,9 +101,11 @@ make_decision: Final = maker(Decision)
 
 
 def _row(decision: Decision) -> tuple[bytes, int, bytes, int]:
-    txid, verdict, branches, outstanding, reason, branch, at_ms, term, index, closed, digest = decision
-    if digest is not None:
-        record: bytes = _pack((verdict, branches, outstanding, reason, branch, at_ms, term, index, closed, digest))
+    txid, verdict, branches, outstanding, reason, branch, at_ms, term, index, closed, digest, cause, _ = decision
+    if cause is not None:
+        record: bytes = _pack(decision[1:])
+    elif digest is not None:
+        record = _pack((verdict, branches, outstanding, reason, branch, at_ms, term, index, closed, digest))
     elif closed:  # without one, the record is that of format 1
         record = _pack((verdict, branches, outstanding, reason, branch, at_ms, term, index, closed))
     else:
@@ -123,11 +128,11 @@ def _decision(txid: bytes, flags: int, record: bytes, crc: int) -> Decision:
     # The checksum proves that this txid was valid when it was written, so it is not checked again.
     known = _new_txid(TxId, txid)
     made = make_decision(
-        (known, VERDICTS[verdict], branches, outstanding, reason, branch, at_ms, term, index, (), None)
+        (known, VERDICTS[verdict], branches, outstanding, reason, branch, at_ms, term, index, (), None, None, None)
     )
     if more:
-        rows, *digest = more
-        return made._replace(closed=tuple(Closing(*row) for row in rows), digest=digest[0] if digest else None)
+        rows, digest, cause, code = (*more, None, None, None)[:4]
+        return made._replace(closed=tuple(Closing(*row) for row in rows), digest=digest, cause=cause, code=code)
     return made
 
 
@@ -160,8 +165,12 @@ def decision_rows(decisions: Iterable[Decision], stored_index: int) -> list[tupl
 def _group(decisions: list[Decision]) -> tuple[bytes, int, bytes, int]:
     if len(decisions) == 1:
         return _row(decisions[0])
-    txids, verdicts, branches, _, reasons, branch, at_ms, terms, indexes, _, digests = zip(*decisions, strict=True)
-    columns = (branches, reasons, branch, at_ms, terms, indexes, digests)
+    txids, verdicts, branches, _, reasons, branch, at_ms, terms, indexes, _, digests, causes, codes = zip(
+        *decisions, strict=True
+    )
+    columns = [branches, reasons, branch, at_ms, terms, indexes, digests]
+    if any(causes):  # without them, the record is that of format 5
+        columns += causes, codes
     record = _pack(
         (b"".join(txids), *[column[:1] if column.count(column[0]) == len(column) else column for column in columns])
     )
@@ -173,13 +182,15 @@ def decisions_in(key: bytes, flags: int, record: bytes, crc: int) -> list[Decisi
     if not flags & GROUP_FLAG:
         return [_decision(key, flags, record, crc)]
     joined, *columns = _unpackb(record, use_list=False)
+    if len(columns) == _COLUMNS_WITHOUT_CAUSES:
+        columns += (None,), (None,)
     count = len(joined) // _TXID_BYTES
     txids = [_new_txid(TxId, joined[at : at + _TXID_BYTES]) for at in range(0, len(joined), _TXID_BYTES)]
     full = [column if len(column) == count else column * count for column in columns]
     verdict = VERDICTS[flags & COMMIT_FLAG]
     return [
-        make_decision((txid, verdict, branches, (), reason, branch, at_ms, term, index, (), digest))
-        for txid, branches, reason, branch, at_ms, term, index, digest in zip(txids, *full, strict=True)
+        make_decision((txid, verdict, branches, (), reason, branch, at_ms, term, index, (), digest, cause, code))
+        for txid, branches, reason, branch, at_ms, term, index, digest, cause, code in zip(txids, *full, strict=True)
     ]
 
 

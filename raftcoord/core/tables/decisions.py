@@ -24,6 +24,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import repeat
+from types import NoneType
 from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from raftcoord import limits
@@ -44,7 +45,8 @@ from raftcoord.core.tables.table import (
     pairs_within,
     txid_of,
 )
-from raftcoord.errors import check
+from raftcoord.core.tables.version import CAUSES
+from raftcoord.errors import CODE_LENGTH_MAX, check
 from raftcoord.types import VERDICTS, BranchesByTxid, State, TxId, Verdict, maker, txids_of
 
 
@@ -67,6 +69,9 @@ FORGOTTEN: Final = DecideResult(State.FORGOTTEN, None, False)
 DECIDE_NUMBER: Final = 1
 """The number of Decide in the log."""
 
+_OPTIONAL_FIELDS: Final = {(str,), (str, str), (str, str, str), (NoneType, str), (NoneType, str, str)}
+"""The valid types of digest, cause and code in the log. Fields at the end that are None are omitted."""
+
 # -- the commands -------------------------------------------------------------------------------------------------
 
 
@@ -75,7 +80,8 @@ class Decide(NamedTuple):
 
     ``branches``: those that must be told (for a COMMIT, the yes-voters); ``branch``: the one that caused an abort, or "";
     ``at_ms``: the proposer's clock, for people only; ``digest``: of the payloads if the client chose the txid and may
-    submit the transaction again, else None.
+    submit the transaction again, else None; ``cause``: of an abort, the value of an AbortCause; ``code``: the participant's
+    code for it. Both are None in decisions from before version CAUSES.
     """
 
     txid: TxId
@@ -85,6 +91,12 @@ class Decide(NamedTuple):
     branch: str
     at_ms: int
     digest: str | None = None
+    cause: str | None = None
+    code: str | None = None
+
+    def for_version(self, version: int) -> Self:
+        """The command without the fields that members of a cluster of this version may be unable to read."""
+        return self if self.cause is None or version >= CAUSES else self._replace(cause=None, code=None)
 
     def bounds_error(self, horizon_ms_max: int) -> str:
         within = (
@@ -93,17 +105,19 @@ class Decide(NamedTuple):
             and len(self.branch) <= limits.NAME_LENGTH_MAX
             and 0 <= self.at_ms <= limits.TIME_MS_MAX
             and (self.digest is None or len(self.digest) <= limits.NAME_LENGTH_MAX)
+            and (self.cause is None or len(self.cause) <= limits.NAME_LENGTH_MAX)
+            and (self.code is None or len(self.code) <= CODE_LENGTH_MAX)
         )
         return "" if within else f"a decision of {self.txid} with a field beyond its bound"
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
         """Every node reads every decision here. A match statement would take five times as long."""
-        digest = None
+        digest = cause = code = None
         if len(row) != 7:
-            if len(row) != 8 or type(row[7]) is not str:
+            if tuple(map(type, row[7:])) not in _OPTIONAL_FIELDS:
                 return None
-            digest = row[7]
+            digest, cause, code = (*row[7:], None, None)[:3]
             row = row[:7]
         _, txid, verdict, branches, reason, branch, at_ms = row
         known = VERDICTS.get(verdict) if type(verdict) is int else None
@@ -116,14 +130,14 @@ class Decide(NamedTuple):
             or not are_strings(branches)
         ):
             return None
-        return tuple.__new__(cls, (txid_of(txid), known, branches, reason, branch, at_ms, digest))
+        return tuple.__new__(cls, (txid_of(txid), known, branches, reason, branch, at_ms, digest, cause, code))
 
 
 make_decide: Final = maker(Decide)
 
 
 def plain_decides(rows: Sequence[Any]) -> list[Decide] | None:
-    """The commands in ``rows`` if all of them are valid decisions without a digest and within their bounds; else None.
+    """The commands in ``rows`` if all of them are valid decisions without optional fields and within their bounds; else None.
 
     Most entries are like that, and every node reads them. Checking column by column takes a fifth of the time of ``read``
     and ``bounds_error``.
@@ -144,8 +158,8 @@ def plain_decides(rows: Sequence[Any]) -> list[Decide] | None:
     )
     if ids is None or not is_valid:
         return None
-    known = map(VERDICTS.__getitem__, verdicts)
-    return list(map(make_decide, zip(ids, known, branches, reasons, branch, at_ms, repeat(None))))
+    known, none = map(VERDICTS.__getitem__, verdicts), repeat(None)
+    return list(map(make_decide, zip(ids, known, branches, reasons, branch, at_ms, none, none, none, strict=False)))
 
 
 class Complete(NamedTuple):
@@ -313,13 +327,15 @@ class Decisions(Table):
         known_from = self._known_from
         results: list[DecideResult] = []
         for command in commands:
-            txid, verdict, branches, reason, branch, at_ms, digest = command
+            txid, verdict, branches, reason, branch, at_ms, digest, cause, code = command
             if txid < known_from or txid in decisions:
                 results.append(self._decide(command, term, index))
                 continue
             if branches:
                 branches = tuple(dict.fromkeys(branches))
-            made = make_decision((txid, verdict, branches, branches, reason, branch, at_ms, term, index, (), digest))
+            made = make_decision(
+                (txid, verdict, branches, branches, reason, branch, at_ms, term, index, (), digest, cause, code)
+            )
             decisions[txid] = puts[txid] = made
             if branches:
                 still_open[txid] = made
@@ -349,8 +365,10 @@ class Decisions(Table):
     def _record(self, command: Decide, term: int, index: int) -> DecideResult:
         txid = command.txid
         branches = tuple(dict.fromkeys(command.branches)) if command.branches else ()
-        _, verdict, _, reason, branch, at_ms, digest = command
-        made = make_decision((txid, verdict, branches, branches, reason, branch, at_ms, term, index, (), digest))
+        _, verdict, _, reason, branch, at_ms, digest, cause, code = command
+        made = make_decision(
+            (txid, verdict, branches, branches, reason, branch, at_ms, term, index, (), digest, cause, code)
+        )
         self._put(made)
         self.recorded[verdict] += 1
         return _make_result((STATES[verdict], made, True))

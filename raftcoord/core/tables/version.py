@@ -35,12 +35,16 @@ from raftcoord.core.tables.table import (
 )
 
 OLDEST: Final = 3
-"""The lowest version that this release can run in. The previous release runs in 3 and 4, so both can share a cluster."""
-NEWEST: Final = 5
+"""The lowest version that this release can run in. The previous release runs in 3 to 5, so both can share a cluster."""
+NEWEST: Final = 6
 """The highest version that this release can write. No ``since`` may be above it."""
 
 DIGESTS: Final = 4
 """From this version on, decisions and submits may have a digest. Before, it is omitted."""
+
+CAUSES: Final = 6
+"""From this version on, an ABORT may have a cause and a code. Before, they are omitted. Nodes, clients and participants that
+report this version in their hello also exchange these fields, whatever the version of the cluster is."""
 
 _FIRST: Final = 3
 """The version of a cluster that was never raised, and of a ledger that names none. Never change it."""

@@ -11,12 +11,11 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, get_origin, get_type_hints
 
 from raftcoord import __version__, limits
-from raftcoord.abort_reasons import cause_of
 from raftcoord.api import fields, operations
 from raftcoord.api.fields import PAYLOAD_SCHEMA, TXID_SCHEMA
 from raftcoord.api.operations import Operation
-from raftcoord.errors import LocalProtocolError, code_of, did_you_mean
-from raftcoord.types import State, TxId, TxnStatus, Verdict
+from raftcoord.errors import AbortCause, LocalProtocolError, did_you_mean
+from raftcoord.types import TxId, TxnStatus, Verdict, Vote
 
 TIMEOUT_MS: Final = 10_000
 """The timeout of an operation if the request has none (ms)."""
@@ -30,6 +29,8 @@ _LEFT_OUT: Final[dict[type, dict[str, Any]]] = {
     operations.ToRunSaga: {"timeout_ms": TIMEOUT_MS, "wait": fields.DECIDED},
     operations.ToResolve: {"timeout_ms": TIMEOUT_MS},
     operations.ToResolveBranch: {"timeout_ms": TIMEOUT_MS},
+    operations.ToTakeBack: {"timeout_ms": TIMEOUT_MS},
+    operations.ToFinish: {"timeout_ms": TIMEOUT_MS},
     operations.ToAwait: {"timeout_ms": TIMEOUT_MS},
     operations.ToWatch: {"after": None, "prefix": "", "timeout_ms": TIMEOUT_MS},
     operations.ToListInFlight: {"after": None},
@@ -147,9 +148,11 @@ def of_answer(operation: Operation[Any, Any], request: Any, answer: Any) -> Any:
     """The answer of a handler as JSON. An outcome also gets its txid, and an abort its cause."""
     if isinstance(answer, TxnStatus):
         made = {"txid": str(request.txid), **_plain(answer)}
-        if answer.state is State.ABORTED:
-            made |= {"cause": str(cause_of(answer.reason, answer.branch)), "code": code_of(answer.reason)}
+        if answer.cause is None and answer.code is None:
+            del made["cause"], made["code"]
         return made
+    if isinstance(answer, Vote):
+        return _plain(answer._asdict() | ({"cause": None} if answer else {}))
     return _plain(answer if isinstance(answer, (tuple, dict)) else operation.write(answer))
 
 
@@ -157,6 +160,8 @@ def _plain(value: Any) -> Any:
     match value:
         case TxId():
             return str(value)
+        case AbortCause():
+            return value.value
         case enum.Enum():
             return value.name
         case bytes():

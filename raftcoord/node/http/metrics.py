@@ -31,11 +31,14 @@ from raftcoord import events, limits
 from raftcoord.api.answers import NodeStatus
 from raftcoord.api.operations import OPERATIONS
 from raftcoord.api.problems import ProblemKind, problems_of
-from raftcoord.errors import InDoubt
+from raftcoord.errors import AbortCause, InDoubt
 from raftcoord.node.agreement import Agreement
 from raftcoord.types import Cause, NodeName, State, Verdict
 
 CONTENT_TYPE: Final = CONTENT_TYPE_LATEST
+
+_BRANCH_ABORT_SERIES_MAX: Final = 200
+"""Participants choose their codes. Further combinations are counted with an empty branch and code."""
 
 _BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """The upper bounds of the buckets of every histogram (s)."""
@@ -124,8 +127,15 @@ class Metrics(Collector):
             registry=registry,
         )
         self._aborts = Counter(
-            "raftcoord_aborts", "Aborted transactions that this node ran", ["cause"], registry=registry
+            "raftcoord_aborts", "Aborted transactions that this node ran or decided", ["cause"], registry=registry
         )
+        self._branch_aborts = Counter(
+            "raftcoord_branch_aborts",
+            "The same for those that a branch caused, with the code of its no vote",
+            ["branch", "cause", "code"],
+            registry=registry,
+        )
+        self._branch_abort_labels: set[tuple[str, str, str]] = set()
         for cause in Cause:  # starts at 0, so that the first one is an increase
             self._aborts.labels(cause.value)
         self._postponed = Counter(
@@ -148,6 +158,7 @@ class Metrics(Collector):
         self._takes: dict[type, Callable[[Any], None]] = {
             events.Submitting: self._submitting,
             events.Decided: self._decided,
+            events.AbortReported: self._aborted,
             events.Asking: self._asking,
             events.Voted: self._voted,
             events.Postponed: lambda event: self._postponed.inc(),
@@ -184,9 +195,17 @@ class Metrics(Collector):
     def _submitting(self, event: events.Submitting) -> None:
         self._begun.begin(event.txid)
 
+    def _aborted(self, event: events.AbortReported) -> None:
+        is_lock = event.cause in (AbortCause.LOCKED, AbortCause.DEADLOCK)
+        cause = Cause.LOCKS.value if is_lock else event.cause.value.replace("-", "_")
+        self._aborts.labels(cause).inc()
+        if event.branch:
+            labels = event.branch, cause, event.code or ""
+            if len(self._branch_abort_labels) < _BRANCH_ABORT_SERIES_MAX:
+                self._branch_abort_labels.add(labels)
+            self._branch_aborts.labels(*(labels if labels in self._branch_abort_labels else ("", cause, ""))).inc()
+
     def _decided(self, event: events.Decided) -> None:
-        if event.cause is not None:
-            self._aborts.labels(event.cause.value).inc()
         took_s = self._begun.end(event.txid)
         if took_s is not None and event.state is not State.FORGOTTEN:
             self._transactions.labels(event.state.name).observe(took_s)

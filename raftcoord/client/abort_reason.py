@@ -1,0 +1,55 @@
+"""What a transaction block records in the ledger when an exception aborts it."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from raftcoord import limits
+from raftcoord.databases.failures import transient_cause
+from raftcoord.errors import (
+    AbortCause,
+    Aborted,
+    Deadlock,
+    Declined,
+    LockLost,
+    NotLocked,
+    Overloaded,
+    ParticipantUnavailable,
+    Unavailable,
+)
+
+_BY_THE_APPLICATION: Final = "rolled back by the application"
+
+
+class AbortReason(NamedTuple):
+    """The fields of an abort, as in Outcome."""
+
+    reason: str
+    cause: AbortCause
+    branch: str | None = None
+    code: str | None = None
+
+
+def explained(error: BaseException | None) -> AbortReason:
+    """The reason to record for a block that ends with ``error``. None: the application rolled it back without an exception."""
+    found = _explained(error)
+    text = found.reason[: limits.REASON_LENGTH_MAX].encode(errors="replace").decode()
+    return found._replace(reason=text or _BY_THE_APPLICATION)
+
+
+def _explained(error: BaseException | None) -> AbortReason:
+    match error:
+        case None:
+            return AbortReason(_BY_THE_APPLICATION, AbortCause.OTHER)
+        case Aborted():
+            return AbortReason(error.reason, error.cause, error.branch, error.code)
+        case Declined() | ParticipantUnavailable():
+            return AbortReason(str(error), error.cause, error.participant, error.code)
+        case Deadlock():
+            return AbortReason(str(error), AbortCause.DEADLOCK)
+        case NotLocked() | LockLost():
+            return AbortReason(str(error), AbortCause.LOCKED)
+        case Unavailable() | Overloaded():
+            return AbortReason(str(error), AbortCause.UNAVAILABLE)
+    # Only the class: the message may contain customers' data, and every observer of the cluster can read the ledger.
+    return AbortReason(f"{_BY_THE_APPLICATION}: {type(error).__name__}", transient_cause(error) or AbortCause.OTHER)

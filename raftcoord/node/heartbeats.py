@@ -1,0 +1,43 @@
+"""The transactions whose programs have reported that they are alive (client/side_channel.py).
+
+The resolver and the participants leave such a transaction to its program. The reports are kept in memory and are not replicated,
+because they only delay a request for the outcome. Without them the transaction is aborted, which is always safe.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final
+
+from raftcoord import limits
+from raftcoord.api.operations import ToReportAlive
+from raftcoord.node.callers import Caller, OnAnswer
+from raftcoord.types import TxId
+
+_VALID_S: Final = limits.HEARTBEAT_VALID_MS / 1000
+
+
+class Heartbeats:
+    """The heartbeats that one node has received. ``time``: seconds, monotonic. ``started_ms``: now, as Unix time."""
+
+    def __init__(self, time: Callable[[], float], started_ms: int) -> None:
+        self._time = time
+        self._valid_until: OrderedDict[TxId, float] = OrderedDict()
+        self._started_ms = started_ms
+        self._starting_until = time() + _VALID_S
+
+    def take(self, request: ToReportAlive, caller: Caller, answer: OnAnswer) -> None:
+        """Handle ``alive``."""
+        now, valid_until = self._time(), self._valid_until
+        for txid in request.txids:
+            valid_until[txid] = now + _VALID_S
+            valid_until.move_to_end(txid)
+        while len(valid_until) > limits.HEARTBEATS_HELD_MAX or next(iter(valid_until.values()), now) < now:
+            valid_until.popitem(last=False)
+        answer(None)
+
+    def may_be_alive(self, txid: TxId) -> bool:
+        """Whether the program of ``txid`` is alive, or has not had time to report since this node was restarted."""
+        now = self._time()
+        return now < self._valid_until.get(txid, now) or (now < self._starting_until and txid.ms < self._started_ms)

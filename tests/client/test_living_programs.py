@@ -1,0 +1,249 @@
+"""A living program keeps its transaction until its timeout, and releases what it gives up at once.
+
+The timeouts are long, so a reservation that is only released at its timeout fails the test.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import threading
+import time
+from collections.abc import Collection, Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+from support.until import until
+
+import raftcoord
+from raftcoord import AbortCause, Aborted, Client, Declined, LocalProtocolError, State, TxId, Unavailable, Verdict, Vote
+from raftcoord.api import operations
+from raftcoord.events import Deciding
+from raftcoord.participants.interface import Participant
+from raftcoord.testing.one_node import OneNodeCluster
+
+LONG_S = 120
+
+
+class Seats(Participant):
+    """Seats in memory. ``finishing_s``: how long commit and abort take."""
+
+    def __init__(self) -> None:
+        self.held: dict[TxId, str] = {}
+        self.sold: list[str] = []
+        self.finishing_s = 0.0
+
+    def identity(self) -> str:
+        return "5e" * 16
+
+    def join(self, cluster: str) -> None:
+        pass
+
+    def prepare(self, txid: TxId, payload: Any) -> Vote:
+        if payload in (*self.held.values(), *self.sold):
+            return Vote.no("taken", "taken")
+        self.held[txid] = payload
+        return Vote.yes()
+
+    def commit(self, txid: TxId) -> None:
+        time.sleep(self.finishing_s)
+        if txid in self.held:
+            self.sold.append(self.held.pop(txid))
+
+    def abort(self, txid: TxId) -> None:
+        time.sleep(self.finishing_s)
+        self.held.pop(txid, None)
+
+    def prepared(self) -> Collection[TxId]:
+        return list(self.held)
+
+
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    made = tmp_path_factory.mktemp("living")
+    for name in ("orders", "stock"):
+        with closing(sqlite3.connect(made / name)) as connection:
+            connection.execute("CREATE TABLE items (name TEXT)")
+    return made
+
+
+@pytest.fixture(scope="module")
+def cluster(directory: Path) -> Iterator[OneNodeCluster]:
+    with raftcoord.testing.cluster({name: f"sqlite:///{directory / name}" for name in ("orders", "stock")}) as made:
+        yield made
+
+
+@pytest.fixture
+def seats(cluster: OneNodeCluster) -> Seats:
+    made = Seats()
+    cluster.serve(made, "seats")
+    return made
+
+
+@pytest.fixture
+def client(cluster: OneNodeCluster) -> Iterator[Client]:
+    with cluster.client() as made:
+        yield made
+
+
+# -- keeping the transaction --------------------------------------------------------------------------------------
+
+
+def stall(event: object) -> None:
+    """Block the thread or the event loop while the branches are prepared, for longer than the resolver waits."""
+    if isinstance(event, Deciding):
+        time.sleep(2.2)
+
+
+@pytest.mark.slow("the program stalls for longer than the resolver waits")
+def test_the_resolver_leaves_a_block_whose_event_loop_is_blocked(cluster: OneNodeCluster, directory: Path) -> None:
+    async def main() -> Any:
+        async with cluster.async_client() as client:
+            client.events.attach(stall, holds=True)
+            with (
+                closing(sqlite3.connect(directory / "orders")) as a,
+                closing(sqlite3.connect(directory / "stock")) as b,
+            ):
+                async with client.transaction(timeout=LONG_S) as tx:
+                    (await tx.enlist(a, "orders")).execute("INSERT INTO items VALUES ('tea')")
+                    (await tx.enlist(b, "stock")).execute("INSERT INTO items VALUES ('tea')")
+        return tx.outcome
+
+    assert asyncio.run(main()).committed
+
+
+def test_heartbeats_end_at_the_timeout(client: Client, seats: Seats) -> None:
+    def outlive() -> None:
+        with client.transaction(timeout=0.7) as tx:
+            tx.call("seats", "A1")
+            assert tx.txid is not None
+            until(lambda: client.status(tx.txid).reason, "the node has a heartbeat", 5)
+            until(lambda: not client.status(tx.txid).reason, "the heartbeat has expired", 5)
+
+    with pytest.raises(Aborted) as raised:
+        outlive()
+    assert raised.value.cause is AbortCause.TIMEOUT
+
+
+def test_a_call_after_an_abort_by_another_raises_aborted(cluster: OneNodeCluster, client: Client, seats: Seats) -> None:
+    def book(tx: Any) -> None:
+        attempts.append(tx.txid)
+        if len(attempts) == 1:
+            client.resolve(tx.txid)
+        tx.call("seats", "A1")
+
+    attempts: list[TxId] = []
+    with pytest.raises(Aborted) as raised:
+        client.run(book, attempts=1, timeout=LONG_S)
+    assert raised.value.cause is AbortCause.DECIDED_ELSEWHERE
+
+
+# -- releasing ----------------------------------------------------------------------------------------------------
+
+
+def test_a_savepoint_releases_its_call_before_the_block_ends(client: Client, seats: Seats) -> None:
+    with client.transaction(timeout=LONG_S) as tx:
+        with suppress(KeyError), tx.savepoint():
+            tx.call("seats", "A1")
+            raise KeyError
+        until(lambda: not seats.held, "the seat is free", 10)
+    assert tx.outcome
+    assert seats.sold == []
+
+
+def test_a_committed_call_cannot_be_taken_back(client: Client, seats: Seats) -> None:
+    seats.finishing_s = 0.1
+    with client.transaction(timeout=LONG_S) as tx:
+        take_back = tx.mark_calls()
+        tx.call("seats", "A1")
+    take_back()
+    with pytest.raises(LocalProtocolError):
+        client.ask(operations.TAKE_BACK, tx.txid, ["seats"])
+    until(lambda: seats.sold == ["A1"], seconds=10)
+
+
+@pytest.mark.parametrize("error", [None, KeyError])
+@pytest.mark.parametrize("first", ["resolve", "decide"])
+def test_an_abort_by_another_releases_the_call(client: Client, seats: Seats, first: str, error: Any) -> None:
+    with suppress(Aborted, KeyError), client.transaction(timeout=LONG_S) as tx:
+        tx.call("seats", "A1")
+        assert not (client.resolve(tx.txid) if first == "resolve" else client.decide(tx.txid, Verdict.ABORT))
+        if error:
+            raise error
+    until(lambda: not seats.held, "the seat is free", 10)
+
+
+def test_a_cancel_scope_releases_calls_and_locks(cluster: OneNodeCluster, client: Client, seats: Seats) -> None:
+    async def main() -> TxId | None:
+        async with cluster.async_client() as own:
+            with anyio.CancelScope() as scope:
+                async with own.transaction(timeout=LONG_S, locks=["row-a"]) as tx:
+                    await tx.call("seats", "A1")
+                    scope.cancel()
+                    await anyio.sleep(LONG_S)
+        return tx.txid
+
+    txid = anyio.run(main)
+    until(lambda: not seats.held and not client.held_locks("row-a").rows, "the seat and the lock are free", 10)
+    assert client.status(txid).reason == "rolled back by the application: CancelledError"
+
+
+def test_calls_are_released_when_the_nodes_are_back(cluster: OneNodeCluster, client: Client, seats: Seats) -> None:
+    outage = cluster.unreachable()
+    with suppress(KeyError), client.transaction(timeout=LONG_S) as tx:
+        tx.call("seats", "A1")
+        outage.__enter__()
+        raise KeyError
+    outage.__exit__(None, None, None)
+    until(lambda: not seats.held, "the seat is free", 10)
+
+
+@pytest.mark.parametrize("aborted_by_another", [False, True])
+def test_run_waits_until_its_last_attempt_is_released(client: Client, seats: Seats, aborted_by_another: bool) -> None:
+    def book(tx: Any) -> None:
+        seen.append(dict(seats.held))
+        tx.call("seats", "A1")
+        if len(seen) == 1 and aborted_by_another:
+            client.resolve(tx.txid)
+        elif len(seen) == 1:
+            raise Unavailable("for once")
+
+    seen: list[dict[TxId, str]] = []
+    seats.finishing_s = 0.2
+    client.run(book, timeout=LONG_S, wait="completed")
+    assert (seen, seats.sold) == ([{}, {}], ["A1"])
+
+
+def test_wait_completed_returns_after_the_participant(client: Client, seats: Seats) -> None:
+    seats.finishing_s = 0.1
+    with client.transaction(timeout=LONG_S, wait="completed") as tx:
+        tx.call("seats", "A1")
+    assert seats.sold == ["A1"]
+    with suppress(KeyError), client.transaction(timeout=LONG_S, wait="completed") as tx:
+        tx.call("seats", "A2")
+        raise KeyError
+    assert seats.held == {}
+    with pytest.raises(LocalProtocolError, match="'decided' or 'completed'"):
+        client.transaction(wait="complete")
+
+
+def test_wait_completed_ends_at_the_timeout_with_a_warning(
+    client: Client, seats: Seats, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_commit, commit = threading.Event(), seats.commit
+    monkeypatch.setattr(seats, "commit", lambda txid: may_commit.wait(20) and commit(txid))
+    with client.transaction(timeout=0.5, wait="completed") as tx:
+        tx.call("seats", "A1")
+    may_commit.set()
+    assert client.status(tx.txid).state is State.COMMITTED
+    assert any(record.name == "raftcoord.client" and "seats" in record.getMessage() for record in caplog.records)
+
+
+def test_a_declined_call_leaves_nothing_to_release(client: Client, seats: Seats) -> None:
+    seats.sold.append("A1")
+    with pytest.raises(Declined), client.transaction(timeout=LONG_S) as tx:
+        tx.call("seats", "A1")
+    assert client.show(tx.txid)["branches"] == []
