@@ -14,7 +14,7 @@ from raftcoord.client.calling import Calls
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.session import Base
 from raftcoord.databases.steps import ConnectionLost, NotPossible, Statement, Steps
-from raftcoord.errors import RaftcoordError
+from raftcoord.errors import AbortCause, RaftcoordError
 
 
 class Enlisted:
@@ -153,7 +153,9 @@ class Savepoints:
     def failure(self) -> tuple[Enlisted | None, RaftcoordError] | None:
         """Why the transaction cannot be committed, and which branch is to blame. None: it can."""
         if self._unfinished:
-            return None, NotPossible("a savepoint of it was interrupted, so that the branches may not agree")
+            return None, NotPossible(
+                "a savepoint of it was interrupted, so that the branches may not agree", AbortCause.OTHER
+            )
         return self._failed
 
     def spoil(self, branch: Enlisted, error: RaftcoordError) -> None:

@@ -364,11 +364,11 @@ class Committing:
             for lock in names:
                 await self._pass(branch, lock, held.token)
         except LockLost as error:
-            self.savepoints.spoil(branch, NotPossible(str(error)))
+            self.savepoints.spoil(branch, NotPossible(str(error), AbortCause.LOCKED))
             raise LockLost(f"{error}; nothing of this transaction is committed") from None
         except REFUSED as error:
             self.savepoints.spoil(branch, error)
-            raise self._reason(error, branch) from None
+            raise self._reason(error, branch) from error.__cause__
 
     async def _pass(self, branch: Enlisted, lock: str, token: int) -> None:
         """Pass the fence of one lock, once per transaction: the commit checks that this was never undone."""
@@ -773,6 +773,8 @@ class Committing:
             return self.aborted(
                 f"{error}. Nothing was committed; try the transaction again", name, AbortCause.NOT_CONNECTED
             )
+        if isinstance(error, SqlError) and branch is not None:
+            return self.aborted(str(error), name, branch.session.dialect.cause_of(error))
         return self.aborted(str(error), name, error.cause if isinstance(error, NotPossible) else AbortCause.OTHER)
 
 
