@@ -28,6 +28,7 @@ from raftcoord.api.operations import OPERATIONS
 from raftcoord.client.link import NodeAddress
 from raftcoord.config import Address
 from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.version import CAUSES, Raise
 from raftcoord.errors import ConfigError, Overloaded
 from raftcoord.limits import NodeBounds
 from raftcoord.node.http import app, metrics
@@ -412,6 +413,27 @@ def samples(text: str, name: str) -> dict[str, float]:
     """The samples of that name, by the value of their only label."""
     found = re.findall(rf'^{name}{{\w+="(\w+)"}} (.*)$', text, re.MULTILINE)
     return {label: float(value) for label, value in found}
+
+
+async def test_the_abort_of_a_block_has_its_cause_in_answers_and_metrics() -> None:
+    async with served_over_http() as world:
+        world.log.append(Raise(CAUSES))
+        txid, why = str(new_txid()), {"cause": "voted-no", "branch": "card", "code": "declined"}
+        decided = await world.post("decide", txid=txid, verdict="ABORT", reason="try again later", **why)
+        for answer in (decided, await world.post("status", txid=txid), await world.post("show", txid=txid)):
+            assert why.items() <= answer.json().items()
+        text = (await world.http.get("/metrics")).text
+        assert 'raftcoord_branch_aborts_total{branch="card",cause="voted_no",code="declined"} 1.0' in text
+        assert (await world.post("decide", txid=txid, verdict="COMMIT", code="declined")).json()[
+            "error"
+        ] == "bad_request"
+
+
+async def test_a_call_returns_the_result_of_the_participant() -> None:
+    async with served_over_http() as world:
+        await Bank("a", prepare=[1, "", {"id": 7}]).join(world.served)
+        given = {"participant": "a", "payload": 1, "held_ms": 5_000, "timeout_ms": 5_000}
+        assert (await world.post("call", txid=str(new_txid()), **given)).json()["result"] == {"id": 7}
 
 
 async def test_aborts_are_counted_by_their_cause() -> None:

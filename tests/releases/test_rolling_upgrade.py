@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import subprocess
 import sys
 import tempfile
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 from releases.node_of_a_release import FIRST, MODULE, choose, chosen_for
@@ -23,6 +25,7 @@ from raftcoord.drills.faults.table import FAULTS
 from raftcoord.drills.options import DrillOptions
 from raftcoord.errors import RaftcoordError
 from raftcoord.loops import wait_until
+from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.storage.schema import connect
 
 pytestmark = pytest.mark.cluster
@@ -164,3 +167,67 @@ def test_nodes_of_two_releases_send_each_other_copies_of_the_ledger(
         *[rolling_to(ROOT, 1), wipe_node] * 3,
         *[rolling_to(before, 1), wipe_node] * 3,
     )
+
+
+SERVICE = """
+from raftcoord.config import Config
+from raftcoord.participants.database import DatabaseParticipant, VoteNo
+from raftcoord.participants.serve import serve
+
+class Card(DatabaseParticipant):
+    def reserve(self, connection, cents):
+        if cents > 100:
+            raise VoteNo("over the limit", "declined")
+        return {"charged": cents}
+
+    def confirm(self, connection, cents): ...
+
+    def cancel(self, connection, cents): ...
+
+serve(Card("card", "sqlite:///card.db"), "card", Config.load("cluster.yaml"))
+"""
+
+PROGRAM = """
+import contextlib, time, raftcoord
+
+with raftcoord.Client.from_config("cluster.yaml") as client:
+    assert client.run(lambda tx: (tx.call("card", 5), time.sleep(0.6))[0]) == {"charged": 5}
+    outcome = client.submit({"card": 500})
+    assert (outcome.cause, outcome.branch, outcome.code) == ("voted-no", "card", "declined"), outcome
+    assert not client.status(outcome.txid)
+    assert [row["txid"] for row in client.transactions("aborted")] in ([], [outcome.txid])
+    try:
+        client.run(lambda tx: tx.call("card", 500))
+    except raftcoord.Declined as error:
+        assert error.code == "declined"
+        assert not client.status(error.txid)
+    else:
+        raise AssertionError
+    with client.transaction() as tx, contextlib.suppress(KeyError), tx.savepoint():
+        tx.call("card", 5)
+        raise KeyError
+    assert tx.outcome
+"""
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("old", ["node", "service", "program", "node service", "node program", "service program"])
+def test_programs_and_participants_work_with_nodes_of_the_other_release(
+    before: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, old: str
+) -> None:
+    def python(part: str, source: str) -> dict[str, Any]:
+        environment = {**os.environ, "PYTHONPATH": str(before if part in old else ROOT)}
+        return {"args": [sys.executable, "-P", "-c", source], "cwd": tmp_path, "env": environment, "text": True}
+
+    monkeypatch.setenv("PYTHONPATH", f"{ROOT}:{ROOT / 'tests'}")
+    monkeypatch.setenv(FIRST, str(before if "node" in old else ROOT))
+    cluster = LocalCluster(write_local_config(tmp_path, nodes=1), throwaway=True, node_module=MODULE)
+    with subprocess.Popen(**python("service", SERVICE), stdout=subprocess.PIPE) as service:
+        try:
+            cluster.start_all()
+            assert "ready" in service.stdout.readline()
+            done = subprocess.run(**python("program", PROGRAM), capture_output=True, timeout=60)
+            assert done.returncode == 0, done.stderr
+        finally:
+            service.kill()
+            cluster.kill("n1")

@@ -21,7 +21,7 @@ from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.founding import Found
 from raftcoord.core.tables.horizon import Lower, Retire
 from raftcoord.core.tables.table import NO_CHANGES, Command, TableChange
-from raftcoord.core.tables.version import Raise
+from raftcoord.core.tables.version import CAUSES, Raise
 from raftcoord.errors import CorruptionError, Halt, LocalProtocolError, StorageError
 from raftcoord.limits import NodeBounds
 from raftcoord.storage.node_db import Entry, NodeDb, Write
@@ -376,6 +376,19 @@ def test_final_decisions_are_stored_in_groups_of_one_span_of_time(tmp_path: Path
     assert all(end_of_span(key[16:]) == end_of_span(key[:16]) for key in groups)
     assert [db.decision(each.txid) for each in made] == made
     assert db.decision(txid(101)) is None
+    db.close()
+
+
+def test_causes_are_stored_in_rows_and_in_groups(tmp_path: Path) -> None:
+    db = opened(tmp_path)
+    db.write(write(changes={"version": TableChange(fields={"version": CAUSES})}))
+    why = [(None, None), ("voted-no", "sold-out"), ("timeout", None)]
+    made = [
+        decision(number, outstanding=("a",) * (number > 5), index=13, commit=False)._replace(cause=cause, code=code)
+        for number, (cause, code) in enumerate(why * 3)
+    ]
+    db.write(write(append=rows(2, 13), changes=puts(*made), applied=(13, 1)))
+    assert [db.decision(each.txid) for each in made] == made
     db.close()
 
 
