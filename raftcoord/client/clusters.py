@@ -23,6 +23,7 @@ from raftcoord.client.deadlines import GRACE_S
 from raftcoord.client.following import LEADER
 from raftcoord.client.synchronous import Client
 from raftcoord.errors import ConfigError, LocalProtocolError, did_you_mean
+from raftcoord.holding import holding
 
 if TYPE_CHECKING:
     from raftcoord.config import Config
@@ -65,25 +66,28 @@ class _Clients(Generic[_C]):
     def named(self, cluster: str) -> _C:
         """The client of the cluster with this name. Raises ConfigError if none of the files has it."""
         client = self._clients.get(cluster)
-        if client is not None:
-            return client
-        with self._lock:
-            if self._closed:
-                raise LocalProtocolError("these clients are closed; make new ones")
-            if cluster not in self._configs:
-                raise ConfigError(
-                    f"there is no cluster {cluster!r}; there are {', '.join(self._configs)}{did_you_mean(cluster, self._configs)}"
-                )
-            if cluster not in self._clients:
-                self._clients[cluster] = self._make(self._configs[cluster])
-            return self._clients[cluster]
+        return holding(self._lock, lambda: self._open(cluster)) if client is None else client
+
+    def _open(self, cluster: str) -> _C:
+        if self._closed:
+            raise LocalProtocolError("these clients are closed; make new ones")
+        if cluster not in self._configs:
+            raise ConfigError(
+                f"there is no cluster {cluster!r}; there are {', '.join(self._configs)}{did_you_mean(cluster, self._configs)}"
+            )
+        if cluster not in self._clients:
+            self._clients[cluster] = self._make(self._configs[cluster])
+        return self._clients[cluster]
 
     def _end(self) -> list[_C]:
         """The open clients, which the caller closes. No other is opened."""
-        with self._lock:
+
+        def take() -> list[_C]:
             self._closed = True
             clients, self._clients = list(self._clients.values()), {}
             return clients
+
+        return holding(self._lock, take)
 
 
 class Clusters(_Clients[Client]):

@@ -10,6 +10,7 @@ The synchronous client reads these reports before it sends a request.
 from __future__ import annotations
 
 import threading
+from functools import partial
 from typing import Any, Final
 
 from raftcoord import limits
@@ -19,6 +20,7 @@ from raftcoord.client.link import CONNECT_S_MAX, Link
 from raftcoord.client.nodes import Nodes
 from raftcoord.client.runtime import Planned
 from raftcoord.errors import LocalProtocolError
+from raftcoord.holding import holding
 
 LEADER: Final = "leader"
 ANY: Final = "any"
@@ -50,22 +52,26 @@ class Following:
         if hint is None or hint.leader is None:
             return
         link.is_full = hint.is_full
-        with self._changing:
-            if self._leader is None or hint.leader.term > self._leader.term:
-                self._turn_to(hint.leader, link)
-            if link.node == hint.leader.name and (self._nodes.is_dealing or link is self._nodes.in_use):
-                self._take(link)
+        holding(self._changing, partial(self._note, hint.leader, link))
         self.look()
+
+    def _note(self, leader: Leader, link: Link) -> None:
+        if self._leader is None or leader.term > self._leader.term:
+            self._turn_to(leader, link)
+        if link.node == leader.name and (self._nodes.is_dealing or link is self._nodes.in_use):
+            self._take(link)
 
     def look(self) -> None:
         """Schedule a switch to the leader, if one is needed. The delay is shortest for a new leader."""
         if self._closed:  # by a signal handler, for example, which must not wait for another thread
             return
-        with self._changing:
-            if self._due is None and not self._is_going and not self._is_there:
-                within_s = self._within_ms / 1000 * self._nodes.rng.random()
-                self._due = self._nodes.runtime.later(within_s, self._set_out)
-                self._within_ms = min(2 * self._within_ms, limits.FOLLOW_MS_MAX)
+        holding(self._changing, self._schedule)
+
+    def _schedule(self) -> None:
+        if self._due is None and not self._is_going and not self._is_there:
+            within_s = self._within_ms / 1000 * self._nodes.rng.random()
+            self._due = self._nodes.runtime.later(within_s, self._set_out)
+            self._within_ms = min(2 * self._within_ms, limits.FOLLOW_MS_MAX)
 
     def close(self) -> None:
         """Stop."""
@@ -106,9 +112,11 @@ class Following:
         if due is not None:
             due.cancel()
 
+    def _mark_going(self) -> None:
+        self._due, self._is_going = None, True
+
     async def _set_out(self) -> None:
-        with self._changing:
-            self._due, self._is_going = None, True
+        holding(self._changing, self._mark_going)
         try:
             await self._go()
         finally:

@@ -17,7 +17,8 @@ from typing import Any
 
 import pytest
 
-from raftcoord.client import background, blocking_link
+from raftcoord.client import background, blocking_link, clusters
+from raftcoord.client import following as leader_tracking
 from raftcoord.errors import RemoteProtocolError, Unavailable
 from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc import codes, frames, shared, tls_socket
@@ -384,7 +385,9 @@ def test_ctrl_c_at_any_moment_costs_no_other_thread_its_answer(
 
 
 @pytest.mark.parametrize(
-    "module", [background, blocking_link, shared, tls_socket], ids=lambda each: each.__name__.rpartition(".")[2]
+    "module",
+    [background, blocking_link, clusters, leader_tracking, shared, tls_socket],
+    ids=lambda each: each.__name__.rpartition(".")[2],
 )
 def test_locks_of_a_client_are_taken_by_holding(module: ModuleType) -> None:
     """``with lock:`` may keep the lock after Ctrl-C, see raftcoord/holding.py."""
