@@ -221,7 +221,9 @@ class Rules:
             raise Unavailable(link.why)
         reply = await link.put(conn, call.method, call.params(0.0, link.version), deadline)
         if isinstance(reply, RpcError):
-            raise Unavailable(f"{link}: {reply.message}")
+            is_unknown = not operation.reads and reply.code in (codes.SILENT.code, codes.CONNECTION_LOST)
+            advice = "; it may have been done: check with `raftcoord status` before you repeat it" if is_unknown else ""
+            raise Unavailable(f"{link}: {reply.message}{advice}")
         return operation.answer.read(reply)
 
     async def _answer(self, operation: Operation[R, A], request: R, deadline: float, grace: float = 0.0) -> A:

@@ -752,3 +752,14 @@ def test_transactions_and_show_give_rows() -> None:
             assert isinstance(await caught(client.show(txid)), RemoteProtocolError)
 
     on_cluster(script)
+
+
+def test_a_lost_answer_to_raise_version_is_not_reported_as_nothing_done() -> None:
+    async def script(nodes: list[ScriptedNode]) -> None:
+        nodes[0].answers["node"] = {**nodes[0].info(), "role": "leader", "term": 1}
+        nodes[0].answers["raise_version"] = HANG_UP
+        async with asynchronous_client_of(nodes, nodes[0]) as client:
+            with pytest.raises(Unavailable, match="may have been done"):
+                await client.raise_version()
+
+    on_cluster(script)
