@@ -359,7 +359,7 @@ def _decided_row(traces: Iterable[Trace]) -> Row | None:
 
 
 def _is_presumed(row: Row) -> bool:
-    """Whether the transaction was aborted because its outcome was asked for."""
+    """Whether the transaction was aborted by a request for its outcome."""
     return row.get("cause") == AbortCause.DECIDED_ELSEWHERE
 
 

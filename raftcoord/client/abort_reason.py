@@ -1,4 +1,4 @@
-"""What a transaction block records in the ledger when an exception aborts it."""
+"""The reason, cause, branch and code that a transaction block records when an exception aborts it."""
 
 from __future__ import annotations
 

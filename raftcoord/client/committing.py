@@ -165,7 +165,7 @@ class Committing:
         """The branches that were found to have only read."""
         self._calls = Calls(io, txid)
         self._why = _INTERRUPTED
-        """What to record if it is aborted."""
+        """The reason to record if it is aborted."""
         self._left_to_resolver: tuple[str, ...] = ()
         """The databases that this program could not commit after the decision."""
         self.savepoints = Savepoints(io, self._branches, self._calls)

@@ -3,7 +3,7 @@
 Heartbeats. A block that has had prepared branches for a while reports to every node that it is alive, until it ends or reaches
 its timeout. The resolver and the participants then do not abort it. A quick block sends none.
 
-Releases. A block that is cancelled, or that cannot wait, still has to release what it reserved.
+Releases. A block that is cancelled, or that cannot wait, still has to release its calls and locks.
 
 The requests have their own connections, which are opened on first use, and their own threads. So they are also sent while a large
 SQLite transaction blocks the event loop, and a cancellation does not reach them.

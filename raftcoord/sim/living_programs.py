@@ -1,4 +1,4 @@
-"""What raftcoord promises to a program that is alive. blocks.py has the settings that exercise it.
+"""The checks for programs that are alive. blocks.py has the settings that exercise them.
 
     kept        no resolver or participant aborts the transaction of a living program before its timeout
     released    a called participant carries out its abort soon after the program has given the call up
