@@ -43,8 +43,9 @@ POSTGRESQL_SETTINGS = {
     "marks": True,
     "fsync": True,
     "pages": True,
-    "lazy": False,
+    "commits": "on",
     "user": "app",
+    "has_standby": False,
 }
 MYSQL_SETTINGS = {
     "version": "8.0.36",
@@ -513,6 +514,7 @@ def test_mysql_is_reported_as_unsupported(version: str, log_bin: str) -> None:
 
 def test_good_settings_have_no_findings() -> None:
     assert postgresql() == []
+    assert postgresql(commits="local") == []
     assert mysql() == []
     assert mysql(version="10.11.6-MariaDB", log_bin="OFF") == []
 
@@ -527,7 +529,8 @@ def test_good_settings_have_no_findings() -> None:
         ({"marks": False}, "raftcoord.marks", True),
         ({"fsync": False}, "fsync is off", False),
         ({"pages": False}, "full_page_writes is off", False),
-        ({"lazy": True}, "synchronous_commit is off", False),
+        ({"commits": "off"}, "synchronous_commit is off: a crash", False),
+        ({"commits": "local", "has_standby": True}, "synchronous_commit is local: a failover", False),
         ({"version": 110022}, "server 11.22 is older", True),
         ({"version": 150003}, "server 15.3", False),
         ({"version": 140012}, "after a savepoint", False),

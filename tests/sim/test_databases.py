@@ -10,7 +10,7 @@ import pytest
 from raftcoord.databases import gid as gids
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.registry import named
-from raftcoord.databases.steps import BranchEnded, Effect, Statement, Steps
+from raftcoord.databases.steps import BranchEnded, Effect, Holders, Statement, Steps
 from raftcoord.sim.database import READ, UPDATE, SimBranch, SimServer
 from raftcoord.sim.database_kinds import MariaDbServer, PostgreSqlServer
 from raftcoord.sim.loop import Process, SimLoop
@@ -122,9 +122,15 @@ def test_a_snapshot_shows_what_was_committed_when_it_was_taken(kind: type[SimSer
 
 def test_in_mariadb_nobody_else_ends_a_branch_while_its_session_lives() -> None:
     bench = Bench(MariaDbServer)
-    bench.prepared()
+    program = bench.prepared()
     other = bench.session("resolver")
-    assert bench.run(other, other.dialect.commit_prepared(bench.gid)) is Effect.PREPARED
+    holders = bench.run(other, other.dialect.holders([bench.gid]))
+    assert isinstance(holders, Holders)
+    assert holders.locking == {bench.gid: program.connection.id}
+    other.connection.process.spawn(other.run(other.dialect.commit_prepared(bench.gid)), "commit")
+    bench.pass_s(5.0)
+    (error,) = bench.errors
+    assert "whose session still exists" in error
     assert bench.ends.told == []
 
 
