@@ -75,6 +75,7 @@ def test_a_submit_that_two_nodes_run_is_seen_unless_two_programs_have_submitted_
     branches, found = prepared(PAYLOAD)
     branches.on_reuse(OLD)
     for txid in (OLD, NEW):
+        branches.submitted[txid] = ("bank",)
         branches.on_asking("n1", txid, "bank", known=False)
         assert not found
         branches.on_asking("n2", txid, "bank", known=False)
