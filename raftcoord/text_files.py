@@ -22,3 +22,15 @@ def decoded(raw: bytes, name: object) -> str:
 def credential(text: str) -> str:
     """A password, token or secret without a byte-order mark and surrounding white space."""
     return text.strip().removeprefix("\ufeff").strip()
+
+
+def plain_lines(raw: bytes, name: object) -> str:
+    """The text of a file of credentials as raftcoord wrote it, without the white space and empty lines that editors add."""
+    return "".join(f"{line}\n" for line in map(credential, decoded(raw, name).splitlines()) if line)
+
+
+def secret_in(raw: bytes) -> bytes:
+    """The secret in a file, which may be text or random bytes. Windows PowerShell redirects text as UTF-16."""
+    if raw.startswith(_UTF_16) and (text := raw.decode("utf-16", "replace")).isascii():
+        raw = text.encode()
+    return raw.strip().removeprefix(codecs.BOM_UTF8).strip()

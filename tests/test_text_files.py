@@ -95,3 +95,11 @@ def test_a_mistake_in_a_transaction_is_named_with_its_place(
     result = CliRunner().invoke(main, ["submit", str(tmp_path / "pay.json"), *options])
     assert result.exit_code == 2
     assert expected in result.output
+
+
+def test_a_secret_may_be_utf_16_or_random_bytes(tmp_path: Path) -> None:
+    file = tmp_path / "secret"
+    file.write_text("0123456789abcdef\r\n", encoding="utf-16")
+    assert read_secret(file) == b"0123456789abcdef"
+    file.write_bytes(random := b"\xff\xfe" + bytes(range(100, 130)))
+    assert read_secret(file) == random

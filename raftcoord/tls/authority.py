@@ -37,6 +37,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftcoord import private
 from raftcoord.errors import ConfigError
+from raftcoord.text_files import plain_lines
 from raftcoord.tls import issued
 from raftcoord.tls.issued import IssuedCredential
 from raftcoord.tls.keyring import is_late
@@ -93,7 +94,7 @@ class Authority:
         """Read the authority in ``directory``. Raises ConfigError."""
         try:
             signer = _read_issuer(directory / _SIGNER)
-            trusted = x509.load_pem_x509_certificates((directory / _TRUSTED).read_bytes())
+            trusted = x509.load_pem_x509_certificates(_read_pem(directory / _TRUSTED))
         except FileNotFoundError:
             raise ConfigError(
                 f"{directory} has no authority, which issues certificates; create one: raftcoord certs init. Or run this on the "
@@ -251,7 +252,7 @@ class Authority:
         """Write the trusted authorities into the credentials of every principal."""
         written = []
         for path in self._all(".pem", ".token"):
-            text = path.read_text(encoding="ascii")
+            text = _read_pem(path).decode()
             own, end, _ = (
                 text.partition("-----END CERTIFICATE-----\n") if path.suffix == ".pem" else text.partition("\n")
             )
@@ -283,9 +284,13 @@ def _stem(principal: Principal) -> str:
     return f"{principal.role.value}.{principal.name}"
 
 
+def _read_pem(path: Path) -> bytes:
+    return plain_lines(path.read_bytes(), path).encode()
+
+
 def _own_certificate(path: Path) -> x509.Certificate:
     """The first certificate in a file of credentials. Those of the authorities follow it."""
-    return x509.load_pem_x509_certificates(path.read_bytes())[0]
+    return x509.load_pem_x509_certificates(_read_pem(path))[0]
 
 
 def _principal_of(certificate: x509.Certificate) -> Principal:
@@ -364,7 +369,7 @@ def _issuer_pem(issuer: _Issuer) -> str:
 
 
 def _read_issuer(path: Path) -> _Issuer:
-    raw = path.read_bytes()
+    raw = _read_pem(path)
     key = serialization.load_pem_private_key(raw, password=None)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise ConfigError(

@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 
 from raftcoord import limits, private
 from raftcoord.errors import ConfigError, LocalProtocolError, NotTrusted
+from raftcoord.text_files import decoded
 from raftcoord.tls.principals import Principal
 
 TOKENS: Final = "tokens"
@@ -55,11 +56,11 @@ def read(directory: Path, name: str) -> list[IssuedCredential]:
     path = directory / name
     try:
         mode = private.secret_mode_for_others(path)
-        text = path.read_text(encoding="ascii")
+        text = decoded(path.read_bytes(), path)
     except FileNotFoundError:
         return []
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{path} cannot be read: {getattr(error, 'strerror', None) or 'it is not text'}") from None
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
     if mode:
         raise ConfigError(f"other users than its owner can access {path} ({mode}): {private.chmod_command(path)}")
     lines = text.splitlines()

@@ -22,7 +22,7 @@ from typing import Any, Final
 from raftcoord import limits, private
 from raftcoord.env import wall_ms
 from raftcoord.errors import ConfigError, NotTrusted
-from raftcoord.text_files import credential
+from raftcoord.text_files import plain_lines
 from raftcoord.tls import issued
 from raftcoord.tls.principals import Principal, Proof, Role, named_in, this_user
 from raftcoord.tls.session import TlsSession
@@ -200,27 +200,36 @@ def _unreadable(path: Path, error: OSError) -> ConfigError:
 def _read(path: Path) -> Credentials:
     try:
         mode = private.secret_mode_for_others(path)
-        with path.open(encoding="utf-8-sig") as file:
-            text = file.read(limits.CREDENTIALS_BYTES_MAX + 1)
+        with path.open("rb") as file:
+            raw = file.read(limits.CREDENTIALS_BYTES_MAX + 1)
     except OSError as error:
         raise _unreadable(path, error) from None
-    except UnicodeDecodeError:
-        text = ""
     if mode:
         raise ConfigError(
             f"{path} contains a secret, and other users than its owner can access it ({mode}): {private.chmod_command(path)}"
         )
-    if not text or len(text) > limits.CREDENTIALS_BYTES_MAX:
+    text = plain_lines(raw, path) if len(raw) <= limits.CREDENTIALS_BYTES_MAX else ""
+    if not text:
         raise ConfigError(f"{path} contains no credentials; {_RENEW}")
     blocks = [(found[1], found[0]) for found in _BLOCK.finditer(text)]
     certificates = [block for kind, block in blocks if kind == "CERTIFICATE"]
-    token = "" if text.startswith("-----") else credential(text.partition("\n")[0])
+    token = "" if text.startswith("-----") else text.partition("\n")[0]
     try:
         return _with_token(token, certificates) if token else _with_certificate(path, certificates)
     except ssl.SSLError as error:
+        if not token and _is_reformatted(raw):
+            raise ConfigError(
+                f"{path} was saved in a form that OpenSSL cannot read; save it as UTF-8, without indentation and "
+                "without empty lines"
+            ) from None
         raise ConfigError(f"{path} contains no key with its certificate ({error.reason or error}); {_RENEW}") from None
     except NotTrusted as error:
         raise ConfigError(f"{path} cannot be used: {_add_principal(str(error), path)}") from None
+
+
+def _is_reformatted(raw: bytes) -> bool:
+    """Whether the file is UTF-16, or has indented or empty lines. OpenSSL reads the key from the file itself."""
+    return b"\0" in raw or any(not line[:1].strip() for line in raw.rstrip().splitlines())
 
 
 def _add_principal(advice: str, path: Path) -> str:

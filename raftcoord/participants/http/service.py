@@ -20,7 +20,6 @@ import socket
 import ssl
 import threading
 import time
-from codecs import BOM_UTF8
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -31,7 +30,7 @@ from raftcoord.errors import ConfigError
 from raftcoord.foreign import shown
 from raftcoord.participants.interface import ParticipantFailed
 from raftcoord.rpc.sockets import is_ready
-from raftcoord.text_files import credential
+from raftcoord.text_files import credential, secret_in
 
 TIME: Final = "Raftcoord-Time"
 """This header has the Unix time in whole seconds."""
@@ -82,7 +81,7 @@ def read_secret(file: Path | None) -> bytes:
         secret, where = credential(os.environ.get(VARIABLE, "")).encode(), VARIABLE
     else:
         try:
-            secret, where = file.read_bytes().strip().removeprefix(BOM_UTF8).strip(), str(file)
+            secret, where = secret_in(file.read_bytes()), str(file)
         except OSError as error:
             raise ConfigError(f"the secret in {file} cannot be read ({error.strerror}): {_MAKE_SECRET}") from None
     if len(secret) < _SECRET_LENGTH_MIN and (secret or file is not None):
