@@ -49,7 +49,7 @@ _TRANSFERS: Final = (
     click.option(
         "--orders",
         type=FILE,
-        help="A file of payment orders, tab-separated, used again until there are enough; without it orders are generated.",
+        help="A CSV or TSV file of payment orders, used again until there are enough; without it orders are generated.",
     ),
 )
 _CRASHES: Final = (
@@ -71,7 +71,7 @@ _NAMED: Final = "raftcoord.drills"
 
 
 @click.command()
-@click.option("--orders", type=FILE, help="A file of payment orders, tab-separated; without it orders are generated.")
+@click.option("--orders", type=FILE, help="A CSV or TSV file of payment orders; without it orders are generated.")
 @click.option("--nodes", type=int, help="1, 3, 5 or 7. [default: 3]")
 @click.option(
     "--databases", is_flag=True, help="On a real PostgreSQL and a real MariaDB, each in a temporary directory."

@@ -3,16 +3,19 @@
 An order moves money from an account of the home bank to an account of another bank, or back: one transaction with two branches.
 Amounts are whole cents, never floats.
 
-The file format is that of payment_orders.tsv (PKDD'99): a header, then six columns separated by tabs.
+A file of orders has a header and the six columns of payment_orders.tsv (PKDD'99). Tabs, commas, semicolons or bars separate
+the columns, and a title may stand above the header.
 """
 
 from __future__ import annotations
 
 import csv
+import io
 import random
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
@@ -31,8 +34,15 @@ CENTS_MAX: Final = 10**12
 """Largest amount of one order (cents), so that the sum of ORDERS_MAX of them fits SQLite's 64-bit integers."""
 
 _NUMBER: Final = re.compile(r"[0-9]{1,18}", re.ASCII)
-_AMOUNT: Final = re.compile(r"(?=\.?[0-9])([0-9]{0,12})(?:\.([0-9]{1,2}))?", re.ASCII)
-_LETTERS: Final = re.compile(r"[A-Z]{2}", re.ASCII)
+_AMOUNT: Final = re.compile(r"(?=[.,]?[0-9])(?P<whole>[0-9]{0,12})(?:[.,](?P<cents>[0-9]{1,2}))?")
+_GROUPED_AMOUNT: Final = re.compile(
+    r"(?P<whole>[1-9][0-9]{0,2}(?P<group>[.,' \u00a0\u202f])[0-9]{3}(?:(?P=group)[0-9]{3}){0,2})"
+    r"(?:(?!(?P=group))[.,](?P<cents>[0-9]{1,2}))?"
+)
+_AMBIGUOUS_AMOUNT: Final = re.compile(r"[0-9]{1,3}[.,][0-9]{3}")
+_LETTERS: Final = re.compile(r"[A-Za-z]{2}")
+_SEPARATORS: Final = "\t,;|"
+_TITLE_LINES_MAX: Final = 20
 
 Opening = Mapping[Branch, Mapping[str, int]]
 """The balances before the first order: bank -> account -> cents."""
@@ -69,11 +79,15 @@ class Order:
 
 
 def cents_of(text: str) -> int:
-    """The exact cents of an amount such as "245.20", ".80" or "33". Raises ValueError with the reason."""
-    match = _AMOUNT.fullmatch(text)
+    """The exact cents of an amount such as "245.20", "245,20", "1,488.20" or "33". Raises ValueError with the reason."""
+    if _AMBIGUOUS_AMOUNT.fullmatch(text):
+        raise ValueError(
+            f"amount {text!r} may have three decimals or a thousands separator; write it with two decimals"
+        )
+    match = _AMOUNT.fullmatch(text) or _GROUPED_AMOUNT.fullmatch(text)
     if match is None:
         raise ValueError(f"amount {text!r} is not a number with at most two decimals")
-    cents = int(match[1] or 0) * 100 + int((match[2] or "").ljust(2, "0"))
+    cents = int(re.sub("[^0-9]", "", match["whole"]) or 0) * 100 + int((match["cents"] or "").ljust(2, "0"))
     if not 0 < cents <= CENTS_MAX:
         raise ValueError(f"amount {text!r} is not between 0.01 and {CENTS_MAX // 100}")
     return cents
@@ -90,36 +104,63 @@ def load(path: Path) -> tuple[Order, ...]:
     try:
         raw = path.read_bytes()
     except OSError as error:
-        raise ConfigError(f"cannot read the orders in {path}: {error.strerror}; give the path of a TSV file") from None
+        raise ConfigError(
+            f"cannot read the orders in {path}: {error.strerror}; give the path of a CSV or TSV file"
+        ) from None
     return parse(decoded(raw, path), str(path))
 
 
 def parse(text: str, source: str) -> tuple[Order, ...]:
     """The orders in ``text``. ``source``: its name in errors (ConfigError)."""
-    table = csv.reader(text.splitlines(keepends=True), delimiter="\t")
-    lines = [(table.line_num, [cell.strip() for cell in line]) for line in table if any(map(str.strip, line))]
-    names = [name.lower() for name in lines[0][1]] if lines else []
-    if missing := [name for name in COLUMNS if name not in names]:
-        raise ConfigError(
-            f"{source}:1: the first line must have the column names {', '.join(COLUMNS)}, separated by tabs; "
-            f"it lacks {missing[0]}"
-        )
-    if len(lines) == 1:
-        raise ConfigError(f"{source}: there is no order after the column names; add at least one")
-    if len(lines) - 1 > ORDERS_MAX:
-        raise ConfigError(f"{source}: {len(lines) - 1} orders, at most {ORDERS_MAX} can be run; split the file")
+    lines = io.StringIO(text, newline="")
+    header_line, separator, names = _header(lines, source)
+    table = csv.reader(lines, delimiter=separator, skipinitialspace=True)
     orders: dict[int, Order] = {}
-    for number, cells in lines[1:]:
-        try:
-            if len(cells) != len(names):
-                raise ValueError(f"{len(cells)} columns where {len(names)} are expected, separated by tabs")
-            order = _order_of(dict(zip(names, cells, strict=True)))
+    try:
+        for cells in table:
+            if not any(map(str.strip, cells)):
+                continue
+            order = _order_of(_by_name(names, cells))
             if order.order_id in orders:
                 raise ValueError(f"order_id {order.order_id} is already in an earlier line")
-        except ValueError as error:
-            raise ConfigError(f"{source}:{number}: {error}; correct the line or remove it") from None
-        orders[order.order_id] = order
+            if len(orders) == ORDERS_MAX:
+                raise ConfigError(f"{source}: more than {ORDERS_MAX} orders cannot be run; split the file")
+            orders[order.order_id] = order
+    except ConfigError:
+        raise
+    except (ValueError, csv.Error) as error:
+        raise ConfigError(f"{source}:{header_line + table.line_num}: {error}; correct the line or remove it") from None
+    if not orders:
+        raise ConfigError(f"{source}: there is no order after the column names; add at least one")
     return tuple(orders.values())
+
+
+def _header(lines: Iterator[str], source: str) -> tuple[int, str, list[str]]:
+    """Read up to the header. Returns its line number, its separator and its column names."""
+    nearest, missing = 1, list(COLUMNS)
+    for number, line in enumerate(islice(lines, _TITLE_LINES_MAX + 1), 1):
+        for separator in _SEPARATORS:
+            cells = next(csv.reader([line[: csv.field_size_limit()]], delimiter=separator, skipinitialspace=True), [])
+            names = [re.sub(r"[\s_-]+", "_", cell.strip().lower()) for cell in cells]
+            lacking = [name for name in COLUMNS if name not in names]
+            if not lacking:
+                if twice := [name for name in COLUMNS if names.count(name) > 1]:
+                    raise ConfigError(f"{source}:{number}: there are two columns {twice[0]}; remove or rename one")
+                return number, separator, names
+            if len(lacking) < len(missing):
+                nearest, missing = number, lacking
+    raise ConfigError(
+        f"{source}:{nearest}: the header must have the column names {', '.join(COLUMNS)}, separated by tabs, commas "
+        f"or semicolons; it lacks {missing[0]}"
+    )
+
+
+def _by_name(names: list[str], cells: list[str]) -> dict[str, str]:
+    """The cells of a line by column name. Editors and spreadsheets drop and add empty cells at the end of a line."""
+    cells = [cell.strip() for cell in cells]
+    if any(cells[len(names) :]):
+        raise ValueError(f"{len(cells)} columns where the header has {len(names)}")
+    return dict.fromkeys(names, "") | dict(zip(names, cells, strict=False))
 
 
 def _order_of(line: Mapping[str, str]) -> Order:
@@ -128,10 +169,10 @@ def _order_of(line: Mapping[str, str]) -> Order:
         if _NUMBER.fullmatch(value) is None:
             raise ValueError(f"{name} {value!r} is not a number of at most 18 digits")
     if _LETTERS.fullmatch(bank_to) is None:
-        raise ValueError(f"bank_to {bank_to!r} is not two capital letters")
+        raise ValueError(f"bank_to {bank_to!r} is not two letters")
     if purpose and _LETTERS.fullmatch(purpose) is None:
-        raise ValueError(f"purpose {purpose!r} is neither empty nor two capital letters")
-    return Order(int(order_id), account_from, bank_named(bank_to), account_to, cents_of(amount), purpose)
+        raise ValueError(f"purpose {purpose!r} is neither empty nor two letters")
+    return Order(int(order_id), account_from, bank_named(bank_to), account_to, cents_of(amount), purpose.upper())
 
 
 def bank_named(letters: str) -> Branch:

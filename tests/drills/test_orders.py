@@ -44,6 +44,7 @@ def test_a_line_becomes_an_order_with_exact_cents() -> None:
 def test_the_last_line_may_lack_its_newline_and_the_purpose_may_be_empty() -> None:
     (order,) = parse(HEADER + "1\t2\tAB\t3\t4.00\t", "orders.tsv")
     assert order.purpose == ""
+    assert parsed("1\t2\tAB\t3\t4.00") == (order,)
 
 
 def test_an_order_takes_from_the_home_bank_and_gives_to_the_other() -> None:
@@ -63,6 +64,11 @@ def test_an_order_takes_from_the_home_bank_and_gives_to_the_other() -> None:
         ("33.5", 3350),
         ("0.01", 1),
         ("1128.70", 112870),
+        ("1128,7", 112870),
+        ("1,128.70", 112870),
+        ("1.128,70", 112870),
+        ("1\u00a0128", 112800),
+        ("1,128,000", 112800000),
         ("10000000000", CENTS_MAX),
     ],
 )
@@ -72,7 +78,24 @@ def test_amounts_are_exact(text: str, cents: int) -> None:
 
 @pytest.mark.parametrize(
     "text",
-    ["", ".", "1.", "1.234", "-1.00", "+1", "1e3", "1,000.00", " 1", "0.00", "nan", "٣.00", "10000000000.01"],
+    [
+        "",
+        ".",
+        "1.",
+        "1.234",
+        "-1.00",
+        "+1",
+        "1e3",
+        "1,234",
+        "1,000,00",
+        "1.000,000.00",
+        "12,34.00",
+        " 1",
+        "0.00",
+        "nan",
+        "٣.00",
+        "10000000000.01",
+    ],
 )
 def test_what_is_not_an_exact_amount_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="amount"):
@@ -86,12 +109,12 @@ def test_cents_are_written_as_people_write_money() -> None:
 @pytest.mark.parametrize(
     ("line", "what"),
     [
-        ("1\t2\tAB\t3\t4.00", "5 columns"),
+        ("1\t2\tAB\t3", "amount ''"),
         ("1\t2\tAB\t3\t4.00\tHH\tx", "7 columns"),
         ("x\t2\tAB\t3\t4.00\tHH", "order_id 'x'"),
         ("1\t\tAB\t3\t4.00\tHH", "account_from ''"),
         ("1\t2\tAB\t3a\t4.00\tHH", "account_to '3a'"),
-        ("1\t2\tab\t3\t4.00\tHH", "bank_to 'ab'"),
+        ("1\t2\tAB\t3\t4\t50", "purpose '50'"),
         ("1\t2\tABC\t3\t4.00\tHH", "bank_to 'ABC'"),
         ("1\t2\tAB\t3\t4.001\tHH", "amount '4.001'"),
         ("1\t2\tAB\t3\t4.00\tH", "purpose 'H'"),
@@ -111,8 +134,15 @@ def test_an_order_id_twice_is_refused() -> None:
 
 @pytest.mark.parametrize("text", ["", "order_id,account_from\n", "1\t2\tAB\t3\t4.00\tHH\n"])
 def test_a_file_without_the_column_names_is_refused(text: str) -> None:
-    with pytest.raises(ConfigError, match=r"orders.tsv:1: the first line must have the column names"):
+    with pytest.raises(ConfigError, match=r"orders.tsv:1: the header must have the column names"):
         parse(text, "orders.tsv")
+
+
+def test_line_numbers_count_the_title() -> None:
+    with pytest.raises(ConfigError, match=r"^orders:4: amount '1,234' may have three decimals"):
+        parse(f"Orders\n\n{HEADER}1\t2\tAB\t3\t1,234\n", "orders")
+    with pytest.raises(ConfigError, match=r"^orders:2: .* it lacks amount"):
+        parse("Orders\n" + HEADER.replace("amount", "sum"), "orders")
 
 
 def test_a_file_without_orders_is_refused() -> None:
@@ -132,6 +162,12 @@ def test_a_file_without_orders_is_refused() -> None:
         pytest.param(
             b"note\tpurpose\tamount\taccount_to\tbank_to\taccount_from\torder_id\nx\tHH\t4.00\t3\tAB\t2\t1\n",
             id="other columns",
+        ),
+        pytest.param(HEADER.replace("\t", ",").encode() + b'1, 2, ab, 3, "4,00", hh,,', id="commas"),
+        pytest.param(b"sep=;\r" + HEADER.replace("\t", ";").encode() + b"1;2;AB;3;4,0;HH\r", id="semicolons"),
+        pytest.param(
+            b'Orders of "May, 1999\n\n' + HEADER.replace("_", " ").title().encode() + b"1\t2\tAB\t3\t4\tHH",
+            id="a title and capitalised names",
         ),
     ],
 )
