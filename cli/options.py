@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import math
 import os
@@ -317,7 +318,10 @@ class Commands(click.Group):
             nearest = _ADVICE.get(name) or self._below(ctx, name) or did_you_mean(name, known)
             nearest = nearest or f"; there are {', '.join(known)}"
             raise click.UsageError(f"there is no command {name!r}{nearest}", ctx)
-        return super().resolve_command(ctx, args)
+        found, command, rest = super().resolve_command(ctx, args)
+        if command is not None and not ctx.resilient_parsing:
+            _check_repeated_options(command, name, rest, ctx)
+        return found, command, rest
 
     def each_command(self, ctx: click.Context) -> dict[str, click.Command]:
         """All commands by name. This imports their modules."""
@@ -342,6 +346,32 @@ class Commands(click.Group):
         ]
         *others, last = [repr(f"{group} {name}") for group in groups] or [""]
         return f"; did you mean {', '.join(others)}{' or ' if others else ''}{last}?" if last else ""
+
+
+def _check_repeated_options(command: click.Command, name: str, args: list[str], parent: click.Context) -> None:
+    """Report an option that takes one value and was given several. click would use the last one silently.
+
+    Scripts repeat an option to override it, so that is a warning. Two clusters are an error: the command could change the
+    wrong one.
+    """
+    single = [each for each in command.params if isinstance(each, click.Option) and not (each.multiple or each.is_flag)]
+    collecting = copy.copy(command)
+    collecting.params = [copy.copy(each) for each in command.params]
+    for option, original in zip(collecting.params, command.params, strict=True):
+        option.multiple = option.multiple or original in single
+    ctx = click.Context(command, parent, name, resilient_parsing=True, **command.context_settings)
+    values, _, _ = collecting.make_parser(ctx).parse_args(list(args))
+    for option in single:
+        given = values.get(option.name or "")
+        if not isinstance(given, list) or len(set(given)) < 2:
+            continue
+        if "--config" in option.opts:
+            raise click.UsageError(
+                f"-c is given {len(given)} times, but this command works on one cluster; run it once for each file", ctx
+            )
+        click.echo(
+            f"warning: {max(option.opts, key=len)} is given {len(given)} times; the last value is used", err=True
+        )
 
 
 def summary(command: click.Command) -> str:
