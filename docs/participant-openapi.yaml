@@ -39,6 +39,8 @@ paths:
                     enum: ["yes", "no", read-only]
                     description: read-only - nothing was changed, and the service need not be told the outcome.
                   reason: {type: string, description: Required with "no"; the client is given it.}
+                  code: {type: string, description: 'With "no", and optional. The reason for programs, such as sold-out.'}
+                  retryable: {type: boolean, description: 'With "no", and optional. true if the same request may succeed later.'}
                   result: {description: With "yes", and optional. The later steps of a saga can be given it.}
   /commit:
     post:

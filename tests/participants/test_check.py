@@ -6,16 +6,18 @@ import shutil
 import socket
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
 from raftcoord_cli.main import main
-from shop_service import EXAMPLES, ShopService
+from shop_service import EXAMPLES, ShopService, answer, liar
 from support.until import until
 
-from raftcoord.participants.http.checks import OBLIGATIONS
-from raftcoord.participants.http.service import VARIABLE
+from raftcoord.participants.http.checks import OBLIGATIONS, check_all
+from raftcoord.participants.http.service import VARIABLE, Service
+from raftcoord.participants.http.under_check import ServiceUnderCheck
 from raftcoord.processes.ports import free_ports
 
 SECRET = "a secret of the tests"
@@ -116,6 +118,21 @@ def test_each_mistake_is_caught_by_its_check(claim: str, tmp_path: Path, monkeyp
     assert what.startswith("        what: ")
     assert fix == f"        fix:  {obligation.fix}"
     assert verdict == "BROKEN: 1 obligation; 0 held"
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "held"),
+    [("401 No", b"", True), ("403 No", b"", True), ("500 Oops", b"the upstream server answered 401", False)],
+)
+def test_only_the_status_shows_that_a_signature_was_refused(
+    status: str, body: bytes, held: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftcoord.participants.http.checks.OBLIGATIONS", OBLIGATIONS[-1:])
+    with liar(lambda connection, _: connection.sendall(answer(status, body))) as url:
+        service = ServiceUnderCheck(Service(url, SECRET.encode()), TEA)
+        with ExitStack() as stack:
+            stack.push(service)  # without __enter__, which waits for a valid answer
+            assert [each.held for each in check_all(service)] == [held]
 
 
 def test_every_obligation_has_a_mistake_that_it_catches() -> None:

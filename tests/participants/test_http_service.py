@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ from shop_service import Connection, ShopService, answer, liar
 from support.until import until
 
 import raftcoord.testing
-from raftcoord.errors import AbortCause, ConfigError
+from raftcoord.errors import AbortCause, ConfigError, Unavailable
 from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.http.participant import AnotherState, HttpParticipant
 from raftcoord.participants.http.service import (
@@ -105,6 +106,7 @@ NONSENSE = {
     "no txid": (says("200 OK", '{"vote": "yes", "state": "committed"}'), "is that of the request"),
     "true": (says_of(vote=True, state=True), "correct the service"),
     "another word": (says_of(vote="YES", state="done"), "correct the service"),
+    "retryable as text": (says_of(vote="no", retryable="false", state=None), "correct the service"),
     "500 with a yes": (says("500 Oops", YES), "answered 500 Internal Server Error"),
     "201 with a yes": (says("201 Created", YES), "answered 201 Created"),
     "404": (says("404 Not Found", ""), "correct its URL"),
@@ -200,6 +202,21 @@ def test_a_yes_can_have_a_result_for_later_steps() -> None:
         with pytest.raises(ServiceFailed, match="an integer of more than 64 bits"):
             participant.prepare(TxId.new(), TEA)
         participant.close()
+
+
+@pytest.mark.parametrize(
+    ("fields", "cause", "code"),
+    [
+        ({"reason": "card declined, try again later"}, AbortCause.VOTED_NO, None),
+        ({"reason": "closed", "retryable": False, "code": "closed"}, AbortCause.VOTED_NO, "closed"),
+        ({"reason": "stocktaking", "retryable": True, "code": "busy"}, AbortCause.UNAVAILABLE, "busy"),
+        ({"code": "sold-out", "retryable": None}, AbortCause.VOTED_NO, "sold-out"),
+    ],
+)
+def test_the_cause_and_code_of_a_no_come_from_its_fields(fields: Any, cause: AbortCause, code: str | None) -> None:
+    with liar(says_of(vote="no", **fields)) as url, closing(HttpParticipant(Service(url, b""))) as participant:
+        vote = participant.prepare(TxId.new(), TEA)
+    assert (vote.kind, vote.cause, vote.code) == (VoteKind.NO, cause, code)
 
 
 def test_services_over_http_can_be_steps_of_a_saga(tmp_path: Path) -> None:
@@ -398,8 +415,9 @@ def test_a_certificate_is_checked(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     shop = ShopService(tmp_path / "stock.db", context=context, idle_s=0.1)
     url = shop.url.replace("http:", "https:")
     stranger = HttpParticipant(Service(url, b""))
-    with pytest.raises(ServiceFailed, match="renew the certificate of the service"):
-        stranger.prepare(TxId.new(), TEA)
+    vote = stranger.prepare(TxId.new(), TEA)
+    assert (vote.kind, vote.cause) == (VoteKind.NO, AbortCause.UNAVAILABLE), "nothing was sent"
+    assert "renew the certificate of the service" in vote.reason
     stranger.close()
     monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
     participant = HttpParticipant(Service(url, b""))
@@ -500,3 +518,17 @@ def test_a_refused_connection_is_a_no_that_may_be_retried() -> None:
         participant.close()
     assert (vote.kind, vote.cause) == (VoteKind.NO, AbortCause.UNAVAILABLE)
     assert vote.reason.endswith("try again later")
+
+
+def test_a_block_continues_after_a_call_of_a_service_that_is_down(tmp_path: Path) -> None:
+    down, spare = Served(tmp_path / "down.db"), Served(tmp_path / "spare.db")
+    with closing(down), closing(spare), raftcoord.testing.cluster() as cluster, cluster.client() as client:
+        cluster.serve(down, "down")
+        cluster.serve(spare, "spare")
+        down.shop.stop()
+        with client.transaction(timeout=120, wait="completed") as tx:
+            with pytest.raises(Unavailable, match=r"did nothing.*start the service"):
+                tx.call("down", TEA)
+            tx.call("spare", TEA)
+    spare.shop.stop()
+    assert spare.shop.branches.report() == {"taken": {"tea": 1}}

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftcoord.participants.http.protocol import NO_REASON, ServiceState, join_service
+from raftcoord.participants.http.protocol import ServiceState, has_reason, join_service, read_vote, send_prepare
 from raftcoord.participants.http.service import CALL_S, Service, ServiceFailed
 from raftcoord.participants.http.under_check import ObligationBroken, ServiceUnderCheck, must
 from raftcoord.participants.participant_under_test import CLUSTER
@@ -186,11 +186,12 @@ def _check_abort_during_prepare(service: ServiceUnderCheck) -> None:
 def _check_invalid_payload(service: ServiceUnderCheck) -> None:
     for junk in _JUNK:
         txid = TxId.new()
-        vote = service.prepare(txid, junk)
+        answer = send_prepare(service.service, txid, junk, CALL_S)
+        vote = read_vote(service.service, answer)
         if vote.kind is VoteKind.YES:
             service.abort(txid)
         must(
-            vote.kind is not VoteKind.NO or vote.reason != NO_REASON,
+            vote.kind is not VoteKind.NO or has_reason(answer),
             f'the payload {junk!r} was answered no without a "reason"',
         )
 
@@ -214,10 +215,7 @@ def _check_signatures(service: ServiceUnderCheck) -> None:
         try:
             join_service(other, {}, CALL_S)
         except ServiceFailed as error:
-            must(
-                "answered 401" in str(error) or "answered 403" in str(error),
-                f"a request {what} was not answered 401: {error}",
-            )
+            must(error.status in (401, 403), f"a request {what} was not answered 401: {error}")
         else:
             raise ObligationBroken(f"a request {what} was accepted")
         finally:

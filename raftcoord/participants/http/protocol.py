@@ -1,7 +1,7 @@
 """The requests that a service answers, and the rules for its answers.
 
     POST prepare    {"txid", "payload"}    {"txid", "vote"}: "yes", "no" with a "reason", or "read-only"
-                                           a yes can have a "result" for the program, a no can have a "code"
+                                           a yes can have a "result" for the program, a no a "code" and "retryable"
     POST commit     {"txid"}               {"txid", "state"}: the state of the branch after the request
     POST abort      {"txid"}               {"txid", "state"}: "prepared", "committed", "aborted" or "unknown"
     GET prepared                           {"identity", "prepared": [txid, ...]}
@@ -16,13 +16,13 @@ import enum
 from typing import Any, Final, NamedTuple, NoReturn
 
 from raftcoord.api.payloads import checked_result
-from raftcoord.errors import LocalProtocolError
+from raftcoord.errors import AbortCause, LocalProtocolError
 from raftcoord.foreign import shown
 from raftcoord.participants.http.service import Service, ServiceFailed
 from raftcoord.types import Payload, TxId, Vote, is_identity
 
 _QUOTED_MAX: Final = 200
-NO_REASON: Final = "the service voted no and gave no reason"
+_NO_REASON: Final = "the service voted no and gave no reason"
 
 
 class ServiceState(enum.StrEnum):
@@ -50,9 +50,19 @@ class PreparedList(NamedTuple):
 
 def request_vote(service: Service, txid: TxId, payload: Payload, timeout_s: float) -> Vote:
     """Send POST prepare, and return the vote."""
-    what = "POST prepare"
+    return read_vote(service, send_prepare(service, txid, payload, timeout_s))
+
+
+def send_prepare(service: Service, txid: TxId, payload: Payload, timeout_s: float) -> dict[str, Any]:
+    """Send POST prepare, and return the answer for ``read_vote``."""
     answer = service.ask("POST", "prepare", {"txid": str(txid), "payload": payload}, timeout_s)
-    _check_txid(what, answer, txid)
+    _check_txid("POST prepare", answer, txid)
+    return answer
+
+
+def read_vote(service: Service, answer: dict[str, Any]) -> Vote:
+    """The vote in an answer to POST prepare."""
+    what = "POST prepare"
     match answer:
         case {"vote": "yes"}:
             try:
@@ -61,14 +71,23 @@ def request_vote(service: Service, txid: TxId, payload: Payload, timeout_s: floa
                 _refuse(what, answer, str(error))
         case {"vote": "read-only"}:
             return Vote.read_only()
-        case {"vote": "no", "reason": str(reason)} if reason.strip():
+        case {"vote": "no"}:
+            retryable = answer.get("retryable")
+            if not isinstance(retryable, bool | None):
+                _refuse(what, answer, '"retryable" is true or false')
+            reason = shown(answer["reason"]) if has_reason(answer) else _NO_REASON
+            cause = AbortCause.UNAVAILABLE if retryable else AbortCause.VOTED_NO
             try:
-                return Vote.no(shown(reason), answer.get("code"))
+                return Vote.no(reason, answer.get("code"), cause=cause)
             except ValueError as error:
                 _refuse(what, answer, str(error))
-        case {"vote": "no"}:
-            return Vote.no(NO_REASON)
     _refuse(what, answer, 'the "vote" is "yes", "no" with a "reason", or "read-only"')
+
+
+def has_reason(answer: dict[str, Any]) -> bool:
+    """Whether an answer to POST prepare has a reason that is not blank."""
+    reason = answer.get("reason")
+    return isinstance(reason, str) and bool(reason.strip())
 
 
 def send_outcome(service: Service, verb: str, txid: TxId, timeout_s: float) -> ServiceState:

@@ -96,6 +96,8 @@ class ServiceFailed(ParticipantFailed):
 
     was_sent = True
     """False if the service could not be reached, so that it did not get the request."""
+    status: int | None = None
+    """The HTTP status if the request failed because of it, such as 401."""
 
 
 class ServiceLate(ServiceFailed):
@@ -128,7 +130,7 @@ class Service:
         what, path = f"POST to {self.origin}", self._path or "/"
         status, headers_of, answer = self._call(what, "POST", path, body, headers, timeout_s)
         if not 200 <= status < 300:
-            raise ServiceFailed(f"{what} was answered {_refusal(status, headers_of, answer)}")
+            raise _status_error(what, status, headers_of, answer)
 
     def ask(
         self, method: str, verb: str, question: Mapping[str, Any] | None = None, timeout_s: float = CALL_S
@@ -145,7 +147,7 @@ class Service:
             headers["Idempotency-Key"] = txid if verb == "prepare" else f"{txid}-{verb}"
         status, headers_of, answer = self._call(what, method, f"{self._path}/{verb}", body, headers, timeout_s)
         if status != 200:
-            raise ServiceFailed(f"{what} was answered {_refusal(status, headers_of, answer)}")
+            raise _status_error(what, status, headers_of, answer)
         return _object(what, answer)
 
     def _call(
@@ -163,8 +165,8 @@ class Service:
             why = f"{what} was not answered within {timeout_s:.3g} s: see what the service waits for"
             raise self._unanswered(ServiceLate, why) from None
         except ssl.SSLCertVerificationError as error:
-            self.trouble = f"{what} failed: {error.verify_message}; renew the certificate of the service"
-            raise ServiceFailed(self.trouble) from None
+            why = f"{what} failed: {error.verify_message}; renew the certificate of the service"
+            raise self._unanswered(ServiceFailed, why) from None
         except (OSError, http.client.HTTPException) as error:
             why = error.strerror if isinstance(error, OSError) and error.strerror else repr(error)
             why = f"{what} failed ({shown(why, _QUOTED_MAX)}): start the service, or correct its URL"
@@ -349,14 +351,16 @@ def _parse_url(url: str, has_query: bool) -> tuple[Address, bool, str]:
     return Address(host, port or {"http": 80, "https": 443}[read.scheme]), read.scheme == "https", path
 
 
-def _refusal(status: int, headers: http.client.HTTPMessage, answer: bytes) -> str:
-    """The status, the reason or target of a redirect, and the next step."""
+def _status_error(what: str, status: int, headers: http.client.HTTPMessage, answer: bytes) -> ServiceFailed:
+    """An error that names the status, the reason or the target of a redirect, and the next step."""
     quoted = shown(answer[:_QUOTED_MAX].decode("utf-8", "replace").strip(), _QUOTED_MAX)
     if target := headers.get("Location"):
         quoted = f"to {shown(target, _QUOTED_MAX)}"
     reason = http.client.responses.get(status, "")
-    what = " ".join(filter(None, (str(status), reason, f"({quoted})" if quoted else "")))
-    return f"{what}: {_NEXT.get(_ALIASES.get(status, status), _OTHERWISE)}"
+    response = " ".join(filter(None, (str(status), reason, f"({quoted})" if quoted else "")))
+    error = ServiceFailed(f"{what} was answered {response}: {_NEXT.get(_ALIASES.get(status, status), _OTHERWISE)}")
+    error.status = status
+    return error
 
 
 def _object(what: str, answer: bytes) -> dict[str, Any]:
