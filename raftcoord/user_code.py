@@ -12,6 +12,7 @@ would record work as done that never started. So every call goes through one of 
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
@@ -23,10 +24,16 @@ _T = TypeVar("_T")
 
 
 def run_to_end(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
-    """Call ``function`` and return its result. An awaitable result is awaited in a new event loop."""
-    result = function(*arguments, **keywords)
-    if inspect.isawaitable(result):
-        return loops.run(_awaited(function, result))
+    """Call ``function`` and return its result. An awaitable result is awaited in a new event loop.
+
+    A CancelledError comes from the function's own tasks. It is raised as RuntimeError, so that it does not end the caller.
+    """
+    try:
+        result = function(*arguments, **keywords)
+        if inspect.isawaitable(result):
+            return loops.run(_awaited(function, result))
+    except asyncio.CancelledError as error:
+        raise RuntimeError(f"{name_of(function)} raised CancelledError") from error
     return _refuse_generator(function, result)
 
 

@@ -36,6 +36,11 @@ NOT_PREPARED = "not_prepared"
 ALREADY_COMMITTED = "already_committed"
 
 
+def encodable(text: str) -> str:
+    """``text`` with escapes for lone surrogates, which cannot be sent. Python uses them for undecodable bytes in file names."""
+    return text.encode(errors="backslashreplace").decode()
+
+
 class IncomingRequest:
     """A request, and the connection for its reply. ``conn``: None if the worker itself made the request.
 
@@ -74,8 +79,15 @@ class IncomingRequest:
                 reply = reply._replace(result=checked_result(reply.result, "prepare"))
             except LocalProtocolError as error:
                 reply = error
-        has_failed = isinstance(self.request, Prepare) and isinstance(reply, RaftcoordError)
-        self.reply(ParticipantFailed(str(reply)) if has_failed else reply)
+        if isinstance(reply, Vote) and reply.reason:
+            reply = reply._replace(reason=encodable(reply.reason)[: limits.REASON_LENGTH_MAX])
+        elif isinstance(reply, RaftcoordError):
+            text = encodable(str(reply))
+            if isinstance(reply, NotPrepared | AlreadyCommitted) and not isinstance(self.request, Prepare):
+                reply = NotPrepared(text) if isinstance(reply, NotPrepared) else AlreadyCommitted(text)
+            elif isinstance(self.request, Prepare) or text != str(reply):
+                reply = ParticipantFailed(text)
+        self.reply(reply)
 
     def reply(self, reply: Reply) -> None:
         """Send the reply if the connection is still open."""

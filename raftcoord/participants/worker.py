@@ -50,7 +50,7 @@ from raftcoord.participants.interface import (
     WrongCluster,
     check_methods,
 )
-from raftcoord.participants.links import IncomingRequest, WorkerLink
+from raftcoord.participants.links import IncomingRequest, WorkerLink, encodable
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.tally import BranchTally
@@ -382,7 +382,7 @@ class Worker:
                     "participant %s could not finish transaction %s yet: %s", self._label, str(txid), error
                 )
                 if conn is None:  # otherwise the node gets the error as the reply
-                    self._report_postponed(txid, str(error))
+                    self._report_postponed(txid, encodable(str(error)))
                 self._doubts.retry(txid, asyncio.get_running_loop().time())
 
     def _report_postponed(self, txid: TxId, why: str) -> None:

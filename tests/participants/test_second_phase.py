@@ -6,7 +6,7 @@ import functools
 import itertools
 import sqlite3
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from datetime import date, datetime
 from decimal import Decimal
@@ -358,3 +358,38 @@ def test_instances_and_asynchronous_methods_work_through_a_node(tmp_path: Path) 
         with pytest.raises(LocalProtocolError, match="does not fit its parameters"):
             cluster.serve(scratch, "other")
     assert seen == [charges[0], charges[1], charges[1]]
+
+
+@every_base
+@pytest.mark.parametrize("failure", ["cancelled task", "undecodable file name"])
+def test_an_unusual_exception_fails_only_its_own_call(base: Any, failure: str, tmp_path: Path) -> None:
+    name, undone = b"caf\xe9.csv".decode(errors="surrogateescape"), list[str]()
+
+    async def fail() -> None:
+        if failure == "undecodable file name":
+            raise OSError(f"cannot read {name}")
+        task = asyncio.create_task(asyncio.sleep(60))
+        task.cancel()
+        await task
+
+    async def first(self: Any, _: Any, payload: str) -> None:
+        if payload == "refuse":
+            raise VoteNo(f"{name} is missing", "missing")
+        if payload == "fail":
+            await fail()
+
+    async def second(self: Any, _: Any, payload: str, result: Any) -> None:
+        undone.append(payload)
+        if undone.count("accept") == 1 and payload == "accept":
+            await fail()
+
+    shop = make(base, tmp_path, [], reserve=first, do=first, cancel=second, undo=second)
+    with closing(shop), raftcoord.testing.cluster() as cluster, cluster.client() as client:
+        cluster.serve(shop, "shop")
+        assert client.submit({"shop": "fail"}).cause is AbortCause.PARTICIPANT_FAILED
+        refused = client.submit({"shop": "refuse"})
+        assert (refused.cause, refused.code) == (AbortCause.VOTED_NO, "missing")
+        with suppress(LookupError), client.transaction(timeout=120) as tx:
+            tx.call("shop", "accept")
+            raise LookupError
+        until(lambda: undone.count("accept") == 2, "the second phase is retried")
