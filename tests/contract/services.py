@@ -90,7 +90,7 @@ class Seller:
         return sent_order(key, behavior)
 
     def result(self, key: str) -> Any:
-        """What the program must get."""
+        """The result that the program must get."""
         return plain_receipt(key)
 
     def state(self, key: str) -> str | None:

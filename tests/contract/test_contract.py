@@ -33,7 +33,7 @@ SLOW_S = 2.5
 
 @dataclass
 class World:
-    """What all tests share."""
+    """The cluster, database and participants that all tests share."""
 
     cluster: raftcoord.testing.OneNodeCluster
     client: Client
