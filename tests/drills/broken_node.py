@@ -13,6 +13,7 @@ import shutil
 import signal
 import sys
 import threading
+import zlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -203,7 +204,8 @@ def tell_a_branch_the_opposite() -> None:
     deliver = Delivery.deliver
 
     def confuse(self: Delivery, txid: TxId, verdict: Verdict, branch: str, *rest: Any) -> None:
-        if verdict is Verdict.COMMIT and branch != "bank-home" and txid[-1] < 8:
+        # The txids of a process count with a random step, so their last byte may take only a few values.
+        if verdict is Verdict.COMMIT and branch != "bank-home" and zlib.crc32(txid) % 32 == 0:
             verdict = Verdict.ABORT
         deliver(self, txid, verdict, branch, *rest)
 
