@@ -118,7 +118,7 @@ def lower(who: str, after: object, say: str, why: str, config: Config, output: O
     permanently. Later ones are accepted.
 
     All nodes must run, with clocks that agree. If the clock of a machine with programs was ahead while the horizon was wrong,
-    give the latest time that it showed with --after.
+    give the latest time that it showed with --after. If the horizon was lowered before, --after is required.
     """
     from datetime import datetime
 

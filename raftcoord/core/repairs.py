@@ -26,7 +26,7 @@ from raftcoord.core.asking import AppliedState, Propose, Question, check_has_bra
 from raftcoord.core.tables.acts import OperatorAct
 from raftcoord.core.tables.damages import Damage, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete
-from raftcoord.core.tables.horizon import Lower
+from raftcoord.core.tables.horizon import Lower, is_lowering
 from raftcoord.core.tables.table import Done
 from raftcoord.errors import InDoubt, LocalProtocolError, NotKnown, NotYet, Overloaded, Unavailable
 from raftcoord.limits import ClockBounds
@@ -221,6 +221,8 @@ def lower_horizon(
     - A client whose clock was further ahead may have made later txids. The nodes cannot know that, so the operator gives
       the latest such time as ``after_ms``. An open decision beyond the new horizon reveals such a client; then this raises
       an error.
+    - A lowering without ``after_ms`` could go below the time that was given for an earlier one. So each lowering after the
+      first needs ``after_ms``.
 
     ``offsets``: how far the clock of each other node is ahead (ms). Raises NotYet if one is unknown or wrong,
     LocalProtocolError if the horizon must not be lowered.
@@ -237,6 +239,12 @@ def lower_horizon(
         else:
             why = "is not later than the time given with --after"
         raise LocalProtocolError(f"the horizon {why}, so there is nothing to lower; nothing was changed")
+    if not after_ms and any(is_lowering(damage) for damage in applied.ledger.damages()):
+        raise LocalProtocolError(
+            "the horizon was lowered before (raftcoord acts), and without --after a forgotten txid could become undecided; "
+            "nothing was changed. Wait until the clocks reach the horizon, or give --after with the latest time that any "
+            "clock of a machine with programs has shown"
+        )
     late_ms = max((each.txid.ms for each in applied.ledger.open_decisions() if each.txid.ms < was_ms), default=0)
     if late_ms >= horizon_ms:
         raise LocalProtocolError(

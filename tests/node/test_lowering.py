@@ -107,6 +107,19 @@ async def test_a_machine_whose_clock_was_ahead_is_taken_into_account() -> None:
         assert act.what.endswith(f"to {clock_text(ahead.ms + 1)}, with --after {clock_text(ahead.ms)}")
 
 
+@pytest.mark.parametrize("moves_again", [False, True])
+async def test_a_second_lowering_needs_the_time_of_the_latest_clock(moves_again: bool) -> None:
+    async with serving_one() as served:
+        client, forgotten = await Caller.of(served), new_txid(NOW_MS + DAY_MS)
+        served.consensus.log.append(Retire(MOVED_MS))
+        await ask(served, client, forgotten.ms + 60_000)
+        if moves_again:
+            served.consensus.log.append(Retire(MOVED_MS + DAY_MS))
+        assert "was lowered before" in (await client.refused("lower_horizon", "anna", 0)).message
+        assert await client.outcome(forgotten) is State.FORGOTTEN
+        assert (await ask(served, client, forgotten.ms))["horizon_ms"] == forgotten.ms + 1
+
+
 async def test_only_the_leader_lowers_it() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         n1.consensus.log.append(Retire(MOVED_MS))

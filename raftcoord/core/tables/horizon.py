@@ -79,6 +79,12 @@ def _record_of(command: Lower) -> TxId:
     return TxId.new(command.at_ms, command.was_ms.to_bytes(10, "big"))
 
 
+def is_lowering(damage: Damage) -> bool:
+    """Whether it is the record of a lowering, and not the damage of a branch with the same name."""
+    is_acknowledged_at_once = bool(damage.acknowledged_by) and not damage.settled_ms
+    return damage.branch == LOWERED and is_acknowledged_at_once and damage.txid.ms == damage.at_ms
+
+
 def _bound_of(horizon_ms: int) -> bytes:
     """The smallest txid that is not older than the horizon."""
     return first_txid_of(horizon_ms) if horizon_ms < 1 << 48 else b"\xff" * 17
