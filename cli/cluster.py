@@ -71,8 +71,8 @@ def init(nodes: str, name: str, http: bool, force: bool, path: Path, output: Out
 def up(detach: bool, tls: bool, config: Config, output: Output) -> int:
     """Start the nodes of cluster.yaml on this machine.
 
-    If the file names resources, a resolver is started too. Without -d the command shows the logs, and Ctrl-C stops the nodes
-    that it has started.
+    If the file names resources, a resolver is started too. A running resolver is replaced if it is of an older release, or
+    if the file has changed. Without -d the command shows the logs, and Ctrl-C stops the nodes that it has started.
     """
     import asyncio
 
@@ -113,6 +113,8 @@ def up(detach: bool, tls: bool, config: Config, output: Output) -> int:
     except KeyboardInterrupt:
         return INTERRUPTED
     finally:
+        if resolver_started and started:  # if the nodes keep running, their programs need a resolver
+            cluster.resolver.keep_stopped()
         stopped = [_RESOLVER] if resolver_started and cluster.resolver.stop() else []
         stopped += cluster.stop_nodes(started)
         output.line({"stopped": stopped}, _ended(stopped))
@@ -125,6 +127,7 @@ def down(config: Config, output: Output) -> None:
     """Stop everything that was started from cluster.yaml on this machine.
 
     These are the nodes and the resolver, and participants that raftcoord has started in the background. Their data is kept.
+    Running programs that use Client.local do not restart them.
     """
     from raftcoord.private import check_access
     from raftcoord.processes.local_cluster import LocalCluster

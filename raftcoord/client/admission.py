@@ -47,7 +47,9 @@ async def admit(nodes: Nodes, txid: TxId, timeout: float) -> str:
         if any(link.closed for link in nodes.links):
             raise Unavailable("this client was closed before the transaction had begun; make a new one")
         if nodes.runtime.time() + _PAUSE_S >= deadline:
-            raise _nobody(earlier or refusals)  # the last round may have had no time for an answer
+            raise _nobody(
+                earlier or refusals, nodes.cluster.advice()
+            )  # the last round may have had no time for an answer
         earlier = refusals
         await nodes.runtime.rest(_PAUSE_S)
 
@@ -108,9 +110,7 @@ async def _is_forgotten(link: Link, conn: Any, txid: TxId, deadline: float) -> b
     return type(known) is list and known[:1] == [State.FORGOTTEN]
 
 
-def _nobody(refusals: list[RaftcoordError]) -> Unavailable:
+def _nobody(refusals: list[RaftcoordError], advice: str) -> Unavailable:
     each = "; ".join(dict.fromkeys(map(str, refusals)))
-    return Unavailable(
-        f"no node could decide a transaction now, and nothing was begun ({each}); try again when a majority of the nodes runs: "
-        "raftcoord doctor shows which do not"
-    )
+    advice = advice or "try again when a majority of the nodes runs: raftcoord doctor shows which do not"
+    return Unavailable(f"no node could decide a transaction now, and nothing was begun ({each}); {advice}")

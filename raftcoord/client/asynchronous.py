@@ -10,6 +10,7 @@ import asyncio
 import os
 import random
 import sys
+import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from importlib import import_module
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
     from raftcoord.client.snapshots import AsyncSnapshot
     from raftcoord.client.transaction import AsyncTransaction
     from raftcoord.config import Config
+    from raftcoord.processes.supervisor import LocalSupervisor
 
 _T = TypeVar("_T")
 
@@ -153,6 +155,7 @@ class AsyncClient:
         self._completing: Completing
         self._following: Following | None = None
         self._closed = False
+        self._supervisor: LocalSupervisor | None = None
         self._side_runtime = ThreadRuntime()
         parts = (self._nodes.cluster, self._clocks, None, keyring, lambda conn: None, name)
         self._side_links = [BlockingLink(each, *parts) for each in self._endpoints]
@@ -229,8 +232,16 @@ class AsyncClient:
     ) -> Self:
         """See Client.local. It takes up to a few seconds when it has to start the node: call it before the event loop runs."""
         from raftcoord.processes.own_cluster import started
+        from raftcoord.processes.supervisor import LocalSupervisor
 
-        return cls.from_config(started(directory, resources), name=name)
+        config = started(directory, resources)
+        assert config.path is not None
+        client = cls.from_config(config, name=name)
+        client._supervisor = supervisor = LocalSupervisor(config.path)
+        client._nodes.cluster.advice = supervisor.advice
+        weakref.finalize(client, supervisor.close)
+        supervisor.start()
+        return client
 
     async def __aenter__(self) -> Self:
         self._bind(asyncio.get_running_loop())
@@ -258,6 +269,8 @@ class AsyncClient:
             await asyncio.sleep(RELEASED_POLL_S)
 
     def _close_side_channel(self) -> None:
+        if self._supervisor is not None:
+            self._supervisor.close()
         for link in self._side_links:
             link.close()
         self._side_runtime.close()
@@ -870,6 +883,8 @@ class AsyncClient:
         if self._loop is not None:
             raise LocalProtocolError("this client belongs to another event loop; make one for each loop")
         self._loop = loop
+        if self._supervisor is not None:
+            self._supervisor.start()  # the client may have been made before a fork
         self._deadlines = Deadlines(loop)
         self._completing = Completing(loop, self.complete)
         self._runtime = _LoopRuntime(loop)

@@ -7,6 +7,7 @@ committed could be resolved at another one, which would record an abort.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple, Protocol
 
 from raftcoord import limits
@@ -47,10 +48,12 @@ class ClusterIdentity:
     """The cluster of this client: its name, if the caller has given it, and its id.
 
     ``cluster_id``: the id in ``source``, the data of this machine. "": the id comes from the first node that answers.
+    ``advice``: returns the next step if no node can be reached, where the general advice does not apply; otherwise "".
     """
 
     def __init__(self, name: str, cluster_id: str = "", source: str = "") -> None:
         self.name = name
+        self.advice: Callable[[], str] = lambda: ""
         self._source = source
         self._ids = {_OURS: cluster_id} if cluster_id else {}
 

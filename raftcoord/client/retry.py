@@ -127,6 +127,7 @@ class Tries:
         self._untouched_until = deadline
         self._grace = grace
         self._rng = nodes.rng
+        self._advice = nodes.cluster.advice
         self._runtime = nodes.runtime
         self._time = nodes.runtime.time
         self._began = self._time()
@@ -241,7 +242,7 @@ class Tries:
         if self.fate_unknown and self._call.txid is not None:
             ended = "this client was closed before a node told it" if is_closed else "no node could tell it in time"
             # Refusals are left out, because their "nothing was attempted" is not true of the transaction.
-            hint = "" if is_closed else "; `raftcoord status` shows which nodes are down"
+            hint = "" if is_closed else f"; {self._advice() or '`raftcoord status` shows which nodes are down'}"
             return InDoubt(self._call.txid, f"{ended} ({_listed(self._doubts)}){hint}")
         # An operator's request may have been carried out, and so may an earlier request with this txid.
         sure = "" if self._call.txid is None else ", and nothing was changed by this request"
@@ -249,6 +250,8 @@ class Tries:
             return Unavailable(f"this client was closed before a node answered{sure} ({each}); make a new one")
         if self._overloaded:
             return Overloaded(f"the nodes are overloaded{sure} ({each}); try again more slowly")
+        if advice := self._advice():
+            return Unavailable(f"no node could do it in time{sure} ({each}); {advice}")
         return Unavailable(
             f"no node could do it in time{sure} ({each}). `raftcoord status` shows which nodes are down: start them. If a "
             "majority runs, try again with more time"

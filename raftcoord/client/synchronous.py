@@ -148,12 +148,13 @@ class Client:
             client = Client.local("raftcoord-data", resources={"orders": "postgresql://shop@127.0.0.1/orders"})
 
         The first program that calls it starts the node and the resolver in the background; later ones connect to them. Both
-        keep running when the program ends: ``raftcoord down -c DIRECTORY`` stops them. ``resources``: the URLs of your
-        databases, by the names for ``enlist``. Decisions are stored only on this disk.
-        """
-        from raftcoord.processes.own_cluster import started
+        keep running when the program ends: ``raftcoord down -c DIRECTORY`` stops them. Until it is closed, the client
+        restarts either of them if it dies. Decisions are stored only on this disk.
 
-        return cls.from_config(started(directory, resources), name=name)
+        ``resources``: the URLs of your databases, by the names for ``enlist``. Raises ConfigError if the directory already
+        has another database under one of the names. A new password is accepted.
+        """
+        return cls(AsyncClient.local(directory, resources, name=name))
 
     def __enter__(self) -> Self:
         return self

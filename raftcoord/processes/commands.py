@@ -1,21 +1,60 @@
 """The command lines of raftcoord's own processes.
 
-They use the Python interpreter of this process, and its module path.
+They use the Python interpreter of this process. A server that embeds Python, such as uWSGI or mod_wsgi, is not an interpreter
+itself. Its processes use the interpreter of the same installation, and get the server's module path.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+
+from raftcoord.errors import ConfigError
 
 NODE = "raftcoord.node"
 """The module of a node. A test of the drills replaces it with one that has injected bugs."""
 
 
+def _is_embedded() -> bool:
+    # An embedded interpreter has no command line. Its sys.executable may name a Python outside the virtual environment.
+    return not sys.orig_argv or not _is_python(sys.executable or "")
+
+
+def _is_python(path: str) -> bool:
+    name = Path(path).name.lower()
+    return name.startswith(("python", "pypy", "platform-python")) and os.access(path, os.X_OK)
+
+
+def _interpreter() -> str:
+    """The path of a Python that can import the modules of this process; "" if there is none."""
+    if not _is_embedded():
+        return sys.executable
+    name = f"python{sys.version_info.major}.{sys.version_info.minor}"
+    installed = [str(Path(prefix, "bin", name)) for prefix in (sys.prefix, sys.base_exec_prefix)]
+    return next(filter(_is_python, [*installed, sys.executable or ""]), "")
+
+
+def check_interpreter(what: str) -> None:
+    """Raise ConfigError if there is no Python to run the process ``what``."""
+    if not _interpreter():
+        raise ConfigError(
+            f"{what} cannot be started from this program: sys.executable ({sys.executable!r}) is not Python, and there is "
+            f"no interpreter in {Path(sys.prefix, 'bin')}. Start it before the program: raftcoord up -d -c DIRECTORY"
+        )
+
+
+def environment() -> dict[str, str]:
+    """The variables that a process needs in addition to those of this process."""
+    if not _is_embedded():
+        return {}
+    return {"PYTHONPATH": os.pathsep.join(str(Path(entry).absolute()) for entry in sys.path)}
+
+
 def python(module: str, *arguments: str) -> list[str]:
     """``python -m module``."""
-    return [sys.executable, "-m", module, *arguments]
+    return [_interpreter(), "-m", module, *arguments]
 
 
 def node(config: Path, name: str, module: str = NODE) -> list[str]:

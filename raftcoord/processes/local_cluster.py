@@ -93,7 +93,7 @@ class LocalCluster:
 
     def stop(self, name: str) -> bool:
         """SIGTERM, and SIGKILL after 10 s. False if it did not run. ``name`` can be one of ``former``."""
-        return (self._former().get(name) or self._node(name)).stop()
+        return bool(_stop_on_purpose([self._former().get(name) or self._node(name)]))
 
     def former(self) -> list[str]:
         """Nodes that still run on this machine, but are no longer in cluster.yaml."""
@@ -124,6 +124,10 @@ class LocalCluster:
         """The pid file and the logs of node ``name``, whether or not they exist."""
         process = self._node(name)
         return [process.pid_path, *logs.files(process.log_path)]
+
+    def process(self, name: str) -> LocalProcess:
+        """The process of node ``name``, whether or not it runs."""
+        return self._node(name)
 
     def pid(self, name: str) -> int | None:
         """The node's pid while it runs, else None."""
@@ -160,34 +164,38 @@ class LocalCluster:
 
     def stop_nodes(self, names: Iterable[str]) -> list[str]:
         """Stop these nodes at the same time. Returns those that ran (``node n1``)."""
-        return _stop(self._node(name) for name in names)
+        return _stop_on_purpose([self._node(name) for name in names])
 
     def start_resolver(self) -> bool:
         """Start the resolver, if there are resources and it does not run. False if nothing was started. Raises ConfigError.
 
-        It is restarted if cluster.yaml has changed since its start.
+        A running resolver is replaced if cluster.yaml has changed since its start, or if it is of an older release.
         """
         if not self.config.resources:
             return False
         for resource in self.config.resources:
             resource.url()  # raises here if an environment variable is not set, and not in the log of the resolver
         if self.resolver.pid is not None:
-            if self.resolver.pid_path.stat().st_mtime_ns > self._file.stat().st_mtime_ns:
+            has_read_file = self.resolver.pid_path.stat().st_mtime_ns > self._file.stat().st_mtime_ns
+            if has_read_file and not self.resolver.is_outdated and not self.resolver.was_stopped:
                 return False
+            commands.check_interpreter(self.resolver.what)  # the old resolver is better than none
             self.resolver.stop()
         try:
             self.resolver.start()
             self.resolver.wait_ready()
-        except BaseException:
+        except BaseException as error:
             if self.resolver.is_ours:
                 self.resolver.stop()
+            elif isinstance(error, ConfigError) and self.resolver.pid is not None:
+                return False  # a program with a local client has just restarted it
             raise
         return True
 
     def stop_all(self) -> list[str]:
         """Stop the resolver, all participants and all nodes. Returns those that ran (``node n1``, ``participant bank-a``)."""
         participants = [self._participant(name) for name in self.participants()]
-        return _stop([self.resolver, *participants, *self._nodes.values()])
+        return _stop_on_purpose([self.resolver, *participants, *self._nodes.values()])
 
     def _node(self, name: str) -> LocalProcess:
         return self._nodes[self.config.node(name).name]
@@ -234,6 +242,13 @@ def _stop(processes: Iterable[LocalProcess]) -> list[str]:
     for process in stopping:
         process.wait_stopped(STOP_TIMEOUT_S)
     return [process.what for process in stopping]
+
+
+def _stop_on_purpose(processes: Sequence[LocalProcess]) -> list[str]:
+    """Stop them so that no program with a local client restarts them."""
+    for process in processes:
+        process.keep_stopped()
+    return _stop(processes)
 
 
 def write_local_config(directory: Path, nodes: int = 3, cluster: str = "demo") -> Config:

@@ -1,28 +1,31 @@
 """One process of raftcoord on this machine, which runs independently of its parent and is found again through its pid file.
 
 The file contains the pid and the start time of the process, so a signal never reaches another process that got the same pid.
-Processes are never searched by name.
+Processes are never searched by name. The file also records the release of the process, and whether a command has stopped it.
 
 Linux and macOS. All methods block for at most the given time; call them from a thread, not from an event loop.
 """
 
 from __future__ import annotations
 
+import atexit
 import errno
 import fcntl
 import json
 import os
+import re
 import signal
 import subprocess
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import IO, Final, NamedTuple
+from typing import IO, Any, Final, NamedTuple
 
 from raftcoord import daemon, logs, private
 from raftcoord.errors import ConfigError
+from raftcoord.processes import commands
 from raftcoord.processes.starting import START_TIMEOUT_S, OnReading, Starting, unwatched, wait_ready
 
 STOP_TIMEOUT_S: Final = 10.0
@@ -32,6 +35,28 @@ PID_FILE_S: Final = 5.0
 """How long another program may lock a pid file (s). Processes of raftcoord lock it for milliseconds."""
 
 _POLL_S: Final = 0.02
+
+_spawning = threading.RLock()
+"""Held while a process is created and its pid is written. A fork and the exit of the program wait for it in other threads.
+
+A forked child would inherit the pipe on which Popen waits, and an exit would leave a process without a pid file.
+"""
+
+
+def _wait_for_spawning() -> None:
+    if _spawning.acquire(timeout=PID_FILE_S):
+        _spawning.release()
+
+
+def _renew_spawning() -> None:
+    global _spawning
+    _spawning = threading.RLock()  # not a release: some servers run only the hook of the child
+
+
+os.register_at_fork(
+    before=lambda: _spawning.acquire(), after_in_parent=lambda: _spawning.release(), after_in_child=_renew_spawning
+)
+atexit.register(_wait_for_spawning)
 
 
 class ProcessState(NamedTuple):
@@ -83,8 +108,46 @@ class LocalProcess:
         seen = self._find()[1]
         return seen is not None and seen.paused
 
+    @property
+    def was_stopped(self) -> bool:
+        """Whether ``keep_stopped`` was called after its last start."""
+        with self._reading() as file:
+            return file is not None and _is_stopped(file)
+
+    @property
+    def has_died(self) -> bool:
+        """Whether it was started once, and has ended without ``keep_stopped``."""
+        with self._reading() as file:
+            return file is not None and self._has_died(file)
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether it was started from an older release than the installed one. Releases up to 0.2.0 did not record theirs."""
+        with self._reading() as file:
+            recorded = None if file is None else _record(file).get("release")
+        is_known = isinstance(recorded, list) and all(type(part) is int for part in recorded)
+        return not is_known or list(recorded or ()) < _release()
+
+    def keep_stopped(self) -> None:
+        """Record that programs must not restart it. Call this before you stop it; the next ``start`` clears the record."""
+        # A disk that fails must not prevent the stop.
+        with suppress(OSError), _locked(self.pid_path, "r+", fcntl.LOCK_EX) as file:
+            _write(file, _record(file) | {"stopped": True})
+
     def start(self) -> None:
         """Start it without waiting; see ``wait_ready``. Raises ConfigError if it runs already or its files cannot be written."""
+        self._start(only_if_died=False)
+
+    def restart(self) -> bool:
+        """Start it if it ``has_died``, and wait until it is ready. False if nothing was started."""
+        if not self._start(only_if_died=True):
+            return False
+        self.wait_ready()
+        return True
+
+    def _start(self, *, only_if_died: bool) -> bool:
+        commands.check_interpreter(self.what)
+        release = _release()
         try:
             private.make_directory(self.pid_path.parent)
             logs.make_room(self.log_path)
@@ -95,7 +158,10 @@ class LocalProcess:
                 _locked(self.pid_path, "r+", fcntl.LOCK_EX) as file,
                 self.log_path.open("ab") as log,
                 _interrupted_later(),
+                _spawning,
             ):
+                if only_if_died and not self._has_died(file):  # checked under the lock that ``keep_stopped`` takes
+                    return False
                 if (pid := self._alive(file)[0]) is not None:
                     raise ConfigError(f"{self.what} is running already (pid {pid}); nothing was started")
                 self.starting = Starting(self.what, self.log_path)
@@ -110,7 +176,8 @@ class LocalProcess:
                     pass_fds=[daemon.parent_pipe()] if self._throwaway else (),
                 )
                 try:
-                    _write(file, self._child.pid)
+                    seen = look_at(self._child.pid)
+                    _write(file, {"pid": self._child.pid, "started": seen.started if seen else "", "release": release})
                 except OSError:
                     self._child.kill()  # without a pid file it could not be found again
                     raise
@@ -119,6 +186,7 @@ class LocalProcess:
             raise ConfigError(
                 f"{self.what} cannot be started: {error.strerror}: {where}; check data_dir in cluster.yaml"
             ) from None
+        return True
 
     def wait_ready(self, timeout_s: float = START_TIMEOUT_S, on_reading: OnReading = unwatched) -> None:
         """``starting.wait_ready`` for this process."""
@@ -176,22 +244,31 @@ class LocalProcess:
         return wait(lambda: self.pid is None, timeout_s)
 
     def _find(self) -> tuple[int | None, ProcessState | None]:
-        try:
-            with _locked(self.pid_path, "r", fcntl.LOCK_SH) as file:
-                return self._alive(file)
-        except (FileNotFoundError, NotADirectoryError):
-            return None, None
-        except PermissionError:
-            raise ConfigError(
-                f"{self.pid_path} can be read only by its owner: use the account that started {self.what}"
-            ) from None
+        with self._reading() as file:
+            return (None, None) if file is None else self._alive(file)
+
+    @contextmanager
+    def _reading(self) -> Iterator[IO[str] | None]:
+        """The locked pid file; None if there is none."""
+        with ExitStack() as stack:
+            try:
+                file = stack.enter_context(_locked(self.pid_path, "r", fcntl.LOCK_SH))
+            except (FileNotFoundError, NotADirectoryError):
+                file = None
+            except PermissionError:
+                raise ConfigError(
+                    f"{self.pid_path} can be read only by its owner: use the account that started {self.what}"
+                ) from None
+            yield file
+
+    def _has_died(self, file: IO[str]) -> bool:
+        return self._alive(file)[0] is None and not _is_stopped(file)
 
     def _alive(self, file: IO[str]) -> tuple[int | None, ProcessState | None]:
         if self._child is not None:
             self._child.poll()  # reaps it if it has ended
-        file.seek(0)
+        written = _record(file)
         try:
-            written = json.load(file)
             pid, started = int(written["pid"]), str(written["started"])
         except (ValueError, KeyError, TypeError):
             return None, None
@@ -203,7 +280,7 @@ class LocalProcess:
         own = {logs.FILE_VARIABLE: str(self.log_path)}
         if self._throwaway:
             own[daemon.PARENT_VARIABLE] = str(daemon.parent_pipe())
-        return {**inherited, **own}
+        return {**inherited, **commands.environment(), **own}
 
 
 @contextmanager
@@ -223,11 +300,42 @@ def _interrupted_later() -> Iterator[None]:
             signal.raise_signal(signal.SIGINT)
 
 
-def _write(file: IO[str], pid: int) -> None:
-    seen = look_at(pid)
+def _release() -> list[int]:
+    """The installed release, as a list that sorts by age: the three numbers of its version, and when it was installed.
+
+    The time orders builds that have the same version.
+    """
+    from importlib.metadata import PackageNotFoundError, version  # slow to import, and most commands start nothing
+
+    try:
+        numbers = [int(part) for part in re.findall(r"\d+", version("raftcoord").partition("+")[0])]
+    except PackageNotFoundError:  # a source tree that is not installed
+        numbers = []
+    try:
+        installed_s = int(Path(__file__).stat().st_mtime)
+    except OSError:  # it runs from an archive, or is being replaced
+        installed_s = 0
+    return [*[*numbers, 0, 0, 0][:3], installed_s]
+
+
+def _record(file: IO[str]) -> dict[str, Any]:
+    """The content of a pid file; empty if it is damaged."""
     file.seek(0)
-    file.truncate()
-    json.dump({"pid": pid, "started": seen.started if seen else ""}, file)
+    try:
+        written = json.load(file)
+    except ValueError:
+        return {}
+    return written if isinstance(written, dict) else {}
+
+
+def _is_stopped(file: IO[str]) -> bool:
+    return _record(file).get("stopped") is True
+
+
+def _write(file: IO[str], record: dict[str, Any]) -> None:
+    file.seek(0)
+    file.write(json.dumps(record))
+    file.truncate()  # after the write, so that the file keeps its block on a full disk
     file.flush()
 
 
@@ -239,7 +347,10 @@ def _locked(path: Path, mode: str, lock: int) -> Iterator[IO[str]]:
                 f"{path} is locked by another program, and raftcoord holds it for milliseconds only: `fuser {path}` names it; "
                 "end that one"
             )
-        yield file
+        try:
+            yield file
+        finally:
+            fcntl.flock(file, fcntl.LOCK_UN)  # closing is not enough if another thread has forked
 
 
 def _flock(file: IO[str], lock: int) -> bool:

@@ -2,7 +2,8 @@
 
 Its directory has a cluster.yaml, and the data and logs of the node and the resolver. Each program locks the directory, starts
 the processes that do not run, and releases the lock, so there is only one node however many programs start at the same time.
-The processes are those of ``raftcoord up -d``: every command works with them, and they continue after the program.
+The processes are those of ``raftcoord up -d``: every command works with them, and they continue after the program. If one dies,
+supervisor.py restarts it.
 
 In a cluster.yaml that was edited by hand, programs only add their resources, and ``raftcoord node add --here`` a node.
 """
@@ -12,14 +13,18 @@ from __future__ import annotations
 import fcntl
 import os
 import re
+import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
+from urllib.parse import parse_qsl, unquote, urlsplit
 
 from raftcoord import private, strict_yaml
 from raftcoord.config import Config
+from raftcoord.databases import registry
 from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.databases.urls import ServerPlace
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.ports import free_ports
@@ -31,12 +36,18 @@ _LIST: Final = r"^{}:.*?(?=(?:^(?:#[^\n]*)?\n)*(?:^[^\s#-]|\Z))"
 _RESOURCES: Final = re.compile(_LIST.format("resources"), re.M | re.S)
 _NODES: Final = re.compile(_LIST.format("nodes"), re.M | re.S)
 _ITEM: Final = re.compile(r"(?:[ ]*(?:#[^\n]*)?\n)*([ ]*)- ")
+_PLACE_OPTIONS: Final = frozenset({"dbname", "host", "hostaddr", "port", "service", "unix_socket"})
+"""The options of a URL that select a server or a database."""
+
+_held: Final[set[int]] = set()
+"""The descriptors of the directories that this process locks."""
 
 
 def started(directory: str | Path, resources: Mapping[str, str]) -> Config:
     """Start the cluster in ``directory``, if it does not run. ``resources``: the URLs of databases, by name.
 
-    Raises ConfigError if the directory cannot be used, and RaftcoordError with what the node said if it does not start.
+    Raises ConfigError if the directory cannot be used or a known name has another database, and RaftcoordError with the
+    message of the node if it does not start.
     """
     where = Path(directory).absolute()
     if not isinstance(resources, Mapping):
@@ -44,7 +55,9 @@ def started(directory: str | Path, resources: Mapping[str, str]) -> Config:
     if where.exists() and not where.is_dir():
         raise ConfigError(f"{where} is a file; give a directory for raftcoord's data")
     try:
-        with _alone(where):
+        private.make_directory(where)
+        private.check_access(where)
+        with locked_directory(where):
             config = _written(where, resources)
             cluster = LocalCluster(config)
             cluster.start_all()
@@ -89,16 +102,31 @@ def start_another_node(config: Config, name: str) -> Config:
 
 
 @contextmanager
-def _alone(directory: Path) -> Iterator[None]:
-    """Lock the directory. Other programs that start at the same time wait."""
-    private.make_directory(directory)
-    private.check_access(directory)
+def locked_directory(directory: Path, *, wait: bool = True) -> Iterator[bool]:
+    """Lock the directory against other programs that start processes. Without ``wait``, yields False if one has the lock."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield
+        _held.add(descriptor)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+            is_locked = True
+        except BlockingIOError:
+            is_locked = False
+        yield is_locked
     finally:
-        os.close(descriptor)
+        if descriptor in _held:
+            fcntl.flock(descriptor, fcntl.LOCK_UN)  # some servers fork without running Python's hooks
+            _held.discard(descriptor)
+            os.close(descriptor)
+
+
+def _close_inherited() -> None:
+    """A forked child must not keep the lock if its parent is killed."""
+    while _held:
+        os.close(_held.pop())
+
+
+os.register_at_fork(after_in_child=_close_inherited)
 
 
 def _written(directory: Path, resources: Mapping[str, str]) -> Config:
@@ -111,6 +139,8 @@ def _written(directory: Path, resources: Mapping[str, str]) -> Config:
     known = {str(each.name): each for each in config.resources}
     urls = {name: _absolute(name, url) for name, url in resources.items()}
     changed = {name: strict_yaml.escape(url) for name, url in urls.items() if not _leads_to(known.get(name), url)}
+    for name in sorted(changed.keys() & known.keys()):
+        _check_same_database(known[name], ResourceConfig(Branch(name), changed[name]), path)
     if changed:
         written = {name: each.written for name, each in known.items()} | changed
         lines = [f"  - {{name: {_quoted(name)}, url: {_quoted(url)}}}\n" for name, url in written.items()]
@@ -129,6 +159,44 @@ def _leads_to(known: ResourceConfig | None, url: str) -> bool:
         return known is not None and known.url() == url
     except ConfigError:  # a variable is not set here
         return False
+
+
+def _check_same_database(known: ResourceConfig, given: ResourceConfig, path: Path) -> None:
+    """Raise ConfigError unless both lead to one database. The login and the options of the connection may differ."""
+    # The comparison does not need the login, whose variables may not be set in this program.
+    login = dict.fromkeys(strict_yaml.variables(known.written.rpartition("@")[0]), "unset")
+    environ = login | {name: value for name, value in os.environ.items() if value}
+    if _locations(known, environ).isdisjoint(_locations(given, environ)):
+        directory = shlex.quote(str(path.parent))
+        raise ConfigError(
+            f"the resource '{known.name}' is {known.shown(environ)} in {path}, and this program gives {given.shown()}. "
+            "Nothing was changed, because the resolver would no longer finish transactions in the first database. For a "
+            "second database, such as one for tests, use another name or directory. If the database has moved, stop the "
+            f"programs, wait until `raftcoord resource ls -c {directory}` lists no prepared branch, and change the url in "
+            "that file"
+        )
+
+
+def _locations(resource: ResourceConfig, environ: Mapping[str, str]) -> set[object]:
+    """One value for each server of the URL, or for its file. Different spellings of a location have equal values."""
+    url = resource.url(environ)
+    kind = registry.of_url(url)
+    assert kind is not None
+    if not isinstance(kind.place, ServerPlace):
+        return {os.path.realpath(kind.place.file(url) or url)}
+    read = urlsplit(url)
+    options = frozenset(option for option in parse_qsl(read.query) if option[0] in _PLACE_OPTIONS)
+    servers = [urlsplit(f"//{server}") for server in read.netloc.rpartition("@")[2].split(",")]
+    return {
+        (
+            read.scheme,
+            "127.0.0.1" if server.hostname == "localhost" else server.hostname,
+            server.port or kind.place.port,
+            unquote(read.path),
+            options,
+        )
+        for server in servers
+    }
 
 
 def _absolute(name: str, url: object) -> str:

@@ -197,6 +197,65 @@ def test_a_node_is_added_to_a_file_that_a_person_has_written(
         assert file.read_text().endswith("# Days\nretention_hours: 48\n")
 
 
+SHOP = "postgresql://shop:old@127.0.0.1/orders"
+
+
+@pytest.mark.parametrize(
+    ("known", "given"),
+    [
+        (SHOP, "postgresql://shop:old@127.0.0.1/test_orders"),
+        (SHOP, "postgresql://shop:old@127.0.0.1/Orders"),
+        (SHOP, "postgresql://shop:old@127.0.0.1:5433/orders"),
+        (SHOP, "postgresql://shop:old@127.0.0.2/orders"),
+        (SHOP, "postgresql://shop:old@127.0.0.1/orders?dbname=test_orders"),
+        (SHOP, "mariadb://shop:old@127.0.0.1:5432/orders"),
+        (SHOP, "sqlite:////srv/orders"),
+        ("postgresql://shop@/orders?host=/run/a", "postgresql://shop@/orders?host=/run/b"),
+        ("postgresql://shop:${NOT_SET_HERE}@127.0.0.1/orders", "postgresql://shop:old@127.0.0.1/test_orders"),
+        ("sqlite:////srv/app/orders.db", "sqlite:////srv/elsewhere/orders.db"),
+    ],
+)
+def test_another_database_under_a_known_name_is_refused(tmp_path: Path, known: str, given: str) -> None:
+    file = with_resource(tmp_path, known)
+    before = file.read_text()
+    with pytest.raises(
+        ConfigError, match=r"the resource 'a' is .* use another name or directory.* change the url"
+    ) as e:
+        Client.local(tmp_path, {"new": "sqlite:////srv/new", "a": given})
+    assert "old" not in str(e.value).replace(str(tmp_path), "")
+    assert file.read_text() == before
+    assert not (tmp_path / "data").exists()
+
+
+@pytest.mark.parametrize(
+    ("known", "given"),
+    [
+        (SHOP, "postgresql://shop:n%40w@127.0.0.1/orders"),
+        (SHOP, "postgresql://other@localhost:5432/orders?connect_timeout=5"),
+        (SHOP, "postgresql://shop:old@127.0.0.2,127.0.0.1/orders"),
+        ("postgresql://shop:${NOT_SET_HERE}@127.0.0.1/orders", SHOP),
+        ("mariadb://shop:old@[::1]/stock", "mariadb://shop:new@[::1]:3306/stock"),
+        ("sqlite:////srv/app/orders.db", "sqlite:////srv/elsewhere/../app/orders.db"),
+    ],
+)
+def test_another_url_of_the_same_database_is_accepted(tmp_path: Path, known: str, given: str) -> None:
+    with_resource(tmp_path, known)
+    assert _written(tmp_path, {"a": given}).resource("a").url() == given
+
+
+def test_a_url_that_cannot_be_compared_is_not_replaced(tmp_path: Path) -> None:
+    with_resource(tmp_path, "${NOT_SET_HERE}")
+    with pytest.raises(ConfigError, match="NOT_SET_HERE is not set"):
+        _written(tmp_path, {"a": SHOP})
+
+
+def with_resource(directory: Path, url: str) -> Path:
+    write_local_config(directory, 1, "shop")
+    file = directory / "cluster.yaml"
+    file.write_text(f"{file.read_text()}resources:\n  - {{name: a, url: '{url}'}}\n")
+    return file
+
+
 def test_a_password_in_a_variable_is_not_written_into_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHOP_PASSWORD", "very-secret")
     write_local_config(tmp_path, 1, "shop")

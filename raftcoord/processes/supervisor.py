@@ -1,0 +1,141 @@
+"""Restarts the nodes and the resolver of ``Client.local`` after they have died.
+
+Each local client has a thread that reads the pid files, so transactions do no extra work. The programs of one directory need no
+agreement about who restarts a process: the first one locks the directory, and the others then find the process running.
+
+A process stays down if a command has stopped it, which its pid file records. A process that runs is never touched, even if it
+does not respond: it may be reading its data, or an operator may have paused it.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shlex
+import sys
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from raftcoord.config import Config
+from raftcoord.errors import RaftcoordError
+from raftcoord.foreign import shown
+from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord.processes.local_process import LocalProcess
+from raftcoord.processes.own_cluster import locked_directory
+
+log: Final = logging.getLogger("raftcoord.local")
+
+CHECK_EVERY_S: Final = 0.25 if sys.platform == "linux" else 2.0
+"""The interval of the checks (s). Without /proc, each check runs ``ps``."""
+
+PAUSE_S_MIN: Final = 1.0
+"""The minimum time between two starts of a process, by all programs together (s)."""
+
+PAUSE_S_MAX: Final = 30.0
+"""The pause doubles with each restart up to this limit (s). It is reset when the process has run for that long."""
+
+
+class _Restart(NamedTuple):
+    """The end of the last restart of a process (monotonic, s), and the pause before the next one."""
+
+    at: float
+    pause_s: float
+
+
+class LocalSupervisor:
+    """Watches the processes of the cluster.yaml ``path`` from ``start`` until ``close``."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._pid = 0
+        self._closed = False
+        self._wake = threading.Lock()  # released by ``close``; unlike an Event, a signal handler may release it
+        self._cluster: LocalCluster | None = None
+        self._changed_ns = 0
+        self._restarts: dict[str, _Restart] = {}
+        self._problem = ""
+        self._stopped = ""
+
+    def start(self) -> None:
+        """Start the thread, unless this process has it already. A forked child does not inherit the thread."""
+        if self._closed or self._pid == os.getpid():
+            return
+        self._pid = os.getpid()
+        self._wake = threading.Lock()
+        self._wake.acquire()
+        threading.Thread(target=self._run, name="raftcoord supervisor", daemon=True).start()
+
+    def close(self) -> None:
+        """Begin no more restarts. It does not block, and the processes keep running."""
+        self._closed = True
+        with suppress(RuntimeError):
+            self._wake.release()
+
+    def advice(self) -> str:
+        """The next step for a user whose request has reached no node."""
+        command = f"`raftcoord up -d -c {shlex.quote(str(self._path.parent))}`"
+        if self._stopped:
+            return (
+                f"{self._stopped} was stopped by a command and is not restarted automatically; start it with {command}"
+            )
+        if self._problem:
+            return f"the automatic restart failed ({self._problem}); fix that, and run {command}"
+        return f"a node that has died is restarted automatically, so try again; if the error persists, run {command}"
+
+    def _run(self) -> None:
+        while not self._closed and not self._wake.acquire(timeout=CHECK_EVERY_S):
+            self.check(time.monotonic())
+
+    def check(self, now: float) -> None:
+        """Restart the processes that have died, unless their pause lasts until after ``now`` (monotonic, s)."""
+        try:
+            cluster = self._current()
+            nodes = [cluster.process(node.name) for node in cluster.config.nodes]
+            self._stopped = next((process.what for process in nodes if process.was_stopped), "")
+            watched = [*nodes, cluster.resolver] if cluster.config.resources else nodes
+            data = {process: node.data_dir for process, node in zip(nodes, cluster.config.nodes, strict=True)}
+            died = [process for process in watched if process.has_died]
+            if not died:
+                self._problem = ""
+            for process in died:
+                if process in data and not data[process].is_dir():  # it would start with an empty ledger
+                    self._problem = f"the data of {process.what} is missing: {data[process]}"
+                elif self._is_due(process, now):
+                    self._restart(process, now)
+        except (RaftcoordError, OSError) as error:  # for example, the directory was removed
+            self._problem = shown(str(error))
+
+    def _current(self) -> LocalCluster:
+        """The cluster as cluster.yaml describes it now: other programs add resources, and operators add nodes."""
+        changed_ns = self._path.stat().st_mtime_ns
+        if self._cluster is None or changed_ns != self._changed_ns:
+            self._cluster, self._changed_ns = LocalCluster(Config.load(self._path)), changed_ns
+        return self._cluster
+
+    def _is_due(self, process: LocalProcess, now: float) -> bool:
+        last = self._restarts.get(process.what)
+        if last is not None and now < last.at + last.pause_s:
+            return False
+        return abs(time.time() - process.pid_path.stat().st_mtime) >= PAUSE_S_MIN  # another program may have tried
+
+    def _restart(self, process: LocalProcess, now: float) -> None:
+        began = time.monotonic()
+        with locked_directory(self._path.parent, wait=False) as is_locked:
+            if not is_locked or self._closed:
+                return
+            try:
+                if not process.restart():
+                    return
+                log.warning("%s had died and was restarted; its log is %s", process.what, process.log_path)
+            except RaftcoordError as error:
+                self._problem = shown(str(error))
+                log.error("%s has died, and the restart failed: %s", process.what, self._problem)
+        last = self._restarts.get(process.what)
+        if last is None or now >= last.at + last.pause_s + PAUSE_S_MAX:
+            pause_s = PAUSE_S_MIN
+        else:
+            pause_s = min(2 * last.pause_s, PAUSE_S_MAX)
+        self._restarts[process.what] = _Restart(now + time.monotonic() - began, pause_s)
