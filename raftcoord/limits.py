@@ -497,6 +497,13 @@ class ResolverBounds:
     every_ms: int = 500
     """How often the resolver lists the prepared branches of a resource (ms)."""
 
+    listing_ms: int = 3_000
+    """How long a database may take to list its prepared branches before the resolver reconnects (ms). A hung primary still
+    acknowledges packets, so only this detects it. A database that is always slow gets more time."""
+
+    hosts_ms: int = 5_000
+    """How often the resolver asks the other hosts of a URL whether one of them was promoted (ms)."""
+
     open_ms: int = 5_000
     """How often it reads the open decisions (ms). Branches that only this finds hold no locks."""
 

@@ -24,6 +24,7 @@ from raftcoord.databases.steps import (
     NotPossible,
     NotSetUp,
     PreparedHere,
+    PrimaryTimeline,
     Result,
     SqlError,
     Statement,
@@ -141,6 +142,11 @@ class Dialect(abc.ABC):
     def wait_for_standby(self) -> Steps[None]:
         """Wait until synchronous standbys have everything that this session has committed or read. Raises NotReplicated."""
         yield from ()
+
+    def timeline(self) -> Steps[PrimaryTimeline | None]:
+        """The timeline of a primary, or None if this kind of database has none. Raises SqlError on a standby."""
+        yield from ()
+        return None
 
     def proof(self, gid: Gid) -> Steps[Effect]:
         """The state of a branch. The marker is read last: a branch that is committed between the two statements then has one."""

@@ -8,17 +8,21 @@ rows as tuples, whatever row factory the program uses, and never call the tpc_* 
 from __future__ import annotations
 
 import inspect
+import logging
 from functools import lru_cache
 from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord.databases import registry
 from raftcoord.databases.database import Database, Driver
-from raftcoord.databases.patience import keep_alive
+from raftcoord.databases.hosts import DatabaseHost
+from raftcoord.databases.patience import KEEPALIVE_OPTIONS, keep_alive
 from raftcoord.databases.session import AsyncDriverSession, Base, DriverSession
-from raftcoord.databases.steps import LoginRefused, SqlError
+from raftcoord.databases.steps import ConnectionLost, LoginRefused, SqlError
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.types import Branch
+
+log: Final = logging.getLogger("raftcoord.databases")
 
 _INSTEAD: Final = {
     "sqlalchemy": "use raftcoord.integrations.sqlalchemy, whose Session enlists by itself",
@@ -64,21 +68,56 @@ def connect(url: str) -> DriverSession:
     Raises ConfigError for a wrong URL or a missing driver, LoginRefused, and ConnectionLost if the database does not answer. On
     the new session, a protocol that takes too long raises ConnectionLost too.
     """
-    kind = registry.of_url(url)
-    if kind is None:
-        raise ConfigError(f"the URL of a database begins with {registry.beginnings()}; this one does not")
-    for driver in kind.drivers:
-        if driver.asynchronous or not driver.installed:
-            continue
+    connector = Connector(url)
+    errors: dict[str, ConnectionLost] = {}
+    for host in connector.hosts:
         try:
-            made = driver.session_class().connect(url)
+            return connector.open(host)
+        except ConnectionLost as error:
+            if not host.name:
+                raise
+            errors[host.name] = error
+    is_refused = all(isinstance(error, LoginRefused) for error in errors.values())
+    text = "; ".join(f"{name}: {error}" for name, error in sorted(errors.items()))
+    raise (LoginRefused if is_refused else ConnectionLost)(text)
+
+
+class Connector:
+    """The driver for ``url``, and its ``hosts`` in the order to try them. Raises ConfigError."""
+
+    def __init__(self, url: str) -> None:
+        kind = registry.of_url(url)
+        if kind is None:
+            raise ConfigError(f"the URL of a database begins with {registry.beginnings()}; this one does not")
+        driver = next((each for each in kind.drivers if not each.asynchronous and each.installed), None)
+        if driver is None:
+            raise ConfigError(f"no driver for {kind.name} is installed: pip install '{kind.package}'")
+        self._session_class = driver.session_class()
+        base, options = kind.place.split(url)
+        self._warnings = tuple(options.remove_unsupported(self._session_class.takes_option, driver.called))
+        for warning in self._warnings:
+            _warn_once(warning)
+        self._keepalive = {name: value for name in KEEPALIVE_OPTIONS if (value := options.whole(name)) is not None}
+        self.hosts = kind.place.hosts(base, options)
+
+    def open(self, host: DatabaseHost) -> DriverSession:
+        """A session on one host. Raises the same errors as ``connect``."""
+        try:
+            made: DriverSession = self._session_class.connect(host.url)
         except SqlError as error:
             raise LoginRefused(f"the server refuses the login: {error}") from None
-        assert isinstance(made, DriverSession)
-        keep_alive(made.fileno())
-        made.answer_s = limits.RESOURCE_ANSWER_MS / 1000
+        except ConnectionLost:
+            host.failed()
+            raise
+        host.answered()
+        keep_alive(made.fileno(), self._keepalive)
+        made.answer_s, made.host, made.warnings = limits.RESOURCE_ANSWER_MS / 1000, host, self._warnings
         return made
-    raise ConfigError(f"no driver for {kind.name} is installed: pip install '{kind.package}'")
+
+
+@lru_cache(maxsize=256)
+def _warn_once(warning: str) -> None:
+    log.warning("%s; correct or remove it", warning)
 
 
 def _driver(connection: Any) -> Driver | None:

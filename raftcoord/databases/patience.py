@@ -12,7 +12,7 @@ import math
 import os
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from time import sleep
 from typing import Final, Protocol
 
@@ -23,6 +23,15 @@ from raftcoord.holding import holding
 
 CONNECT_S: Final = limits.RESOURCE_CONNECT_MS // 1000
 """Whole seconds, as the C libraries take them."""
+
+KEEPALIVE_OPTIONS: Final = {
+    "keepalives": "SO_KEEPALIVE",
+    "keepalives_idle": "TCP_KEEPIDLE",
+    "keepalives_interval": "TCP_KEEPINTVL",
+    "keepalives_count": "TCP_KEEPCNT",
+    "tcp_user_timeout": "TCP_USER_TIMEOUT",
+}
+"""libpq's URL options, and the socket option of each."""
 
 _GRAIN_S: Final = 0.1
 """How often the waits are compared with the clock (s)."""
@@ -237,18 +246,24 @@ def shut_down(fileno: int) -> None:
         copy.shutdown(socket.SHUT_RDWR)
 
 
-def keep_alive(fileno: int) -> None:
-    """Make the kernel check whether the server's host is still up. ``fileno``: -1 if there is no socket."""
-    silent_s = limits.RESOURCE_SILENT_MS // 1000
+def keep_alive(fileno: int, given: Mapping[str, int]) -> None:
+    """Make the kernel check whether the server's host is still up. ``fileno``: -1 if there is no socket.
+
+    ``given``: values of KEEPALIVE_OPTIONS that replace the defaults. As in libpq, 0 leaves a time or count to the system.
+    """
     if fileno < 0:
         return
+    third_s = max(1, limits.RESOURCE_SILENT_MS // 3000)
+    values = {
+        "keepalives_idle": third_s,
+        "keepalives_interval": third_s,
+        "keepalives_count": 2,
+        "tcp_user_timeout": limits.RESOURCE_SILENT_MS,
+        **given,
+    }
     with contextlib.suppress(OSError), socket.socket(fileno=os.dup(fileno)) as copy:
-        copy.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in (
-            ("TCP_KEEPIDLE", max(1, silent_s // 3)),
-            ("TCP_KEEPINTVL", max(1, silent_s // 3)),
-            ("TCP_KEEPCNT", 2),
-            ("TCP_USER_TIMEOUT", limits.RESOURCE_SILENT_MS),
-        ):
-            if hasattr(socket, name):  # TCP_USER_TIMEOUT exists only on Linux
+        copy.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, values.pop("keepalives", 1))
+        for option, value in values.items():
+            name = KEEPALIVE_OPTIONS[option]
+            if value and hasattr(socket, name):  # TCP_USER_TIMEOUT exists only on Linux
                 copy.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

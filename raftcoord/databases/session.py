@@ -12,6 +12,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftcoord.databases.dialect import Dialect
+from raftcoord.databases.hosts import DatabaseHost
 from raftcoord.databases.patience import within
 from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement, Steps, run, run_async
 from raftcoord.errors import LocalProtocolError, Unavailable
@@ -110,6 +111,15 @@ class DriverSession(Base):
 
     answer_s: float | None = None
     """How long a protocol may take (s). None on the program's connections, for which the client has its own timeout."""
+    host = DatabaseHost("", "")
+    """The host that raftcoord has connected to."""
+    warnings: tuple[str, ...] = ()
+    """One for each option of the URL that has no effect."""
+
+    @classmethod
+    def takes_option(cls, name: str, value: str) -> bool:
+        """Whether this option of a URL takes effect when raftcoord connects with this driver."""
+        return False
 
     def fileno(self) -> int:
         """The connection's socket, or -1 for a file."""
@@ -139,8 +149,12 @@ class DriverSession(Base):
         """Run a protocol, and return its result. If this is interrupted, close the connection."""
         if self.answer_s is None:
             return run(steps, self._execute_all)
-        with within(self, self.answer_s):
-            return run(steps, self._execute_all)
+        try:
+            with within(self, self.answer_s):
+                return run(steps, self._execute_all)
+        except ConnectionLost:
+            self.host.failed()
+            raise
 
     def _execute_all(self, statement: Statement) -> Result:
         if self.at_once or not statement.ahead:

@@ -209,6 +209,18 @@ class Holders(NamedTuple):
     """Those of them that are executing a statement."""
 
 
+class PrimaryTimeline(NamedTuple):
+    """A primary's place in the history of its servers. ``system``: the same for a primary and its standbys."""
+
+    system: str
+    number: int
+    """It grows with each promotion."""
+
+    def is_after(self, other: PrimaryTimeline) -> bool:
+        """Whether this primary was promoted after ``other``."""
+        return self.system == other.system and self.number > other.number
+
+
 INIT: Final = "raftcoord resource init"
 """The command that creates the table of markers."""
 

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import abc
+import os
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import ClassVar, Final, Self
-from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlsplit
+from urllib.parse import SplitResult, parse_qsl, quote, unquote, unquote_plus, urlsplit
 
+from raftcoord.databases.hosts import DatabaseHost, in_order
+from raftcoord.databases.options import OPTION, Options
 from raftcoord.errors import ConfigError
 
 UNREADABLE: Final = "the URL of the database cannot be used; check the resource in cluster.yaml"
+_QUERY: Final = re.compile(r"([^/]*//(?:[^/@]*@)?[^?]*)\??(.*)", re.DOTALL)
+"""A URL before and after its '?'. As in libpq, a '?' in the password does not count."""
 
 
 @dataclass(frozen=True)
@@ -48,10 +54,18 @@ class Place(abc.ABC):
         """The file of ``url``, or None if it leads to a server."""
         return None
 
+    @abc.abstractmethod
+    def split(self, url: str) -> tuple[str, Options]:
+        """The URL without its options, and the options. Raises ConfigError."""
+
+    def hosts(self, base: str, options: Options) -> list[DatabaseHost]:
+        """The hosts of a URL that was split, in the order to try them. Raises ConfigError."""
+        return [DatabaseHost("", base + options.query())]
+
 
 @dataclass(frozen=True)
 class ServerPlace(Place):
-    """scheme://USER:PASSWORD@HOST:PORT/DATABASE. ``several``: it may have several hosts, separated by commas."""
+    """scheme://USER:PASSWORD@HOST:PORT/DATABASE?OPTIONS. ``several``: as in libpq, it may have several hosts."""
 
     port: int
     several: bool = False
@@ -96,10 +110,19 @@ class ServerPlace(Place):
         where = " or ".join(f"{host}{f':{port}' if port else ''}" for host, port in places)
         return f"{self.schemes[0]} {unquote(read.path)[1:]} at {where}"
 
+    def split(self, url: str) -> tuple[str, Options]:
+        parts = _QUERY.fullmatch(url)
+        if parts is None:
+            raise ConfigError(UNREADABLE)
+        return parts[1], Options.parse(parts[2], unquote if self.several else unquote_plus)  # libpq keeps a '+'
+
+    def hosts(self, base: str, options: Options) -> list[DatabaseHost]:
+        return in_order(base, options) if self.several else super().hosts(base, options)
+
 
 @dataclass(frozen=True)
 class FilePlace(Place):
-    """scheme:///path, relative to the directory of cluster.yaml."""
+    """scheme:///path?OPTIONS, relative to the directory of cluster.yaml."""
 
     has_login = False
     slashes = ":///"
@@ -109,30 +132,46 @@ class FilePlace(Place):
         return f"{self.beginning}FILE"
 
     def read(self, url: str, directory: Path) -> tuple[str, str]:
-        rest = url.partition("://")[2]
+        base, query = _split_file(url, directory)
+        rest = base.partition("://")[2]
         path = unquote(rest[1:])
         if not rest.startswith("/") or not path or path == ":memory:" or "\0" in path:
             return "names no file", ""
-        return "", f"{self.beginning}{quote(str((directory / path).absolute()))}"
+        return "", f"{self.beginning}{quote(str((directory / path).absolute()))}{'?' * bool(query)}{query}"
 
     def shown(self, url: str) -> str:
         """Kind and file."""
         return f"{self.schemes[0]} {self.file(url)}"
 
     def file(self, url: str) -> Path:
-        return Path(unquote(url.partition(":///")[2]))
+        return Path(unquote(_split_file(url, Path())[0].partition(":///")[2]))
+
+    def split(self, url: str) -> tuple[str, Options]:
+        base, query = _split_file(url, Path())
+        return base, Options.parse(query, unquote_plus)
+
+
+def _split_file(url: str, directory: Path) -> tuple[str, str]:
+    """The URL before and after its '?'.
+
+    Up to 0.2.0 the options were part of the file's name. If such a file exists, it has the data, and is still used.
+    """
+    base, _, query = url.partition("?")
+    if not OPTION.match(query) or os.path.exists(directory / unquote(url.partition(":///")[2])):  # noqa: PTH110 - never raises
+        return url, ""
+    return base, query
 
 
 @dataclass(frozen=True)
 class Url:
-    """The parts of scheme://user:password@host:port/database?unix_socket=/path, for drivers that do not take a URL."""
+    """The parts of scheme://user:password@host:port/database?options, for drivers that do not take a URL."""
 
     user: str
     password: str = field(repr=False)
     host: str
     port: int
     database: str
-    unix_socket: str
+    options: Options = field(repr=False)
 
     @classmethod
     def parse(cls, text: str, default_port: int) -> Self:
@@ -144,14 +183,13 @@ class Url:
             raise ConfigError(
                 "the URL of the database cannot be read; check its host and port in cluster.yaml"
             ) from None
-        options = dict(parse_qsl(read.query))
         return cls(
             unquote(read.username or ""),
             unquote(read.password or ""),
-            read.hostname or "127.0.0.1",
+            unquote(read.hostname or "") or "127.0.0.1",
             port,
             unquote(read.path.lstrip("/")),
-            options.get("unix_socket", ""),
+            Options.parse(read.query, unquote_plus),
         )
 
 

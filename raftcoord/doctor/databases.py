@@ -81,6 +81,8 @@ def _look(
     rows.append(Row(subject, REACHABLE, Severity.OK, f"{where}, {checks.runs} {version}"))
     if (path := database.place.file(url)) is not None:
         rows += _file(subject, path)
+    fix = "correct or remove it in cluster.yaml"
+    rows += [Row(subject, "url", Severity.WARNING, warning, fix) for warning in session.warnings]
     findings = session.run(checks.check())
     for finding in findings:
         verdict = Severity.ERROR if finding.fatal else Severity.WARNING

@@ -27,6 +27,7 @@ from raftcoord.databases.steps import ConnectionLost, LoginRefused, SqlError
 from raftcoord.env import monotonic
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
+from raftcoord.resolver.failover import OtherHosts
 from raftcoord.resolver.rules import BranchTracker
 from raftcoord.resolver.sweep import BranchLeft, ResolverLedger, Sweep, SweepReport, by_reason
 from raftcoord.tally import BranchTally
@@ -206,6 +207,7 @@ class Resource:
                 safety_s=self._safety_s,
                 now=self._now,
                 jitter=self._chance,
+                other_hosts=OtherHosts(self._url, self._session, self._bounds.hosts_ms / 1000, self._now),
             )
         return self._sweep
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol
@@ -28,6 +29,7 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import ConnectionLost, Effect, Holders, PreparedHere, SqlError
 from raftcoord.errors import InDoubt, Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
+from raftcoord.resolver.failover import OtherHosts
 from raftcoord.resolver.holds import Hold
 from raftcoord.resolver.rules import ON_ANSWER, ON_EFFECT, ON_OPEN, Act, BranchTracker, TrackedBranch
 from raftcoord.types import Answer, State, TxId
@@ -36,6 +38,8 @@ log: Final = logging.getLogger("raftcoord.resolver")
 
 _ALIVE_AGAIN_S: Final = limits.HEARTBEAT_EVERY_MS / 1000
 """When to ask again about a transaction whose program is alive (s)."""
+_LISTING_FACTOR: Final = 4
+"""A listing may take this many times as long as the one before it."""
 _MAX_MS: Final = (1 << 48) - 1
 """The largest time that a txid can have (ms)."""
 _COMMITTED_AGAINST_ABORT: Final = (
@@ -155,7 +159,7 @@ class Sweep:
 
     ``resources``: the names of all resources in cluster.yaml; ``where``: the database, for messages; ``tracker`` outlives the
     session. ``safety_s``: how long an undecided branch is left to its program; ``now``: a clock (s); ``jitter``: random numbers
-    from 0 to 1.
+    from 0 to 1; ``other_hosts``: those of the resource's URL.
     """
 
     def __init__(
@@ -172,6 +176,7 @@ class Sweep:
         safety_s: float,
         now: Callable[[], float],
         jitter: Callable[[], float],
+        other_hosts: OtherHosts,
     ) -> None:
         self._name = name
         self._resources = resources
@@ -185,6 +190,10 @@ class Sweep:
         self._safety_s = safety_s
         self._now = now
         self._jitter = jitter
+        self._other_hosts = other_hosts
+        self._has_asked_hosts = False
+        self._listing_s = math.inf
+        """The time limit of the next listing. The first one has the session's limit."""
         self._report = SweepReport()
         self._holders: Holders | None = None
         self._holds: dict[Gid, Hold] = {}
@@ -202,7 +211,8 @@ class Sweep:
         Raises ConnectionLost or SqlError if the database cannot be read, and another RaftcoordError if the nodes do not answer.
         """
         report = self._report = SweepReport(next_s=self._bounds.every_ms / 1000)
-        self._finished_span = None
+        self._finished_span, self._has_asked_hosts = None, False
+        self._other_hosts.watch()
         open_rows: list[Row] = []
         unavailable: RaftcoordError | None = None
         try:
@@ -210,7 +220,7 @@ class Sweep:
                 open_rows.extend(self._read_open())
         except RaftcoordError as error:  # finish the prepared branches first: they hold locks
             unavailable = error
-        listed = self._session.run(self._dialect.list_prepared(None))
+        listed = self._list()
         self._oldest_prepared_ms = min(
             (each.gid.txid.ms for each in listed if each.gid.cluster == self._cluster), default=_MAX_MS
         )
@@ -246,6 +256,18 @@ class Sweep:
         return self._session.run(self._dialect.forget_marks(self._cluster, TxId.new(before_ms, bytes(10)), since_ms))
 
     # -- prepared branches ----------------------------------------------------------------------------------------
+
+    def _list(self) -> list[PreparedHere]:
+        """The first statement of a sweep. Its time limit is short, so that the resolver soon leaves a primary that hangs."""
+        session, started = self._session, self._now()
+        usual_s = session.answer_s
+        session.answer_s = usual_s and min(usual_s, self._listing_s)
+        try:
+            listed = session.run(self._dialect.list_prepared(None))
+        finally:
+            session.answer_s = usual_s
+        self._listing_s = max(self._bounds.listing_ms / 1000, _LISTING_FACTOR * (self._now() - started))
+        return listed
 
     def _is_mine(self, each: PreparedHere) -> bool:
         """Whether this resource must finish the branch. Others are counted, and reported if no resource would finish them."""
@@ -508,6 +530,9 @@ class Sweep:
         branch.retry_later(self._now(), self._jitter())
         if branch.recorded:
             return
+        if not self._has_asked_hosts:  # an old primary lacks what was done after the failover
+            self._other_hosts.check()
+            self._has_asked_hosts = True
         self._ledger.report_damage(gid.txid, gid.branch, what)
         branch.recorded = True
         self._report.damaged.append(BranchLeft(gid, what))

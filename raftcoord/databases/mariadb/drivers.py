@@ -10,10 +10,13 @@ import abc
 import asyncio
 import contextlib
 import secrets
+from functools import cache
 from typing import Any, Final, Self
 
 from raftcoord.databases.mariadb import DATABASE
-from raftcoord.databases.patience import CONNECT_S, shut_down
+from raftcoord.databases.mariadb.options import CHARSET, NAMES, TIMEOUTS, tls_of
+from raftcoord.databases.options import Tls, TlsMode
+from raftcoord.databases.patience import CONNECT_S, shut_down, within
 from raftcoord.databases.session import AsyncDriverSession, Base, DriverSession, OverlappingSession
 from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement
 from raftcoord.databases.urls import UNREADABLE, Url
@@ -23,6 +26,9 @@ _CLIENT_ERRORS: Final = range(2000, 3000)
 """Errors of the client library, not of the server (MySQL reference manual, Client Error Message Reference)."""
 _QUERY: Final = 3
 """COM_QUERY of the protocol."""
+_CLIENT_SSL: Final = 1 << 11
+"""The protocol's capability flag for TLS."""
+_NO_TLS: Final = "the URL demands TLS, but the server does not offer it; configure TLS on the server"
 _IN_TRANSACTION: Final = 1
 """SERVER_STATUS_IN_TRANS of the protocol."""
 _ALONE_S: Final = 2.0
@@ -66,6 +72,44 @@ class _MariaDbBase(Base):
 class _MariaDbSyncSession(_MariaDbBase, DriverSession):
     """For all synchronous drivers."""
 
+    @classmethod
+    def takes_option(cls, name: str, value: str) -> bool:
+        return name in NAMES or (name, value.lower()) == ("charset", CHARSET)
+
+    @classmethod
+    def connect(cls, url: str) -> Self:
+        read = Url.parse(url, 3306)
+        tls, given = tls_of(read.options), _arguments(read)
+        try:
+            made = cls(cls._open(given, tls))
+        except ConfigError:
+            raise
+        except (TypeError, ValueError):
+            raise ConfigError(UNREADABLE) from None
+        except Exception as error:
+            raise _classified(error, getattr(error, "errno", _code(error))) from None
+        try:
+            with within(made, given["connect_timeout"]):
+                if tls is not None:
+                    made._check_encryption(tls)
+                if "init_command" in read.options:
+                    made.execute(Statement(_COMMITTED_ONLY))
+        except BaseException:
+            made.close()
+            raise
+        return made
+
+    @classmethod
+    @abc.abstractmethod
+    def _open(cls, given: dict[str, Any], tls: Tls | None) -> Any:
+        """The driver's connection. ``given``: the arguments that are the same for all drivers."""
+
+    def _check_encryption(self, tls: Tls) -> None:
+        """MariaDB's C library falls back to plain text unless it must verify the server."""
+        rows = self.execute(Statement("SHOW SESSION STATUS LIKE 'Ssl_cipher'", reads=True)).rows
+        if tls.mode is not TlsMode.DISABLED and not any(cipher for _, cipher in rows):
+            raise ConnectionLost(f"the connection to MariaDB failed: {_NO_TLS}")
+
     def is_closed(self) -> bool:
         return not self.connection.open
 
@@ -95,12 +139,22 @@ class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
     """PyMySQL. ``send`` and ``answer`` are the two halves of its ``query``."""
 
     @classmethod
-    def connect(cls, url: str) -> Self:
+    def takes_option(cls, name: str, value: str) -> bool:
+        return name == "ssl_key_password" or super().takes_option(name, value)
+
+    @classmethod
+    def _open(cls, given: dict[str, Any], tls: Tls | None) -> Any:
         import pymysql
 
-        made = _connected(pymysql.connect, url, read_timeout=CONNECT_S)
-        made._read_timeout = None  # the timeout was for connecting; statements may take longer
-        return cls(made)
+        connect: Any = pymysql.connect
+        arguments = {"read_timeout": given["connect_timeout"], **given, "charset": CHARSET}
+        if tls is not None and tls.mode is TlsMode.DISABLED:
+            arguments["ssl_disabled"] = True
+        elif tls is not None:
+            connect, arguments["ssl"] = _pymysql_with_tls(), tls.context()
+        made = connect(**arguments)
+        made._read_timeout = given.get("read_timeout")  # the default was for connecting; statements may take longer
+        return made
 
     def fileno(self) -> int:
         return int(self.connection._sock.fileno())
@@ -130,14 +184,32 @@ class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
         return self.connection.cursor(Cursor)
 
 
+@cache
+def _pymysql_with_tls() -> Any:
+    """A connection class that refuses a server without TLS. PyMySQL 1.1 would log in to it in plain text."""
+    import pymysql
+
+    def log_in(connection: Any) -> None:
+        if not connection.server_capabilities & _CLIENT_SSL:
+            raise pymysql.OperationalError(2026, _NO_TLS)  # CR_SSL_CONNECTION_ERROR
+        base._request_authentication(connection)
+
+    base: Any = pymysql.connections.Connection
+    return type("Connection", (base,), {"_request_authentication": log_in})
+
+
 class MySqlClientSession(_MariaDbSyncSession):
     """mysqlclient (MySQLdb)."""
 
     @classmethod
-    def connect(cls, url: str) -> Self:
+    def _open(cls, given: dict[str, Any], tls: Tls | None) -> Any:
         import MySQLdb
 
-        return cls(_connected(MySQLdb.connect, url))
+        if tls is not None:
+            given = {**given, "ssl_mode": tls.mode.name}
+            if files := _tls_files(tls):
+                given["ssl"] = files
+        return MySQLdb.connect(**given, charset=CHARSET)
 
     def _cursor(self) -> Any:
         from MySQLdb.cursors import Cursor
@@ -149,10 +221,13 @@ class MariaDbSession(_MariaDbSyncSession):
     """MariaDB Connector/Python."""
 
     @classmethod
-    def connect(cls, url: str) -> Self:
+    def _open(cls, given: dict[str, Any], tls: Tls | None) -> Any:
         import mariadb
 
-        return cls(_connected(mariadb.connect, url))
+        if tls is not None:
+            given = {**given, "ssl": tls.mode is not TlsMode.DISABLED, "ssl_verify_cert": tls.mode >= TlsMode.VERIFY_CA}
+            given |= {f"ssl_{name}": value for name, value in _tls_files(tls).items()}
+        return mariadb.connect(**given)
 
     def is_autocommit(self) -> bool:
         return bool(self.connection.autocommit)
@@ -250,24 +325,27 @@ class AiomysqlSession(_AsyncSession):
         return self.connection.cursor(Cursor)
 
 
-def _connected(connect: Any, url: str, **more: Any) -> Any:
-    read = Url.parse(url, 3306)
+def _arguments(url: Url) -> dict[str, Any]:
+    """The arguments of ``connect`` that are the same for all drivers. Raises ConfigError."""
+    options = url.options
     given: dict[str, Any] = {
-        "connect_timeout": CONNECT_S, "autocommit": True, "init_command": _COMMITTED_ONLY, **more
-    }  # fmt: skip
-    if read.user:
-        given["user"] = read.user
-    if read.password:
-        given["password"] = read.password
-    if read.database:
-        given["database"] = read.database
-    if read.unix_socket:
-        given["unix_socket"] = read.unix_socket
-    else:
-        given.update(host=read.host, port=read.port)
-    try:
-        return connect(**given)
-    except (TypeError, ValueError):
-        raise ConfigError(UNREADABLE) from None
-    except Exception as error:
-        raise _classified(error, getattr(error, "errno", _code(error))) from None
+        "user": options.get("user") or url.user,
+        "password": options.get("password") or url.password,
+        "database": url.database,
+        "unix_socket": options.get("unix_socket"),
+        "init_command": options.get("init_command") or _COMMITTED_ONLY,
+        "autocommit": True,
+        **{name: options.whole(name, 1) for name in TIMEOUTS},
+    }
+    if not given["unix_socket"]:
+        given.update(host=url.host, port=url.port)
+    return {"connect_timeout": CONNECT_S} | {name: value for name, value in given.items() if value}
+
+
+def _tls_files(tls: Tls) -> dict[str, str]:
+    """The settings for a driver that uses a C library, by that library's names."""
+    tls.context()  # names a file that cannot be used
+    files = {"cert": tls.cert, "key": tls.key, "cipher": tls.cipher}
+    if tls.mode >= TlsMode.VERIFY_CA:
+        files |= {"ca": tls.ca, "capath": tls.capath}
+    return {name: value for name, value in files.items() if value}

@@ -34,6 +34,7 @@ from raftcoord.databases.steps import (
     NotSetUp,
     Occupied,
     PreparedHere,
+    PrimaryTimeline,
     Result,
     SqlError,
     Statement,
@@ -271,6 +272,12 @@ class PostgreSql(Dialect):
 
     def wait_for_standby(self) -> Steps[None]:
         yield Statement(_WAIT_FOR_STANDBY, outside=True, replicated=True)
+
+    def timeline(self) -> Steps[PrimaryTimeline]:
+        """A WAL file's name begins with it. The control file has it only after the first checkpoint since the promotion."""
+        sql = "SELECT system_identifier::text, left(pg_walfile_name(pg_current_wal_lsn()), 8) FROM pg_control_system()"
+        ((system, number),) = (yield Statement(sql, reads=True, outside=True)).rows
+        return PrimaryTimeline(text_of(system), int(text_of(number), 16))
 
     def is_prepared(self, gid: Gid) -> Steps[bool]:
         found = yield Statement(

@@ -8,6 +8,7 @@ own transaction object, so that ``async with connection.transaction()`` inside t
 from __future__ import annotations
 
 import contextlib
+import inspect
 import re
 from collections.abc import Callable
 from functools import cache
@@ -15,8 +16,10 @@ from importlib import import_module
 from itertools import takewhile
 from typing import Any, Final, Self
 
-from raftcoord.databases.patience import CONNECT_S, shut_down
+from raftcoord.databases.options import Options
+from raftcoord.databases.patience import CONNECT_S, shut_down, within
 from raftcoord.databases.postgresql import DATABASE
+from raftcoord.databases.postgresql.options import PG8000_NAMES, WANTED_SESSIONS, pg8000_arguments
 from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, Base, DriverSession, OverlappingSession
 from raftcoord.databases.steps import (
     CLOSED,
@@ -94,6 +97,20 @@ def _first_line(error: Exception) -> str:
     given = error.args[0] if error.args else None
     text = given.get("M", error) if isinstance(given, dict) else error  # pg8000 has a dict of the message's fields
     return str(text).strip().partition("\n")[0]
+
+
+def _libpq_takes(parse: Callable[[str], object], error: type[Exception], name: str, value: str) -> bool:
+    """Ask the driver's libpq, because each release has more options."""
+    try:
+        parse(f"postgresql://{Options({name: value}).query()}")
+    except error:
+        return False
+    return True
+
+
+def _default_timeout(url: str) -> dict[str, Any]:
+    """The argument for a driver's ``connect``, unless it would replace the URL's option."""
+    return {} if "connect_timeout" in DATABASE.place.split(url)[1] else {"connect_timeout": CONNECT_S}
 
 
 class _PostgreSqlBase(Base):
@@ -228,10 +245,14 @@ class PsycopgSession(_Psycopg, _PostgreSqlSyncSession, OverlappingSession):
         return int(self.connection.pgconn.socket)
 
     @classmethod
+    def takes_option(cls, name: str, value: str) -> bool:
+        return _libpq_takes(_psycopg().conninfo.conninfo_to_dict, _psycopg().ProgrammingError, name, value)
+
+    @classmethod
     def connect(cls, url: str) -> Self:
         psycopg = _psycopg()
         try:
-            return cls(psycopg.connect(url, autocommit=True, connect_timeout=CONNECT_S))
+            return cls(psycopg.connect(url, autocommit=True, **_default_timeout(url)))
         except psycopg.ProgrammingError:
             raise ConfigError(UNREADABLE) from None
         except psycopg.Error as error:
@@ -312,11 +333,17 @@ class Psycopg2Session(_PostgreSqlSyncSession):
     """psycopg2. It does not notice that PREPARE TRANSACTION ends the transaction, so it starts no other before ``clean``."""
 
     @classmethod
+    def takes_option(cls, name: str, value: str) -> bool:
+        import psycopg2.extensions
+
+        return _libpq_takes(psycopg2.extensions.parse_dsn, psycopg2.ProgrammingError, name, value)
+
+    @classmethod
     def connect(cls, url: str) -> Self:
         import psycopg2
 
         try:
-            made = psycopg2.connect(url, connect_timeout=CONNECT_S)
+            made = psycopg2.connect(url, **_default_timeout(url))
             made.autocommit = True
         except psycopg2.ProgrammingError:
             raise ConfigError(UNREADABLE) from None
@@ -379,24 +406,35 @@ class Pg8000Session(_PostgreSqlSyncSession):
     """
 
     @classmethod
+    def takes_option(cls, name: str, value: str) -> bool:
+        import pg8000.dbapi
+
+        if name == "options":  # not in older releases
+            return "startup_params" in inspect.signature(pg8000.dbapi.connect).parameters
+        return name in PG8000_NAMES
+
+    @classmethod
     def connect(cls, url: str) -> Self:
         import pg8000.dbapi
 
         read = Url.parse(url, 5432)
+        wanted = read.options.choice("target_session_attrs", WANTED_SESSIONS)
+        given_s = read.options.whole("connect_timeout")
+        timeout_s = CONNECT_S if given_s is None else given_s or None
         try:
-            made = pg8000.dbapi.connect(
-                user=read.user or "postgres",
-                password=read.password or None,
-                host=read.host,
-                port=read.port,
-                database=read.database or None,
-                timeout=CONNECT_S,
-            )
+            made = cls(pg8000.dbapi.connect(**pg8000_arguments(read), timeout=timeout_s))
         except (pg8000.dbapi.Error, OSError) as error:
             raise _classified(error, _pg8000_code(error)) from None
-        made.autocommit = True
-        made._usock.settimeout(None)  # the timeout was for connecting; statements may take longer
-        return cls(made)
+        made.connection.autocommit = True
+        made.connection._usock.settimeout(None)  # the timeout was for connecting; statements may take longer
+        try:
+            with within(made, timeout_s):
+                if wanted and not made.execute(Statement(f"SELECT {wanted}", reads=True)).rows[0][0]:
+                    raise ConnectionLost(f"the session is not {read.options['target_session_attrs']}")
+        except BaseException:
+            made.close()
+            raise
+        return made
 
     def greeted_pid(self) -> int:
         return int.from_bytes(self.connection._backend_key_data[:4])

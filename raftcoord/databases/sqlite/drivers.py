@@ -27,6 +27,9 @@ _EXTRA: Final = 3
 
 In journal mode DELETE, the default, SQLite commits by deleting the journal, and with FULL it does not sync the directory after
 that. So a power failure can bring the journal back, and SQLite then rolls the prepared branch back."""
+_MODES: Final = {mode: mode for mode in ("ro", "rw", "rwc")}
+_BUSY_S: Final = 5.0
+"""sqlite3's default for how long a statement waits for the file lock (s)."""
 _RESTORED: Final = ("synchronous", "recursive_triggers", "query_only")
 _LEGACY: Final = -1
 """sqlite3.LEGACY_TRANSACTION_CONTROL, new in Python 3.12."""
@@ -49,14 +52,20 @@ class SqliteSession(DriverSession):
         """The absolute path that ``connect`` has opened, and the device and inode of its file."""
 
     @classmethod
+    def takes_option(cls, name: str, value: str) -> bool:
+        return name in ("timeout", "mode")
+
+    @classmethod
     def connect(cls, url: str) -> Self:
-        """``url``: sqlite:///relative/path or sqlite:////absolute/path. The file must exist."""
-        path = unquote(url.partition(":///")[2])
+        """``url``: sqlite:///relative/path or sqlite:////absolute/path. The file must exist, unless the mode is rwc."""
+        base, options = DATABASE.place.split(url)
+        path = unquote(base.partition(":///")[2])
+        mode, timeout_s = options.choice("mode", _MODES) or "rw", options.seconds("timeout")
         if not path:
             raise ConfigError("the URL of a SQLite file is sqlite:///path; this one names no file")
         file = _file_at(path)  # before it is opened: if it is replaced in between, ``run`` notices that
         try:
-            made = _open(path)
+            made = _open(path, mode, _BUSY_S if timeout_s is None else timeout_s)
         except sqlite3.Error as error:
             why: str | None = str(error)
             try:
@@ -67,7 +76,7 @@ class SqliteSession(DriverSession):
                 why = refusal.strerror
             raise ConnectionLost(f"the SQLite file {path} cannot be opened: {why}") from None
         session = cls(made)
-        session._opened = str(Path(path).absolute()), file
+        session._opened = str(Path(path).absolute()), file or _file_at(path)
         return session
 
     def run(self, steps: Steps[_T]) -> _T:
@@ -208,10 +217,10 @@ def _file_at(path: str) -> tuple[int, int] | None:
     return found.st_dev, found.st_ino
 
 
-def _open(path: str) -> sqlite3.Connection:
+def _open(path: str, mode: str = "rw", timeout_s: float = _BUSY_S) -> sqlite3.Connection:
     """A connection with default settings, whose commits survive a power failure."""
     place = path.replace("%", "%25").replace("?", "%3f").replace("#", "%23")
-    made = sqlite3.connect(f"file:{place}?mode=rw", uri=True, isolation_level=None)
+    made = sqlite3.connect(f"file:{place}?mode={mode}", timeout=timeout_s, uri=True, isolation_level=None)
     try:
         made.execute(f"PRAGMA synchronous = {_EXTRA}")
     except sqlite3.Error:

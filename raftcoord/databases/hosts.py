@@ -1,0 +1,71 @@
+"""A URL with several hosts, of which one is the primary.
+
+raftcoord tries the hosts itself, so that a host that has failed comes last. libpq would begin with the first one each time, and
+wait for the whole connect timeout if that one hangs.
+"""
+
+from __future__ import annotations
+
+import random
+import re
+from typing import Final, NamedTuple
+from urllib.parse import unquote
+
+from raftcoord.databases.options import Options
+from raftcoord.env import monotonic
+from raftcoord.errors import ConfigError
+
+_PARTS: Final = re.compile(r"([^/]*//(?:[^/]*@)?)([^/]*)(.*)", re.DOTALL)
+"""Scheme and login; hosts; database."""
+_HOST: Final = re.compile(r"(?:\[(.*)\]|([^:]*)):?(.*)", re.DOTALL)
+_WANTED: Final = "target_session_attrs"
+
+_failed_at: Final[dict[str, float]] = {}
+"""When a connection of this process to each host last failed, unless one has been opened since."""
+
+
+class DatabaseHost(NamedTuple):
+    """``name``: host and port, or "" for the only host of a URL; ``url``: leads to this host only."""
+
+    name: str
+    url: str
+
+    def failed(self) -> None:
+        """Move this host to the end of the order."""
+        if self.name:
+            _failed_at[self.name] = monotonic()
+
+    def answered(self) -> None:
+        """Try this host in the order of its URL again."""
+        _failed_at.pop(self.name, None)
+
+
+def in_order(base: str, options: Options) -> list[DatabaseHost]:
+    """The hosts of a PostgreSQL URL in the order to try them. ``base``: the URL without its ``options``. Raises ConfigError."""
+    parts = _PARTS.fullmatch(base)
+    assert parts is not None, "the URL begins with scheme://"
+    login, places, database = parts.groups()
+    written = [found.groups("") for place in places.split(",") if (found := _HOST.fullmatch(place))]
+    lists = {"host": [unquote(ipv6 or name) for ipv6, name, _ in written], "port": [port for *_, port in written]}
+    lists = {name: values for name, values in lists.items() if any(values)}
+    lists |= {name: options[name].split(",") for name in ("host", "hostaddr", "port") if name in options}
+    count = max(map(len, lists.values()), default=1)
+    if count == 1:
+        return [DatabaseHost("", base + options.query())]
+    if len(lists.get("port", ())) == 1:
+        lists["port"] *= count
+    if any(len(values) != count for values in lists.values()) or list(lists) == ["port"]:
+        raise ConfigError("the options host, hostaddr and port of the database URL must have the same number of items")
+
+    def host(index: int, wanted: str) -> DatabaseHost:
+        own = {name: values[index] for name, values in lists.items()}
+        name = f"{own.get('hostaddr') or own.get('host')}:{own.get('port') or 5432}"
+        return DatabaseHost(name, login + database + Options({**options, **own, _WANTED: wanted}).query())
+
+    indexes = list(range(count))
+    if options.choice("load_balance_hosts", {"disable": False, "random": True}):
+        random.SystemRandom().shuffle(indexes)
+    indexes.sort(key=lambda index: _failed_at.get(host(index, "").name, 0.0))
+    wanted = options.get(_WANTED, "read-write")  # otherwise a reconnect after a failure would end at a standby
+    passes = ("standby", "any") if wanted == "prefer-standby" else (wanted,)
+    return [host(index, each) for each in passes for index in indexes]

@@ -1,0 +1,55 @@
+"""The options of a MariaDB URL. Their names are those of PyMySQL, mysqlclient and SQLAlchemy."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftcoord.databases.options import Options, Tls, TlsMode
+from raftcoord.errors import ConfigError
+
+TIMEOUTS: Final = ("connect_timeout", "read_timeout", "write_timeout")
+CHARSET: Final = "utf8mb4"
+"""The only one that is supported, because any other would change some characters of payloads and messages."""
+_MODE_NAMES: Final = ("ssl_mode", "ssl-mode")
+_FILES: Final = ("ssl_ca", "ssl_capath", "ssl_cert", "ssl_key")
+_MEANS: Final = {
+    "ssl": TlsMode.REQUIRED,
+    "ssl_verify_cert": TlsMode.VERIFY_CA,
+    "ssl_verify_identity": TlsMode.VERIFY_IDENTITY,
+    "ssl_check_hostname": TlsMode.VERIFY_IDENTITY,
+    "ssl_disabled": TlsMode.DISABLED,
+}
+"""The mode that each flag demands if it is true."""
+NAMES: Final = frozenset(
+    {"unix_socket", "user", "password", "init_command", "ssl_cipher", *TIMEOUTS, *_MODE_NAMES, *_FILES, *_MEANS}
+)
+"""The options that all drivers support."""
+
+
+def tls_of(options: Options) -> Tls | None:
+    """The strictest mode that an option demands, with the files. None leaves it to the driver. Raises ConfigError."""
+    modes = {mode.name.lower(): mode for mode in TlsMode}
+    demands = {name: mode for name in _MODE_NAMES if (mode := options.choice(name, modes))}
+    demands |= {name: mode for name, mode in _MEANS.items() if options.flag(name)}
+    demands |= {name: TlsMode.REQUIRED for name in (*_FILES, "ssl_cipher", "ssl_key_password") if name in options}
+    if options.flag("ssl") is False:
+        demands["ssl"] = TlsMode.DISABLED
+    if not demands:
+        return None
+    weakest, strictest = min(demands, key=demands.__getitem__), max(demands, key=demands.__getitem__)
+    mode = demands[strictest]
+    if demands[weakest] is TlsMode.DISABLED and mode is not TlsMode.DISABLED:
+        raise ConfigError(
+            f"the options {weakest} and {strictest} of the database URL contradict each other; remove one"
+        )
+    for name in ("ssl_key", "ssl_key_password"):
+        if name in options and "ssl_cert" not in options:
+            raise ConfigError(f"the option {name} of the database URL needs ssl_cert; add that option")
+    ca, capath, cert, key = map(options.path, _FILES)
+    if (ca or capath) and options.flag("ssl_verify_cert") is not False:
+        mode = max(mode, TlsMode.VERIFY_CA)
+    if mode is TlsMode.VERIFY_CA and not (ca or capath):  # anyone can get a certificate from a public authority
+        mode = TlsMode.VERIFY_IDENTITY
+    if mode is TlsMode.PREFERRED:
+        return None
+    return Tls(mode, ca, capath, cert, key, options.get("ssl_key_password"), options.get("ssl_cipher"))

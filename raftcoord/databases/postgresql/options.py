@@ -1,0 +1,72 @@
+"""libpq's URL options for pg8000, which does not read URLs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, Final
+
+from raftcoord.databases.options import Options, Tls, TlsMode
+from raftcoord.databases.patience import KEEPALIVE_OPTIONS
+from raftcoord.databases.urls import Url
+
+PG8000_NAMES: Final = frozenset(
+    {
+        *("host", "port", "user", "password", "dbname", "target_session_attrs", "load_balance_hosts"),
+        *("sslmode", "sslrootcert", "sslcert", "sslkey", "sslpassword"),
+        *("application_name", "options", "connect_timeout", *KEEPALIVE_OPTIONS),
+    }
+)
+_MODES: Final = {
+    "disable": TlsMode.DISABLED,
+    "allow": TlsMode.PREFERRED,
+    "prefer": TlsMode.PREFERRED,
+    "require": TlsMode.REQUIRED,
+    "verify-ca": TlsMode.VERIFY_CA,
+    "verify-full": TlsMode.VERIFY_IDENTITY,
+}
+WANTED_SESSIONS: Final = {
+    "any": "",
+    "prefer-standby": "",
+    "read-write": "current_setting('transaction_read_only') = 'off'",
+    "read-only": "current_setting('transaction_read_only') = 'on'",
+    "primary": "NOT pg_is_in_recovery()",
+    "standby": "pg_is_in_recovery()",
+}
+"""The SQL condition for each value of target_session_attrs."""
+
+
+def pg8000_arguments(url: Url) -> dict[str, Any]:
+    """The arguments of ``pg8000.dbapi.connect``, except the timeout. Raises ConfigError."""
+    options = url.options
+    host = options.get("host") or url.host
+    port = (options.whole("port", 1) if options.get("port") else None) or url.port
+    given: dict[str, Any] = {
+        "user": options.get("user") or url.user or "postgres",
+        "password": options.get("password") or url.password or None,
+        "database": options.get("dbname") or url.database or None,
+        "application_name": options.get("application_name"),
+    }
+    if "options" in options:
+        given["startup_params"] = {"options": options["options"]}
+    if host.startswith("/"):  # libpq uses no TLS over a Unix socket either
+        return {**given, "unix_sock": f"{host}/.s.PGSQL.{port}"}
+    tls = _tls_of(options)
+    if tls.mode is not TlsMode.PREFERRED:
+        given["ssl_context"] = tls.mode is not TlsMode.DISABLED and tls.context()
+    return {**given, "host": host, "port": port}
+
+
+def _tls_of(options: Options) -> Tls:
+    """As libpq reads the options, except that a certificate makes TLS mandatory: pg8000 cannot fall back to plain text then."""
+    mode = options.choice("sslmode", _MODES) or TlsMode.PREFERRED
+    if mode is TlsMode.DISABLED:
+        return Tls(mode)
+    ca = None
+    if options.get("sslrootcert") == "system":
+        mode = TlsMode.VERIFY_IDENTITY
+    elif "sslrootcert" in options or mode >= TlsMode.VERIFY_CA:
+        ca = Options({"sslrootcert": str(Path.home() / ".postgresql/root.crt"), **options}).path("sslrootcert")
+        mode = max(mode, TlsMode.VERIFY_CA)
+    if "sslcert" in options:
+        mode = max(mode, TlsMode.REQUIRED)
+    return Tls(mode, ca, None, options.path("sslcert"), options.path("sslkey"), options.get("sslpassword"))
