@@ -13,6 +13,7 @@ from support.until import until
 
 from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError
 from raftcoord.config import Config
+from raftcoord.databases.registry import DATABASES
 
 from .banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 from .connecting import (
@@ -35,11 +36,12 @@ CHANGE = "UPDATE accounts SET amount = amount + 1 WHERE name = '{}'"
 
 
 def sentence(error: BaseException) -> str:
-    """The message, which must be one line without a traceback."""
+    """The message, which must be one line without a traceback. Only an error of the driver may be its cause."""
     text = str(error)
     assert "\n" not in text
     assert "Traceback" not in text
-    assert error.__cause__ is None
+    cause = error.__cause__
+    assert cause is None or any(driver.raises(type(cause)) for each in DATABASES for driver in each.drivers)
     return text
 
 
