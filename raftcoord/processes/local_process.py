@@ -91,6 +91,7 @@ class LocalProcess:
         self._without = frozenset(without)
         self._throwaway = throwaway
         self._child: subprocess.Popen[bytes] | None = None
+        self._ending: int | None = None  # the pid that last got SIGTERM or SIGKILL
 
     @property
     def pid(self) -> int | None:
@@ -232,6 +233,8 @@ class LocalProcess:
         pid = self.pid
         if pid is None:
             return False
+        if number in (signal.SIGTERM, signal.SIGKILL):
+            self._ending = pid
         try:
             os.kill(pid, number)
         except ProcessLookupError:
@@ -241,7 +244,9 @@ class LocalProcess:
         return True
 
     def _gone(self, timeout_s: float) -> bool:
-        return wait(lambda: self.pid is None, timeout_s)
+        # A program with a local client may start a successor before this one sees the end.
+        ending = self._ending or self.pid
+        return ending is None or wait(lambda: self.pid != ending, timeout_s)
 
     def _find(self) -> tuple[int | None, ProcessState | None]:
         with self._reading() as file:

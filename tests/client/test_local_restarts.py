@@ -171,6 +171,22 @@ def test_some_nodes_are_left_alone(stand_in: StandIn, reason: str) -> None:
     assert not removed or (not removed.exists() and str(removed) in watching.advice())
 
 
+@pytest.mark.parametrize("how", ["kill", "stop"])
+def test_a_command_does_not_wait_for_the_successor_of_a_process(
+    stand_in: StandIn, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    process, other, send = stand_in.cluster.process("n1"), stand_in.cluster.process("n1"), os.kill
+
+    def send_and_restart(pid: int, number: int) -> None:
+        send(pid, number)
+        if stand_in.starts == 1:
+            until(other.restart, "a program has restarted the node")
+
+    monkeypatch.setattr(os, "kill", send_and_restart)
+    assert getattr(process, how)()
+    assert other.is_ours
+
+
 def test_nothing_is_restarted_while_another_program_starts_processes(stand_in: StandIn) -> None:
     stand_in.cluster.kill("n1")
     with locked_directory(stand_in.file.parent):
