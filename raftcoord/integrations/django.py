@@ -6,10 +6,9 @@
         Account.objects.filter(name="alice").update(amount=F("amount") - 10)
         Order.objects.using("orders_db").create(customer="alice")
 
-Django tracks the state of each connection: autocommit, the nesting of atomic blocks, and the hooks that run on commit. This
-block sets that state as Django's own outermost block does. So an inner ``transaction.atomic()`` is a savepoint, ``on_commit``
-waits, and ``needs_rollback`` is respected. Only the final commit or rollback is different: ``client.transaction()`` does it on
-the driver's connection.
+For Django, the block is an outermost atomic block on each alias (django_connections.py). So an inner ``transaction.atomic()`` is
+a savepoint, ``on_commit`` waits, and ``needs_rollback`` is respected. An inner block of this module is a savepoint in all
+databases. A rollback to any of these savepoints also takes back the calls of participants since then.
 
 Django's connections belong to a thread. All asynchronous queries of a request run in the same thread, and so do the start and
 end of the block. So queries of other tasks become part of the block, too, and the program is warned.
@@ -23,7 +22,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import inspect
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
@@ -32,15 +30,17 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, ParamSpec, TypeVar
 
 from asgiref.sync import iscoroutinefunction, sync_to_async
 from django.db import DatabaseError, InterfaceError, connections, transaction
-from django.db.transaction import TransactionManagementError
 
+from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transaction import Transaction
-from raftcoord.databases import drivers, registry
-from raftcoord.databases.failures import cannot_connect, unavailable
+from raftcoord.databases.failures import unavailable
 from raftcoord.errors import Aborted, LocalProtocolError
+from raftcoord.integrations.common import CallLog, roll_back, synchronous_client
+from raftcoord.integrations.django_connections import BlockConnection
 from raftcoord.integrations.http import NOT_COMMITTED, after_commit
 from raftcoord.types import Payload, TxId, checked_branch
+from raftcoord.user_code import await_result, call_blocking
 
 if TYPE_CHECKING:
     from raftcoord.client.locking import Lock
@@ -51,6 +51,13 @@ _T = TypeVar("_T")
 _of_task: Final[ContextVar[tuple[atomic, ...]]] = ContextVar("raftcoord_django_blocks", default=())
 """The asynchronous blocks in which the current task is, or was started."""
 
+_OUTERMOST: Final = "_raftcoord_block"
+"""The attribute of Django's connection that holds the outermost block while it is open."""
+
+
+class _RolledBackError(Exception):
+    """Makes Django's Atomic and a savepoint roll back if there is no other exception."""
+
 
 class atomic:
     """A block, or a decorator for views, that commits the databases of several aliases in one transaction.
@@ -59,26 +66,41 @@ class atomic:
 
     ``client``: a Client, or a function that returns one. Decorators run before a server forks, and a client does not survive a
     fork, so use a function there. ``branches``: alias in DATABASES -> resource in cluster.yaml. ``timeout``: seconds until the
-    decision.
+    decision. ``wait``: see Client.transaction.
 
     ``with`` returns the Transaction. If the block ends without an exception, everything is committed. Otherwise it raises
-    Aborted (nothing was committed) or InDoubt (``resolve`` its txid). It raises LocalProtocolError, and changes nothing, if
-    one of the connections is already in a transaction, because of ATOMIC_REQUESTS or an outer atomic block. A TestCase rolls
-    everything back, so there the block is a savepoint in each database and needs no cluster (see Rehearsal).
+    Aborted (nothing was committed) or InDoubt (``resolve`` its txid).
+
+    Inside another such block, or under AtomicRequests, it is a savepoint and returns the same Transaction. The outer block must
+    have all of its aliases, and the outer ``timeout`` and ``wait`` apply.
+
+    It raises LocalProtocolError, and changes nothing, if one of the connections is in a transaction of Django alone, because of
+    ATOMIC_REQUESTS or ``transaction.atomic``. A TestCase rolls everything back, so there the block is a savepoint in each
+    database and needs no cluster (see Rehearsal).
     """
 
-    _from_testcase = False
-    """Django reads this from the outermost block, to refuse ``durable=True`` inside."""
-
     def __init__(
-        self, client: Client | Callable[[], Client], branches: Mapping[str, str], *, timeout: float = 10.0
+        self,
+        client: Client | Callable[[], Client],
+        branches: Mapping[str, str],
+        *,
+        timeout: float = 10.0,
+        wait: str = fields.DECIDED,
     ) -> None:
-        self._client = client
+        self._client = client if callable(client) else synchronous_client(client, "atomic")
         self._branches = dict(branches)
         self._timeout = timeout
-        self._transaction: Transaction | None = None
-        self._rehearsal: Rehearsal | None = None
-        self._held: list[_BlockConnection] = []
+        self._wait = fields.WAIT.give(wait)
+        self._transaction: Transaction | Rehearsal | None = None
+        self._held: list[BlockConnection] = []
+        self._is_async = False
+        self._open: list[atomic] = []
+        """The open blocks of the transaction, outermost first. They share this list."""
+        self._savepoint: AbstractContextManager[None] | None = None
+        """The savepoint of an inner block."""
+
+    def _again(self) -> atomic:
+        return atomic(self._client, self._branches, timeout=self._timeout, wait=self._wait)
 
     def __call__(self, view: Callable[_P, _T]) -> Callable[_P, _T]:
         """Run each call of the view in its own block, which is committed before the response is sent."""
@@ -87,29 +109,30 @@ class atomic:
 
         @functools.wraps(view)
         def within(*args: _P.args, **kwargs: _P.kwargs) -> _T:
-            with atomic(self._client, self._branches, timeout=self._timeout):
-                response = view(*args, **kwargs)
-                if inspect.iscoroutine(response):  # from the dispatch() of a class with asynchronous handlers
-                    response.close()
-                    raise _asynchronous(view)
-                return response
+            with self._again():
+                # The dispatch() of a class with asynchronous handlers returns a coroutine, which would run after the block.
+                return call_blocking(
+                    functools.wraps(view)(lambda: view(*args, **kwargs)),  # the view may have a parameter "advice"
+                    advice="define it with `async def`; for a class, decorate what as_view() returns",
+                )
 
         return within
 
     def _around(self, view: Callable[_P, Any]) -> Callable[_P, Any]:
         @functools.wraps(view)
         async def within(*args: _P.args, **kwargs: _P.kwargs) -> Any:
-            async with atomic(self._client, self._branches, timeout=self._timeout):
-                return await view(*args, **kwargs)
+            async with self._again():
+                return await await_result(view, *args, **kwargs)
 
         return within
 
     async def __aenter__(self) -> Transaction | Rehearsal:
+        self._is_async = True
         try:
             tx = await in_thread(self.__enter__)
-        except asyncio.CancelledError:
-            if self._transaction is not None or self._rehearsal is not None:
-                await in_thread(self.__exit__, asyncio.CancelledError)
+        except asyncio.CancelledError as error:
+            if self in self._open:
+                await in_thread(self.__exit__, type(error), error)
             raise
         _of_task.set((*_of_task.get(), self))
         for held in self._held:
@@ -134,56 +157,88 @@ class atomic:
         return execute(*statement)
 
     def __enter__(self) -> Transaction | Rehearsal:
-        if self._transaction is not None or self._rehearsal is not None:
+        if self._transaction is not None:
             raise LocalProtocolError("a block is entered once; write atomic(...) again")
-        if Rehearsal.is_on(self._branches):
-            self._rehearsal = Rehearsal(self._branches)
-            return self._rehearsal
-        found = [_BlockConnection(connections[alias], branch) for alias, branch in self._branches.items()]
+        for alias in self._branches:
+            if (outermost := getattr(connections[alias], _OUTERMOST, None)) is not None:
+                return self._enter_inside(outermost)
+        tx = self._transaction = Rehearsal(self._branches) if Rehearsal.is_on(self._branches) else self._begin()
+        self._open.append(self)
+        for alias in self._branches:
+            setattr(connections[alias], _OUTERMOST, self)
+        return tx
+
+    def _chosen_client(self) -> Client:
+        if isinstance(self._client, Client):
+            return self._client
+        made = call_blocking(self._client, advice="pass a plain function that returns a raftcoord.Client")
+        return synchronous_client(made, "atomic")
+
+    def _begin(self) -> Transaction:
+        found = [BlockConnection(connections[alias], branch) for alias, branch in self._branches.items()]
         for held in found:
             held.check_fit()
-        client = self._client if isinstance(self._client, Client) else self._client()
-        self._transaction = tx = client.transaction(timeout=self._timeout).__enter__()
-        tx.savepoint = functools.partial(self._savepoint, tx.savepoint)  # type: ignore[method-assign]
-        tx.call = functools.partial(self._call, tx.call)  # type: ignore[method-assign]
+        client = self._client = self._chosen_client()
+        self._transaction = tx = client.transaction(timeout=self._timeout, wait=self._wait).__enter__()
+        calls = CallLog()
+        tx.savepoint = functools.partial(self._in_savepoint, tx.savepoint)  # type: ignore[method-assign]
+        tx.call = functools.partial(_call, tx, tx.call, calls)  # type: ignore[method-assign]
         try:
             for held in found:
                 self._held.append(held)
-                held.take(tx, self)
+                held.take(tx, calls)
         except BaseException as error:
             lost = self.lost(error)
-            self._end(tx, type(error))
+            self._end(tx, type(error), error)
             if lost is not None:
                 raise lost from error
             raise
         return tx
 
+    def _enter_inside(self, outermost: atomic) -> Transaction | Rehearsal:
+        """Set a savepoint in the transaction of ``outermost``."""
+        tx, innermost = outermost._transaction, outermost._open[-1]
+        assert tx is not None
+        if not self._branches.items() <= outermost._branches.items():
+            raise LocalProtocolError(
+                f"this block over {self._branches} is inside a block over {outermost._branches}; give the outer block all "
+                "aliases of the inner one, with the same resources. Nothing was changed"
+            )
+        if innermost._is_async and innermost not in _of_task.get():
+            raise LocalProtocolError(
+                "another task is in an `async with atomic(...)` block, and Django has one connection for both tasks; run the "
+                "blocks one at a time. Nothing was changed"
+            )
+        if isinstance(tx, Transaction):
+            ours, theirs = self._chosen_client(), outermost._chosen_client()
+            if ours is not theirs and ours.cluster_id() != theirs.cluster_id():
+                raise LocalProtocolError(
+                    "this block is inside a block whose client belongs to another cluster; pass the same client to both. "
+                    "Nothing was changed"
+                )
+        self._savepoint = tx.savepoint()
+        self._savepoint.__enter__()
+        self._transaction, self._held, self._open = tx, outermost._held, outermost._open
+        self._open.append(self)
+        return tx
+
     @contextlib.contextmanager
-    def _savepoint(self, in_each: Callable[[], AbstractContextManager[None]]) -> Iterator[None]:
-        """Transaction.savepoint, which also restores Django's state.
+    def _in_savepoint(self, in_each: Callable[[], AbstractContextManager[None]]) -> Iterator[None]:
+        """Transaction.savepoint, which is also an inner atomic block for Django.
 
         A failed statement inside does not break the block, and hooks from inside do not run.
         """
         before = [(held.wrapper, held.wrapper.needs_rollback, len(held.wrapper.run_on_commit)) for held in self._held]
         try:
-            with in_each():
+            with in_each(), contextlib.ExitStack() as stack:
+                for held in self._held:
+                    stack.enter_context(transaction.atomic(using=held.wrapper.alias, savepoint=False))
                 yield
         except BaseException:
             for wrapper, is_broken, hooks in before:
                 wrapper.needs_rollback = is_broken
                 del wrapper.run_on_commit[hooks:]
             raise
-
-    def _call(
-        self, call: Callable[..., Payload], participant: str, payload: Payload, timeout: float | None = None
-    ) -> Payload:
-        """Transaction.call. It is refused inside one of Django's savepoints, which cannot undo it."""
-        if any(savepoint is not None for held in self._held for savepoint in held.wrapper.savepoint_ids):
-            raise LocalProtocolError(
-                f"participant {str(participant)[:60]!r} was not called: its work would stay if the savepoint is undone; call it "
-                "outside of the inner atomic(), or use tx.savepoint() instead"
-            )
-        return call(participant, payload, timeout)
 
     def lost(self, error: BaseException | None) -> Exception | None:
         """``error`` as Unavailable, if it is Django's and a connection of this block is lost, which has ended the transaction.
@@ -195,33 +250,48 @@ class atomic:
         return unavailable(error) if any(held.is_closed() for held in self._held) else None
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None = None, *_: object) -> None:
-        if self._rehearsal is not None:
-            self._rehearsal.end(kind)
-            return
         tx = self._transaction
         assert tx is not None
+        if self._savepoint is not None:
+            self._leave_savepoint(self._savepoint, kind)
+            return
+        for alias in self._branches:
+            vars(connections[alias]).pop(_OUTERMOST, None)
+        if isinstance(tx, Rehearsal):
+            tx.end(kind)
+            return
         if kind is None:
             for held in self._held:
-                if reason := held.why_not(self):
-                    self._end(tx, Aborted)
-                    raise tx.aborted(reason, held.branch) from held.wrapper.rollback_exc
+                if reason := held.why_not():
+                    refusal, because = tx.aborted(reason, held.branch), held.wrapper.rollback_exc
+                    self._end(tx, Aborted, refusal)
+                    raise refusal from because
         lost = self.lost(error)
-        hooks = self._end(tx, kind)
+        self._end(tx, kind, error)
         if lost is not None:
             raise lost from error
-        if kind is None:
-            try:
-                _run(hooks)
-            except NOT_COMMITTED as error:
-                raise after_commit(error) from error
 
-    def _end(self, tx: Transaction, kind: type[BaseException] | None) -> list[tuple[Any, list[Any]]]:
-        """End the transaction and release the connections. Returns the on_commit hooks of each connection."""
+    def _leave_savepoint(self, savepoint: AbstractContextManager[None], kind: type[BaseException] | None) -> None:
+        """End an inner block. As in Django, ``set_rollback(True)`` undoes it without an exception."""
+        self._open.remove(self)
+        if kind is None and not any(connections[alias].needs_rollback for alias in self._open[0]._branches):
+            savepoint.__exit__(None, None, None)
+        else:
+            savepoint.__exit__(_RolledBackError, _RolledBackError(), None)
+
+    def _end(self, tx: Transaction, kind: type[BaseException] | None, error: BaseException | None) -> None:
+        """End the transaction, release the connections, and run the on_commit hooks if it is committed."""
         failed: BaseException | None = None
         try:
-            tx.__exit__(kind)
-        except BaseException as error:
-            failed = error
+            if kind is None:
+                tx.__exit__(None)
+            else:
+                roll_back(tx, error)
+        except BaseException as raised:
+            failed = raised
+        # If it may be committed, caches must treat it as committed: they then invalidate what it has changed.
+        is_undone = kind is not None or isinstance(failed, Aborted)
+        undone_by = (error or failed or _RolledBackError()) if is_undone else None
         for held in self._held:
             while not held.is_free:
                 try:
@@ -231,133 +301,28 @@ class atomic:
                     if failed is None or isinstance(failed, Exception):
                         interruption.add_note(f"before: {failed or 'the transaction had ended without an error'}")
                         failed = interruption
-        if failed is not None:
-            raise failed
-        return [(held.wrapper, held.hooks) for held in self._held]
-
-
-class _BlockConnection:
-    """One alias in the block.
-
-    ``wrapper``: Django's connection object. ``raw``: the driver's connection below it, once enlisted.
-    """
-
-    def __init__(self, wrapper: Any, branch: str) -> None:
-        self.wrapper = wrapper
-        self.branch = checked_branch(branch)
-        self.raw: Any = None
-        self.hooks: list[Any] = []
-        self.is_free = False
-
-    def check_fit(self) -> None:
-        """Raise LocalProtocolError if the block cannot start on this connection."""
-        what = f"alias {self.wrapper.alias!r} (branch {self.branch!r})"
-        vendors = [database.django for database in registry.DATABASES if database.django]
-        if self.wrapper.vendor not in vendors:
-            raise LocalProtocolError(
-                f"{what}: Django's backend {self.wrapper.vendor} is not supported here; {', '.join(vendors)} are"
-            )
-        if getattr(getattr(self.wrapper, "pool", None), "close_returns", False):
-            raise LocalProtocolError(
-                f"{what}: its pool has close_returns, so a connection in doubt cannot be closed; set it to False in OPTIONS. "
-                "Nothing was changed"
-            )
-        if self.wrapper.in_atomic_block:
-            raise LocalProtocolError(
-                f"{what} is already in a transaction of Django, which cannot become part of this one. If it is "
-                "ATOMIC_REQUESTS, mark the view with @transaction.non_atomic_requests; if it is an atomic() block, leave it "
-                "first; if it is a TestCase, list all aliases in its databases. Nothing was changed"
-            )
-        self._connect()
-        if not self.wrapper.get_autocommit():
-            raise LocalProtocolError(
-                f"{what} is not in autocommit, as the program or its AUTOCOMMIT has set; this block switches it by itself. "
-                "Nothing was changed"
-            )
-
-    def _connect(self) -> None:
-        """Raise Unavailable if the database cannot be reached. The error is also an instance of Django's own."""
         try:
-            self.wrapper.ensure_connection()
-        except Exception as error:
-            if cannot_connect(error):
-                raise unavailable(error) from error
-            raise
-
-    def take(self, tx: Transaction, block: atomic) -> None:
-        """Start the branch, and set Django's state as an outermost atomic block does."""
-        wrapper = self.wrapper
-        wrapper.set_autocommit(False)
-        self.raw = wrapper.connection
-        given = tx.enlist(self.raw, self.branch)
-        if given is not self.raw:  # SQLite: a recorder of the program's changes
-            from raftcoord.integrations.django_sqlite import Recorded
-
-            wrapper.connection = Recorded(given)
-        wrapper.commit_on_exit = True
-        wrapper.needs_rollback = False
-        wrapper.rollback_exc = None
-        wrapper.in_atomic_block = True
-        wrapper.atomic_blocks.append(block)
-        wrapper.close = self._refuse_to_close
-
-    def _refuse_to_close(self) -> None:
-        """A pool would give the connection, with its open branch, to another request."""
-        self.wrapper.needs_rollback = True
-        raise TransactionManagementError(
-            f"the connection of alias {self.wrapper.alias!r} is in a transaction of raftcoord, which ends with its block"
-        )
-
-    def why_not(self, block: atomic) -> str:
-        """The reason why the block cannot be committed, or ""."""
-        if self.wrapper.needs_rollback:
-            return (
-                "a statement failed and its error was swallowed, or set_rollback(True) was called; let the error leave the "
-                "block, or put the statement into an inner transaction.atomic(), which is a savepoint"
-            )
-        if self.wrapper.atomic_blocks != [block]:
-            return "an inner atomic() block is still open"
-        return ""
-
-    def is_closed(self) -> bool:
-        """Whether the connection is closed or lost.
-
-        It counts as closed before it is enlisted, because then it is released only after a failure.
-        """
-        return self.raw is None or drivers.session(self.raw, self.branch).is_closed()
-
-    def let_go(self) -> None:
-        """Set Django's state as at the end of an outermost block. It does not fail; if it is interrupted, it is called again."""
-        wrapper = self.wrapper
-        self.hooks = self.hooks or wrapper.run_on_commit
-        wrapper.run_on_commit = []
-        wrapper.__dict__.pop("close", None)
-        wrapper.in_atomic_block = False
-        wrapper.needs_rollback = False
-        wrapper.savepoint_ids = []
-        wrapper.atomic_blocks = []
-        if self.raw is not None:
-            wrapper.connection = self.raw
-        if self.is_closed():
-            self._drop()
-        else:
-            try:
-                wrapper.set_autocommit(True)
-            except Exception:
-                self._drop()
-        self.is_free = True
-
-    def _drop(self) -> None:
-        """Close the connection. Django opens a new one at the next use."""
-        with contextlib.suppress(Exception):
-            self.wrapper.close()
+            with contextlib.ExitStack() as stack:  # a hook that fails ends only the hooks of its connection
+                for held in reversed(self._held):
+                    stack.callback(held.leave_atomic, undone_by, run_hooks=kind is None and failed is None)
+        except NOT_COMMITTED as raised:
+            raise after_commit(raised) from raised
+        finally:
+            if failed is not None:
+                raise failed
 
 
-def _asynchronous(view: Any) -> LocalProtocolError:
-    """The view would run after the end of the block."""
-    return LocalProtocolError(
-        f"{view.__qualname__} has returned a coroutine, but is not marked as asynchronous; decorate what as_view() returns"
-    )
+def _call(
+    tx: Transaction,
+    call: Callable[..., Payload],
+    calls: CallLog,
+    participant: str,
+    payload: Payload,
+    timeout: float | None = None,
+) -> Payload:
+    """Transaction.call, which Django's savepoints can take back."""
+    calls.before_call(tx)
+    return call(participant, payload, timeout)
 
 
 async def in_thread(act: Callable[..., _T], *arguments: Any) -> _T:
@@ -370,19 +335,6 @@ async def in_thread(act: Callable[..., _T], *arguments: Any) -> _T:
         _ = acting.cancelled() or acting.exception()  # read it, or asyncio logs a warning
         raise
     return acting.result()
-
-
-def _run(hooks: list[tuple[Any, list[Any]]]) -> None:
-    """Run the hooks as Django does: for each connection in order, until the first one fails."""
-    with contextlib.ExitStack() as stack:
-        for wrapper, waiting in reversed(hooks):
-            stack.callback(_run_those_of, wrapper, waiting)
-
-
-def _run_those_of(wrapper: Any, waiting: list[Any]) -> None:
-    # Set it only now: a hook of another connection may have used this connection, which clears the list.
-    wrapper.run_on_commit = waiting
-    wrapper.run_and_clear_commit_hooks()
 
 
 class Rehearsal:
@@ -428,7 +380,7 @@ class Rehearsal:
         refused = next((name for alias, name in self._branches.items() if connections[alias].needs_rollback), None)
         error: Exception | None = None
         if kind is not None:
-            error = RuntimeError("the block was left with an exception")  # Django only checks whether there is one
+            error = _RolledBackError()
         elif refused is not None:
             reason = "a statement failed and its error was swallowed, or set_rollback(True) was called"
             error = Aborted(self.txid, reason, refused)

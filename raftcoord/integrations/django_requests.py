@@ -8,7 +8,7 @@
 
 The transaction starts when Django has chosen the view, and is committed before the response is sent. An exception that leaves
 the view rolls it back, even if another middleware turns it into a response. So does an error response after
-set_rollback(True).
+set_rollback(True). The view has the Transaction as ``request.raftcoord_transaction``.
 
 Django REST framework calls set_rollback for exceptions that it handles itself, but only on connections with ATOMIC_REQUESTS in
 their settings. So the connections have that setting during the request.
@@ -16,6 +16,7 @@ their settings. So the connections have that setting during the request.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -26,21 +27,23 @@ from django.db import connections
 from django.http import JsonResponse
 from django.utils.module_loading import import_string
 
+from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
-from raftcoord.errors import Aborted
+from raftcoord.errors import Aborted, InDoubt, Unavailable
+from raftcoord.integrations.common import synchronous_client
 from raftcoord.integrations.django import atomic, in_thread
 from raftcoord.integrations.http import NOT_COMMITTED, answer
 
 _OPEN: Final = "_raftcoord_open"
-_FAILED: Final = "_raftcoord_failed"
 _ERRORS: Final = 400
 """The first status code that reports an error."""
 
 
 class AtomicRequests:
-    """For MIDDLEWARE. ``client``, ``branches`` and ``timeout``: see ``atomic``. ``ask``: see ``http.answer``.
+    """For MIDDLEWARE. ``client``, ``branches``, ``timeout`` and ``wait``: see ``atomic``. ``ask``: see ``http.answer``.
 
-    Views that @transaction.non_atomic_requests exempts for one of the aliases run without a transaction.
+    ``request.raftcoord_transaction`` is the Transaction. It is None in views that @transaction.non_atomic_requests exempts for
+    one of the aliases.
     """
 
     sync_capable = async_capable = True
@@ -51,9 +54,11 @@ class AtomicRequests:
         branches: Mapping[str, str],
         *,
         timeout: float = 10.0,
+        wait: str = fields.DECIDED,
         ask: str = "",
     ) -> None:
-        self._client = client
+        self._client = client if callable(client) else synchronous_client(client, "AtomicRequests")
+        self._wait = fields.WAIT.give(wait)
         self._branches = dict(branches)
         self._timeout = timeout
         self._ask = ask
@@ -73,8 +78,7 @@ class AtomicRequests:
         """Start the transaction for a call of ``view``, or return None if the view is exempt."""
         if self._branches.keys() & getattr(view, "_non_atomic_requests", set()):
             return None
-        block = atomic(self._client, self._branches, timeout=self._timeout)
-        block.__enter__()
+        block = atomic(self._client, self._branches, timeout=self._timeout, wait=self._wait)
         return _RequestTransaction(block, [connections[alias] for alias in self._branches])
 
     def refuse(self, error: Exception) -> JsonResponse:
@@ -84,25 +88,34 @@ class AtomicRequests:
 
 
 class _RequestTransaction:
-    """The transaction of a request. ``wrappers``: its Django connections."""
+    """Enters ``block`` for a request. ``wrappers``: its Django connections. ``error``: the exception that left the view."""
 
     def __init__(self, block: atomic, wrappers: list[Any]) -> None:
         self._block = block
+        self.transaction = block.__enter__()
+        self.error: BaseException | None = None
         self._settings = [(wrapper, wrapper.settings_dict) for wrapper in wrappers]
         for wrapper, own in self._settings:
             wrapper.settings_dict = {**own, "ATOMIC_REQUESTS": True}
 
-    def lost(self, error: Exception) -> Exception | None:
-        """See ``atomic.lost``."""
-        return self._block.lost(error)
+    def refusal(self, error: Exception) -> Exception | None:
+        """The error to answer with, if ``error`` comes from this transaction: a call has failed, or a connection is lost."""
+        is_refusal = isinstance(error, NOT_COMMITTED) and not isinstance(error, InDoubt)
+        txid = getattr(error, "txid", None) if is_refusal else None
+        return error if txid is not None and txid == self.transaction.txid else self._block.lost(error)
 
-    def end(self, kind: type[BaseException] | None, status: int) -> None:
-        """``kind``: the type of the exception that left the view, or None. ``status``: the status code of the response."""
+    def end(self, error: BaseException | None, status: int) -> None:
+        """``error``: the exception that reached the middleware, or None. ``status``: the status code of the response."""
         for wrapper, own in self._settings:
             wrapper.settings_dict = own
-        if status >= _ERRORS and any(wrapper.needs_rollback for wrapper, _ in self._settings):
-            kind = kind or Aborted
-        self._block.__exit__(kind)
+        error, self.error = error or self.error, None
+        if error is not None:
+            with contextlib.suppress(Unavailable):  # a lost connection, which process_exception has answered
+                self._block.__exit__(type(error), error)
+        elif status >= _ERRORS and any(wrapper.needs_rollback for wrapper, _ in self._settings):
+            self._block.__exit__(Aborted)
+        else:
+            self._block.__exit__(None)
 
 
 class _Middleware:
@@ -120,7 +133,7 @@ class _Middleware:
         try:
             response = self._get_response(request)
         except BaseException as error:
-            _end(request, type(error))
+            _end(request, error)
             raise
         try:
             _end(request, None, response.status_code)
@@ -132,7 +145,7 @@ class _Middleware:
         try:
             response = await self._get_response(request)
         except BaseException as error:  # a client that disconnects cancels the view
-            await in_thread(_end, request, type(error))
+            await in_thread(_end, request, error)
             raise
         try:
             await in_thread(_end, request, None, response.status_code)
@@ -143,21 +156,25 @@ class _Middleware:
     def process_view(self, request: Any, view: Any, args: Any, kwargs: Any) -> JsonResponse | None:
         """Django calls this in the thread of the request."""
         try:
-            setattr(request, _OPEN, self._requests.begin(view))
+            begun = self._requests.begin(view)
         except NOT_COMMITTED as error:
             return self._requests.refuse(error)
+        setattr(request, _OPEN, begun)
+        request.raftcoord_transaction = None if begun is None else begun.transaction
         return None
 
     def process_exception(self, request: Any, error: Exception) -> JsonResponse | None:
         """An exception has left the view."""
-        setattr(request, _FAILED, type(error))
         begun: _RequestTransaction | None = getattr(request, _OPEN, None)
-        lost = None if begun is None else begun.lost(error)
-        return None if lost is None else self._requests.refuse(lost)
+        if begun is None:
+            return None
+        begun.error = error
+        refusal = begun.refusal(error)
+        return None if refusal is None else self._requests.refuse(refusal)
 
 
-def _end(request: Any, kind: type[BaseException] | None, status: int = 0) -> None:
+def _end(request: Any, error: BaseException | None, status: int = 0) -> None:
     begun: _RequestTransaction | None = getattr(request, _OPEN, None)
     if begun is not None:
         setattr(request, _OPEN, None)
-        begun.end(kind or getattr(request, _FAILED, None), status)
+        begun.end(error, status)

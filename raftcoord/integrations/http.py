@@ -10,7 +10,7 @@ import logging
 from typing import Final, NamedTuple
 
 from raftcoord.databases.failures import cannot_connect
-from raftcoord.errors import AbortCause, Aborted, Declined, InDoubt, Overloaded, Unavailable
+from raftcoord.errors import Aborted, Declined, InDoubt, Overloaded, ParticipantUnavailable, Unavailable
 
 RETRY_AFTER_S: Final = 1
 """Seconds after which a client may repeat a request that changed nothing."""
@@ -63,7 +63,7 @@ STATUSES: Final = (
         "it may be committed: a client that repeats it may order twice, so it must ask for the outcome",
     ),
 )
-"""The response for each error."""
+"""The response for each error. For Aborted and Declined, ``cause.retryable`` chooses between the first row and REFUSED."""
 
 REFUSED: Final = Answered(
     Aborted,
@@ -72,9 +72,7 @@ REFUSED: Final = Answered(
     "the request was refused; nothing was changed",
     "a participant voted no, or a constraint of a database was violated: the same request will fail again",
 )
-"""The response for an Aborted with a cause in _FINAL."""
-
-_FINAL: Final = frozenset({AbortCause.VOTED_NO, AbortCause.REFUSED})
+"""The response for a cause that is not retryable."""
 
 NOT_COMMITTED: Final = tuple(row.error for row in STATUSES)
 """For ``except``, and for the error handlers of a framework. Other errors are handled as without raftcoord."""
@@ -93,22 +91,25 @@ def answer(error: Exception, ask: str = "") -> tuple[dict[str, str], int, dict[s
     ``error`` is one of NOT_COMMITTED, or a driver's error for a failed connection, which is answered like Unavailable. Any
     other error is raised again.
 
-    The body is for customers, so it has no node, address or command in it. The error itself is logged. ``ask``: the path under
-    which your application reports the outcome of a transaction, such as ``/transactions/``; the txid is appended. Without it
-    there is no Location header, but the body still has the txid.
+    The body has a text for customers in ``error``, and the error's ``cause``, ``branch`` and ``code`` if it has them. The error
+    itself, which can name nodes and commands, is only logged.
+
+    ``ask``: the path under which your application reports the outcome of a transaction, such as ``/transactions/``; the txid is
+    appended. Without it there is no Location header, but the body still has the txid.
     """
     if not isinstance(error, NOT_COMMITTED):
         if not cannot_connect(error):
             raise error
         error = Unavailable(f"{type(error).__name__}: {error}")
     _log.warning("%s: %s", type(error).__name__, error)
-    cause = error.cause if isinstance(error, (Aborted, Declined)) else None
-    row = REFUSED if cause in _FINAL else next(row for row in STATUSES if isinstance(error, row.error))
+    row = next(row for row in STATUSES if isinstance(error, row.error))
+    if isinstance(error, (Aborted, Declined)):
+        row = STATUSES[0] if error.cause.retryable else REFUSED
     body = {"error": row.text}
-    if cause is not None:
-        body["cause"] = str(cause)
-    if isinstance(error, (Aborted, Declined)) and error.code:
-        body["code"] = error.code
+    if isinstance(error, (Aborted, Declined, ParticipantUnavailable)):
+        branch = error.branch if isinstance(error, Aborted) else error.participant
+        details = {"cause": error.cause, "branch": branch, "code": error.code}
+        body |= {name: str(value) for name, value in details.items() if value}
     if isinstance(error, InDoubt):
         return {**body, "txid": str(error.txid)}, row.status, {row.header: f"{ask}{error.txid}"} if ask else {}
     return body, row.status, {row.header: str(RETRY_AFTER_S)} if row.header else {}

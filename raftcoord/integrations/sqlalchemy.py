@@ -79,18 +79,29 @@ class Session(orm.Session):
 
     With one PostgreSQL engine it behaves exactly like sqlalchemy.orm.Session. ``client``: a Client (with AsyncSession, an
     AsyncClient). ``timeout``: seconds (0.001 to 600) from the first branch until an undecided transaction is aborted.
-    ``twophase=True``: the first engine is already a branch, not only with the second one.
+    ``twophase=True``: the first engine is already a branch, not only with the second one. ``wait``: see Client.transaction.
 
     With several engines, commit() raises Aborted if nothing was committed anywhere; the session is rolled back and can be used
     again. It raises InDoubt if the outcome is not known: ask ``client.resolve(error.txid)``. The session is then invalidated
     and its objects are detached.
     """
 
-    def __init__(self, *args: Any, client: Client | AsyncClient, timeout: float = TIMEOUT_S, **options: Any) -> None:
-        super().__init__(*args, **options)
+    def __init__(
+        self,
+        *args: Any,
+        client: Client | AsyncClient,
+        timeout: float = TIMEOUT_S,
+        wait: str = fields.DECIDED,
+        **options: Any,
+    ) -> None:
         binds = [*args[:1], options.get("bind"), *(options.get("binds") or {}).values()]
+        if any(hasattr(bind, "sync_engine") for bind in binds):
+            raise LocalProtocolError(
+                "Session cannot use an asynchronous engine or connection; use raftcoord.integrations.sqlalchemy.AsyncSession"
+            )
+        super().__init__(*args, **options)
         self._engines = {id(bind): bind for bind in binds if bind is not None}
-        self._atomic = Atomic(client, fields.seconds(timeout), len(self._engines) > 1)
+        self._atomic = Atomic(client, fields.seconds(timeout), fields.WAIT.give(wait), len(self._engines) > 1)
 
     @property
     def txid(self) -> TxId | None:
@@ -130,15 +141,8 @@ class Session(orm.Session):
     def call(self, participant: str, payload: Payload, timeout: float | None = None) -> Payload:
         """Let ``participant`` process ``payload`` as part of this session's transaction; returns its result.
 
-        See Transaction.call.
-
-        Call it outside of ``begin_nested``, which cannot undo it.
+        See Transaction.call. A rollback of ``begin_nested`` takes back the calls that were made inside.
         """
-        if self.in_nested_transaction():
-            raise LocalProtocolError(
-                f"participant {str(participant)[:60]!r} was not called: its work would stay if the savepoint is undone; call it "
-                "outside of begin_nested()"
-            )
         if not self.in_transaction():
             self.begin()
         return self._atomic.call(participant, payload, timeout)
@@ -206,15 +210,37 @@ def _after_transaction_create(session: Session, transaction: SessionTransaction)
         commit = _commit(session, transaction, transaction.commit)
         transaction.commit = commit  # type: ignore[method-assign]
         setattr(transaction, "_connection_for_bind", _connecting(transaction._connection_for_bind))  # noqa: B010
-    else:
-        for name in ("commit", "rollback"):
-            setattr(transaction, name, _watched(session, transaction, name))
+        setattr(transaction, "__exit__", _noting_failure(session, transaction.__exit__))  # noqa: B010
+        return
+    for name in ("commit", "rollback", "close") if transaction.nested else ("commit", "rollback"):
+        setattr(transaction, name, _watched(session, transaction, name))
+    if (
+        transaction.nested
+    ):  # its SAVEPOINT statements are sent only when it uses a connection, which may be after a call
+        session._atomic.savepoint_set(transaction)
+
+
+@event.listens_for(Session, "after_commit", insert=True)
+def _after_savepoint_released(session: Session) -> None:
+    session._atomic.savepoint_released(session.get_nested_transaction())
 
 
 @event.listens_for(Session, "after_transaction_end", insert=True)
 def _after_transaction_end(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
         session._atomic.end()
+    else:
+        session._atomic.savepoint_rolled_back(transaction)
+
+
+def _noting_failure(session: Session, leave: Callable[..., None]) -> Callable[..., None]:
+    """For ``async with session.begin()``, which calls ``__exit__`` of the instance in a greenlet."""
+
+    def leaving(kind: object, error: BaseException | None, traceback: object) -> None:
+        with session._atomic.failing(error):
+            leave(kind, error, traceback)
+
+    return leaving
 
 
 def _commit(
@@ -286,7 +312,7 @@ def _watched(session: Session, transaction: SessionTransaction, name: str) -> Ca
         try:
             end(*args, **options)
         except BaseException:
-            if name == "rollback" or transaction._state is SessionTransactionState.PREPARED:  # flushed
+            if name != "commit" or transaction._state is SessionTransactionState.PREPARED:  # flushed
                 session._atomic.savepoint_failed()
             raise
 

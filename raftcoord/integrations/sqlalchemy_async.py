@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import sys
+from typing import TYPE_CHECKING, Any
 
 from sqlalchemy.ext import asyncio as sa_asyncio
 
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.sqlalchemy import Session
 from raftcoord.types import Outcome, Payload, TxId
 
@@ -35,4 +38,17 @@ class AsyncSession(sa_asyncio.AsyncSession):
 
     async def call(self, participant: str, payload: Payload, timeout: float | None = None) -> Payload:
         """See Session.call."""
+        if not isinstance(self.sync_session._atomic.client, AsyncClient):
+            raise LocalProtocolError(
+                "this AsyncSession has a Client, which would block the event loop; pass an AsyncClient. Nothing was called"
+            )
         return await self.run_sync(lambda _: self.sync_session.call(participant, payload, timeout))
+
+    async def rollback(self) -> None:
+        """Roll back. The exception that is being handled, if any, is recorded as the reason."""
+        with self.sync_session._atomic.failing(sys.exception()):
+            await super().rollback()
+
+    async def __aexit__(self, type_: Any, value: Any, traceback: Any) -> None:
+        with self.sync_session._atomic.failing(value):
+            await super().__aexit__(type_, value, traceback)

@@ -14,11 +14,14 @@ A branch can be committed only through the client; any other attempt is refused.
 
 from __future__ import annotations
 
+import contextlib
 import enum
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
 from sqlalchemy.engine import Connection, Dialect, RootTransaction, TwoPhaseTransaction
+from sqlalchemy.exc import MissingGreenlet
 from sqlalchemy.orm.session import SessionTransaction
 from sqlalchemy.util import await_only
 
@@ -29,6 +32,7 @@ from raftcoord.client.transaction import Transaction
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import AbortCause, LocalProtocolError
 from raftcoord.integrations import sqlalchemy_branches
+from raftcoord.integrations.common import CallLog, roll_back
 from raftcoord.types import Branch, Outcome, Payload, TxId, Verdict
 
 _ATTACHED: Final = "raftcoord_attached"
@@ -136,9 +140,16 @@ class Atomic:
     ``has_several``: the session has several engines, so each is checked at its first use, not only when the second is used.
     """
 
-    def __init__(self, client: Client | AsyncClient, timeout: float, has_several: bool) -> None:
-        self._client = client
+    def __init__(self, client: Client | AsyncClient, timeout: float, wait: str, has_several: bool) -> None:
+        self.client = client
+        self._failure: BaseException | None = None
+        self._handled: BaseException | None = None
+        """The exception that the application was already handling at the start. It is not the reason for an abort."""
         self._timeout = timeout
+        self._wait = wait
+        self._calls = CallLog()
+        self._savepoints: dict[object, int] = {}
+        """The position in ``_calls`` of each open savepoint, of the session or of one of its connections."""
         self._has_several = has_several
         self._taken: list[_SessionConnection] = []
         self._must_end = False
@@ -197,8 +208,27 @@ class Atomic:
                 "the session has joined a transaction that is committed elsewhere, so it cannot call a participant; call it "
                 "there"
             )
+        if isinstance(self.client, AsyncClient) and not _is_in_greenlet():
+            raise LocalProtocolError(
+                "this Session has an AsyncClient; use raftcoord's AsyncSession and `await session.call(...)`, or pass a "
+                "Client. Nothing was called"
+            )
         joint = self._transaction or self._begin()
+        self._calls.before_call(joint)
         return joint.call(participant, payload, timeout)
+
+    def savepoint_set(self, savepoint: object) -> None:
+        """Note the calls that were made before ``savepoint``."""
+        self._savepoints[savepoint] = self._calls.position
+
+    def savepoint_released(self, savepoint: object) -> None:
+        """Keep the calls since ``savepoint``."""
+        self._savepoints.pop(savepoint, None)
+
+    def savepoint_rolled_back(self, savepoint: object) -> None:
+        """Take back the calls since ``savepoint``, unless it was released."""
+        if savepoint in self._savepoints:
+            self._calls.take_back(self._savepoints.pop(savepoint))
 
     def make_ready(self, transaction: SessionTransaction) -> None:
         """After the flush, turn the remaining connections into branches if the client commits, and let SQLAlchemy "prepare"."""
@@ -223,13 +253,24 @@ class Atomic:
             xid.state = _State.COMMITTED
         return True
 
+    @contextlib.contextmanager
+    def failing(self, error: BaseException | None) -> Iterator[None]:
+        """Make ``error`` the reason of a rollback inside. In SQLAlchemy's greenlet, ``sys.exception()`` does not show it."""
+        before, self._failure = self._failure, error or self._failure
+        try:
+            yield
+        finally:
+            self._failure = before
+
     def roll_back(self) -> None:
         """Roll back every branch, unless that was done."""
-        transaction = self._transaction
+        transaction, error = self._transaction, self._failure or sys.exception()
+        if error is self._handled:
+            error = None
         self.forget()
         self._must_end = True
         if transaction is not None:
-            transaction.__exit__(Exception)
+            roll_back(transaction, error)
 
     def end(self) -> None:
         """SQLAlchemy's transaction is over. Without a connection, nothing has rolled back the calls of participants yet."""
@@ -240,8 +281,8 @@ class Atomic:
             self._must_end = False
 
     def savepoint_failed(self) -> None:
-        """The savepoint may have been undone on one connection and not on another."""
-        self._must_end = self._must_end or len(self._taken) > 1
+        """The savepoint may have been undone on one connection, and not on another or for the calls."""
+        self._must_end = self._must_end or len(self._taken) > 1 or self._calls.position > 0
 
     def forget(self) -> None:
         """The transaction is over, and others may already use its connections."""
@@ -250,6 +291,7 @@ class Atomic:
         for taken in self._taken:
             taken.users.discard(self)
         self._transaction, self._xids, self._taken, self._must_end = None, [], [], False
+        self._calls, self._savepoints, self._handled = CallLog(), {}, None
 
     def _check_whole(self) -> None:
         if self._must_end:
@@ -272,7 +314,7 @@ class Atomic:
     def _checked(self, taken: _SessionConnection) -> Branch:
         """The branch that the connection can become in this session."""
         branch = taken.checked_branch()
-        if taken.connection.dialect.is_async is not isinstance(self._client, AsyncClient):
+        if taken.connection.dialect.is_async is not isinstance(self.client, AsyncClient):
             raise LocalProtocolError(
                 f"engine {branch!r} and the client are of different kinds: AsyncSession with asynchronous engines takes an "
                 "AsyncClient, Session a Client"
@@ -293,13 +335,25 @@ class Atomic:
         self._xids.append(xid)
 
     def _begin(self) -> Transaction:
-        client = self._client
-        if isinstance(client, AsyncClient):
-            made = Transaction(_InGreenlet(client), self._timeout, client._complete_later)
-        else:  # not client.transaction(), which warns inside another block: a program may use several sessions at a time
-            made = Transaction(client, self._timeout, client._complete_later)
+        client = self.client
+        # Not client.transaction(), which warns inside another block: a program may use several sessions at a time.
+        blocking = _InGreenlet(client) if isinstance(client, AsyncClient) else client
+        made = Transaction(blocking, self._timeout, client._complete_later, wait=self._wait)
+        self._handled = sys.exception()
         self._transaction = self._last = made.__enter__()
         return made
+
+
+def _is_in_greenlet() -> bool:
+    """Whether SQLAlchemy can await something here."""
+
+    async def nothing() -> None: ...
+
+    try:
+        await_only(nothing())
+    except MissingGreenlet:
+        return False
+    return True
 
 
 def _is_branch(taken: _SessionConnection) -> bool:
@@ -381,6 +435,21 @@ def replace_steps(dialect: Dialect, attached: Attached) -> None:
     dialect.create_xid = _Xid  # type: ignore[method-assign]
     if attached.joins:
         _name_again_after(dialect)
+    _report(dialect, "do_savepoint", Atomic.savepoint_set)
+    _report(dialect, "do_release_savepoint", Atomic.savepoint_released)
+    _report(dialect, "do_rollback_to_savepoint", Atomic.savepoint_rolled_back)
+
+
+def _report(dialect: Dialect, step: str, report: Callable[[Atomic, object], None]) -> None:
+    """Report a step of a savepoint to the sessions that use the connection. ``Connection.begin_nested`` bypasses them."""
+    original = getattr(dialect, step)
+
+    def reporting(connection: Connection, name: str) -> None:
+        original(connection, name)
+        for atomic in sqlalchemy_branches.users(connection):
+            report(atomic, (connection, name))
+
+    setattr(dialect, step, reporting)
 
 
 def _name_again_after(dialect: Dialect) -> None:

@@ -28,6 +28,7 @@ committed.
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -35,9 +36,12 @@ import transaction
 from transaction.interfaces import IRetryDataManager, ISavepointDataManager
 from zope.interface import implementer
 
+from raftcoord.api import fields
+from raftcoord.client.repeating import _may_pass
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transaction import Transaction
-from raftcoord.errors import Aborted, LocalProtocolError, Overloaded, Unavailable
+from raftcoord.errors import LocalProtocolError
+from raftcoord.integrations.common import roll_back, synchronous_client
 from raftcoord.types import Payload, TxId
 
 if TYPE_CHECKING:
@@ -50,20 +54,24 @@ _ONE_PHASE: Final = "~"
 _AT_ENLISTMENT: Final = "raftcoord_0"
 
 
-def join(client: Client, manager: Any = None, *, timeout: float = 10.0) -> DataManager:
+def join(client: Client, manager: Any = None, *, timeout: float = 10.0, wait: str = fields.DECIDED) -> DataManager:
     """The data manager for the current transaction of ``manager`` (default: ``transaction.manager``).
 
     The first call creates it.
 
-    ``timeout``: seconds from then until the decision. Raises the manager's error if it has no transaction.
+    ``timeout``: seconds from then until the decision. ``wait``: see Client.transaction. "completed" applies if any call
+    passes it. Raises the manager's error if it has no transaction.
     """
+    synchronous_client(client, "join")
+    wait = fields.WAIT.give(wait)
     chosen = transaction.manager if manager is None else manager
     current = chosen.get()
     with contextlib.suppress(KeyError):
         found: DataManager = current.data(client)
         if not found.is_over:
+            found._transaction._committing._waits_for_all |= wait == fields.COMPLETED
             return found
-    made = DataManager(chosen, client.transaction(timeout=timeout))
+    made = DataManager(chosen, client.transaction(timeout=timeout, wait=wait))
     current.join(made)
     current.set_data(client, made)
     return made
@@ -79,6 +87,9 @@ class DataManager:
         self._transaction = tx.__enter__()
         self._given: list[Any] = []
         self._savepoints = 0
+        self._is_retried = False
+        self._handled = sys.exception()
+        """The exception that the application was already handling at the start. It is not the reason for an abort."""
 
     @property
     def txid(self) -> TxId | None:
@@ -136,13 +147,22 @@ class DataManager:
         self.abort(current)
 
     def abort(self, current: Any) -> None:
-        """Roll back, unless the vote has already ended the transaction."""
+        """Roll back, unless the vote has already ended the transaction.
+
+        The manager does not pass the exception, but it calls this while that exception is being handled.
+        """
         self.is_over = True
-        self._transaction.__exit__(transaction.interfaces.TransactionError)
+        tx, error = self._transaction, sys.exception()
+        if not tx._committing.is_over:
+            roll_back(tx, None if error is self._handled else error)
+        if self._is_retried:  # otherwise the next attempt could find the reservations of this one
+            self._is_retried = False
+            tx._io.drive(tx._committing.wait_until_released())
 
     def should_retry(self, error: Exception) -> bool:
-        """For ``manager.attempts()``: true if nothing was committed for certain, so false for InDoubt."""
-        return isinstance(error, (Aborted, Overloaded, Unavailable))
+        """For ``manager.attempts()``: whether ``Client.run`` would retry after ``error``. False for InDoubt."""
+        self._is_retried = _may_pass(error)
+        return self._is_retried
 
     def savepoint(self) -> _Savepoint:
         """Set a savepoint in each branch."""

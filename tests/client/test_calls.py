@@ -245,16 +245,6 @@ def test_a_session_of_sqlalchemy_calls_too(client: Client, shop: Shop, order: st
     until(lambda: shop.books() == ([] if order == "call alone" else rows, rows), f"after {end}", 5)
 
 
-def test_a_savepoint_of_sqlalchemy_allows_no_call(client: Client, shop: Shop) -> None:
-    engine = attach(create_engine(f"sqlite:///{shop.orders}"), "orders")
-    with Session(engine, client=client) as session:
-        with session.begin_nested(), pytest.raises(LocalProtocolError, match="outside of begin_nested"):
-            session.call("warehouse", {"item": "tea"})
-        session.commit()
-    engine.dispose()
-    assert shop.books() == ([], [])
-
-
 def test_a_savepoint_of_the_package_transaction_takes_its_call_back(client: Client, shop: Shop) -> None:
     manager = pytest.importorskip("transaction").TransactionManager()
     from raftcoord.integrations import zope

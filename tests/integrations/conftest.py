@@ -69,6 +69,6 @@ def site(the_site: Site) -> Iterator[Site]:
         assert not wrapper.in_atomic_block
         assert not wrapper.needs_rollback
         assert (wrapper.savepoint_ids, wrapper.atomic_blocks, wrapper.run_on_commit) == ([], [], [])
-        assert "close" not in vars(wrapper)
+        assert not {"close", "commit", "savepoint", "set_autocommit", "_raftcoord_block"} & vars(wrapper).keys()
         assert the_site.account.objects.using(wrapper.alias).count() >= 1
         wrapper.close()

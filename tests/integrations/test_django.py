@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -176,17 +180,121 @@ def test_a_failure_swallowed_in_an_inner_block_aborts(client: Client, site: Site
     assert raised.value.branch == "orders"
 
 
-def test_a_participant_is_not_called_in_an_inner_block(client: Client, site: Site) -> None:
-    from django.db import transaction
+@pytest.mark.parametrize("inner", [BRANCHES, {"orders_db": "orders"}])
+def test_an_inner_block_is_a_savepoint_of_the_same_transaction(client: Client, site: Site, inner: Any) -> None:
+    from django.db import IntegrityError, transaction
+
+    told: list[str] = []
+
+    @atomic(lambda: client, inner)
+    def pay(amount: int, advice: Any = lambda: None) -> None:
+        site.pay(amount)
+        on_commit(told, f"paid {amount}")
+        advice()
+
+    def swallow() -> None:
+        with contextlib.suppress(IntegrityError):
+            site.add("alice")
 
     with atomic(client) as tx:
-        with (
-            transaction.atomic(using="orders_db"),
-            pytest.raises(LocalProtocolError, match="outside of the inner atomic"),
-        ):
-            tx.call("warehouse", {})
-        with tx.savepoint(), pytest.raises(Unavailable, match="'warehouse' is not connected"):
-            tx.call("warehouse", {}, timeout=0.1)
+        pay(1)
+        with pytest.raises(IntegrityError):
+            pay(2, advice=lambda: site.add("alice", "orders_db"))
+        pay(4, lambda: transaction.set_rollback(True, using="orders_db"))
+        pay(8, swallow)
+        with atomic(client, inner) as same, transaction.atomic():
+            pay(16)
+        assert same is tx
+        assert (site.balances(), told) == ((100, 100), [])
+    assert (site.balances(), told) == ((83, 117), ["paid 1", "paid 16"])
+
+
+@pytest.mark.parametrize("inner", [{**BRANCHES, "cache_db": "cache"}, {"default": "orders"}])
+def test_an_inner_block_over_other_databases_is_refused(client: Client, site: Site, inner: Any) -> None:
+    with atomic(client):
+        site.pay()
+        with pytest.raises(LocalProtocolError, match="give the outer block all aliases"):
+            atomic(client, inner).__enter__()
+    assert site.balances() == (90, 110)
+
+
+def test_asynchronous_blocks_nest_in_one_task_only(client: Client, site: Site) -> None:
+    """The savepoints of two tasks would overlap, and one would undo the other's work."""
+
+    @atomic(client)
+    async def add(name: str, then: Any = None) -> None:
+        await site.account.objects.acreate(name=name, amount=0)
+        if then is not None:
+            await then()
+
+    async def fail() -> None:
+        raise ZeroDivisionError
+
+    async def go() -> None:
+        is_inside, may_leave = asyncio.Event(), asyncio.Event()
+
+        async def stay() -> None:
+            is_inside.set()
+            await may_leave.wait()
+
+        async with atomic(client):
+            with pytest.raises(ZeroDivisionError):
+                await add("undone", fail)
+            first = asyncio.create_task(add("first", stay))
+            await is_inside.wait()
+            with pytest.raises(LocalProtocolError, match="another task"):
+                await add("second")
+            may_leave.set()
+            await first
+
+    asyncio.run(go())
+    assert site.names() == {"alice", "first"}
+
+
+def test_an_orm_cache_follows_commits_rollbacks_and_savepoints(tmp_path: Path) -> None:
+    """It runs in its own process, because django-cachalot changes Django's classes."""
+    pytest.importorskip("cachalot")
+    program = Path(__file__).with_name("django_cached.py")
+    done = subprocess.run([sys.executable, "-P", program], cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+
+
+def test_an_asynchronous_hook_is_awaited(client: Client, site: Site) -> None:
+    from asgiref.sync import sync_to_async
+    from django.db import transaction
+
+    loops = []
+
+    async def send(word: str = "") -> None:
+        await asyncio.sleep(0)
+        loops.append(asyncio.get_running_loop())
+
+    async def view() -> Any:
+        async with atomic(client):
+            await sync_to_async(transaction.on_commit)(send)
+        return asyncio.get_running_loop()
+
+    assert [asyncio.run(view())] == loops
+    with atomic(client):
+        transaction.on_commit(lambda: send("receipt"))
+    assert len(loops) == 2
+
+
+def test_functions_whose_code_would_not_run_are_refused(client: Client, site: Site) -> None:
+    from django.db import transaction
+
+    def lazily() -> Iterator[None]:
+        yield site.pay()
+
+    async def connect() -> Client:
+        return client
+
+    with pytest.raises(LocalProtocolError, match="lazily contains `yield`"):
+        atomic(client)(lazily)()
+    with pytest.raises(LocalProtocolError, match="lazily contains `yield`"), atomic(client):
+        transaction.on_commit(lazily)
+    with pytest.raises(LocalProtocolError, match="connect is asynchronous"):
+        atomic(connect).__enter__()
 
 
 def test_set_rollback_aborts(client: Client, site: Site) -> None:
@@ -325,8 +433,6 @@ def test_a_block_inside_an_atomic_block_is_refused(client: Client, site: Site) -
             atomic(client).__enter__()
     with atomic(client):
         site.pay()
-        with pytest.raises(LocalProtocolError, match="is already in a transaction of Django, "):
-            atomic(client).__enter__()
         with pytest.raises(RuntimeError, match="durable"):
             transaction.atomic(durable=True).__enter__()
     assert site.names("orders_db") == {"alice", "outer"}

@@ -326,6 +326,15 @@ def test_in_a_test_case_everything_is_rolled_back_and_no_node_is_asked(
                 roll_back()
             assert self.balance() == 100
 
+        def test_an_inner_block(self) -> None:
+            with atomic(self.nobody) as tx:
+                with atomic(self.nobody) as same:
+                    site.pay()
+                with atomic(self.nobody):
+                    site.pay()
+                    transaction.set_rollback(True, using="orders_db")
+            assert (same, self.balance()) == (tx, 90)
+
         def test_a_request(self) -> None:
             assert self.client.get("/pay").content == b"paid"
             assert self.balance() == 90

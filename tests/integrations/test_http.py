@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord import AbortCause, Aborted, Declined, InDoubt, Overloaded, TxId, Unavailable
+from raftcoord.errors import ParticipantUnavailable
 from raftcoord.integrations.http import NOT_COMMITTED, STATUSES, answer
 from raftcoord.participants.typed import VoteNo
 
@@ -41,6 +42,18 @@ def test_a_refusal_is_409_and_everything_else_can_be_repeated(cause: AbortCause)
     assert body["cause"] == cause
     final = cause in ("voted-no", "refused")
     assert (status, headers) == ((409, {}) if final else (503, {"Retry-After": "1"}))
+
+
+def test_an_exception_in_a_participant_can_be_retried_and_the_body_has_the_fields() -> None:
+    failed, away = AbortCause.PARTICIPANT_FAILED, AbortCause.NOT_CONNECTED
+    for error, cause in (
+        (Declined("seats", "sold out", TXID, failed, "E.1"), failed),
+        (Aborted(TXID, "sold out", "seats", failed, "E.1"), failed),
+        (ParticipantUnavailable("sold out", TXID, "seats", away, "E.1"), away),
+    ):
+        body, status, headers = answer(error)
+        assert (status, headers) == (503, {"Retry-After": "1"})
+        assert body == {"error": body["error"], "cause": cause, "branch": "seats", "code": "E.1"}
 
 
 def test_the_code_of_a_participant_reaches_the_customer() -> None:

@@ -1,0 +1,226 @@
+"""One Django connection during a block of django.py.
+
+The block enters and leaves one of Django's own Atomic objects for each alias, because ORM caches wrap their methods to detect
+transactions. Only the statements that begin and end the transaction are left out: ``client.transaction()`` sends them on the
+driver's connection.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from asgiref.sync import async_to_sync
+from django.db import transaction
+from django.db.transaction import TransactionManagementError
+
+from raftcoord.client.transaction import Transaction
+from raftcoord.databases import drivers, registry
+from raftcoord.databases.failures import cannot_connect, unavailable
+from raftcoord.errors import LocalProtocolError
+from raftcoord.integrations.common import CallLog
+from raftcoord.types import checked_branch
+from raftcoord.user_code import await_result, call_blocking
+
+_REPLACED: Final = ("close", "savepoint", "savepoint_commit", "savepoint_rollback")
+"""The methods of Django's connection that are replaced during a block."""
+
+
+class BlockConnection:
+    """One alias in the block.
+
+    ``wrapper``: Django's connection object. ``raw``: the driver's connection below it, once enlisted.
+    """
+
+    def __init__(self, wrapper: Any, branch: str) -> None:
+        self.wrapper = wrapper
+        self.branch = checked_branch(branch)
+        self.raw: Any = None
+        self.is_free = False
+        self._hooks: list[Any] = []
+        self._atomic: Any = None
+        self._savepoints: list[tuple[str, int]] = []
+        """Django's open savepoints, oldest first: the id, and the position in the CallLog."""
+
+    def check_fit(self) -> None:
+        """Raise LocalProtocolError if the block cannot start on this connection."""
+        what = f"alias {self.wrapper.alias!r} (branch {self.branch!r})"
+        vendors = [database.django for database in registry.DATABASES if database.django]
+        if self.wrapper.vendor not in vendors:
+            raise LocalProtocolError(
+                f"{what}: Django's backend {self.wrapper.vendor} is not supported here; {', '.join(vendors)} are"
+            )
+        if getattr(getattr(self.wrapper, "pool", None), "close_returns", False):
+            raise LocalProtocolError(
+                f"{what}: its pool has close_returns, so a connection in doubt cannot be closed; set it to False in OPTIONS. "
+                "Nothing was changed"
+            )
+        if self.wrapper.in_atomic_block:
+            raise LocalProtocolError(
+                f"{what} is already in a transaction of Django, which cannot become part of this one. If it is "
+                "ATOMIC_REQUESTS, mark the view with @transaction.non_atomic_requests; if it is an atomic() block, leave it "
+                "first; if it is a TestCase, list all aliases in its databases. Nothing was changed"
+            )
+        self._connect()
+        if not self.wrapper.get_autocommit():
+            raise LocalProtocolError(
+                f"{what} is not in autocommit, as the program or its AUTOCOMMIT has set; this block switches it by itself. "
+                "Nothing was changed"
+            )
+
+    def _connect(self) -> None:
+        """Raise Unavailable if the database cannot be reached. The error is also an instance of Django's own."""
+        try:
+            self.wrapper.ensure_connection()
+        except Exception as error:
+            if cannot_connect(error):
+                raise unavailable(error) from error
+            raise
+
+    def take(self, tx: Transaction, calls: CallLog) -> None:
+        """Start the branch, and enter an outermost Atomic."""
+        wrapper = self.wrapper
+        wrapper.set_autocommit(False)
+        self.raw = wrapper.connection
+        given = tx.enlist(self.raw, self.branch)
+        if given is not self.raw:  # SQLite: a recorder of the program's changes
+            from raftcoord.integrations.django_sqlite import Recorded
+
+            wrapper.connection = Recorded(given)
+        wrapper.rollback_exc = None
+        atomic = transaction.atomic(using=wrapper.alias)
+        # The Atomic is entered last and sends nothing, so it cannot fail after a cache has noted the new transaction.
+        with _replaced(wrapper, get_autocommit=lambda: True, set_autocommit=_do_nothing):
+            atomic.__enter__()
+            self._atomic = atomic
+        wrapper.close = self._refuse_to_close
+        wrapper.savepoint = functools.partial(self._set_savepoint, wrapper.savepoint, calls)
+        wrapper.savepoint_commit = functools.partial(self._release_savepoint, wrapper.savepoint_commit)
+        wrapper.savepoint_rollback = functools.partial(self._roll_back_to, wrapper.savepoint_rollback, calls)
+
+    def _set_savepoint(self, original: Callable[[], str], calls: CallLog) -> str:
+        sid = original()
+        self._savepoints.append((sid, calls.position))
+        return sid
+
+    def _release_savepoint(self, original: Callable[[str], None], sid: str) -> None:
+        original(sid)
+        if (index := self._index_of(sid)) is not None:
+            del self._savepoints[index:]
+
+    def _roll_back_to(self, original: Callable[[str], None], calls: CallLog, sid: str) -> None:
+        try:
+            original(sid)
+            if (index := self._index_of(sid)) is not None:
+                calls.take_back(self._savepoints[index][1])
+                del self._savepoints[index + 1 :]
+        except BaseException:  # the rows may be undone while the calls are not
+            self.wrapper.needs_rollback = True
+            raise
+
+    def _index_of(self, sid: str) -> int | None:
+        """The newest savepoint with this id. Ids repeat after ``clean_savepoints``."""
+        return next((i for i in reversed(range(len(self._savepoints))) if self._savepoints[i][0] == sid), None)
+
+    def _refuse_to_close(self) -> None:
+        """A pool would give the connection, with its open branch, to another request."""
+        self.wrapper.needs_rollback = True
+        raise TransactionManagementError(
+            f"the connection of alias {self.wrapper.alias!r} is in a transaction of raftcoord, which ends with its block"
+        )
+
+    def why_not(self) -> str:
+        """The reason why the block cannot be committed, or ""."""
+        if self.wrapper.needs_rollback:
+            return (
+                "a statement failed and its error was swallowed, or set_rollback(True) was called; let the error leave the "
+                "block, or put the statement into an inner transaction.atomic(), which is a savepoint"
+            )
+        if self.wrapper.atomic_blocks != [self._atomic]:
+            return "an inner atomic() block is still open"
+        return ""
+
+    def is_closed(self) -> bool:
+        """Whether the connection is closed or lost.
+
+        It counts as closed before it is enlisted, because then it is released only after a failure.
+        """
+        return self.raw is None or drivers.session(self.raw, self.branch).is_closed()
+
+    def let_go(self) -> None:
+        """Set Django's state as at the end of an outermost block. It does not fail; if it is interrupted, it is called again."""
+        wrapper = self.wrapper
+        self._hooks = self._hooks or wrapper.run_on_commit
+        wrapper.run_on_commit = []
+        _restore(wrapper, *_REPLACED)
+        wrapper.in_atomic_block = False
+        wrapper.needs_rollback = False
+        wrapper.savepoint_ids = []
+        wrapper.atomic_blocks = []
+        if self.raw is not None:
+            wrapper.connection = self.raw
+        if self.is_closed():
+            self._drop()
+        else:
+            try:
+                wrapper.set_autocommit(True)
+            except Exception:
+                self._drop()
+        self.is_free = True
+
+    def leave_atomic(self, error: BaseException | None, *, run_hooks: bool) -> None:
+        """Leave the Atomic, after every connection of the block was released. ``error``: why the work is undone, or None."""
+        if self._atomic is None:
+            return
+        wrapper = self.wrapper
+
+        def after_end(autocommit: bool) -> None:
+            # Django runs the hooks at this point of Atomic.__exit__, and django-cacheops depends on that.
+            _restore(wrapper, "commit", "rollback", "set_autocommit")
+            if run_hooks:
+                wrapper.run_on_commit = [(sids, _to_its_end(hook), robust) for sids, hook, robust in self._hooks]
+                wrapper.run_and_clear_commit_hooks()
+
+        with _replaced(wrapper, commit=_do_nothing, rollback=_do_nothing, set_autocommit=after_end):
+            self._atomic.__exit__(None if error is None else type(error), error, None)
+
+    def _drop(self) -> None:
+        """Close the connection. Django opens a new one at the next use."""
+        with contextlib.suppress(Exception):
+            self.wrapper.close()
+
+
+def _to_its_end(hook: Callable[[], object]) -> Callable[[], object]:
+    """``hook``, with an awaitable result awaited. In an asynchronous view, that happens in the view's event loop."""
+
+    @functools.wraps(hook)
+    def awaiting() -> object:
+        result = hook()
+        return async_to_sync(await_result)(lambda: result) if inspect.isawaitable(result) else result
+
+    @functools.wraps(hook)
+    def run() -> object:
+        return call_blocking(awaiting, advice="await its result")
+
+    return run
+
+
+@contextlib.contextmanager
+def _replaced(wrapper: Any, **methods: Callable[..., object]) -> Iterator[None]:
+    try:
+        vars(wrapper).update(methods)
+        yield
+    finally:
+        _restore(wrapper, *methods)
+
+
+def _restore(wrapper: Any, *methods: str) -> None:
+    for name in methods:
+        vars(wrapper).pop(name, None)
+
+
+def _do_nothing(*_: object, **__: object) -> None:
+    """Replaces a method whose statement the transaction sends instead."""

@@ -1,0 +1,330 @@
+"""Calls of participants in each framework: savepoints take them back, and an abort is recorded with its reason."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+import time
+import types
+from collections.abc import Callable, Iterator
+from typing import Any, ClassVar
+
+import pytest
+import transaction as zope_transaction
+from sqlalchemy import create_engine, text
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from support.until import until
+
+import raftcoord.testing
+from raftcoord import AbortCause, AsyncClient, Client, Declined, LocalProtocolError
+from raftcoord.integrations import zope
+from raftcoord.integrations.sqlalchemy import AsyncSession, Session, attach
+from raftcoord.participants.database import DatabaseParticipant
+from raftcoord.participants.typed import VoteNo
+from raftcoord.testing.one_node import OneNodeCluster
+
+from .site import Site
+from .test_django import BRANCHES
+
+pytest.importorskip("django")
+TIMEOUT_S = 120
+"""Much longer than a test waits, so that no reservation ends by its timeout."""
+
+
+class Seats(DatabaseParticipant):
+    """``states``: the state of each seat, for all participants of this class."""
+
+    states: ClassVar[dict[str, str]] = {}
+
+    def reserve(self, connection: Any, seat: str) -> None:
+        if seat == "broken":
+            raise KeyError(seat)
+        if seat == "taken" or self.states.get(seat) == "held":
+            raise VoteNo("try again later", "sold-out")
+        self.states[seat] = "held"
+
+    def confirm(self, connection: Any, seat: str) -> None:
+        self._set_state(seat, "sold")
+
+    def cancel(self, connection: Any, seat: str) -> None:
+        self._set_state(seat, "free")
+
+    def _set_state(self, seat: str, state: str) -> None:
+        time.sleep(0.2 if seat == "slow" else 0)
+        self.states[seat] = state
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OneNodeCluster]:
+    directory = tmp_path_factory.mktemp("seats")
+    with raftcoord.testing.cluster() as made:
+        for name in ("train", "bus", "ferry"):
+            made.serve(Seats(name, f"sqlite:///{directory}/{name}.db"), name)
+        yield made
+
+
+@pytest.fixture
+def client(cluster: OneNodeCluster) -> Client:
+    Seats.states.clear()
+    return cluster.client()
+
+
+@pytest.fixture
+def engine(site: Site) -> Iterator[Any]:
+    made = attach(create_engine(site.ledger.url.replace(":", "+psycopg:", 1)), "ledger")
+    yield made
+    made.dispose()
+
+
+def atomic(client: Any, **options: Any) -> Any:
+    from raftcoord.integrations import django
+
+    return django.atomic(client, BRANCHES, timeout=TIMEOUT_S, **options)
+
+
+def expect(**states: str) -> None:
+    until(lambda: Seats.states == states, f"the seats are {states}", 10)
+
+
+@contextlib.contextmanager
+def undone(savepoint: Any) -> Iterator[None]:
+    with contextlib.suppress(ZeroDivisionError), savepoint:
+        yield
+        raise ZeroDivisionError
+
+
+# -- savepoints
+
+
+@pytest.mark.parametrize("kind", ["by hand", "of Django", "without its own savepoint", "of raftcoord", "tx.savepoint"])
+def test_every_savepoint_in_django_takes_its_calls_back(client: Client, site: Site, kind: str) -> None:
+    from django.db import transaction
+
+    with atomic(client) as tx, contextlib.ExitStack() as stack:
+        with transaction.atomic():
+            tx.call("bus", "before")
+        if kind == "by hand":
+            stack.callback(transaction.savepoint_rollback, transaction.savepoint())
+        elif kind == "without its own savepoint":
+            stack.enter_context(transaction.atomic())
+            stack.enter_context(undone(transaction.atomic(savepoint=False)))
+        else:
+            blocks = {"of Django": transaction.atomic(), "of raftcoord": atomic(client), "tx.savepoint": tx.savepoint()}
+            stack.enter_context(undone(blocks[kind]))
+        site.add("undone")
+        tx.call("train", "inside")
+        stack.close()
+        expect(before="held", inside="free")
+        tx.call("ferry", "after")
+    expect(before="sold", inside="free", after="sold")
+    assert site.names() == {"alice"}
+
+
+def test_savepoints_of_two_aliases_may_end_in_any_order(client: Client, site: Site) -> None:
+    from django.db import transaction
+
+    with atomic(client) as tx:
+        first = transaction.savepoint()
+        tx.call("bus", "first")
+        second = transaction.savepoint("orders_db")
+        transaction.savepoint_rollback(first)
+        tx.call("train", "second")
+        transaction.savepoint_rollback(second, "orders_db")
+    expect(first="free", second="free")
+
+
+@pytest.mark.parametrize("kind", ["exception", "rollback", "close", "outer savepoint", "connection"])
+def test_every_savepoint_in_sqlalchemy_takes_its_calls_back(client: Client, site: Site, engine: Any, kind: str) -> None:
+    with Session(engine, client=client, timeout=TIMEOUT_S) as session:
+        savepoint = (session.connection() if kind == "connection" else session).begin_nested()
+        with session.begin_nested() if kind == "outer savepoint" else contextlib.nullcontext():
+            session.call("train", "inside")  # before SQLAlchemy sends SAVEPOINT
+            session.execute(text("INSERT INTO accounts VALUES ('undone', 0)"))
+        if kind == "exception":
+            with undone(savepoint):
+                pass
+        else:
+            (savepoint.close if kind == "close" else savepoint.rollback)()
+        expect(inside="free")
+        with session.begin_nested():
+            session.call("bus", "released")
+        with undone(session.begin_nested()):
+            session.execute(text("SELECT 1"))
+        session.commit()
+    expect(inside="free", released="sold")
+    assert site.names() == {"alice"}
+
+
+async def test_an_async_session_takes_calls_back_and_waits(cluster: OneNodeCluster, client: Client, site: Site) -> None:
+    engine = attach(create_async_engine(site.ledger.url.replace(":", "+asyncpg:", 1)), "ledger")
+    async with AsyncClient.from_config(cluster.config) as own:
+        sessions = async_sessionmaker(engine, class_=AsyncSession, client=own, timeout=TIMEOUT_S, wait="completed")
+        async with sessions.begin() as session:
+            with contextlib.suppress(ZeroDivisionError):
+                async with session.begin_nested():
+                    await session.call("train", "inside")
+                    await session.execute(text("INSERT INTO accounts VALUES ('undone', 0)"))
+                    raise ZeroDivisionError
+            await asyncio.to_thread(expect, inside="free")
+            async with session.begin_nested():
+                await session.call("bus", "slow")
+        assert Seats.states == {"inside": "free", "slow": "sold"}
+    await engine.dispose()
+    assert site.names() == {"alice"}
+
+
+@pytest.mark.parametrize("has_joined", [False, True])
+def test_a_savepoint_in_zope_takes_its_calls_back(client: Client, has_joined: bool) -> None:
+    with (manager := zope_transaction.TransactionManager()):
+        if has_joined:
+            zope.join(client, manager, timeout=TIMEOUT_S)
+        savepoint = manager.savepoint()
+        zope.join(client, manager, timeout=TIMEOUT_S).call("train", "inside")
+        savepoint.rollback()
+        expect(inside="free")
+        zope.join(client, manager).call("bus", "after")
+    expect(inside="free", after="sold")
+
+
+# -- waiting, and reasons
+
+
+@pytest.fixture(params=["django", "sqlalchemy", "zope"])
+def block(request: pytest.FixtureRequest, client: Client, site: Site, engine: Any) -> Callable[..., Any]:
+    """Makes a block of one framework, which returns an object with ``call`` and ``txid``."""
+
+    @contextlib.contextmanager
+    def enter(**options: Any) -> Iterator[Any]:
+        if request.param == "django":
+            with atomic(client, **options) as tx:
+                yield tx
+        elif request.param == "sqlalchemy":
+            with Session(engine, client=client, timeout=TIMEOUT_S, **options) as session, session.begin():
+                session.execute(text("SELECT 1"))
+                yield session
+        else:
+            with (manager := zope_transaction.TransactionManager()):
+                zope.join(client, manager, timeout=TIMEOUT_S)
+                yield zope.join(client, manager, **options)
+
+    return enter
+
+
+def test_a_block_can_wait_until_the_participants_have_confirmed(block: Callable[..., Any]) -> None:
+    with block(wait="completed") as tx:
+        tx.call("train", "slow")
+    assert Seats.states == {"slow": "sold"}
+    with pytest.raises(LocalProtocolError, match="complete"):
+        block(wait="complete").__enter__()
+
+
+def test_an_abort_is_recorded_with_its_reason(client: Client, block: Callable[..., Any]) -> None:
+    def recorded(fail: Callable[[Any], object]) -> Any:
+        with contextlib.suppress(Declined, KeyError), block(wait="completed") as tx:
+            tx.call("bus", "A1")
+            txid = tx.txid
+            fail(tx)
+        return client.resolve(txid)
+
+    declined = recorded(lambda tx: tx.call("train", "taken"))
+    assert (declined.cause, declined.branch, declined.code) == (AbortCause.VOTED_NO, "train", "sold-out")
+    assert recorded(lambda tx: {}["card 4111"]).reason == "rolled back by the application: KeyError"
+
+
+def test_a_conflict_that_django_wraps_keeps_its_cause(client: Client, site: Site) -> None:
+    from django.db import DatabaseError, connection
+
+    with contextlib.suppress(DatabaseError), atomic(client) as tx:
+        txid = tx.txid
+        connection.cursor().execute("DO $$ BEGIN RAISE deadlock_detected; END $$")
+    assert client.status(txid).cause is AbortCause.DEADLOCK
+
+
+def test_an_earlier_exception_is_not_the_reason_for_a_rollback(client: Client) -> None:
+    try:
+        raise KeyError
+    except KeyError:
+        with Session(client=client) as session:
+            session.call("train", "A1")
+        joined = zope.join(client, manager := zope_transaction.TransactionManager())
+        joined.call("bus", "B1")
+        manager.abort()
+    assert {client.status(each.txid).reason for each in (session, joined)} == {"rolled back by the application"}
+    expect(A1="free", B1="free")
+
+
+@pytest.mark.parametrize("end", ["begin", "close", "rollback"])
+async def test_an_async_session_records_the_reason(cluster: OneNodeCluster, client: Client, end: str) -> None:
+    async with AsyncClient.from_config(cluster.config) as own:
+        session = AsyncSession(client=own)
+        try:
+            async with {"begin": session.begin, "close": lambda: session, "rollback": contextlib.nullcontext}[end]():
+                await session.call("train", "taken")
+        except Declined:
+            await session.rollback()
+        assert (session.outcome.cause, session.outcome.code) == (AbortCause.VOTED_NO, "sold-out")
+
+
+@pytest.mark.parametrize(
+    ("seat", "status", "cause"),
+    [("slow", 200, None), ("taken", 409, "voted-no"), ("broken", 503, "participant-failed")],
+)
+def test_a_view_under_the_middleware_can_call(
+    client: Client, site: Site, monkeypatch: pytest.MonkeyPatch, seat: str, status: int, cause: str | None
+) -> None:
+    from django.http import JsonResponse
+    from django.test import Client as Browser
+    from django.test import override_settings
+    from django.urls import path
+
+    from raftcoord.integrations.django_requests import AtomicRequests
+
+    def buy(request: Any) -> Any:
+        with atomic(client) as tx:
+            site.pay()
+        assert tx is request.raftcoord_transaction
+        tx.call("train", seat)
+        return JsonResponse({})
+
+    module: Any = types.ModuleType("calling_views")
+    module.urlpatterns, module.requests = [path("buy", buy)], AtomicRequests(client, BRANCHES, wait="completed")
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    with override_settings(ROOT_URLCONF="calling_views", MIDDLEWARE=["calling_views.requests"]):
+        response = Browser().get("/buy")
+    assert (response.status_code, response.json().get("cause")) == (status, cause)
+    assert response.wsgi_request.raftcoord_transaction.outcome.cause == cause
+    assert (site.balances(), Seats.states) == (((100, 100), {}) if cause else ((90, 110), {"slow": "sold"}))
+
+
+# -- retries, and clients of the wrong kind
+
+
+@pytest.mark.parametrize(("seat", "count"), [("taken", 1), ("broken", 3)])
+def test_zope_retries_by_the_cause_and_never_meets_its_earlier_attempt(client: Client, seat: str, count: int) -> None:
+    manager, attempts = zope_transaction.TransactionManager(), []
+
+    def buy() -> None:
+        joined = zope.join(client, manager, timeout=TIMEOUT_S)
+        joined.call("bus", "slow")
+        attempts.append(joined.txid)
+        joined.call("train", seat)
+
+    with pytest.raises(Declined, match="'train'"):
+        manager.run(buy, 3)
+    assert len(attempts) == count
+    expect(slow="free")
+
+
+async def test_a_client_or_engine_of_the_wrong_kind_is_refused(cluster: OneNodeCluster, client: Client) -> None:
+    async with AsyncClient.from_config(cluster.config) as own:
+        for use in (atomic, zope.join):
+            with pytest.raises(LocalProtocolError, match=r"needs a raftcoord\.Client.* got an AsyncClient"):
+                use(own)
+        with Session(client=own) as session, pytest.raises(LocalProtocolError, match="use raftcoord's AsyncSession"):
+            session.call("train", "A1")
+    with pytest.raises(LocalProtocolError, match="pass an AsyncClient"):
+        await AsyncSession(client=client).call("train", "A1")
+    with pytest.raises(LocalProtocolError, match=r"use raftcoord\.integrations\.sqlalchemy\.AsyncSession"):
+        Session(create_async_engine("postgresql+asyncpg://"), client=client)
+    assert Seats.states == {}
