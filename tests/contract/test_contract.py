@@ -197,8 +197,6 @@ CASES = [
 @pytest.mark.parametrize("block", BLOCKS)
 @pytest.mark.parametrize(("program", "seller"), CASES)
 def test_a_participant_keeps_its_promises_in_a_block(world: World, program: Program, seller: str, block: str) -> None:
-    if program is not commit and block not in ("plain", "asyncio"):
-        pytest.skip("NOT TESTED: wait, savepoints around calls and abort causes in the integrations")
     sale = Sale(world, block, seller)
     sale.block.run(program(sale))
 
