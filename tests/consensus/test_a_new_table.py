@@ -32,7 +32,6 @@ from raftcoord.core.tables.version import NEWEST, Raise
 
 place, source = Path(sys.argv[1]), Path(sys.argv[2])
 assert Path(raftcoord.__file__).is_relative_to(source), raftcoord.__file__
-assert NEWEST == 5
 model = LedgerModel()
 
 

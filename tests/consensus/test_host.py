@@ -922,7 +922,7 @@ def test_a_clock_that_shows_no_date_ends_that_connection(
         ("peer", {"boot": "its own"}, "answers itself; check the peer addresses in cluster.yaml"),
         ("peer", {"cluster_name": "other"}, "belongs to another cluster"),
         ("peer", {"nodes": 5}, "did not send its identity and the members"),
-        ("peer", {"release": ["0.9", 6, 7, 0]}, "runs release 0.9, which is too new: it needs cluster version 6"),
+        ("peer", {"release": ["0.9", 60, 70, 0]}, "runs release 0.9, which is too new: it needs cluster version 60"),
         ("peer", {"release": ["0.0", 1, 2, 0]}, "runs release 0.0, which is too old: it can read cluster version 2"),
         ("peer", {"release": "0.1"}, "does not report which release it runs"),
     ],
