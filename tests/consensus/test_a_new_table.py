@@ -81,7 +81,7 @@ async def main():
             assert model.difference(cluster.nodes[name].ledger, ()) is None, name
         await async_until(lambda: cluster.dbs[behind].load().tables["notes"].rows, "it to be stored there")
         await cluster.stop()
-        assert formats() == {5}
+        assert formats() == {NEWEST}
         await cluster.start()
         await cluster.agreed()
         ledgers = [cluster.nodes[name].ledger for name in cluster.names]
