@@ -59,6 +59,12 @@ class _RolledBackError(Exception):
     """Makes Django's Atomic and a savepoint roll back if there is no other exception."""
 
 
+_CUT_OFF = (
+    "the block around this `async with atomic(...)` block has ended, so this one was rolled back; await its task inside the "
+    "outer block"
+)
+
+
 class atomic:
     """A block, or a decorator for views, that commits the databases of several aliases in one transaction.
 
@@ -98,6 +104,8 @@ class atomic:
         """The open blocks of the transaction, outermost first. They share this list."""
         self._savepoint: AbstractContextManager[None] | None = None
         """The savepoint of an inner block."""
+        self._is_cut_off = False
+        """An inner block of another task that was rolled back because the block around it ended."""
 
     def _again(self) -> atomic:
         return atomic(self._client, self._branches, timeout=self._timeout, wait=self._wait)
@@ -146,8 +154,17 @@ class atomic:
         await in_thread(self.__exit__, kind, error)
 
     def _execute(self, execute: Callable[..., _T], *statement: Any) -> _T:
-        """Execute a statement on a connection of the block, and warn if another task has sent it."""
-        if self not in _of_task.get():
+        """Execute a statement on a connection of the block, unless that would split the work of a block."""
+        if self in _of_task.get():
+            if self._is_cut_off:
+                raise LocalProtocolError(_CUT_OFF)
+        elif self._savepoint is not None:
+            if not self._is_cut_off:
+                raise LocalProtocolError(
+                    "another task is in an inner `async with atomic(...)` block, and its rollback would undo this query: Django "
+                    "has one connection for both tasks. Await that task first. The query was not sent"
+                )
+        else:
             warnings.warn(
                 "a query of another task became part of an `async with atomic(...)` block, and would be rolled back with it: "
                 "Django has one connection for both. Await that task before or after the block, or start it inside",
@@ -210,6 +227,11 @@ class atomic:
                 "blocks one at a time. Nothing was changed"
             )
         if isinstance(tx, Transaction):
+            if len(self._branches) > 1 and any(any(connections[alias].savepoint_ids) for alias in self._branches):
+                raise LocalProtocolError(
+                    "this block over several databases is inside transaction.atomic, whose rollback would undo only one of "
+                    "them; use raftcoord's atomic or tx.savepoint() there. Nothing was changed"
+                )
             ours, theirs = self._chosen_client(), outermost._chosen_client()
             if ours is not theirs and ours.cluster_id() != theirs.cluster_id():
                 raise LocalProtocolError(
@@ -252,6 +274,11 @@ class atomic:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None = None, *_: object) -> None:
         tx = self._transaction
         assert tx is not None
+        if self._is_cut_off:
+            if kind is None:
+                raise LocalProtocolError(_CUT_OFF)
+            return
+        self._cut_off_inner_blocks()
         if self._savepoint is not None:
             self._leave_savepoint(self._savepoint, kind)
             return
@@ -270,6 +297,13 @@ class atomic:
         self._end(tx, kind, error)
         if lost is not None:
             raise lost from error
+
+    def _cut_off_inner_blocks(self) -> None:
+        """Roll back the blocks that other tasks still have open inside this one. Their work is unfinished."""
+        while (inner := self._open[-1]) is not self:
+            assert inner._savepoint is not None
+            inner._is_cut_off = True
+            inner._leave_savepoint(inner._savepoint, _RolledBackError)
 
     def _leave_savepoint(self, savepoint: AbstractContextManager[None], kind: type[BaseException] | None) -> None:
         """End an inner block. As in Django, ``set_rollback(True)`` undoes it without an exception."""

@@ -202,8 +202,8 @@ def test_an_inner_block_is_a_savepoint_of_the_same_transaction(client: Client, s
             pay(2, advice=lambda: site.add("alice", "orders_db"))
         pay(4, lambda: transaction.set_rollback(True, using="orders_db"))
         pay(8, swallow)
-        with atomic(client, inner) as same, transaction.atomic():
-            pay(16)
+        with atomic(client, inner) as same:
+            pay(16, transaction.atomic()(lambda: None))
         assert same is tx
         assert (site.balances(), told) == ((100, 100), [])
     assert (site.balances(), told) == ((83, 117), ["paid 1", "paid 16"])
@@ -249,6 +249,51 @@ def test_asynchronous_blocks_nest_in_one_task_only(client: Client, site: Site) -
 
     asyncio.run(go())
     assert site.names() == {"alice", "first"}
+
+
+def test_an_inner_block_is_refused_inside_a_savepoint_of_one_database(client: Client, site: Site) -> None:
+    from django.db import transaction
+
+    with atomic(client):
+        with pytest.raises(LocalProtocolError, match="only one of them"), transaction.atomic(), atomic(client):
+            site.pay()
+        with transaction.atomic(), atomic(client, {"default": "ledger"}):
+            site.add("kept", "default")
+    assert (site.balances(), site.names()) == ((100, 100), {"alice", "kept"})
+
+
+@pytest.mark.parametrize("outer_fails", [False, True])
+@pytest.mark.parametrize("writes_again", [False, True])
+def test_an_inner_block_of_another_task_is_never_split(
+    client: Client, site: Site, outer_fails: bool, writes_again: bool
+) -> None:
+    async def go() -> None:
+        is_inside, may_continue = asyncio.Event(), asyncio.Event()
+
+        @atomic(client)
+        async def slow() -> None:
+            await site.account.objects.acreate(name="first half", amount=0)
+            is_inside.set()
+            await may_continue.wait()
+            if writes_again:
+                await site.account.objects.acreate(name="second half", amount=0)
+
+        with contextlib.suppress(ZeroDivisionError):
+            async with atomic(client):
+                await site.account.objects.acreate(name="outer", amount=0)
+                task = asyncio.create_task(slow())
+                await is_inside.wait()
+                with pytest.raises(LocalProtocolError, match="would undo this query"):
+                    await site.account.objects.acreate(name="between", amount=0)
+                if outer_fails:
+                    raise ZeroDivisionError
+        await site.account.objects.acreate(name="later", amount=0)
+        may_continue.set()
+        with pytest.raises(LocalProtocolError, match="has ended"):
+            await task
+
+    asyncio.run(go())
+    assert site.names() == {"alice", "later"} | (set() if outer_fails else {"outer"})
 
 
 def test_an_orm_cache_follows_commits_rollbacks_and_savepoints(tmp_path: Path) -> None:
