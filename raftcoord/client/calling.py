@@ -98,7 +98,8 @@ class Calls:
         name = checked_name(participant, "participant")
         if name in self.called:
             raise LocalProtocolError(
-                f"participant {name!r} was already called in this transaction; put all its work into one payload"
+                f"participant {name!r} was already called in this transaction; put all its work into one payload, or "
+                "begin a new transaction"
             )
         if left <= 0:
             raise Aborted(self._txid, "its timeout had passed before the call", name, AbortCause.TIMEOUT)

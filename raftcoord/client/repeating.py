@@ -341,7 +341,11 @@ def transactional(
     def decorate(work: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(work)
         def begin(client: Any, /, *args: Any, **kwargs: Any) -> Any:
-            return client.run(lambda tx: work(tx, *args, **kwargs), attempts=attempts, timeout=timeout, wait=wait)
+            def attempt(tx: Any) -> Any:
+                return work(tx, *args, **kwargs)
+
+            attempt.__qualname__ = name_of(work)  # for error messages
+            return client.run(attempt, attempts=attempts, timeout=timeout, wait=wait)
 
         return begin
 

@@ -22,7 +22,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from raftcoord import private, strict_yaml
 from raftcoord.config import Config
-from raftcoord.databases import registry
+from raftcoord.databases import drivers, registry
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.urls import ServerPlace
 from raftcoord.errors import ConfigError, LocalProtocolError
@@ -138,6 +138,8 @@ def _written(directory: Path, resources: Mapping[str, str]) -> Config:
     config = Config.load(path)
     known = {str(each.name): each for each in config.resources}
     urls = {name: _absolute(name, url) for name, url in resources.items()}
+    for name, url in urls.items():
+        _check_options(ResourceConfig(Branch(name), strict_yaml.escape(url), directory=directory))
     changed = {name: strict_yaml.escape(url) for name, url in urls.items() if not _leads_to(known.get(name), url)}
     for name in sorted(changed.keys() & known.keys()):
         _check_same_database(known[name], ResourceConfig(Branch(name), changed[name]), path)
@@ -150,6 +152,16 @@ def _written(directory: Path, resources: Mapping[str, str]) -> Config:
         private.replace_file(path, text)  # it may contain passwords
         config = Config.load(path)
     return config
+
+
+def _check_options(resource: ResourceConfig) -> None:
+    """Report the options of the URL to the program. The resolver would only log them, and could not finish its branches."""
+    url = resource.url()
+    if any(driver.installed and not driver.asynchronous for driver in resource.database().drivers):
+        try:
+            drivers.Connector(url)
+        except ConfigError as error:
+            raise ConfigError(f"resource {resource.name!r}: {error}") from None
 
 
 def _leads_to(known: ResourceConfig | None, url: str) -> bool:

@@ -307,3 +307,15 @@ def test_a_function_that_has_not_begun_is_not_taken_for_done(work: Callable[[Any
         pytest.raises(LocalProtocolError, match=what_to_do),
     ):
         client.run(work)
+
+
+def test_an_error_about_a_decorated_function_has_its_name() -> None:
+    @transactional
+    async def buy(tx: Any) -> None:
+        pass
+
+    with (
+        Client.from_addresses(["127.0.0.1:1"]) as client,
+        pytest.raises(LocalProtocolError, match=r"\.buy is asynchronous"),
+    ):
+        buy(client)
