@@ -373,6 +373,7 @@ def test_a_batch_has_one_commit_and_its_requests_do_not_affect_each_other(
         return execute(self, statement)
 
     monkeypatch.setattr(SqliteSession, "execute", noted)
+    monkeypatch.setattr("raftcoord.participants.database._GROUP_S", 60.0)  # a busy machine would end the batch early
     good = prepares("x", "constraint", "y", "bug", "z")
     kinds = [reply.kind for _, reply in till.run([*good, Commit(TxId.new())]) if isinstance(reply, Vote)]
     assert kinds == [VoteKind.YES, VoteKind.NO, VoteKind.YES, VoteKind.NO, VoteKind.YES]

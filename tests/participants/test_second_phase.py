@@ -362,7 +362,10 @@ def test_instances_and_asynchronous_methods_work_through_a_node(tmp_path: Path) 
 
 @every_base
 @pytest.mark.parametrize("failure", ["cancelled task", "undecodable file name"])
-def test_an_unusual_exception_fails_only_its_own_call(base: Any, failure: str, tmp_path: Path) -> None:
+def test_an_unusual_exception_fails_only_its_own_call(
+    base: Any, failure: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("CRITICAL", "raftcoord")  # pytest-xdist cannot send a captured log that contains a surrogate
     name, undone = b"caf\xe9.csv".decode(errors="surrogateescape"), list[str]()
 
     async def fail() -> None:
