@@ -96,7 +96,7 @@ def wheel(sources: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_the_changelog_describes_this_version() -> None:
-    newest = re.search(r"^## (\S+)$", (ROOT / "docs" / "CHANGELOG.md").read_text(), re.MULTILINE)
+    newest = re.search(r"^## (\d\S*)$", (ROOT / "docs" / "CHANGELOG.md").read_text(), re.MULTILINE)
     assert newest is not None
     assert newest[1] == project()["project"]["version"]
 

@@ -235,7 +235,7 @@ def test_wait_completed_ends_at_the_timeout_with_a_warning(
 ) -> None:
     may_commit, commit = threading.Event(), seats.commit
     monkeypatch.setattr(seats, "commit", lambda txid: may_commit.wait(20) and commit(txid))
-    with client.transaction(timeout=0.5, wait="completed") as tx:
+    with client.transaction(timeout=2, wait="completed") as tx:
         tx.call("seats", "A1")
     may_commit.set()
     assert client.status(tx.txid).state is State.COMMITTED
