@@ -47,9 +47,8 @@ async def admit(nodes: Nodes, txid: TxId, timeout: float) -> str:
         if any(link.closed for link in nodes.links):
             raise Unavailable("this client was closed before the transaction had begun; make a new one")
         if nodes.runtime.time() + _PAUSE_S >= deadline:
-            raise _nobody(
-                earlier or refusals, nodes.cluster.advice()
-            )  # the last round may have had no time for an answer
+            # The last round may have had no time for an answer.
+            raise _nobody(earlier or refusals, nodes.cluster.advice())
         earlier = refusals
         await nodes.runtime.rest(_PAUSE_S)
 

@@ -1,4 +1,4 @@
-"""What the integrations share: savepoints for calls, the reason of an abort, and the check for a synchronous client."""
+"""Shared code of the integrations: savepoints for calls, the reason of an abort, and the check for a synchronous client."""
 
 from __future__ import annotations
 
