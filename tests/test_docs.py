@@ -17,7 +17,6 @@ from pathlib import Path
 
 import click
 import pytest
-from raftcoord_cli.main import main
 from support.command_page import command_page
 from support.pages import PAGES, README, ROOT, check_generated
 from support.until import until
@@ -28,6 +27,7 @@ from raftcoord.config import HOUR_MS, Config
 from raftcoord.drills.catalog import DRILLS
 from raftcoord.limits import NodeBounds
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from raftcoord_cli.main import main
 
 DOCS = [*PAGES, *sorted((ROOT / "docs" / "reference").glob("*.md")), *sorted((ROOT / "tests").glob("*.md"))]
 ALERTS = ROOT / "docs" / "monitoring" / "alerts.yml"

@@ -34,7 +34,7 @@ def packages_here() -> set[str]:
     found = set()
     for init in [*(ROOT / "raftcoord").rglob("__init__.py"), *(ROOT / "cli").rglob("__init__.py")]:
         parts = init.parent.relative_to(ROOT).parts
-        found.add(".".join(("raftcoord_cli", *parts[1:]) if parts[0] == "cli" else parts))
+        found.add(".".join(parts).removeprefix("cli."))
     return found
 
 
@@ -108,7 +108,7 @@ def test_every_package_is_listed() -> None:
 def test_every_file_beside_the_modules_is_listed() -> None:
     """Otherwise an installed raftcoord would lack them."""
     listed = project()["tool"]["setuptools"]["package-data"]
-    for directory, package in ((ROOT / "raftcoord", "raftcoord"), (ROOT / "cli", "raftcoord_cli")):
+    for directory, package in ((ROOT / "raftcoord", "raftcoord"), (ROOT / "cli" / "raftcoord_cli", "raftcoord_cli")):
         here = {path for path in directory.rglob("*") if path.is_file() and path.suffix not in (".py", ".pyc")}
         assert here == {path for pattern in listed[package] for path in directory.glob(pattern)}
 
@@ -117,7 +117,7 @@ def test_every_file_beside_the_modules_is_listed() -> None:
 def test_the_wheel_has_every_file(wheel: Path) -> None:
     names = set(zipfile.ZipFile(wheel).namelist())
     modules = {str(path.relative_to(ROOT)) for path in (ROOT / "raftcoord").rglob("*.py")}
-    modules |= {f"raftcoord_cli/{path.relative_to(ROOT / 'cli')}" for path in (ROOT / "cli").rglob("*.py")}
+    modules |= {str(path.relative_to(ROOT / "cli")) for path in (ROOT / "cli").rglob("*.py")}
     assert {name for name in names if name.endswith(".py")} == modules
     assert {"raftcoord/py.typed", "raftcoord_cli/py.typed"} <= names
     assert any(name.endswith("/licenses/LICENSE") for name in names)

@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from raftcoord_cli.main import main
 from support.ports import CLOSED_PORT
 from support.until import Stopwatch, until
 
@@ -24,6 +23,7 @@ from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.processes import local_process
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.local_process import LocalProcess, look_at
+from raftcoord_cli.main import main
 
 READY = "import signal; print('raftcoord node x ready: here', flush=True); signal.pause()"
 

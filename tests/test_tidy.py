@@ -12,6 +12,7 @@ from pathlib import Path
 
 import click
 import pytest
+
 from raftcoord_cli.main import main
 
 pytestmark = pytest.mark.slow("the first of these tests parses every source file")
@@ -372,7 +373,7 @@ def test_the_public_api_has_docstrings() -> None:
 @pytest.mark.parametrize("path", [path for path in sources() if path.name == "__init__.py"], ids=room_of)
 def test_exported_names_exist_and_are_sorted(path: Path) -> None:
     parts = path.relative_to(ROOT).parent.parts
-    module = importlib.import_module("raftcoord_cli" if parts == ("cli",) else ".".join(parts))
+    module = importlib.import_module(".".join(parts).removeprefix("cli."))
     names: list[str] = list(getattr(module, "__all__", []))
     assert names == sorted(set(names), key=lambda name: (not name.isupper(), not name[:1].isupper(), name))
     for name in names:

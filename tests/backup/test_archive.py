@@ -17,8 +17,6 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
-from raftcoord_cli import backup as cli_backup
-from raftcoord_cli.main import main
 
 from raftcoord import limits
 from raftcoord.backup import archive, founding, scratch, survivors
@@ -41,6 +39,8 @@ from raftcoord.storage import files
 from raftcoord.storage.directory import DirectoryLock
 from raftcoord.storage.node_db import Entry, NodeDb, Write
 from raftcoord.types import NodeName, State, TxId, Verdict
+from raftcoord_cli import backup as cli_backup
+from raftcoord_cli.main import main
 
 T = TxId.new()
 CLUSTER = "00112233aabbccdd"

@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from raftcoord_cli.main import main
 from support.until import until
 
 from raftcoord import Client
@@ -23,6 +22,7 @@ from raftcoord.errors import ConfigError, InDoubt, LocalProtocolError, NotYet
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.types import Outcome, State, TxId, Verdict, Vote
+from raftcoord_cli.main import main
 
 pytestmark = pytest.mark.cluster
 

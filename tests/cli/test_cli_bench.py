@@ -7,14 +7,14 @@ from dataclasses import replace
 
 import pytest
 from click.testing import CliRunner, Result
-from raftcoord_cli import bench
-from raftcoord_cli.main import main
 
 from raftcoord.bench import growth
 from raftcoord.bench.databases import Compared, Rate
 from raftcoord.bench.growth import Comeback, GrowthOptions, GrowthReport, GrowthStep
 from raftcoord.bench.measuring import BenchReport
 from raftcoord.drills.report import OnEvent
+from raftcoord_cli import bench
+from raftcoord_cli.main import main
 
 STEP = GrowthStep(50_000, 2.0, 25_000.0, {}, {"n1": 9_000_000, "n2": 8_000_000}, {}, {"n1": 180e6, "n2": 160e6})
 

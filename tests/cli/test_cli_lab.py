@@ -12,7 +12,6 @@ from xml.etree import ElementTree as Xml
 import pytest
 from click.testing import CliRunner, Result
 from lab.odd import ENDLESS
-from raftcoord_cli.main import main
 
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.lab import study
@@ -22,6 +21,7 @@ from raftcoord.lab.play import LETTERS_MAX, play
 from raftcoord.lab.scenario import END_S, alone, draw
 from raftcoord.lab.study import judge
 from raftcoord.sim.pool import SeedWorker
+from raftcoord_cli.main import main
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 

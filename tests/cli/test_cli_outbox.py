@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from raftcoord_cli.main import main
 from support.ports import CLOSED_PORT
 
 from raftcoord.config import Address
@@ -18,6 +17,7 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.outbox import put
 from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.types import Branch
+from raftcoord_cli.main import main
 
 
 @pytest.fixture(autouse=True)

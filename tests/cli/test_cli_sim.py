@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
-from raftcoord_cli.main import main
 
 from raftcoord.sim.faults import KINDS
+from raftcoord_cli.main import main
 
 ROOT = Path(__file__).parents[2]
 PLANTED = "overwriting_for_the_cli:plant"

@@ -11,8 +11,6 @@ from typing import Any
 import pytest
 from click.shell_completion import ShellComplete
 from click.testing import CliRunner, Result
-from raftcoord_cli.errors import exit_code
-from raftcoord_cli.main import main
 from support.shell import PROGRAM
 
 from raftcoord import errors
@@ -24,6 +22,8 @@ from raftcoord.drills.report import DrillReport
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.types import Outcome, TxId
+from raftcoord_cli.errors import exit_code
+from raftcoord_cli.main import main
 
 TXID = TxId.new()
 ONE_BRANCH = '{"branches": {"bank-a": []}}'

@@ -17,13 +17,13 @@ import click
 import pytest
 from click.shell_completion import ShellComplete
 from click.testing import CliRunner, Result
-from raftcoord_cli.main import main
-from raftcoord_cli.options import Commands, summary
 from support.shell import PROGRAM, Ended, process
 from support.until import until
 
 from raftcoord.processes.database_servers import children_of
 from raftcoord.processes.local_cluster import write_local_config
+from raftcoord_cli.main import main
+from raftcoord_cli.options import Commands, summary
 
 DESIGNED = {
     *("demo", "init", "up", "down", "status", "top", "submit", "doctor", "participant run", "resolver run"),

@@ -6,10 +6,10 @@ import json
 from pathlib import Path
 
 import pytest
-from raftcoord_cli.cluster_file import commented
 from support.shell import raftcoord
 
 from raftcoord.config import Address, Config
+from raftcoord_cli.cluster_file import commented
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -20,7 +20,7 @@ def _here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_file_of_the_repository_is_what_init_writes() -> None:
-    """Change the template in cli/cluster_file.py, and write cluster.yaml from it."""
+    """Change the template in cli/raftcoord_cli/cluster_file.py, and write cluster.yaml from it."""
     ports = [(Address("127.0.0.1", 7400 + n), Address("127.0.0.1", 7500 + n)) for n in (1, 2, 3)]
     assert (ROOT / "cluster.yaml").read_text(encoding="utf-8") == commented("demo", ports)
 

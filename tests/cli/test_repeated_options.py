@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from raftcoord_cli.main import main
 
 from raftcoord import Config
+from raftcoord_cli.main import main
 
 
 @pytest.mark.parametrize(

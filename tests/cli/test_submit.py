@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 from client.scripted_node import ScriptedNode, aborted
-from raftcoord_cli.main import main
 from test_submit_many import CONFIG, PAY
 from test_submit_many import node as node  # a fixture
 
 from raftcoord import InDoubt, State, TxId
 from raftcoord.abort_reasons import LOST_REASON
 from raftcoord.rpc import codes
+from raftcoord_cli.main import main
 
 
 def submit(directory: Path, node: ScriptedNode, *options: str) -> Result:

@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 from client.scripted_node import ScriptedNode, aborted, committed
-from raftcoord_cli.main import main
 from support.shell import PROGRAM
 
 from raftcoord import TxId
 from raftcoord.rpc.codes import OVERLOADED, RpcError
+from raftcoord_cli.main import main
 
 PAY = '{"branches": {"bank-a": "pay"}}'
 CONFIG = """cluster: demo

@@ -11,9 +11,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from raftcoord_cli import backup, bench, certs, doctor, drill, lab, lock, participant, reports, resource, txn
-from raftcoord_cli.tables import Column, PrintedTable
-from raftcoord_cli.view import View
 from rich.console import Console
 
 from raftcoord.api.answers import ActRow, ParticipantRow
@@ -22,6 +19,9 @@ from raftcoord.drills.series import SeriesRow
 from raftcoord.errors import Unavailable
 from raftcoord.lab.page import HEADS
 from raftcoord.types import State, TxId
+from raftcoord_cli import backup, bench, certs, doctor, drill, lab, lock, participant, reports, resource, txn
+from raftcoord_cli.tables import Column, PrintedTable
+from raftcoord_cli.view import View
 
 CLI = Path(txn.__file__).parent
 WIDTHS = range(40, 201)

@@ -8,12 +8,12 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from raftcoord_cli import view
-from raftcoord_cli.view import pace_between
 
 from raftcoord.api.times import BOUNDS_MS
 from raftcoord.errors import Unavailable
 from raftcoord.processes.local_cluster import write_local_config
+from raftcoord_cli import view
+from raftcoord_cli.view import pace_between
 
 
 def test_waiting_for_a_leader_names_nodes_that_ended_or_listen_elsewhere(

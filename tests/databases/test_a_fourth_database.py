@@ -13,7 +13,6 @@ from typing import Any, ClassVar
 
 import pytest
 from click.testing import CliRunner
-from raftcoord_cli.main import main
 from sqlalchemy import create_engine
 
 from raftcoord import Client, LocalProtocolError, TxId
@@ -32,6 +31,7 @@ from raftcoord.integrations.sqlalchemy import attach
 from raftcoord.resolver import listing
 from raftcoord.resolver.resource import Resource
 from raftcoord.types import Branch
+from raftcoord_cli.main import main
 
 # -- its folder ---------------------------------------------------------------------------------------------------
 

@@ -6,7 +6,6 @@ import json
 
 import pytest
 from click.testing import CliRunner
-from raftcoord_cli.main import main
 
 from raftcoord import ConfigError
 from raftcoord.drills.audit import AuditViolation
@@ -14,6 +13,7 @@ from raftcoord.drills.catalog import DRILLS, drill_named
 from raftcoord.drills.drill import Drill
 from raftcoord.drills.options import FLAGS, DrillOptions
 from raftcoord.drills.report import DrillReport, Event, OnEvent
+from raftcoord_cli.main import main
 
 
 def throwaway(options: DrillOptions, on_event: OnEvent) -> DrillReport:

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from raftcoord_cli.main import main
 
 from raftcoord import ConfigError, State, limits
 from raftcoord.drills import crash_matrix
@@ -21,6 +20,7 @@ from raftcoord.drills.options import PROGRAM, DrillOptions
 from raftcoord.drills.programs import Point
 from raftcoord.errors import RaftcoordError
 from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord_cli.main import main
 
 DRIVER_PAIR = DriverPair(DRIVERS["psycopg"], DRIVERS["pymysql"])
 PAID, NOT_PAID = (-CENTS, CENTS), (0, 0)

@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from raftcoord_cli.main import main
 
 from raftcoord import ConfigError, RaftcoordError, TxId
 from raftcoord.drills import transfers
@@ -31,6 +30,7 @@ from raftcoord.processes.database_servers import DatabaseServer
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.processes.local_process import LocalProcess
 from raftcoord.types import Branch, State
+from raftcoord_cli.main import main
 
 ORDERS = {n: Order(n, str(n), Branch("bank-aa"), str(n + 10), 100 * n, "") for n in (1, 2, 3)}
 

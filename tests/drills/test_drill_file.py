@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from raftcoord_cli.main import main
 
 from raftcoord.drills.drill import EXPECTATIONS, KINDS, parse
 from raftcoord.drills.faults.table import FAULTS
 from raftcoord.errors import ConfigError
+from raftcoord_cli.main import main
 
 DOCS = (Path(__file__).parents[2] / "docs" / "drills.md").read_text()
 (EXAMPLE,) = re.findall(r"^```yaml\n(name:.*?)^```$", DOCS, re.MULTILINE | re.DOTALL)

@@ -9,11 +9,11 @@ from xml.etree import ElementTree as Xml
 
 import pytest
 from click.testing import CliRunner
-from raftcoord_cli.main import main
 
 from drills.test_report_files import EVIL, SHOWN, TXID, report, run_of, text_of
 from raftcoord.drills.html_report import page
 from raftcoord.drills.series import LeftOut, SeriesReport
+from raftcoord_cli.main import main
 
 
 def cli(*arguments: object) -> tuple[int, str]:

@@ -10,8 +10,6 @@ from xml.etree import ElementTree as Xml
 
 import pytest
 from click.testing import CliRunner
-from raftcoord_cli.errors import BROKEN
-from raftcoord_cli.main import main
 
 from raftcoord.api.why import Moment, Why
 from raftcoord.drills import words
@@ -27,6 +25,8 @@ from raftcoord.drills.report_files import junit as document
 from raftcoord.drills.series import DrillRun, LeftOut, SeriesReport
 from raftcoord.errors import Unavailable
 from raftcoord.types import State, TxId
+from raftcoord_cli.errors import BROKEN
+from raftcoord_cli.main import main
 
 EVIL = "<script>alert('1')</script> & \"quoted\"\x00\x1b[31m"
 SHOWN = "<script>alert('1')</script> & \"quoted\"\N{REPLACEMENT CHARACTER}\N{REPLACEMENT CHARACTER}[31m"

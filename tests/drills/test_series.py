@@ -6,7 +6,6 @@ import json
 
 import pytest
 from click.testing import CliRunner
-from raftcoord_cli.main import main
 
 from raftcoord.drills import catalog
 from raftcoord.drills.audit import AuditViolation
@@ -16,6 +15,7 @@ from raftcoord.drills.options import DrillOptions
 from raftcoord.drills.report import DrillReport, OnEvent
 from raftcoord.drills.series import planned
 from raftcoord.errors import ConfigError, Unavailable
+from raftcoord_cli.main import main
 
 FIGURES = {"transactions": 9, "faults": 2, "commits_per_s": 187.4, "longest_pause_s": 0.314, "wall_s": 17.2}
 

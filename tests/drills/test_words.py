@@ -7,7 +7,6 @@ import shlex
 
 import pytest
 from click.testing import CliRunner
-from raftcoord_cli.main import main
 
 from raftcoord.drills import catalog, words
 from raftcoord.drills.audit import AuditViolation
@@ -18,6 +17,7 @@ from raftcoord.drills.options import FLAGS, DrillOptions
 from raftcoord.drills.report import DrillReport, FaultRecord, OnEvent
 from raftcoord.drills.words import shown
 from raftcoord.types import TxId
+from raftcoord_cli.main import main
 
 TXID = TxId.new()
 

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 from hypothesis import event, given
 from hypothesis import strategies as st
-from raftcoord_cli.submit import read_work
 from support.effort import examples
 
 from raftcoord.api.payloads import checked_payloads, checked_steps
@@ -22,6 +21,7 @@ from raftcoord.participants.operations import AMOUNT_MAX, AMOUNT_MIN, PayloadRef
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.rpc import frames
 from raftcoord.types import TxId, Vote, VoteKind
+from raftcoord_cli.submit import read_work
 
 from .shapes import NOW_MS, altered, damaged, ints, texts, values
 

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from raftcoord_cli.main import main
 from shop_service import EXAMPLES, ShopService, answer, liar
 from support.until import until
 
@@ -19,6 +18,7 @@ from raftcoord.participants.http.checks import OBLIGATIONS, check_all
 from raftcoord.participants.http.service import VARIABLE, Service
 from raftcoord.participants.http.under_check import ServiceUnderCheck
 from raftcoord.processes.ports import free_ports
+from raftcoord_cli.main import main
 
 SECRET = "a secret of the tests"
 TEA = '{"name": "tea", "amount": 1}'

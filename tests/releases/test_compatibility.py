@@ -21,12 +21,12 @@ from typing import Any
 import click
 import pytest
 from click.testing import CliRunner
-from raftcoord_cli.main import main
 from support.until import until
 
 from raftcoord import Client, State
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from raftcoord_cli.main import main
 
 RECORDED = Path(__file__).with_name("surface.json")
 MODULES = (

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 
 import click
+
 from raftcoord_cli.main import main
 
 HEAD = """# Commands

@@ -16,11 +16,11 @@ from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple
 
 from click.testing import CliRunner
-from raftcoord_cli.main import main
 
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord_cli.main import main
 from support.until import until
 
 PROGRAM: Final = (sys.executable, "-c", "from raftcoord_cli.main import main; main()")

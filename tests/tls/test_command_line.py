@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from raftcoord_cli.main import main
 from support.until import until
 
 from raftcoord import COMMIT, Client, RaftcoordError, TxId
@@ -20,6 +19,7 @@ from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.rpc import shared
 from raftcoord.tls import issued, listing
 from raftcoord.tls.keyring import Keyring
+from raftcoord_cli.main import main
 
 
 def run(*arguments: str, code: int = 0, given: str = "") -> Result:

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from .options import Commands, Number, Output, complete_resource, connect, when, with_cluster, with_who
-from .tables import Column, PrintedTable
+from raftcoord_cli.options import Commands, Number, Output, complete_resource, connect, when, with_cluster, with_who
+from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

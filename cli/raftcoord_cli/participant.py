@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from .errors import BROKEN
-from .options import (
+from raftcoord_cli.errors import BROKEN
+from raftcoord_cli.options import (
     FILE,
     Commands,
     Output,
@@ -25,7 +25,7 @@ from .options import (
     with_why,
     with_yes,
 )
-from .tables import Column, PrintedTable
+from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
     from raftcoord.api.answers import ParticipantRow

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from .options import Commands, Number, Output, complete_resource, counted, with_cluster
+from raftcoord_cli.options import Commands, Number, Output, complete_resource, counted, with_cluster
 
 if TYPE_CHECKING:
     from raftcoord.config import Config

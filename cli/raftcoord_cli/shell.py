@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import click
 
-from .options import Output, connect, with_output
+from raftcoord_cli.options import Output, connect, with_output
 
 _BANKS: Final = ("bank-a", "bank-b")
 _OPENED: Final = {"alice": 100, "bob": 100}
@@ -50,7 +50,7 @@ def shell(path: Path | None, output: Output) -> None:
     `rc` is the client, `await` works at the prompt, and Tab completes names. There are two banks to pay from and to. With -c,
     `rc` is a client of your own cluster, without the banks. Statements can also come from a pipe.
     """
-    from .prompt import converse
+    from raftcoord_cli.prompt import converse
 
     with _temporary_cluster() if path is None else _own_cluster(path) as names:
         banner = f"{_TEMPORARY if path is None else _OWN_CLUSTER}\n\n{_BOTH}\n"

@@ -7,10 +7,21 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from .errors import ABORTED, IN_DOUBT
-from .options import Commands, Number, Output, confirm, connect, counted, when, with_cluster, with_who, with_yes
-from .reports import safe, why_text
-from .tables import Column, PrintedTable
+from raftcoord_cli.errors import ABORTED, IN_DOUBT
+from raftcoord_cli.options import (
+    Commands,
+    Number,
+    Output,
+    confirm,
+    connect,
+    counted,
+    when,
+    with_cluster,
+    with_who,
+    with_yes,
+)
+from raftcoord_cli.reports import safe, why_text
+from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
     from raftcoord.api.answers import DamagePage, DamageRow

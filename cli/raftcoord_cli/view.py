@@ -13,8 +13,7 @@ from raftcoord.api.problems import ProblemKind, problems_of
 from raftcoord.api.times import quantile_ms, span_text
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
 from raftcoord.foreign import shown
-
-from .tables import Column, PrintedTable
+from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
     from rich.console import Group

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 import click
 
-from .errors import BROKEN, INTERRUPTED, exit_code
-from .options import Output, console, when
-from .tables import Column, PrintedTable, table_of
+from raftcoord_cli.errors import BROKEN, INTERRUPTED, exit_code
+from raftcoord_cli.options import Output, console, when
+from raftcoord_cli.tables import Column, PrintedTable, table_of
 
 if TYPE_CHECKING:
     from rich.progress import Progress

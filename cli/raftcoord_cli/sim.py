@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from .errors import BROKEN, INTERNAL, INTERRUPTED
-from .options import FILE, Commands, Number, Output, import_from_here, with_options, with_output
-from .reports import ProgressBar, verdict_text
+from raftcoord_cli.errors import BROKEN, INTERNAL, INTERRUPTED
+from raftcoord_cli.options import FILE, Commands, Number, Output, import_from_here, with_options, with_output
+from raftcoord_cli.reports import ProgressBar, verdict_text
 
 if TYPE_CHECKING:
     from rich.table import Table

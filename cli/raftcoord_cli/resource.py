@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from .errors import BROKEN, IN_DOUBT, UNAVAILABLE, USAGE
-from .options import (
+from raftcoord_cli.errors import BROKEN, IN_DOUBT, UNAVAILABLE, USAGE
+from raftcoord_cli.options import (
     Commands,
     Number,
     Output,
@@ -20,7 +20,7 @@ from .options import (
     with_output,
     with_yes,
 )
-from .tables import Column, PrintedTable
+from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
     from rich.console import Group

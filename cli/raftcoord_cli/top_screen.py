@@ -18,8 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftcoord.api.times import span_text
 from raftcoord.foreign import shown as safe
-
-from .options import Output, console, when
+from raftcoord_cli.options import Output, console, when
 
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderResult
@@ -29,8 +28,7 @@ if TYPE_CHECKING:
     from raftcoord.api.why import Why
     from raftcoord.client.asynchronous import AsyncClient
     from raftcoord.config import Config
-
-    from .view import NodeAnswers, View
+    from raftcoord_cli.view import NodeAnswers, View
 
 ORDERS: Final = ("newest first", "waiting, oldest first")
 _KEYS: Final = "s order   p pause   up/down choose   enter why   q quit"
@@ -213,8 +211,7 @@ async def show_live(config: Config, every: float, count: int | None) -> None:
     from rich.live import Live
 
     from raftcoord.client.asynchronous import AsyncClient
-
-    from .top_screen import Keyboard, TopScreen
+    from raftcoord_cli.top_screen import Keyboard, TopScreen
 
     shown, changed, pressed = TopScreen(), asyncio.Event(), asyncio.Event()
 
@@ -277,7 +274,7 @@ class _Views:
         self._looked_s = 0.0
 
     async def next(self) -> View:
-        from .view import look, pace_between
+        from raftcoord_cli.view import look, pace_between
 
         view, now_s = await look(self._client, self._config), asyncio.get_running_loop().time()
         pace = pace_between(self._answers, view.answers, now_s - self._looked_s)

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from .errors import BROKEN, INTERNAL, INTERRUPTED
-from .options import FILE, Commands, Output, import_from_here, with_output
-from .reports import ProgressBar
-from .sim import kinds_in, seed_in, seeds_in
-from .tables import Column, PrintedTable, table_of
+from raftcoord_cli.errors import BROKEN, INTERNAL, INTERRUPTED
+from raftcoord_cli.options import FILE, Commands, Output, import_from_here, with_output
+from raftcoord_cli.reports import ProgressBar
+from raftcoord_cli.sim import kinds_in, seed_in, seeds_in
+from raftcoord_cli.tables import Column, PrintedTable, table_of
 
 if TYPE_CHECKING:
     from raftcoord.lab.catalog import CommitProtocol

@@ -15,34 +15,34 @@ from typing import Any, Final, NoReturn
 
 import click
 
-from .errors import report, report_interrupt, report_usage, wants_json
-from .options import Commands, summary
+from raftcoord_cli.errors import report, report_interrupt, report_usage, wants_json
+from raftcoord_cli.options import Commands, summary
 
 _SECTIONS: Final = {
-    "Start": {"demo": ".drill", "shell": ".shell", "init": ".cluster", "up": ".cluster", "down": ".cluster"},
-    "Transactions": {"submit": ".submit", "txn": ".txn", "lock": ".lock"},
+    "Start": {"demo": "drill", "shell": "shell", "init": "cluster", "up": "cluster", "down": "cluster"},
+    "Transactions": {"submit": "submit", "txn": "txn", "lock": "lock"},
     "Databases and services": {
-        "resource": ".resource",
-        "resolver": ".resource",
-        "participant": ".participant",
-        "outbox": ".outbox",
+        "resource": "resource",
+        "resolver": "resource",
+        "participant": "participant",
+        "outbox": "outbox",
     },
     "Operate": {
-        "status": ".cluster",
-        "top": ".cluster",
-        "doctor": ".doctor",
-        "node": ".node",
-        "certs": ".certs",
-        "backup": ".backup",
-        "restore": ".backup",
-        "recover": ".backup",
-        "upgrade": ".node",
-        "acts": ".doctor",
+        "status": "cluster",
+        "top": "cluster",
+        "doctor": "doctor",
+        "node": "node",
+        "certs": "certs",
+        "backup": "backup",
+        "restore": "backup",
+        "recover": "backup",
+        "upgrade": "node",
+        "acts": "doctor",
     },
-    "Test and measure": {"drill": ".drill", "report": ".drill", "bench": ".bench"},
+    "Test and measure": {"drill": "drill", "report": "drill", "bench": "bench"},
 }
 """The commands in the order of the help, each with its module."""
-_RARE: Final = {"horizon": ".doctor", "sim": ".sim", "lab": ".lab"}
+_RARE: Final = {"horizon": "doctor", "sim": "sim", "lab": "lab"}
 """Commands that the help only names, because they are for wrong clocks and for developers of raftcoord."""
 _COMMANDS: Final = {name: module for section in (*_SECTIONS.values(), _RARE) for name, module in section.items()}
 
@@ -67,7 +67,7 @@ class Root(Commands):
         """Import and return the command."""
         if cmd_name not in _COMMANDS:
             return None
-        module = importlib.import_module(_COMMANDS[cmd_name], __package__)
+        module = importlib.import_module(f"raftcoord_cli.{_COMMANDS[cmd_name]}")
         command: click.Command = getattr(module, cmd_name)
         return command
 

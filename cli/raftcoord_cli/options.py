@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from .errors import USAGE, give_up_stdout
+from raftcoord_cli.errors import USAGE, give_up_stdout
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType

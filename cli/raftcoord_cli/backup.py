@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from .options import FILE, Number, Output, confirm, when, with_cluster, with_yes
-from .tables import Column, PrintedTable
+from raftcoord_cli.options import FILE, Number, Output, confirm, when, with_cluster, with_yes
+from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
     from raftcoord.backup.archive import Source

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from .options import Commands, Output, complete_node, confirm, connect, with_cluster, with_why, with_yes
-from .reports import reading
+from raftcoord_cli.options import Commands, Output, complete_node, confirm, connect, with_cluster, with_why, with_yes
+from raftcoord_cli.reports import reading
 
 if TYPE_CHECKING:
     from raftcoord.client.synchronous import Client

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from .errors import BROKEN, UNAVAILABLE, USAGE
-from .options import Commands, Output, connect, counted, when, with_cluster, with_who, with_why
-from .tables import Column, PrintedTable, table_of
+from raftcoord_cli.errors import BROKEN, UNAVAILABLE, USAGE
+from raftcoord_cli.options import Commands, Output, connect, counted, when, with_cluster, with_who, with_why
+from raftcoord_cli.tables import Column, PrintedTable, table_of
 
 if TYPE_CHECKING:
     from rich.console import Group

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from .options import Commands, Output, confirm, connect, counted, with_cluster, with_yes
-from .tables import Column, PrintedTable
+from raftcoord_cli.options import Commands, Output, confirm, connect, counted, with_cluster, with_yes
+from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
     from pathlib import Path

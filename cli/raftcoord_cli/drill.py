@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from .errors import BROKEN, INTERRUPTED
-from .options import FILE, Commands, Number, Output, with_options, with_output
-from .reports import DRILL_COLUMNS, EventPrinter, report_text, show_plan, show_report, show_series
-from .tables import Column, PrintedTable, table_of
+from raftcoord_cli.errors import BROKEN, INTERRUPTED
+from raftcoord_cli.options import FILE, Commands, Number, Output, with_options, with_output
+from raftcoord_cli.reports import DRILL_COLUMNS, EventPrinter, report_text, show_plan, show_report, show_series
+from raftcoord_cli.tables import Column, PrintedTable, table_of
 
 if TYPE_CHECKING:
     from raftcoord.demos.held import HeldDemo

@@ -13,9 +13,9 @@ from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 import click
 
-from .errors import ABORTED, IN_DOUBT, INTERNAL, UNAVAILABLE, USAGE, exit_code
-from .options import Number, Output, connect, with_cluster
-from .reports import ProgressBar
+from raftcoord_cli.errors import ABORTED, IN_DOUBT, INTERNAL, UNAVAILABLE, USAGE, exit_code
+from raftcoord_cli.options import Number, Output, connect, with_cluster
+from raftcoord_cli.reports import ProgressBar
 
 if TYPE_CHECKING:
     from raftcoord.config import Config

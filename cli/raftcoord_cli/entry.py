@@ -13,7 +13,7 @@ def main() -> None:
         if getattr(sys, name) is None:  # the caller has closed it (`>&-`)
             setattr(sys, name, Path(os.devnull).open("w", encoding="utf-8"))  # noqa: SIM115 - open until the process ends
     try:
-        from .main import main as run
+        from raftcoord_cli.main import main as run
     except KeyboardInterrupt:
         sys.stderr.write("interrupted\n")
         sys.exit(130)

@@ -124,8 +124,7 @@ def _usage(error: click.ClickException) -> str:
     context = getattr(error, "ctx", None)
     if isinstance(error, click.NoSuchOption) and context is not None:
         from raftcoord.errors import did_you_mean
-
-        from .options import Commands
+        from raftcoord_cli.options import Commands
 
         if isinstance(context.command, Commands) and context.command.has_below(context, error.option_name):
             return f"the option {error.option_name!r} comes after the command"

@@ -8,15 +8,14 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from .errors import INTERRUPTED, UNAVAILABLE
-from .options import FILE, Number, Output, console, counted, with_cluster, with_output
-from .reports import reading
+from raftcoord_cli.errors import INTERRUPTED, UNAVAILABLE
+from raftcoord_cli.options import FILE, Number, Output, console, counted, with_cluster, with_output
+from raftcoord_cli.reports import reading
 
 if TYPE_CHECKING:
     from raftcoord.config import Config
     from raftcoord.processes.local_cluster import LocalCluster
-
-    from .view import View
+    from raftcoord_cli.view import View
 
 _RESOLVER: Final = "resolver"
 _LOOK_S: Final = 0.2
@@ -50,7 +49,7 @@ _COLOURS: Final = ("cyan", "yellow", "green", "magenta", "blue", "bright_cyan", 
 @with_output
 def init(nodes: str, name: str, http: bool, force: bool, path: Path, output: Output) -> None:
     """Write a cluster.yaml for nodes on free ports of this machine. Nothing is started."""
-    from .cluster_file import write_new
+    from raftcoord_cli.cluster_file import write_new
 
     config = write_new(path, int(nodes), name, http=http, force=force)
     members = [{"name": node.name, "peer": str(node.peer), "client": str(node.client)} for node in config.nodes]
@@ -153,8 +152,7 @@ def status(config: Config, output: Output) -> int:
     import asyncio
 
     from raftcoord.client.asynchronous import AsyncClient
-
-    from .view import look
+    from raftcoord_cli.view import look
 
     async def ask() -> View:
         async with AsyncClient.from_config(config, name="status") as client:
@@ -178,7 +176,7 @@ def top(every: float, count: int | None, config: Config, output: Output) -> None
     """
     import asyncio
 
-    from .top_screen import print_views, show_live
+    from raftcoord_cli.top_screen import print_views, show_live
 
     screen = console()
     is_live = screen.is_terminal and not output.as_json
@@ -210,8 +208,7 @@ def _report(config: Config, cluster: LocalCluster, started: list[str], output: O
 
     from raftcoord.api.leading import Leader, not_voting
     from raftcoord.client.asynchronous import AsyncClient
-
-    from .view import View, ended, wait_for_leader
+    from raftcoord_cli.view import View, ended, wait_for_leader
 
     async def lead() -> tuple[Leader, View]:
         async with AsyncClient.from_config(config, name="up") as client:
@@ -285,8 +282,7 @@ class _Foreground:
         from raftcoord.api.leading import Leader
         from raftcoord.client.asynchronous import AsyncClient
         from raftcoord.errors import RaftcoordError
-
-        from .view import View
+        from raftcoord_cli.view import View
 
         leader: Leader | None = None
         async with AsyncClient.from_config(self._config, name="up") as client:

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from .errors import INTERRUPTED
-from .options import Commands, Function, Number, Output, with_options, with_output
-from .reports import EventPrinter, show_report
-from .tables import Column, PrintedTable, table_of
+from raftcoord_cli.errors import INTERRUPTED
+from raftcoord_cli.options import Commands, Function, Number, Output, with_options, with_output
+from raftcoord_cli.reports import EventPrinter, show_report
+from raftcoord_cli.tables import Column, PrintedTable, table_of
 
 if TYPE_CHECKING:
     from pathlib import Path
