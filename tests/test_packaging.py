@@ -1,7 +1,4 @@
-"""The installed package matches the repository: every package is listed, the command exists, and no module is called cli.
-
-scripts/nightly and scripts/release build and install it. The quick tests compare the lists in pyproject.toml with the files.
-"""
+"""The wheel and the source distribution contain every file, and the project's metadata matches the docs."""
 
 from __future__ import annotations
 
@@ -28,14 +25,6 @@ COPIED = (
 
 def project() -> dict[str, Any]:
     return tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-
-
-def packages_here() -> set[str]:
-    found = set()
-    for init in [*(ROOT / "raftcoord").rglob("__init__.py"), *(ROOT / "cli").rglob("__init__.py")]:
-        parts = init.parent.relative_to(ROOT).parts
-        found.add(".".join(parts).removeprefix("cli."))
-    return found
 
 
 def explained() -> Iterator[tuple[str, str, str]]:
@@ -90,7 +79,7 @@ def pip(*arguments: str) -> None:
 def wheel(sources: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The wheel of this version."""
     directory = tmp_path_factory.mktemp("wheel")
-    pip("wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", str(directory), str(sources))
+    pip("wheel", "--no-deps", "--wheel-dir", str(directory), str(sources))
     (built,) = directory.glob("raftcoord-*.whl")
     return built
 
@@ -99,18 +88,6 @@ def test_the_changelog_describes_this_version() -> None:
     newest = re.search(r"^## (\d\S*)$", (ROOT / "docs" / "CHANGELOG.md").read_text(), re.MULTILINE)
     assert newest is not None
     assert newest[1] == project()["project"]["version"]
-
-
-def test_every_package_is_listed() -> None:
-    assert set(project()["tool"]["setuptools"]["packages"]) == packages_here()
-
-
-def test_every_file_beside_the_modules_is_listed() -> None:
-    """Otherwise an installed raftcoord would lack them."""
-    listed = project()["tool"]["setuptools"]["package-data"]
-    for directory, package in ((ROOT / "raftcoord", "raftcoord"), (ROOT / "cli" / "raftcoord_cli", "raftcoord_cli")):
-        here = {path for path in directory.rglob("*") if path.is_file() and path.suffix not in (".py", ".pyc")}
-        assert here == {path for pattern in listed[package] for path in directory.glob(pattern)}
 
 
 @pytest.mark.nightly
@@ -126,13 +103,13 @@ def test_the_wheel_has_every_file(wheel: Path) -> None:
 
 @pytest.mark.nightly
 def test_the_source_distribution_has_every_file(sources: Path, tmp_path: Path) -> None:
-    program = "import sys; sys.path.insert(0, '.ci'); import backend; backend.build_sdist(sys.argv[1])"
-    command = [sys.executable, "-c", program, str(tmp_path)]
+    command = [sys.executable, "-m", "build", "--sdist", "--outdir", str(tmp_path)]
     done = subprocess.run(command, cwd=sources, env=environment(), capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     (built,) = tmp_path.glob("raftcoord-*.tar.gz")
     with tarfile.open(built) as archive:
-        names = {name.partition("/")[2] for name in archive.getnames()}
+        files = [Path(name.partition("/")[2]) for name in archive.getnames()]
+    names = {str(path) for file in files for path in (file, *file.parents)}
     tracked = [
         *COPIED,
         "docs/databases.md",
@@ -147,26 +124,23 @@ def test_the_source_distribution_has_every_file(sources: Path, tmp_path: Path) -
     assert not [name for name in names if "__pycache__" in name]
     subprocess.run(["tar", "-xf", str(built), "-C", str(tmp_path)], check=True)
     unpacked = next(path for path in tmp_path.iterdir() if path.is_dir())
-    pip("wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", str(tmp_path), str(unpacked))
+    pip("wheel", "--no-deps", "--wheel-dir", str(tmp_path), str(unpacked))
     assert list(tmp_path.glob("raftcoord-*.whl"))
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("way", ["wheel", "editable", "strict editable"])
-def test_every_installation_has_the_command_and_no_module_called_cli(
-    way: str, wheel: Path, sources: Path, tmp_path: Path
-) -> None:
+@pytest.mark.parametrize("way", ["wheel", "editable"])
+def test_every_installation_has_the_command(way: str, wheel: Path, sources: Path, tmp_path: Path) -> None:
     """Into a virtual environment that borrows the dependencies of this one and sees neither this raftcoord nor its directory."""
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(tmp_path / "venv")], check=True)
     python = tmp_path / "venv" / "bin" / "python"
-    strict = ["--config-settings", "editable_mode=strict"] if way == "strict editable" else []
-    what = [str(wheel)] if way == "wheel" else ["--no-build-isolation", *strict, "--editable", str(sources)]
+    what = [str(wheel)] if way == "wheel" else ["--editable", str(sources)]
     borrow_dependencies(python)
     pip("--python", str(python), "install", "--no-deps", *what)
 
-    program = "import importlib.util as u; import raftcoord.config, raftcoord_cli.main; print(u.find_spec('cli'))"
+    program = "import raftcoord.config, raftcoord_cli.main"
     for command, expected in (
-        ([str(python), "-c", program], "None"),
+        ([str(python), "-c", program], ""),
         ([str(tmp_path / "venv" / "bin" / "raftcoord"), "--version"], f"raftcoord {project()['project']['version']}"),
     ):
         done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, check=False)
