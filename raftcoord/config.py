@@ -23,6 +23,8 @@ from raftcoord.types import Branch, NodeName, checked_name
 if TYPE_CHECKING:
     from raftcoord.databases.resource_config import ResourceConfig
 
+__all__ = ["Address", "Config", "NodeConfig", "Timing", "load_clusters"]
+
 HOUR_MS: Final = 3600 * 1000
 
 _LABEL: Final = r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?"

@@ -29,6 +29,37 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeGuard
 if TYPE_CHECKING:
     from raftcoord.types import TxId
 
+__all__ = [
+    "AbortCause",
+    "Aborted",
+    "ConfigError",
+    "CorruptionError",
+    "Deadlock",
+    "DecisionLost",
+    "Declined",
+    "ForgottenTxid",
+    "FutureTxid",
+    "Halt",
+    "InDoubt",
+    "LocalProtocolError",
+    "LockLost",
+    "NoMember",
+    "NotKnown",
+    "NotLocked",
+    "NotTrusted",
+    "NotYet",
+    "Overloaded",
+    "ParticipantUnavailable",
+    "ProtocolError",
+    "RaftcoordError",
+    "RemoteProtocolError",
+    "StorageError",
+    "Superseded",
+    "TxidUsed",
+    "Unavailable",
+    "VoteMissing",
+]
+
 
 class RaftcoordError(Exception):
     """The base class of every exception of raftcoord. It can be pickled and copied, with all its attributes."""

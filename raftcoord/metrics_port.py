@@ -23,6 +23,8 @@ from raftcoord.rpc.sockets import to_bind
 from raftcoord.tally import BranchTally
 from raftcoord.types import Verdict, VoteKind
 
+__all__ = ["BranchMetrics"]
+
 try:
     from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector, make_wsgi_app
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric

@@ -24,6 +24,8 @@ from raftcoord.errors import ConfigError
 from raftcoord.events import Observers
 from raftcoord.types import TxId, Vote, VoteKind
 
+__all__ = ["context_of"]
+
 _OPEN_MAX: Final = 16_384
 """Open spans at a node. Some spans never get an end here; above this limit the oldest is ended."""
 

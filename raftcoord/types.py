@@ -26,6 +26,20 @@ from raftcoord.errors import (
     with_code,
 )
 
+__all__ = [
+    "Answer",
+    "Branch",
+    "NoOutcome",
+    "NodeName",
+    "Outcome",
+    "Payload",
+    "State",
+    "TxId",
+    "Verdict",
+    "Vote",
+    "VoteKind",
+]
+
 NodeName = NewType("NodeName", str)
 """A node's name in cluster.yaml: [a-z0-9-], 1 to 32 characters."""
 

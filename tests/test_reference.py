@@ -9,15 +9,14 @@ import html
 import re
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterator
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 
 import pytest
 from browser import CHROMIUM, browser
-
-import raftcoord
-from raftcoord import testing
 
 pytestmark = pytest.mark.nightly
 
@@ -51,9 +50,9 @@ def bare(page: Path) -> Iterator[str]:
             yield f"{page.name}: {name}: {text.strip()}"
 
 
-def test_every_public_name_is_on_its_page(pages: Path) -> None:
-    assert set(raftcoord.__all__) <= entries(pages / "raftcoord.html").keys()
-    assert set(testing.__all__) <= entries(pages / "raftcoord" / "testing.html").keys()
+@pytest.mark.parametrize("module", tomllib.loads(BUILD.with_name("modules.toml").read_text())["public"])
+def test_every_public_name_is_on_its_page(pages: Path, module: str) -> None:
+    assert set(import_module(module).__all__) <= entries(pages / f"{module.replace('.', '/')}.html").keys()
 
 
 def test_no_text_only_repeats_its_name(pages: Path) -> None:

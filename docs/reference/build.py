@@ -11,6 +11,7 @@ from __future__ import annotations
 import enum
 import re
 import sys
+import tomllib
 import warnings
 from collections.abc import Iterator
 from importlib import import_module
@@ -19,20 +20,7 @@ from pathlib import Path
 import pdoc
 from pdoc import doc, render
 
-MODULES = (
-    "raftcoord",
-    "raftcoord.testing",
-    "raftcoord.testing.plugin",
-    "raftcoord.participants.database",
-    "raftcoord.participants.serve",
-    "raftcoord.participants.interface",
-    "raftcoord.participants.conformance",
-    "raftcoord.integrations.sqlalchemy",
-    "raftcoord.integrations.django",
-    "raftcoord.integrations.zope",
-    "raftcoord.integrations.http",
-)
-"""The public modules. Everything else may change with each release."""
+MODULES = tomllib.loads(Path(__file__).with_name("modules.toml").read_text(encoding="utf-8"))["public"]
 
 _NAMED_TUPLE = re.compile(r"Alias for field number \d+")
 _FORWARD = re.compile(
@@ -81,8 +69,8 @@ def main(directory: Path) -> None:
 
 def _module(name: str) -> doc.Module:
     imported = import_module(name)
-    for each in getattr(imported, "__all__", ()):
-        getattr(imported, each)  # some are imported at the first use
+    for each in imported.__all__:
+        setattr(imported, each, getattr(imported, each))  # pdoc does not see names that are imported at first use
     module = doc.Module(imported)
     if name == "raftcoord":
         module.members = dict(sorted(module.members.items(), key=_rank))

@@ -39,23 +39,33 @@ from typing import Final, NamedTuple
 
 from raftcoord.types import TxId
 
+__all__ = ["TABLE", "Action", "Ask", "BranchState", "Rule"]
+
 
 class BranchState(enum.Enum):
     """The state of one txid at a participant."""
 
     UNKNOWN = "unknown"
+    """There is no record, and none can have been deleted."""
     PREPARED = "prepared"
+    """It voted yes, durably. Only a commit or an abort ends this state."""
     COMMITTED = "committed"
+    """Its changes are permanent."""
     ABORTED = "aborted"
+    """It was rolled back, or refused in advance."""
     EXPIRED = "expired"
+    """There is no record, and the txid is so old that its record may have been deleted."""
 
 
 class Ask(enum.Enum):
     """A request to a participant."""
 
     PREPARE = "prepare"
+    """Vote on a payload."""
     COMMIT = "commit"
+    """The transaction is committed."""
     ABORT = "abort"
+    """The transaction is aborted."""
 
 
 class Action(enum.Enum):
@@ -68,12 +78,17 @@ class Action(enum.Enum):
     REFUSE = "refuse"
     """Vote no, with the text of ``refusal``."""
     COMMIT = "commit it"
+    """Make the prepared changes permanent."""
     UNDO = "undo it"
+    """Roll back the prepared changes."""
     TOMBSTONE = "leave a tombstone"
+    """Record the abort, so that a late prepare request is refused."""
     DONE = "done already"
     """Acknowledge. Nothing changes."""
     NOT_PREPARED = "raise NotPrepared"
+    """Raise NotPrepared. Nothing changes."""
     ALREADY_COMMITTED = "raise AlreadyCommitted"
+    """Raise AlreadyCommitted. Nothing changes."""
 
 
 class Rule(NamedTuple):
@@ -100,6 +115,7 @@ TABLE: Final[dict[tuple[BranchState, Ask], Rule]] = {
     (BranchState.EXPIRED, Ask.COMMIT): Rule(Action.NOT_PREPARED, BranchState.EXPIRED),
     (BranchState.EXPIRED, Ask.ABORT): Rule(Action.TOMBSTONE, BranchState.ABORTED),
 }
+"""The rule for each request in each state."""
 
 _REFUSALS: Final = {
     BranchState.COMMITTED: "is already committed here and never runs twice: use a new txid",

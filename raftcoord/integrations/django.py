@@ -45,6 +45,8 @@ from raftcoord.user_code import await_result, call_blocking
 if TYPE_CHECKING:
     from raftcoord.client.locking import Lock
 
+__all__ = ["Rehearsal", "atomic", "in_thread"]
+
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 

@@ -34,6 +34,8 @@ from raftcoord.integrations.common import synchronous_client
 from raftcoord.integrations.django import atomic, in_thread
 from raftcoord.integrations.http import NOT_COMMITTED, answer
 
+__all__ = ["AtomicRequests"]
+
 _OPEN: Final = "_raftcoord_open"
 _ERRORS: Final = 400
 """The first status code that reports an error."""

@@ -12,6 +12,8 @@ from typing import Final, NamedTuple
 from raftcoord.databases.failures import cannot_connect
 from raftcoord.errors import Aborted, Declined, InDoubt, Overloaded, ParticipantUnavailable, Unavailable
 
+__all__ = ["NOT_COMMITTED", "REFUSED", "RETRY_AFTER_S", "STATUSES", "Answered", "after_commit", "answer"]
+
 RETRY_AFTER_S: Final = 1
 """Seconds after which a client may repeat a request that changed nothing."""
 

@@ -48,6 +48,8 @@ if TYPE_CHECKING:
     from raftcoord.client.locking import AsyncLock, Lock
     from raftcoord.integrations.sqlalchemy_async import AsyncSession as AsyncSession
 
+__all__ = ["AsyncSession", "Session", "attach"]
+
 _E = TypeVar("_E", bound="Engine | AsyncEngine")
 
 

@@ -47,6 +47,8 @@ from raftcoord.types import Payload, TxId
 if TYPE_CHECKING:
     from raftcoord.client.locking import Lock
 
+__all__ = ["SORT_KEY", "DataManager", "join"]
+
 _T = TypeVar("_T")
 SORT_KEY: Final = "~~raftcoord"
 """After all other keys, including those that begin with one ~."""

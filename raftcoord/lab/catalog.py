@@ -15,6 +15,8 @@ from raftcoord.lab.machine import SiteMachine, Sites, TableMachine, Transition, 
 from raftcoord.lab.protocols import decentralised, paxos_commit, three_phase, timer_driven, two_phase
 from raftcoord.sim.recipe import named
 
+__all__ = ["PROTOCOLS", "CommitProtocol", "Costs", "Price"]
+
 Count = Callable[[int], int]
 MakeMachine = Callable[[Sites, str, bool], SiteMachine]
 """See CommitProtocol.machine."""

@@ -24,6 +24,8 @@ import enum
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
+__all__ = ["ABORTED", "COMMITTED", "INITIAL", "Says", "Transition", "Whom"]
+
 INITIAL: Final = "initial"
 """The first state of every site. A participant in this state has promised nothing, and can still refuse."""
 COMMITTED: Final = "committed"

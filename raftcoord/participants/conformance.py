@@ -47,6 +47,8 @@ from raftcoord.participants.participant_under_test import (
 )
 from raftcoord.types import Payload, TxId, Vote, VoteKind
 
+__all__ = ["OTHER_CLUSTER", "ParticipantConformance", "Skipped"]
+
 OTHER_CLUSTER: Final = "00000000000000c2"
 """The id of a cluster that the participants do not belong to."""
 

@@ -48,6 +48,21 @@ from raftcoord.participants.functions import check_parameters
 from raftcoord.types import Payload, TxId, Vote
 from raftcoord.user_code import run_to_end
 
+__all__ = [
+    "Abort",
+    "AlreadyCommitted",
+    "Commit",
+    "NotPrepared",
+    "Participant",
+    "ParticipantFailed",
+    "Prepare",
+    "Reply",
+    "Request",
+    "WrongCluster",
+    "check_methods",
+    "failure_of",
+]
+
 _log = logging.getLogger("raftcoord.participants")
 
 

@@ -40,6 +40,8 @@ from raftcoord.tls.principals import Principal, Role
 from raftcoord.types import checked_name
 from raftcoord.user_code import await_result, run_to_end
 
+__all__ = ["accounts_of", "ready_line", "run", "serve", "serve_accounts", "serve_http"]
+
 _log: Final = logging.getLogger("raftcoord.participants")
 
 _AMOUNT: Final = re.compile(r"-?[0-9]{1,19}", re.ASCII)

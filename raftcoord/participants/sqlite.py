@@ -51,6 +51,8 @@ from raftcoord.participants.locks import Locks
 from raftcoord.participants.operations import AccountOperation, PayloadRefused
 from raftcoord.types import Payload, TxId, Verdict, Vote, checked_cluster_id, first_txid_of
 
+__all__ = ["SqliteParticipant"]
+
 _ENDED: Final = {Verdict.COMMIT: BranchState.COMMITTED, Verdict.ABORT: BranchState.ABORTED}
 
 
@@ -194,15 +196,15 @@ class SqliteParticipant(SeveralClusters):
             self._cluster = cluster
 
     def cluster_named(self, name: str) -> str:
-        """See ``SeveralClusters``."""
+        """The id of the cluster with this name, or "" if none is stored."""
         return self._file.cluster_named(name)
 
     def name_of(self, cluster: str) -> str:
-        """See ``SeveralClusters``."""
+        """The stored name of the cluster with this id, or ""."""
         return self._file.name_of(cluster)
 
     def name_cluster(self, name: str, cluster: str) -> None:
-        """See ``SeveralClusters``."""
+        """Store the id of the cluster ``name``, unless there is one."""
         if not self._file.cluster_named(name):
             with self._ends_if_broken():
                 self._file.name_cluster(name, checked_cluster_id(cluster))
@@ -218,7 +220,7 @@ class SqliteParticipant(SeveralClusters):
             raise ParticipantFailed(str(error)) from None
 
     def count_prepared(self) -> Mapping[str, int]:
-        """See ``SeveralClusters``."""
+        """The number of prepared branches by the id of their cluster."""
         return Counter(self._cluster_of(key) for key in self._prepared)
 
     def _use(self, name: str) -> None:

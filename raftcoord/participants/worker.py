@@ -59,6 +59,8 @@ from raftcoord.tls.principals import Role
 from raftcoord.types import State, TxId, TxnStatus, Verdict, Vote, VoteKind, checked_cluster_id, checked_name
 from raftcoord.user_code import call_blocking, run_to_end
 
+__all__ = ["Worker"]
+
 _log = logging.getLogger("raftcoord.participants")
 
 GRACE_S: Final = 2.0

@@ -8,6 +8,8 @@ from typing import Final
 from raftcoord.sim.faults import KINDS
 from raftcoord.sim.simulation import Settings
 
+__all__ = ["settings"]
+
 settings: Final = replace(
     Settings(), locks=4, clients=3, databases=0.0, kinds=tuple(kind for kind in KINDS if kind != "drift")
 )

@@ -19,6 +19,8 @@ from raftcoord.sim.loop import SimLoop
 from raftcoord.sim.services import ServedOverHttp, WebService
 from raftcoord.sim.simulation import Settings
 
+__all__ = ["settings"]
+
 
 def over_http(directory: Path, env: Env) -> Participant:
     """The standard bank as a service on another machine. Its state is not in ``directory``."""

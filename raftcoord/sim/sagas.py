@@ -21,6 +21,8 @@ from raftcoord.participants.interface import AlreadyCommitted, NotPrepared, Part
 from raftcoord.sim.simulation import Settings
 from raftcoord.types import Payload, TxId, Vote
 
+__all__ = ["settings"]
+
 _ACCOUNTS: Final = tuple(f"s{number}" for number in range(3))
 _OPENING: Final = 300
 """Small enough that a bank sometimes refuses a step."""

@@ -37,6 +37,8 @@ from raftcoord.sim.synced import Violation
 from raftcoord.sim.workload import Audit, MakePayloads, Workload
 from raftcoord.sim.world import MakeParticipant, World
 
+__all__ = ["Report", "Settings", "Simulation"]
+
 BANKS: Final[Mapping[str, MakeParticipant]] = {"bank-a": bank, "bank-b": bank, "bank-c": bank, "vault": vault}
 INSTANCES: Final = {"vault": 2}
 

@@ -10,4 +10,6 @@ from typing import Final
 
 from raftcoord.sim import locks
 
+__all__ = ["settings"]
+
 settings: Final = replace(locks.settings, databases=1.0, readers=2)

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from raftcoord.client.synchronous import Client
     from raftcoord.testing.one_node import OneNodeCluster
 
+__all__ = ["raftcoord_client", "raftcoord_cluster", "raftcoord_resources", "raftcoord_session_cluster"]
+
 
 @pytest.fixture(scope="session")
 def raftcoord_resources() -> Mapping[str, str]:

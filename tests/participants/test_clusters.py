@@ -330,7 +330,7 @@ def test_a_participant_of_one_cluster_is_refused_with_what_to_do(tmp_path: Path)
         parts_of(toy, ["east", "west"])
 
 
-@pytest.mark.parametrize("release", ["2ead508", "4e3fdea"])
+@pytest.mark.parametrize("release", ["c6556bf5", "2ead508", "4e3fdea"])
 def test_the_file_of_a_release_serves_several_clusters(release: str, tmp_path: Path) -> None:
     archive = RELEASES / f"data-of-{release}.tar.gz"
     subprocess.run(["tar", "-xzf", archive, "-C", tmp_path], check=True)

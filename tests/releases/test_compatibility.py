@@ -1,7 +1,7 @@
-"""Programs, commands and data of the released commits 4e3fdea and 2ead508 keep working.
+"""Programs, commands and data of the released commits keep working.
 
-``surface.json`` lists what programs could use in each of them: public names with their parameters, commands with their options.
-Nothing may be taken out of it. A release adds its own: ``python tests/releases/test_compatibility.py REVISION``.
+``surface.json`` lists what programs could use in each release. Nothing may be removed from it. A new release adds its record
+with ``python tests/releases/surface.py REVISION``, and its data as ``data-of-REVISION.tar.gz``.
 """
 
 from __future__ import annotations
@@ -9,11 +9,10 @@ from __future__ import annotations
 import copy
 import enum
 import importlib
-import inspect
 import json
+import pkgutil
 import subprocess
 import sys
-from collections.abc import Iterator
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -21,6 +20,7 @@ from typing import Any
 import click
 import pytest
 from click.testing import CliRunner
+from releases.surface import MODULES, RECORDED, options, parameters
 from support.until import until
 
 from raftcoord import Client, State
@@ -28,71 +28,34 @@ from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord_cli.main import main
 
-RECORDED = Path(__file__).with_name("surface.json")
-MODULES = (
-    "raftcoord",
-    "raftcoord.errors",
-    "raftcoord.participants",
-    "raftcoord.participants.conformance",
-    "raftcoord.sim",
-    "raftcoord.testing",
-    "raftcoord.outbox",
-    "raftcoord.integrations.sqlalchemy",
-    "raftcoord.integrations.django",
-    "raftcoord.integrations.http",
-    "raftcoord.integrations.zope",
-)
+BEFORE: dict[str, dict[str, Any]] = json.loads(RECORDED.read_text())
 
 
-def surface() -> dict[str, dict[str, str]]:
-    """What this release offers: for each name its parameters, for each command its options, with spaces between them."""
-    found = {"names": _names(), "commands": _commands()}
-    return {kind: {name: " ".join(given) for name, given in each} for kind, each in found.items()}
+def in_any_release(part: str) -> list[str]:
+    return sorted({entry for record in BEFORE.values() for entry in record[part]})
 
 
-def _names() -> Iterator[tuple[str, list[str]]]:
-    for module_name in MODULES:
-        try:
-            module = importlib.import_module(module_name)
-        except ImportError:  # 4e3fdea did not have all of them
-            continue
-        own = [name for name, found in vars(module).items() if getattr(found, "__module__", "") == module_name]
-        for name in sorted(getattr(module, "__all__", None) or [name for name in own if not name.startswith("_")]):
-            found = getattr(module, name)
-            yield f"{module_name}:{name}", _parameters(found)
-            if inspect.isclass(found):
-                for method in sorted(dir(found)):
-                    if not method.startswith("_") and inspect.isroutine(inspect.getattr_static(found, method)):
-                        yield f"{module_name}:{name}.{method}", _parameters(getattr(found, method))
+@pytest.mark.parametrize("name", MODULES)
+def test_listed_module_declares_its_public_names(name: str) -> None:
+    module = importlib.import_module(name)
+    assert module.__all__
+    assert [each for each in module.__all__ if not hasattr(module, each)] == []
 
 
-def _parameters(found: Any) -> list[str]:
-    """Those that a caller can name."""
-    try:
-        given = inspect.signature(found).parameters.values()
-    except (TypeError, ValueError):
-        return []
-    named = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
-    return [each.name for each in given if each.kind in named and each.name != "self"]
+@pytest.mark.parametrize("line", in_any_release("imports"))
+def test_documented_import_works(line: str) -> None:
+    exec(line, {})
 
 
-def _commands() -> Iterator[tuple[str, list[str]]]:
-    main = importlib.import_module("raftcoord_cli.main").main
-
-    def below(command: click.Command, path: str) -> Iterator[tuple[str, list[str]]]:
-        options = [option for each in command.params for option in each.opts if option.startswith("-")]
-        yield path, sorted(options)
-        if isinstance(command, click.Group):
-            context = click.Context(command, info_name=path)
-            for name in command.list_commands(context):
-                found = command.get_command(context, name)
-                assert found is not None
-                yield from below(found, f"{path} {name}".strip())
-
-    yield from below(main, "")
+@pytest.mark.parametrize("reference", in_any_release("references"))
+def test_documented_name_or_entry_point_resolves(reference: str) -> None:
+    pkgutil.resolve_name(reference)
 
 
-BEFORE: dict[str, dict[str, dict[str, str]]] = json.loads(RECORDED.read_text()) if RECORDED.exists() else {}
+@pytest.mark.parametrize("module", in_any_release("programs"))
+def test_module_runs_as_a_program(module: str, tmp_path: Path) -> None:
+    done = subprocess.run([sys.executable, "-m", module], cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr[:26]) == (2, "usage: python -m raftcoord"), done.stderr
 
 
 @pytest.mark.parametrize("release", BEFORE)
@@ -107,17 +70,19 @@ def test_every_public_name_is_still_there_with_its_parameters(release: str) -> N
             continue
         if isinstance(found, enum.EnumType):  # its parameters are those of Python, and differ between its versions
             continue
-        if gone := set(given.split()) - set(_parameters(found)):
+        if gone := set(given.split()) - set(parameters(found)):
             lost[name] = f"programs name these parameters: {', '.join(gone)}"
     assert not lost
 
 
 @pytest.mark.parametrize("release", BEFORE)
 def test_every_command_is_still_there_with_its_options(release: str) -> None:
-    now = surface()["commands"]
-    before = BEFORE[release]["commands"]
-    lost = {name: set(given.split()) - set(now.get(name, "").split()) for name, given in before.items()}
-    assert not {name: gone for name, gone in lost.items() if gone or name not in now}
+    for path, recorded in BEFORE[release]["commands"].items():
+        command = main
+        for name in path.split():
+            command = command.get_command(click.Context(command), name)
+            assert command is not None, f"raftcoord {path} is gone"
+        assert set(recorded.split()) <= set(options(command)), f"raftcoord {path} has lost an option"
 
 
 def test_a_vote_can_be_taken_apart_as_a_pair() -> None:
@@ -161,9 +126,3 @@ def test_data_that_a_release_has_stored_opens_whole(release: str, tmp_path: Path
     if (tmp_path / "ledger.backup").exists():
         done = CliRunner().invoke(main, ["restore", "--check", str(tmp_path / "ledger.backup"), "-c", str(config.path)])
         assert done.exit_code == 0, done.output
-
-
-if __name__ == "__main__":
-    recorded = json.loads(RECORDED.read_text()) if RECORDED.exists() else {}
-    recorded[sys.argv[1]] = surface()
-    RECORDED.write_text(json.dumps(recorded, indent=1, sort_keys=True) + "\n")

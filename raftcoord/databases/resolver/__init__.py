@@ -4,5 +4,7 @@ import sys
 
 from raftcoord.resolver import listing, resource, rules, serve, sweep
 
+__all__ = ["listing", "resource", "rules", "serve", "sweep"]
+
 for _module in (listing, resource, rules, serve, sweep):
     sys.modules[_module.__name__.replace("raftcoord.", "raftcoord.databases.", 1)] = _module
