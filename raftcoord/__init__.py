@@ -55,15 +55,15 @@ from raftcoord.errors import (
 from raftcoord.types import Answer, Branch, NodeName, NoOutcome, Outcome, Payload, State, TxId, Verdict, Vote, VoteKind
 
 if TYPE_CHECKING:
-    from raftcoord.api.watching import OutcomesMissed, WatchedOutcome
+    from raftcoord.api.watches import OutcomesMissed, WatchedOutcome
     from raftcoord.client.asynchronous import AsyncClient
     from raftcoord.client.clusters import AsyncClusters, Clusters
     from raftcoord.client.keys import txid_for
-    from raftcoord.client.locking import AsyncLock, Lock
-    from raftcoord.client.repeating import AsyncAttempt, Attempt, transactional
-    from raftcoord.client.snapshots import AsyncSnapshot, Snapshot
+    from raftcoord.client.locks import AsyncLock, Lock
     from raftcoord.client.synchronous import Client
-    from raftcoord.client.transaction import AsyncTransaction, Transaction
+    from raftcoord.client.txn.retry import AsyncAttempt, Attempt, transactional
+    from raftcoord.client.txn.snapshots import AsyncSnapshot, Snapshot
+    from raftcoord.client.txn.transaction import AsyncTransaction, Transaction
     from raftcoord.config import Config
     from raftcoord.databases.steps import ConnectionLost
     from raftcoord.participants.interface import NotPrepared, Participant, WrongCluster
@@ -132,26 +132,26 @@ __all__ = [
 ]
 
 _LAZY: Final = {
-    "AsyncAttempt": "raftcoord.client.repeating",
-    "AsyncSnapshot": "raftcoord.client.snapshots",
-    "AsyncTransaction": "raftcoord.client.transaction",
-    "Attempt": "raftcoord.client.repeating",
-    "Snapshot": "raftcoord.client.snapshots",
-    "Transaction": "raftcoord.client.transaction",
+    "AsyncAttempt": "raftcoord.client.txn.retry",
+    "AsyncSnapshot": "raftcoord.client.txn.snapshots",
+    "AsyncTransaction": "raftcoord.client.txn.transaction",
+    "Attempt": "raftcoord.client.txn.retry",
+    "Snapshot": "raftcoord.client.txn.snapshots",
+    "Transaction": "raftcoord.client.txn.transaction",
     "AsyncClient": "raftcoord.client.asynchronous",
     "AsyncClusters": "raftcoord.client.clusters",
-    "AsyncLock": "raftcoord.client.locking",
+    "AsyncLock": "raftcoord.client.locks",
     "Client": "raftcoord.client.synchronous",
     "Clusters": "raftcoord.client.clusters",
-    "Lock": "raftcoord.client.locking",
+    "Lock": "raftcoord.client.locks",
     "Config": "raftcoord.config",
     "ConnectionLost": "raftcoord.databases.steps",
     "NotPrepared": "raftcoord.participants.interface",
-    "OutcomesMissed": "raftcoord.api.watching",
+    "OutcomesMissed": "raftcoord.api.watches",
     "Participant": "raftcoord.participants.interface",
-    "WatchedOutcome": "raftcoord.api.watching",
+    "WatchedOutcome": "raftcoord.api.watches",
     "WrongCluster": "raftcoord.participants.interface",
-    "transactional": "raftcoord.client.repeating",
+    "transactional": "raftcoord.client.txn.retry",
     "txid_for": "raftcoord.client.keys",
 }
 

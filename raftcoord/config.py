@@ -14,10 +14,11 @@ from dataclasses import field as member
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar, Final, NoReturn, Self
 
-from raftcoord import limits, strict_yaml
+from raftcoord import limits
+from raftcoord._internal import strict_yaml
+from raftcoord._internal.strict_yaml import Value
+from raftcoord._internal.text_files import decoded
 from raftcoord.errors import ConfigError, LocalProtocolError, did_you_mean
-from raftcoord.strict_yaml import Value
-from raftcoord.text_files import decoded
 from raftcoord.types import Branch, NodeName, checked_name
 
 if TYPE_CHECKING:

@@ -761,7 +761,7 @@ class NodeBounds:
     """After a check the node pauses for this many times the duration of the check, so that checks take at most 5 % of its
     time."""
 
-    # commit pauses (node/pausing.py)
+    # commit pauses (node/commit_pauses.py)
     pause_ms_max: int = 250
     """How long commits may be held back for a reader of several databases (ms)."""
 

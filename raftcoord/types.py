@@ -12,9 +12,10 @@ from itertools import repeat
 from typing import Any, Final, NamedTuple, NewType, Self, TypeGuard, TypeVar, TypeVarTuple, cast
 from uuid import UUID
 
-from raftcoord import limits, uuid7
-from raftcoord.abort_reasons import cause_of
-from raftcoord.env import wall_ms
+from raftcoord import limits
+from raftcoord._internal import uuid7
+from raftcoord._internal.abort_reasons import cause_of
+from raftcoord._internal.env import wall_ms
 from raftcoord.errors import (
     AbortCause,
     Aborted,

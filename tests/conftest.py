@@ -21,7 +21,7 @@ from support.servers import SharedServers, initialized_once
 
 from raftcoord.databases.database import NotHere
 from raftcoord.errors import ConfigError
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 
 pytest_plugins = ["support.effort", "support.markers"]
 

@@ -25,9 +25,9 @@ from support.until import until
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.drills.database_banks import DrillDatabases, PlannedDatabase
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.local_process import LocalProcess
+from raftcoord.tools.drills.database_banks import DrillDatabases, PlannedDatabase
 from raftcoord.types import Branch
 
 RAFTCOORD: Final = str(Path(sys.executable).with_name("raftcoord"))

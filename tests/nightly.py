@@ -41,12 +41,12 @@ DATABASES: Final = ("tests/databases", "tests/outbox", "tests/integrations")
 HUNTS: Final = {
     "--nodes 3": 0.3,
     "--nodes 5": 0.2,
-    "--settings raftcoord.sim.sagas:settings": 0.08,
-    "--settings raftcoord.sim.over_http:settings": 0.08,
-    "--settings raftcoord.sim.snapshots:settings": 0.08,
-    "--settings raftcoord.sim.blocks:settings": 0.05,
-    "--settings raftcoord.sim.locks:settings": 0.14,
-    "--faults none --settings raftcoord.sim.locks:settings": 0.07,
+    "--settings raftcoord.tools.sim.sagas:settings": 0.08,
+    "--settings raftcoord.tools.sim.over_http:settings": 0.08,
+    "--settings raftcoord.tools.sim.snapshots:settings": 0.08,
+    "--settings raftcoord.tools.sim.blocks:settings": 0.05,
+    "--settings raftcoord.tools.sim.locks:settings": 0.14,
+    "--faults none --settings raftcoord.tools.sim.locks:settings": 0.07,
 }
 """Options of `raftcoord sim run`, each with its share of the time."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from raftcoord.core.machine import TABLES, Ledger
+from raftcoord.core.ledger import TABLES, Ledger
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.table import Changes, Part, TableChange
 from raftcoord.types import TxId

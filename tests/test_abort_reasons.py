@@ -5,7 +5,15 @@ from __future__ import annotations
 import pytest
 
 from raftcoord import AbortCause, Aborted, Outcome, TxId
-from raftcoord.abort_reasons import deadlock, lock_not_free, no_vote, not_connected, not_now, presumed_abort, too_late
+from raftcoord._internal.abort_reasons import (
+    deadlock,
+    lock_not_free,
+    no_vote,
+    not_connected,
+    not_now,
+    presumed_abort,
+    too_late,
+)
 
 TXID = TxId.new()
 RECORDED = [

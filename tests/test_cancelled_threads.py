@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord.drills import runner
+from raftcoord.tools.drills import runner
 
 
 def of_a_drill(work: Callable[[], None]) -> Coroutine[Any, Any, None]:

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord import limits, strict_yaml
+from raftcoord import limits
+from raftcoord._internal import strict_yaml
 from raftcoord.config import Address, Config, NodeConfig, Timing
 from raftcoord.errors import ConfigError
 from raftcoord.types import NodeName

@@ -22,11 +22,11 @@ from support.pages import PAGES, README, ROOT, check_generated
 from support.until import until
 
 from raftcoord import Client, RaftcoordError, TxId, Verdict, limits
-from raftcoord.client.deadlines import TIMEOUT_S
+from raftcoord.client.transport.deadlines import TIMEOUT_S
 from raftcoord.config import HOUR_MS, Config
-from raftcoord.drills.catalog import DRILLS
 from raftcoord.limits import NodeBounds
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from raftcoord.tools.drills.catalog import DRILLS
 from raftcoord_cli.main import main
 
 DOCS = [*PAGES, *sorted((ROOT / "docs" / "reference").glob("*.md")), *sorted((ROOT / "tests").glob("*.md"))]

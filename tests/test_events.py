@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftcoord import limits
-from raftcoord.events import Acknowledged, Asking, Observers
+from raftcoord.telemetry.events import Acknowledged, Asking, Observers
 from raftcoord.types import TxId
 
 ASKING = Asking(TxId.new(), "bank")

@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 from raftcoord import limits
-from raftcoord.foreign import OneLine, RateLimitedLogger, is_printable, shown
+from raftcoord._internal.sanitize import OneLine, RateLimitedLogger, is_printable, shown
 
 FORGED = "gone\n2026-01-01 CRITICAL raftcoord.node: all is lost\x1b[2J\x1b]0;pwned\x07\r\u202e\x9b1m\x00"
 

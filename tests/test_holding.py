@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import threading
 
-from raftcoord.holding import holding
+from raftcoord._internal.signal_safe import holding
 
 
 class Interrupted(Exception):

@@ -15,16 +15,17 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord import limits, logs
-from raftcoord.foreign import JsonLine, OneLine
-from raftcoord.processes import starting
+from raftcoord import limits
+from raftcoord._internal import logs
+from raftcoord._internal.sanitize import JsonLine, OneLine
+from raftcoord.processes import readiness
 from raftcoord.processes.local_process import LocalProcess
 
 SMALL = 4_000
 
 WRITER = """
 import logging, os, sys
-from raftcoord import logs
+from raftcoord._internal import logs
 logs.to_stderr("%(message)s", bytes_max={small})
 print("raftcoord node x ready: here", flush=True)
 for number in range({lines}):
@@ -119,7 +120,7 @@ def test_a_full_log_is_rotated_before_a_start(tmp_path: Path, size: int, rotated
 @pytest.fixture
 def process(tmp_path: Path) -> Iterator[LocalProcess]:
     program = (
-        "import logging, signal; from raftcoord import logs; logs.to_stderr('%(name)s: %(message)s')\n"
+        "import logging, signal; from raftcoord._internal import logs; logs.to_stderr('%(name)s: %(message)s')\n"
         "signal.signal(signal.SIGHUP, lambda *_: logs.on_hangup(lambda: exit(3)))\n"
         "print('raftcoord node x ready: here', flush=True)\n"
         "while True: signal.pause(); logging.getLogger('x').info('woken')\n"
@@ -144,7 +145,7 @@ def test_sighup_reopens_the_log_and_stops_nothing(process: LocalProcess) -> None
 
 
 def test_the_name_of_the_log_is_not_inherited_any_further(process: LocalProcess, tmp_path: Path) -> None:
-    program = "import os; from raftcoord import logs; logs.to_stderr('%(message)s'); print(dict(os.environ))"
+    program = "import os; from raftcoord._internal import logs; logs.to_stderr('%(message)s'); print(dict(os.environ))"
     log = tmp_path / "y.log"
     with log.open("ab") as file:
         subprocess.run([sys.executable, "-c", program], stdout=file, stderr=file, env=environment(log), check=True)
@@ -190,7 +191,7 @@ def test_the_last_lines_are_those_of_older_files_too(tmp_path: Path) -> None:
 
 def test_a_log_of_json_says_when_who_what_and_where_it_failed(tmp_path: Path) -> None:
     program = (
-        "import logging; from raftcoord import logs; logs.to_stderr('%(message)s', node='n1')\n"
+        "import logging; from raftcoord._internal import logs; logs.to_stderr('%(message)s', node='n1')\n"
         "log = logging.getLogger('raftcoord.node'); log.warning('%s says\\n\\x1b[2J\\u202e', 'bank-a')\n"
         "log.info('x' * 1_000_000)\n"
         "try: 1 / 0\n"
@@ -208,13 +209,14 @@ def test_a_log_of_json_says_when_who_what_and_where_it_failed(tmp_path: Path) ->
 
 
 def test_another_format_is_refused_by_name() -> None:
-    done = in_format("jsn", "from raftcoord import logs; logs.to_stderr('%(message)s')")
+    done = in_format("jsn", "from raftcoord._internal import logs; logs.to_stderr('%(message)s')")
     assert done.stderr.endswith("ConfigError: RAFTCOORD_LOG_FORMAT is 'jsn'; set it to text or json\n")
 
 
 def test_the_log_level_does_not_hide_the_progress_of_a_start(monkeypatch: pytest.MonkeyPatch) -> None:
     program = (
-        "import logging; from raftcoord import logs; from raftcoord.processes import starting; logs.to_stderr('%(message)s')\n"
+        "import logging; from raftcoord._internal import logs; from raftcoord.processes import readiness as starting\n"
+        "logs.to_stderr('%(message)s')\n"
         "log = logging.getLogger('raftcoord.node'); log.info('a detail'); log.warning('a warning'); starting.log.info('reading')"
     )
     monkeypatch.setenv(logs.LEVEL_VARIABLE, "warning")
@@ -233,8 +235,8 @@ def in_format(form: str, program: str) -> subprocess.CompletedProcess[str]:
 def test_the_progress_of_a_start_is_readable_in_both_formats(tmp_path: Path, formatter: logging.Formatter) -> None:
     log = tmp_path / "n1.log"
     log.touch()
-    started = starting.Starting("node n1", log)
-    record = {"name": starting.log.name, "levelname": "INFO", "msg": "reading decisions: 1,200 of 4,700, for 3 s"}
+    started = readiness.Starting("node n1", log)
+    record = {"name": readiness.log.name, "levelname": "INFO", "msg": "reading decisions: 1,200 of 4,700, for 3 s"}
     log.write_text(formatter.format(logging.makeLogRecord(record)) + "\n")
     assert started.look()
     started.close()

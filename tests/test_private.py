@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from support import forking
 
-from raftcoord import private
+from raftcoord._internal import permissions
 from raftcoord.errors import ConfigError
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
@@ -67,7 +67,7 @@ def lock(path: Path) -> None:
 
 
 def opened_up(directory: Path) -> list[Path]:
-    return [path for path in (directory, *directory.rglob("*")) if private.mode_for_others(path)]
+    return [path for path in (directory, *directory.rglob("*")) if permissions.mode_for_others(path)]
 
 
 @contextmanager
@@ -106,7 +106,7 @@ def test_only_the_owner_can_access_the_files_of_a_local_cluster(place: Path) -> 
         names = {path.name for path in config.data_dir.iterdir()}
         assert names >= {"n1.log", "n1.pid", "participant.bank-a.log", "participant.bank-a.pid"}
         assert opened_up(config.data_dir) == []
-        assert [path for path in place.glob("a.db*") if private.mode_for_others(path)] == []
+        assert [path for path in place.glob("a.db*") if permissions.mode_for_others(path)] == []
     finally:
         cluster.stop_all()
 
@@ -159,7 +159,7 @@ def test_the_directory_of_another_node_is_not_touched(place: Path) -> None:
     directory.chmod(0o755)
     with pytest.raises(ConfigError, match="belongs to node 'n1' of cluster 'demo'"):
         NodeDb.open(directory, cluster_name="demo", node="n2")
-    assert private.mode_for_others(directory) == "0755"
+    assert permissions.mode_for_others(directory) == "0755"
 
 
 @as_root
@@ -182,10 +182,10 @@ def test_access_that_cannot_be_removed_is_refused_with_the_command(place: Path) 
 def test_only_the_owner_can_access_the_file_of_a_participant(place: Path) -> None:
     path = place / "bank.db"
     SqliteParticipant(path).close()
-    assert [file for file in place.glob("bank.db*") if private.mode_for_others(file)] == []
+    assert [file for file in place.glob("bank.db*") if permissions.mode_for_others(file)] == []
     path.chmod(0o644)
     SqliteParticipant(path).close()
-    assert not private.mode_for_others(path)
+    assert not permissions.mode_for_others(path)
 
 
 def test_an_existing_directory_keeps_its_mode_and_links_are_not_followed(place: Path) -> None:
@@ -194,10 +194,10 @@ def test_an_existing_directory_keeps_its_mode_and_links_are_not_followed(place: 
     other.write_text("somebody else's")
     other.chmod(0o644)
     (there / "link").symlink_to(other)
-    private.make_directory(there)
-    assert private.mode_for_others(there) == "0755"
-    assert private.restrict_directory(there) == [there]
-    assert private.mode_for_others(other) == "0644"
+    permissions.make_directory(there)
+    assert permissions.mode_for_others(there) == "0755"
+    assert permissions.restrict_directory(there) == [there]
+    assert permissions.mode_for_others(other) == "0644"
 
 
 def test_a_pid_file_that_somebody_locks_is_named(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -215,15 +215,15 @@ def test_a_pid_file_that_somebody_locks_is_named(place: Path, monkeypatch: pytes
 @as_root
 def test_a_command_of_another_user_names_the_right_account(place: Path) -> None:
     directory = place / "data"
-    private.make_directory(directory)
+    permissions.make_directory(directory)
 
     def use_it() -> None:
         try:
-            private.check_access(directory)
+            permissions.check_access(directory)
         except ConfigError as error:
             if "belongs to another user: use the account that started its nodes (user id 0)" in str(error):
                 raise PermissionError from None
 
-    private.check_access(directory)
-    private.check_access(place / "absent")
+    permissions.check_access(directory)
+    permissions.check_access(place / "absent")
     assert as_nobody(use_it) == "PermissionError"

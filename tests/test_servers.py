@@ -15,8 +15,8 @@ from support.until import until
 
 from raftcoord.databases.database import NotHere
 from raftcoord.databases.postgresql import server
-from raftcoord.processes import database_servers as servers
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools import database_servers as servers
+from raftcoord.tools.database_servers import DatabaseServer
 
 ROOT = Path(__file__).parent.parent
 BINARIES = ("postgres", "initdb", "pg_isready")
@@ -25,11 +25,11 @@ WITHOUT_MARIADB = """
 def test_that_needs_it(mariadb): raise AssertionError
 def test_that_needs_it_too(mariadb): raise AssertionError
 def test_that_starts_one_itself():
-    from raftcoord.processes.database_servers import DatabaseServer
+    from raftcoord.tools.database_servers import DatabaseServer
     DatabaseServer("mariadb")
 def test_of_what_refuses_to_run_without_it():
     from raftcoord.databases.database import NotHere
-    from raftcoord.processes.database_servers import DatabaseServer
+    from raftcoord.tools.database_servers import DatabaseServer
     from raftcoord.errors import ConfigError
     try:
         DatabaseServer("mariadb")

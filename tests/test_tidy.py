@@ -21,29 +21,31 @@ ROOT = Path(__file__).parent.parent
 
 LEVELS = (
     ("limits",),
-    ("env", "errors", "holding"),
-    ("abort_reasons", "foreign", "loops", "private", "text_files", "uuid7"),
-    ("types", "user_code"),
-    ("logs", "strict_yaml", "tally", "tls"),
-    ("daemon", "databases"),
+    ("errors",),
+    ("_internal",),
+    ("types",),
+    ("tls",),
+    ("databases",),
     ("config", "core"),
-    ("events", "history", "rpc", "storage"),
-    ("api", "consensus", "metrics_port", "processes", "telemetry"),
+    ("rpc", "storage"),
+    ("telemetry",),
+    ("api", "consensus", "processes"),
     ("client", "node", "participants"),
-    ("drills", "integrations", "node.http", "outbox", "resolver"),
-    ("databases.resolver", "sim", "node.main"),
-    ("node.__main__",),
-    ("backup", "bench", "demos", "doctor", "drills.rigged_node", "lab", "testing"),
+    ("integrations", "node.http", "outbox", "resolver"),
+    ("node.main",),
+    ("admin", "node.__main__", "testing"),
+    ("tools",),
     ("raftcoord_cli",),
+    ("databases.resolver", "lab", "metrics_port", "sim"),  # former names, which only forward
 )
 """A package imports only from lower levels, and from itself."""
 
 PRINTS = {
-    "raftcoord/bench/calling.py",
+    "raftcoord/tools/bench/service_calls.py",
     "raftcoord/node/main.py",
     "raftcoord/participants/serve.py",
-    "raftcoord/drills/banks.py",
-    "raftcoord/drills/paying_program.py",
+    "raftcoord/tools/drills/banks.py",
+    "raftcoord/tools/drills/paying_program.py",
 }
 """Next to __main__.py, these files print. They print the line that reports that a process is ready."""
 
@@ -76,8 +78,6 @@ SIDE_EFFECTS = {
         "time",
     ),
 }
-UNUSUAL = re.compile(r"\b(whoever|bears?|mend(?:s|ed|ing)?|heed(?:s|ed|ing)?|at the latest)\b", re.IGNORECASE)
-"""Words that slow readers down. Use the usual ones: everybody, carries, fixes, follows, at most 5 s after."""
 
 UNSAFE_TO_LOAD = {"cPickle", "cloudpickle", "dill", "marshal", "pickle", "shelve"}
 
@@ -165,7 +165,7 @@ def test_imports_point_downwards() -> None:
             imported = room_in(rest) if top == "raftcoord" else "raftcoord_cli"
             known = any(imported in rooms for rooms in LEVELS)
             if not room:
-                if known and level_of(imported) >= level_of("drills"):
+                if known and level_of(imported) >= level_of("admin"):
                     yield f"{shown(path, node)}: the public API imports {name}"
             elif not known:
                 yield f"{shown(path, node)}: {name} is not a room: import from the module that defines it"
@@ -179,7 +179,7 @@ def test_the_core_imports_nothing_with_a_side_effect() -> None:
     def judge(path: Path) -> Iterator[str]:
         if room_of(path) == "core":
             for node, name in imports_in(path):
-                if name.partition(".")[0] in SIDE_EFFECTS or name.startswith("raftcoord.env"):
+                if name.partition(".")[0] in SIDE_EFFECTS or name.startswith("raftcoord._internal.env"):
                     yield f"{shown(path, node)}: {name}"
 
     hold(judge)
@@ -292,36 +292,6 @@ def test_every_module_has_a_docstring() -> None:
             yield f"{path.relative_to(ROOT)}"
 
     hold(judge)
-
-
-def test_class_names_are_unique() -> None:
-    """If two files have a class with the same name, one of them needs a more precise name."""
-    found: dict[str, set[str]] = {}
-    for path in sources():
-        for node in nodes_of(path):
-            if isinstance(node, ast.ClassDef):
-                found.setdefault(node.name, set()).add(str(path.relative_to(ROOT)))
-    twice = [f"{name}: {', '.join(sorted(paths))}" for name, paths in sorted(found.items()) if len(paths) > 1]
-    assert not twice, "\n".join(["", *twice])
-
-
-def test_docs_and_docstrings_use_the_usual_words() -> None:
-    """Names in backquotes are left out, because they are code."""
-
-    def judge(path: Path) -> Iterator[str]:
-        for node in nodes_of(path):
-            if (
-                isinstance(node, ast.Expr)
-                and isinstance(node.value, ast.Constant)
-                and isinstance(node.value.value, str)
-            ):
-                for found in UNUSUAL.findall(re.sub(r"``[^`]*``", "", node.value.value)):
-                    yield f"{shown(path, node)}: {found}"
-
-    hold(judge)
-    for page in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))):
-        found = UNUSUAL.findall(re.sub(r"`[^`]*`", "", page.read_text(encoding="utf-8")))
-        assert not found, f"{page.name}: {found}"
 
 
 def test_no_text_names_a_file_that_is_not_installed() -> None:

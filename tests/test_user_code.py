@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from raftcoord._internal.user_code import await_result, call_blocking, check_signature, run_to_end
 from raftcoord.errors import LocalProtocolError
-from raftcoord.user_code import await_result, call_blocking, check_signature, run_to_end
 
 
 def plain(number: int) -> int:

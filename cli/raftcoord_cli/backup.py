@@ -12,9 +12,9 @@ from raftcoord_cli.options import FILE, Number, Output, confirm, when, with_clus
 from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
-    from raftcoord.backup.archive import Source
-    from raftcoord.backup.founding import RecoveredCluster
-    from raftcoord.backup.survivors import Survivor
+    from raftcoord.admin.backup.archive import Source
+    from raftcoord.admin.backup.recovery import RecoveredCluster
+    from raftcoord.admin.backup.survivors import Survivor
     from raftcoord.config import Config
     from raftcoord.core.tables.decisions import Decide
 
@@ -33,7 +33,7 @@ def backup(file: Path, node: str | None, config: Config, output: Output) -> None
     Run it on the machine of a node, as the user who runs that node. FILE holds every decision up to one entry of the log, with
     checksums. `raftcoord restore` founds a cluster from it.
     """
-    from raftcoord.backup import archive
+    from raftcoord.admin.backup import archive
 
     source = _source(node, config)
     made, newest_ms = archive.write(source.directory, file)
@@ -55,7 +55,7 @@ def _newest(newest_ms: int) -> str:
 
 def _source(name: str | None, config: Config) -> Source:
     """The node here with the most recent ledger. Another one may have been stopped long ago."""
-    from raftcoord.backup.archive import inspect_node
+    from raftcoord.admin.backup.archive import inspect_node
     from raftcoord.errors import ConfigError, CorruptionError, StorageError
 
     if name is not None:
@@ -122,11 +122,11 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
     One node gets the data, and the others are added to it. Decisions made after the backup are lost. Transactions of that
     time get no outcome until a person records it (raftcoord txn record).
     """
-    from raftcoord.backup import archive, founding
+    from raftcoord.admin.backup import archive, recovery
 
     with archive.opened(file) as (manifest, copy):
         entry = f"up to entry {manifest.index} of term {manifest.term}"
-        newest_ms = founding.newest_ms(copy)
+        newest_ms = recovery.newest_ms(copy)
         made_at = f"made {when(manifest.made_at_ms)} from node {manifest.node}"
         what = f"cluster {manifest.cluster_name} {entry}, {made_at}; {_newest(newest_ms)}"
         if check:
@@ -141,9 +141,9 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
             )
         confirm(f"start a new cluster from this backup on node {name}? Later decisions are lost. {_PERMANENT}", yes)
         _must_be_down(config)
-        now_ms = founding.checked_now_ms(_now_ms(), copy)
-        until_ms = founding.latest_lost_ms(now_ms, round(ahead * 1000))
-        made = founding.recover_cluster(config, name, copy, until_ms, now_ms=now_ms)
+        now_ms = recovery.checked_now_ms(_now_ms(), copy)
+        until_ms = recovery.latest_lost_ms(now_ms, round(ahead * 1000))
+        made = recovery.recover_cluster(config, name, copy, until_ms, now_ms=now_ms)
         _tell(made, (), config, output)
 
 
@@ -164,7 +164,7 @@ def recover(
     Decisions that only the lost nodes had are lost. Transactions of that time get no outcome until a person records it
     (raftcoord txn record).
     """
-    from raftcoord.backup import founding, survivors
+    from raftcoord.admin.backup import recovery, survivors
 
     found = _surveyed(directories, config)
     best = survivors.latest(found)
@@ -190,15 +190,15 @@ def recover(
     moved = target.with_name(f"{target.name}.before-{_now_ms() // 1000}") if target.exists() else None
     with survivors.scratch_for(target) as place:
         copied = survivors.copy_ledger(best, found, place)
-        now_ms = founding.checked_now_ms(_now_ms(), copied.ledger)
-        until_ms = founding.latest_lost_ms(now_ms, round(ahead * 1000))
-        made = founding.recover_cluster(config, name, copied.ledger, until_ms, moved, now_ms=now_ms)
+        now_ms = recovery.checked_now_ms(_now_ms(), copied.ledger)
+        until_ms = recovery.latest_lost_ms(now_ms, round(ahead * 1000))
+        made = recovery.recover_cluster(config, name, copied.ledger, until_ms, moved, now_ms=now_ms)
     _tell(made, copied.uncertain, config, output)
 
 
 def _surveyed(directories: tuple[Path, ...], config: Config) -> list[Survivor]:
     """Read each directory. Damaged ones, and those on an unreadable disk, are reported and left out."""
-    from raftcoord.backup import survivors
+    from raftcoord.admin.backup import survivors
     from raftcoord.errors import ConfigError, CorruptionError, StorageError
 
     found = []
@@ -228,7 +228,7 @@ def _must_be_down(config: Config) -> None:
 
     Check this after the user has confirmed, because a supervisor may start a node while the command waits.
     """
-    from raftcoord.backup.founding import running_nodes
+    from raftcoord.admin.backup.recovery import running_nodes
     from raftcoord.errors import ConfigError
 
     if running := running_nodes(config):

@@ -17,9 +17,9 @@ from raftcoord_cli.tables import Column, PrintedTable, table_of
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftcoord.bench.databases import Compared
-    from raftcoord.bench.growth import GrowthReport
-    from raftcoord.bench.measuring import BenchOptions, BenchReport, Measured
+    from raftcoord.tools.bench.databases import Compared
+    from raftcoord.tools.bench.growth import GrowthReport
+    from raftcoord.tools.bench.measurement import BenchOptions, BenchReport, Measured
 
 _DROPPED_FIRST: Final = 10
 """The ``drop`` value of columns that a narrow table leaves out before all others."""
@@ -74,8 +74,8 @@ def decide(config: Path | None, output: Output, **given: Any) -> None:
     CPU us: the processor time of a decision in microseconds, for all processes together, and then for each kind. For a
     running cluster it is shown if `raftcoord up` or `node start` has started all of its nodes on this machine.
     """
-    from raftcoord.bench import cluster
     from raftcoord.config import Config
+    from raftcoord.tools.bench import cluster
 
     if config is not None and any(given[name] is not None for name in ("nodes", "tls", "delay_ms")):
         raise click.UsageError(
@@ -104,7 +104,7 @@ def clusters(output: Output, **given: Any) -> None:
     CPU us: the processor time of a transaction over two databases in microseconds, without that of the databases: for all
     processes together, and then for each kind.
     """
-    from raftcoord.bench import cluster
+    from raftcoord.tools.bench import cluster
 
     if given["rate_per_s"] is not None and given["in_flight"]:
         raise click.UsageError("--rate and --in-flight cannot be combined; give one of them")
@@ -125,7 +125,7 @@ def transfer(output: Output, **given: Any) -> None:
     They run on a temporary cluster. CPU us: the processor time of a transaction in microseconds, for all processes together,
     and then for each kind.
     """
-    from raftcoord.bench import cluster
+    from raftcoord.tools.bench import cluster
 
     _finish(cluster.transfer(_options(given), lambda measured: _tell(output, measured)), output)
 
@@ -139,7 +139,7 @@ def locks(output: Output, **given: Any) -> None:
     The asynchronous client takes and releases them on a temporary cluster. CPU us: the processor time of both in
     microseconds, for all processes together, and then for each kind.
     """
-    from raftcoord.bench import cluster
+    from raftcoord.tools.bench import cluster
 
     _finish(cluster.locks(_options(given), lambda measured: _tell(output, measured)), output)
 
@@ -153,9 +153,9 @@ def calls(output: Output, **given: Any) -> None:
     It makes one call at a time on a temporary cluster. The service answers over HTTP at once and stores nothing. For
     comparison the same request is sent to it directly, without raftcoord.
     """
-    from raftcoord.bench import calling
+    from raftcoord.tools.bench import service_calls
 
-    _finish(calling.calls(_options(given), lambda measured: _tell(output, measured)), output)
+    _finish(service_calls.calls(_options(given), lambda measured: _tell(output, measured)), output)
 
 
 @bench.command()
@@ -170,7 +170,7 @@ def hops(output: Output, **given: Any) -> None:
 
     p50 us, p90 us: half of the decisions, and 9 of 10, took no longer for this step (microseconds).
     """
-    from raftcoord.bench.hops import hops
+    from raftcoord.tools.bench.hops import hops
 
     report = hops(**_given(given))
     output.result(report.to_json(), lambda: _hops_table(report))
@@ -205,7 +205,7 @@ def databases(output: Output, **given: Any) -> None:
 
     without nodes: the same from the processor time of clients and databases only, as if the nodes ran on other machines.
     """
-    from raftcoord.bench import databases
+    from raftcoord.tools.bench import databases
 
     options = _options({"seconds": 6.0} | _given(given))
     report = databases.databases(options, lambda compared: output.progress(_sentence(compared)))
@@ -224,7 +224,7 @@ def failover(output: Output, **given: Any) -> int:
     It is the time from the kill to the first commit of the next leader, under load. In the end all outcomes are checked. Exit
     code 6: a promise was broken.
     """
-    from raftcoord.bench import cluster
+    from raftcoord.tools.bench import cluster
 
     with EventPrinter(output) as printer:
         report = cluster.failover(**_given(given), on_event=printer)
@@ -256,7 +256,7 @@ def growth(output: Output, **given: Any) -> int:
 
     Ctrl-C shows the figures so far, and removes all processes and files. Exit code 130.
     """
-    from raftcoord.bench.growth import GrowthOptions, growth
+    from raftcoord.tools.bench.growth import GrowthOptions, growth
 
     options = GrowthOptions(**_given(given))
     with EventPrinter(output) as printer:
@@ -299,7 +299,7 @@ def _given(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _options(options: dict[str, Any]) -> BenchOptions:
-    from raftcoord.bench.measuring import BenchOptions
+    from raftcoord.tools.bench.measurement import BenchOptions
 
     return BenchOptions(**_given(options))
 

@@ -75,7 +75,7 @@ def up(detach: bool, tls: bool, config: Config, output: Output) -> int:
     """
     import asyncio
 
-    from raftcoord.private import check_access
+    from raftcoord._internal.permissions import check_access
     from raftcoord.processes.local_cluster import LocalCluster
 
     check_access(config.data_dir)
@@ -128,7 +128,7 @@ def down(config: Config, output: Output) -> None:
     These are the nodes and the resolver, and participants that raftcoord has started in the background. Their data is kept.
     Running programs that use Client.local do not restart them.
     """
-    from raftcoord.private import check_access
+    from raftcoord._internal.permissions import check_access
     from raftcoord.processes.local_cluster import LocalCluster
 
     check_access(config.data_dir)
@@ -206,7 +206,7 @@ def _ended(stopped: list[str]) -> str:
 def _report(config: Config, cluster: LocalCluster, started: list[str], output: Output) -> None:
     import asyncio
 
-    from raftcoord.api.leading import Leader, not_voting
+    from raftcoord.api.leader import Leader, not_voting
     from raftcoord.client.asynchronous import AsyncClient
     from raftcoord_cli.view import View, ended, wait_for_leader
 
@@ -246,7 +246,7 @@ class _Log:
     """Reads the new lines in the log of a node."""
 
     def __init__(self, node: str, path: Path) -> None:
-        from raftcoord.logs import Follow
+        from raftcoord._internal.logs import Follow
 
         self.node = node
         self.new_lines = Follow(path).new_lines
@@ -279,7 +279,7 @@ class _Foreground:
     async def _watch(self) -> None:
         import asyncio
 
-        from raftcoord.api.leading import Leader
+        from raftcoord.api.leader import Leader
         from raftcoord.client.asynchronous import AsyncClient
         from raftcoord.errors import RaftcoordError
         from raftcoord_cli.view import View

@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from rich.console import Group
     from rich.table import Table
 
+    from raftcoord.admin.doctor.findings import DoctorReport, Row
     from raftcoord.api.answers import ActRow
     from raftcoord.config import Config
-    from raftcoord.doctor.findings import DoctorReport, Row
 
 _STYLES: Final = {"OK": "green", "NOTE": "cyan", "WARNING": "yellow", "ERROR": "bold red"}
 SENTENCE = "what was forgotten stays forgotten"
@@ -65,8 +65,8 @@ def doctor(audit: bool, files: dict[str, Path], config: Config, output: Output) 
         return _audited(config, files, output)
     if files:
         raise click.UsageError("--participant goes with --audit")
-    from raftcoord.doctor.examine import examine
-    from raftcoord.doctor.findings import DAMAGE, LEADER, REACHABLE, Severity
+    from raftcoord.admin.doctor.findings import DAMAGE, LEADER, REACHABLE, Severity
+    from raftcoord.admin.doctor.runner import examine
 
     def tell(text: str) -> None:
         if not output.as_json:
@@ -139,7 +139,7 @@ def lower(who: str, after: object, say: str, why: str, config: Config, output: O
 
 def _audited(config: Config, files: dict[str, Path], output: Output) -> int:
     """Print a line for each finding, and a summary."""
-    from raftcoord.doctor import audit
+    from raftcoord.admin.doctor import audit
 
     def tell(found: audit.AuditFinding) -> None:
         text = (
@@ -164,7 +164,7 @@ def _shown(report: DoctorReport) -> Group:
     from rich.console import Group
     from rich.text import Text
 
-    from raftcoord.doctor.findings import Severity
+    from raftcoord.admin.doctor.findings import Severity
     from raftcoord.errors import check
 
     parts: list[Text | Table] = []

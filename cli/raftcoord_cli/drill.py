@@ -16,8 +16,8 @@ from raftcoord_cli.reports import DRILL_COLUMNS, EventPrinter, report_text, show
 from raftcoord_cli.tables import Column, PrintedTable, table_of
 
 if TYPE_CHECKING:
-    from raftcoord.demos.held import HeldDemo
-    from raftcoord.drills.series import SeriesRow
+    from raftcoord.tools.demos.interactive import HeldDemo
+    from raftcoord.tools.drills.series import SeriesRow
 
 _SEED: Final = click.option("--seed", type=int, help="Chooses the orders, the victims and the times. [default: 1]")
 _NODES: Final = click.option("--nodes", type=int, help="3, 5 or 7; of databases-crash-matrix also 1. [default: 3]")
@@ -99,8 +99,8 @@ def demo(output: Output, databases: bool, hold: bool, tls: bool, **given: Any) -
 
     All processes and files are removed at the end. Exit code 0: every promise held; 6: one was broken.
     """
-    from raftcoord.demos.demo import DemoOptions, run_databases_demo, run_demo
-    from raftcoord.demos.held import hold_demo
+    from raftcoord.tools.demos.demo import DemoOptions, run_databases_demo, run_demo
+    from raftcoord.tools.demos.interactive import hold_demo
 
     if hold and (databases or any(given[name] is not None for name in ("orders", "count", "in_flight"))):
         raise click.UsageError("--hold can only be combined with --nodes, --seed and --keep: its orders do not end")
@@ -120,7 +120,7 @@ class _Run(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Note the named drills, because --help ends this call before click has parsed the names."""
-        from raftcoord.drills.catalog import DRILLS
+        from raftcoord.tools.drills.catalog import DRILLS
 
         ctx.meta[_NAMED] = [DRILLS[each] for each in args if each in DRILLS]
         return super().parse_args(ctx, args)
@@ -136,7 +136,7 @@ class _Run(click.Command):
                 formatter.write_text(f"{each.name}: {each.summary}. What must hold: {each.claim}")
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        from raftcoord.drills.options import FLAGS
+        from raftcoord.tools.drills.options import FLAGS
 
         named = ctx.meta.get(_NAMED)
         taken = {option for each in named for option in each.takes} if named else set(FLAGS)
@@ -159,8 +159,8 @@ def drill() -> None:
 @with_output
 def ls(output: Output) -> None:
     """List the drills."""
-    from raftcoord.drills.catalog import DRILLS
-    from raftcoord.drills.options import FLAGS
+    from raftcoord.tools.drills.catalog import DRILLS
+    from raftcoord.tools.drills.options import FLAGS
 
     drills = [
         {
@@ -175,8 +175,8 @@ def ls(output: Output) -> None:
 
 
 def _complete(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
-    from raftcoord.drills.catalog import DRILLS
-    from raftcoord.drills.series import ALL
+    from raftcoord.tools.drills.catalog import DRILLS
+    from raftcoord.tools.drills.series import ALL
 
     return [name for name in (*DRILLS, ALL) if name.startswith(incomplete)]
 
@@ -254,10 +254,10 @@ def transfers(output: Output, **given: Any) -> int:
 def _run(
     names: Sequence[str], output: Output, given: dict[str, Any], own: Sequence[Path] = (), dry_run: bool = False
 ) -> int:
-    from raftcoord.drills import html_report, report_files, series
-    from raftcoord.drills.drill import load
-    from raftcoord.drills.options import DrillOptions
-    from raftcoord.drills.report_files import ReportFile
+    from raftcoord.tools.drills import html_report, report_files, series
+    from raftcoord.tools.drills.drill import load
+    from raftcoord.tools.drills.options import DrillOptions
+    from raftcoord.tools.drills.report_files import ReportFile
 
     written = [
         (given.pop("report", None), html_report.page),
@@ -293,8 +293,9 @@ def report(files: tuple[Path, ...], page: Path | None, junit: Path | None, outpu
 
     Exit code 0: all held; 6: one was BROKEN; 1: one could not be run; 130: one was ended by Ctrl-C.
     """
-    from raftcoord.drills import report_files, words
-    from raftcoord.drills.report_files import ReportFile
+    from raftcoord.tools.drills import report_files
+    from raftcoord.tools.drills import report_text as words
+    from raftcoord.tools.drills.report_files import ReportFile
 
     results = report_files.joined(files)
     for path, made_of in ((page, report_files.page), (junit, report_files.junit)):

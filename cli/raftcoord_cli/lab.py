@@ -17,9 +17,9 @@ from raftcoord_cli.sim import kinds_in, seed_in, seeds_in
 from raftcoord_cli.tables import Column, PrintedTable, table_of
 
 if TYPE_CHECKING:
-    from raftcoord.lab.catalog import CommitProtocol
-    from raftcoord.lab.diagram import SequenceDiagram
-    from raftcoord.lab.page import LabFindings
+    from raftcoord.tools.lab.catalog import CommitProtocol
+    from raftcoord.tools.lab.diagram import SequenceDiagram
+    from raftcoord.tools.lab.page import LabFindings
 
 _FAULTS: Final = click.option(
     "--faults",
@@ -33,7 +33,7 @@ _DROPS: Final = {"p50": 2, "p99": 1, "held up": 3, "committed": 4, "aborted": 5,
 
 
 def _complete(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
-    from raftcoord.lab.catalog import PROTOCOLS
+    from raftcoord.tools.lab.catalog import PROTOCOLS
 
     return [name for name in PROTOCOLS if name.startswith(incomplete)]
 
@@ -70,12 +70,12 @@ def run(
     Exit code 0, even if a protocol of the literature contradicts itself; 6: raftcoord's own code did; 1: a run was ended
     before its time; 130: Ctrl-C.
     """
-    from raftcoord.drills.report_files import ReportFile
     from raftcoord.errors import RaftcoordError
-    from raftcoord.lab import page, study
-    from raftcoord.lab.catalog import PROTOCOLS
-    from raftcoord.lab.page import LabFindings
-    from raftcoord.lab.study import measure
+    from raftcoord.tools.drills.report_files import ReportFile
+    from raftcoord.tools.lab import page, study
+    from raftcoord.tools.lab.catalog import PROTOCOLS
+    from raftcoord.tools.lab.page import LabFindings
+    from raftcoord.tools.lab.study import measure
 
     protocols = [_protocol(name) for name in dict.fromkeys(names or PROTOCOLS)]
     seeds, kinds = seeds_in(span), _kinds(faults)
@@ -118,11 +118,11 @@ def replay(name: str, seed: str, faults: str, svg: Path | None, output: Output) 
 
     The same protocol, seed and faults give the same run. Exit code 0; 6: raftcoord's own code has contradicted itself.
     """
-    from raftcoord.lab.diagram import SequenceDiagram
-    from raftcoord.lab.page import story
-    from raftcoord.lab.play import play
-    from raftcoord.lab.scenario import draw
-    from raftcoord.lab.study import judge
+    from raftcoord.tools.lab.diagram import SequenceDiagram
+    from raftcoord.tools.lab.page import story
+    from raftcoord.tools.lab.play import play
+    from raftcoord.tools.lab.scenario import draw
+    from raftcoord.tools.lab.study import judge
 
     protocol = _protocol(name)
     scenario = draw(seed_in(seed), _kinds(faults))
@@ -168,16 +168,16 @@ def explain(name: str, svg: Path | None, output: Output) -> None:
 
     Without a PROTOCOL it lists them.
     """
-    from raftcoord.lab.catalog import PROTOCOLS
+    from raftcoord.tools.lab.catalog import PROTOCOLS
 
     if not name:
         listed = {each.name: each.title for each in PROTOCOLS.values()}
         output.result({"protocols": listed}, "\n".join(f"{key:<13} {title}" for key, title in listed.items()))
         return
-    from raftcoord.lab.catalog import about, rules
-    from raftcoord.lab.diagram import SequenceDiagram
-    from raftcoord.lab.play import play
-    from raftcoord.lab.scenario import alone
+    from raftcoord.tools.lab.catalog import about, rules
+    from raftcoord.tools.lab.diagram import SequenceDiagram
+    from raftcoord.tools.lab.play import play
+    from raftcoord.tools.lab.scenario import alone
 
     protocol = _protocol(name)
     with _picture(svg) as draws:
@@ -200,7 +200,7 @@ def explain(name: str, svg: Path | None, output: Output) -> None:
 
 
 def _protocol(name: str) -> CommitProtocol:
-    from raftcoord.lab.catalog import protocol_named
+    from raftcoord.tools.lab.catalog import protocol_named
 
     if ":" in name:
         import_from_here()
@@ -208,7 +208,7 @@ def _protocol(name: str) -> CommitProtocol:
 
 
 def _kinds(faults: str) -> tuple[str, ...]:
-    from raftcoord.lab.scenario import FAULTS, check_faults
+    from raftcoord.tools.lab.scenario import FAULTS, check_faults
 
     kinds = kinds_in(faults, FAULTS)
     check_faults(kinds)
@@ -218,7 +218,7 @@ def _kinds(faults: str) -> tuple[str, ...]:
 @contextlib.contextmanager
 def _picture(path: Path | None) -> Iterator[Callable[[SequenceDiagram], None]]:
     """Yields a function that draws a diagram into the file. The file is opened before the run starts."""
-    from raftcoord.drills.report_files import ReportFile
+    from raftcoord.tools.drills.report_files import ReportFile
 
     if path is None:
         yield lambda diagram: None
@@ -234,7 +234,7 @@ def _table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> PrintedTable:
 
 def _tell(findings: LabFindings, output: Output) -> None:
     """Print details that are not in the table: the worst runs, and runs that ended early."""
-    from raftcoord.lab.page import differences, replay_command, story
+    from raftcoord.tools.lab.page import differences, replay_command, story
 
     lines: list[str] = []
     if any(record.worst is not None and any(record.worst.severity) for record in findings.records.values()):

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from raftcoord.api.answers import Page
-    from raftcoord.api.locking import LockRow
-    from raftcoord.client.locking import Lock
+    from raftcoord.api.locks import LockRow
+    from raftcoord.client.locks import Lock
     from raftcoord.config import Config
 
 TOKEN: Final = "RAFTCOORD_LOCK_TOKEN"

@@ -96,8 +96,8 @@ def resume(name: str, config: Config, output: Output) -> None:
 @with_cluster
 def logs(name: str, lines: int, follow: bool, config: Config, output: Output) -> None:
     """Show the log of node NAME."""
+    from raftcoord._internal.logs import Follow, files, last_lines
     from raftcoord.errors import ConfigError
-    from raftcoord.logs import Follow, files, last_lines
 
     path = _cluster(config).log_path(name)
     following = Follow(path)
@@ -141,7 +141,7 @@ def add(name: str, here: bool, why: str, config: Config, output: Output) -> None
     Afterwards add it to the cluster.yaml of the other nodes.
     """
     if here:
-        from raftcoord.processes.own_cluster import start_another_node
+        from raftcoord.processes.autostart import start_another_node
 
         config = start_another_node(config, name)
     config.node(name)
@@ -241,7 +241,7 @@ def _signalled(
 
 
 def _cluster(config: Config) -> LocalCluster:
-    from raftcoord.private import check_access
+    from raftcoord._internal.permissions import check_access
     from raftcoord.processes.local_cluster import LocalCluster
 
     check_access(config.data_dir)

@@ -143,7 +143,7 @@ def check(url: str, payload: str, run: str, watch: str, secret_file: Path | None
     """
     from raftcoord.participants.http.checks import check_all
     from raftcoord.participants.http.service import read_secret, trusted
-    from raftcoord.participants.http.under_check import ServiceUnderCheck
+    from raftcoord.participants.http.service_under_test import ServiceUnderCheck
 
     found = []
     with ServiceUnderCheck(trusted(url, read_secret(secret_file)), payload, run, watch) as service:

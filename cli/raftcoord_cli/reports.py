@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from rich.progress import Progress
     from rich.status import Status
 
-    from raftcoord.api.why import Why
-    from raftcoord.drills.report import DrillReport, Event
-    from raftcoord.drills.series import SeriesPlan, SeriesReport
+    from raftcoord.api.explain import Why
+    from raftcoord.tools.drills.report import DrillReport, Event
+    from raftcoord.tools.drills.series import SeriesPlan, SeriesReport
 
 _PROGRESS_EVERY_S: Final = 5.0
 """Seconds between two lines of progress if the output is not a terminal, where a line cannot be replaced."""
@@ -107,7 +107,7 @@ def verdict_text(held: bool, verdict: str) -> str:
 
 def figures_text(figures: Mapping[str, int | float]) -> str:
     """The figures with labels and units, one on each line."""
-    from raftcoord.drills.words import listed
+    from raftcoord.tools.drills.report_text import listed
 
     rows = listed(figures)
     width = max((len(row.label) for row in rows), default=0)
@@ -156,7 +156,7 @@ def show_report(report: DrillReport, output: Output) -> int:
 
 def _drill(report: DrillReport) -> list[str]:
     """The claim, the actions and the result in words, then the figures, and the command that repeats the drill."""
-    from raftcoord.drills import words
+    from raftcoord.tools.drills import report_text as words
 
     about = report.details
     found = [*words.found(report), *violations_text(report.violations).splitlines()]
@@ -282,7 +282,7 @@ class ProgressBar:
 
 def safe(text: str) -> str:
     """``text`` on one line, without control characters. Other programs may have written it."""
-    from raftcoord.foreign import shown
+    from raftcoord._internal.sanitize import shown
 
     return shown(text, _LINE_MAX)
 

@@ -19,9 +19,9 @@ from raftcoord_cli.reports import ProgressBar, verdict_text
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from raftcoord.sim.case import Case
-    from raftcoord.sim.hunt import Summary
-    from raftcoord.sim.recipe import Recipe
+    from raftcoord.tools.sim.case import Case
+    from raftcoord.tools.sim.recipe import Recipe
+    from raftcoord.tools.sim.seed_runner import Summary
 
 _EXPLAINED_MAX: Final = 3
 """Broken invariants that are explained with a minimal case. The seeds of all are listed."""
@@ -59,7 +59,7 @@ def sim() -> None:
 @with_output
 def faults(output: Output) -> None:
     """List the kinds of faults."""
-    from raftcoord.sim.faults import KINDS
+    from raftcoord.tools.sim.faults import KINDS
 
     kinds = [{"name": kind.name, "most": kind.most, "summary": kind.summary} for kind in KINDS.values()]
     width = max(len(kind) for kind in KINDS)
@@ -77,7 +77,7 @@ def run(span: str, workers: int | None, output: Output, **given: Any) -> int:
     A seed that breaks a promise is run again with fewer and fewer faults, and shown. Exit code 0: HELD; 6: BROKEN; 1: a seed
     could not be judged; 130: Ctrl-C, after a summary so far.
     """
-    from raftcoord.sim.hunt import Summary, hunt
+    from raftcoord.tools.sim.seed_runner import Summary, hunt
 
     seeds, recipe = seeds_in(span), _recipe(**given)
     results = hunt(recipe, seeds, workers=workers)
@@ -117,9 +117,9 @@ def replay(seed: str, trace: bool, path: Path | None, output: Output, **given: A
     The same code, Python, seed and options give the same simulation, with the same digest. Exit code 0: HELD; 6: BROKEN.
     """
     from raftcoord.errors import ConfigError
-    from raftcoord.sim.case import built_from
-    from raftcoord.sim.recipe import check_plan, plan_to_json, read_plan
-    from raftcoord.sim.timeline import Traced
+    from raftcoord.tools.sim.case import built_from
+    from raftcoord.tools.sim.recipe import check_plan, plan_to_json, read_plan
+    from raftcoord.tools.sim.timeline import Traced
 
     number, recipe = seed_in(seed), _recipe(**given)
     plan = None
@@ -158,8 +158,8 @@ def replay(seed: str, trace: bool, path: Path | None, output: Output, **given: A
 def _recipe(
     nodes: int | None, faults: str | None, duration_s: float | None, around: str | None, settings: str | None
 ) -> Recipe:
-    from raftcoord.sim.faults import KINDS
-    from raftcoord.sim.recipe import Recipe
+    from raftcoord.tools.sim.faults import KINDS
+    from raftcoord.tools.sim.recipe import Recipe
 
     kinds = None if faults is None else kinds_in(faults, KINDS)
     if around or settings:
@@ -172,7 +172,7 @@ def _recipe(
 def _explain(summary: Summary, recipe: Recipe, cases: list[Case], doubts: list[str]) -> None:
     """Add the minimal case of the lowest seed for each invariant. ``doubts``: errors of cases that could not be explained."""
     from raftcoord.errors import RaftcoordError
-    from raftcoord.sim.case import explain
+    from raftcoord.tools.sim.case import explain
 
     for seeds in list(summary.by_invariant.values())[:_EXPLAINED_MAX]:
         try:
@@ -184,7 +184,7 @@ def _explain(summary: Summary, recipe: Recipe, cases: list[Case], doubts: list[s
 def _report(
     output: Output, summary: Summary, cases: list[Case], doubts: list[str], recipe: Recipe, interrupted: bool
 ) -> None:
-    from raftcoord.sim.case import built_from
+    from raftcoord.tools.sim.case import built_from
 
     verdict = f"interrupted; so far {summary.verdict}" if interrupted else summary.verdict
     files = [_keep(case) for case in cases]
@@ -211,7 +211,7 @@ def _keep(case: Case) -> str:
 
 
 def _told(case: Case, file: str, recipe: Recipe) -> list[str]:
-    from raftcoord.sim.case import built_from, command
+    from raftcoord.tools.sim.case import built_from, command
 
     shrunk = command(
         "replay", str(case.seed), replace(recipe, nodes=None, kinds=None, duration_s=None), ["--plan", file]

@@ -101,7 +101,7 @@ def submit(
     attempted, else 2 if one was refused, else 3. If lines have a "txid" next to "branches", you can submit the same file
     again: finished transactions do not run again, and their outcomes are reported.
     """
-    from raftcoord.client.rules import RECOVERED
+    from raftcoord.client.transport.requests import RECOVERED
     from raftcoord.errors import DecisionLost, Unavailable
     from raftcoord.types import TxId
 
@@ -150,7 +150,7 @@ def _value(outcome: Outcome) -> dict[str, Any]:
 
 def _text(outcome: Outcome, shorten: Callable[[str], str] = str) -> str:
     """``shorten``: returns the text for a reason."""
-    from raftcoord.foreign import shown
+    from raftcoord._internal.sanitize import shown
 
     by = f" by {shown(outcome.branch)}" if outcome.branch else ""
     why = "" if outcome.committed else f": {shorten(shown(outcome.reason))}"
@@ -266,7 +266,7 @@ def _submit_all(lines: _Lines, how: dict[str, Any], config: Config, output: Outp
 
 def _ending(line: _Line, result: Outcome | NoOutcome, shorten: Callable[[str], str]) -> tuple[int, dict[str, Any], str]:
     """The result of a line: its exit code, the JSON value, and the text. ``shorten``: returns the text for a reason."""
-    from raftcoord.foreign import shown
+    from raftcoord._internal.sanitize import shown
     from raftcoord.types import Outcome
 
     if isinstance(result, Outcome):
@@ -310,7 +310,7 @@ def _work_of(value: object, where: str) -> tuple[bool, Any, tuple[str, ...]]:
 
 
 def _locks_of(value: object, where: str) -> tuple[str, ...]:
-    from raftcoord.api.locking import lock_names
+    from raftcoord.api.locks import lock_names
     from raftcoord.errors import LocalProtocolError
 
     try:

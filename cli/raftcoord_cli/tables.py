@@ -128,6 +128,6 @@ def _folded(text: str, width: int) -> list[str]:
 
 def _printable(text: str) -> str:
     """Escape control characters, which could move the cursor. Some cells contain text from other programs."""
-    from raftcoord.foreign import is_printable
+    from raftcoord._internal.sanitize import is_printable
 
     return text if is_printable(text) else "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)

@@ -16,8 +16,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
+from raftcoord._internal.sanitize import shown as safe
 from raftcoord.api.times import span_text
-from raftcoord.foreign import shown as safe
 from raftcoord_cli.options import Output, console, when
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from rich.text import Text
 
     from raftcoord.api.answers import Row
-    from raftcoord.api.why import Why
+    from raftcoord.api.explain import Why
     from raftcoord.client.asynchronous import AsyncClient
     from raftcoord.config import Config
     from raftcoord_cli.view import NodeAnswers, View
@@ -250,7 +250,7 @@ async def show_live(config: Config, every: float, count: int | None) -> None:
 
 async def _update_list(client: AsyncClient, shown: TopScreen) -> None:
     """Update the list, or the explanation of the open transaction. If no node answers, the old content stays."""
-    from raftcoord.client.waiting import waiting
+    from raftcoord.client.overdue import waiting
     from raftcoord.errors import RaftcoordError
     from raftcoord.types import TxId
 

@@ -25,8 +25,8 @@ from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
     from raftcoord.api.answers import DamagePage, DamageRow
-    from raftcoord.api.watching import OutcomesMissed, WatchedOutcome
-    from raftcoord.api.why import Why
+    from raftcoord.api.explain import Why
+    from raftcoord.api.watches import OutcomesMissed, WatchedOutcome
     from raftcoord.client.synchronous import Client
     from raftcoord.config import Config
     from raftcoord.types import Answer, TxId
@@ -189,7 +189,7 @@ def resolve(txid: str, timeout: float, config: Config, output: Output) -> int:
 
 def _answered(answer: Answer, output: Output) -> int:
     """Print the state of a transaction. Returns the exit code."""
-    from raftcoord.abort_reasons import LOST_CODE
+    from raftcoord._internal.abort_reasons import LOST_CODE
     from raftcoord.types import State
 
     value = {
@@ -395,7 +395,7 @@ def _damages_text(found: DamagePage) -> str:
 
 
 def _outcome_line(each: WatchedOutcome | OutcomesMissed) -> str:
-    from raftcoord.api.watching import OutcomesMissed
+    from raftcoord.api.watches import OutcomesMissed
 
     if isinstance(each, OutcomesMissed):
         return f"missed: what was recorded after index {each.after} and up to {each.upto} is no longer in the log"

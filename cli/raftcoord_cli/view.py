@@ -8,11 +8,11 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftcoord.api.leading import Leader, leader_among, not_voting, waiting
+from raftcoord._internal.sanitize import shown
+from raftcoord.api.leader import Leader, leader_among, not_voting, waiting
 from raftcoord.api.problems import ProblemKind, problems_of
 from raftcoord.api.times import quantile_ms, span_text
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
-from raftcoord.foreign import shown
 from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ class View:
         from rich.text import Text
 
         from raftcoord.api.answers import not_raised
-        from raftcoord.client.waiting import LATE_MS
+        from raftcoord.client.overdue import LATE_MS
         from raftcoord.tls.keyring import is_late
 
         statuses = dict(self._answering())

@@ -9,8 +9,8 @@ Not guaranteed: anything else. A participant that cannot commit has no way to sa
 
 import sys
 
-from raftcoord.lab.catalog import CommitProtocol
-from raftcoord.lab.machine import COMMITTED, INITIAL, Says, Transition, Whom
+from raftcoord.tools.lab.catalog import CommitProtocol
+from raftcoord.tools.lab.machine import COMMITTED, INITIAL, Says, Transition, Whom
 
 COORDINATOR = {
     # state, event                  next state, message, log, wait (s)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, Generic, NamedTuple, TypedDict, TypeVar
 
 from raftcoord import limits
-from raftcoord.abort_reasons import LOST_CODE, LOST_REASON, cause_of
+from raftcoord._internal.abort_reasons import LOST_CODE, LOST_REASON, cause_of
 from raftcoord.errors import AbortCause, LocalProtocolError, RemoteProtocolError, cause_named, code_of, is_code
 from raftcoord.types import State, TxId, TxnStatus, Vote, VoteKind
 

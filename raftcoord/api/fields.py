@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftcoord import limits
+from raftcoord._internal.sanitize import is_printable
 from raftcoord.api.payloads import (
     check_count,
     checked_payload,
@@ -23,7 +24,6 @@ from raftcoord.api.payloads import (
     read_steps,
 )
 from raftcoord.errors import CODE_PATTERN, AbortCause, LocalProtocolError, cause_named, is_code
-from raftcoord.foreign import is_printable
 from raftcoord.types import VERDICTS, BranchesByTxid, State, TxId, Verdict, checked_name, is_identity, received_txid
 
 DECIDED: Final = "decided"

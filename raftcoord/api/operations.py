@@ -18,7 +18,7 @@ from typing import Annotated, Any, Final, Generic, NamedTuple, TypeVar, get_type
 from raftcoord import limits
 from raftcoord.api import answers, fields
 from raftcoord.api.answers import Codec
-from raftcoord.api.locking import (
+from raftcoord.api.locks import (
     FLOW,
     LOCK_ANSWER,
     LOCK_ANSWERS,
@@ -33,7 +33,7 @@ from raftcoord.api.locking import (
 from raftcoord.api.payloads import digest_of
 from raftcoord.api.problems import ToReport
 from raftcoord.api.tracing import TRACE as TRACE_ANSWER
-from raftcoord.api.watching import WATCH_PAGE
+from raftcoord.api.watches import WATCH_PAGE
 from raftcoord.errors import AbortCause, LocalProtocolError
 from raftcoord.tls.principals import Role
 from raftcoord.types import BranchesByTxid, Payload, TxId, Verdict

@@ -1,6 +1,6 @@
 """The steps of a transaction that a node remembers, and the votes that follow from them.
 
-The answers of all nodes together explain the state of a transaction (why.py).
+The answers of all nodes together explain the state of a transaction (explain.py).
 """
 
 from __future__ import annotations

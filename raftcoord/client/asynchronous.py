@@ -1,7 +1,7 @@
 """The asynchronous client.
 
-It uses one connection, to the leader if possible (following.py), and other nodes if that one does not answer (retry.py). The
-rules for each request are in rules.py.
+It uses one connection, to the leader if possible (transport/leader.py), and other nodes if that one does not answer
+(transport/failover.py). The rules for each request are in transport/requests.py.
 """
 
 from __future__ import annotations
@@ -19,40 +19,40 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from raftcoord import limits
+from raftcoord._internal.env import Env
+from raftcoord._internal.sanitize import shown
 from raftcoord.api import fields, operations
 from raftcoord.api.answers import ActRow, DamagePage, DamageRow, NodeStatus, Page, ParticipantRow, Row
-from raftcoord.api.leading import leader_among
-from raftcoord.api.locking import LockRow
+from raftcoord.api.explain import Why, explained
+from raftcoord.api.leader import leader_among
+from raftcoord.api.locks import LockRow
 from raftcoord.api.operations import A, Operation, R
 from raftcoord.api.problems import problems_of
 from raftcoord.api.tracing import Trace
-from raftcoord.api.watching import OutcomesMissed, WatchedOutcome, WatchPosition
-from raftcoord.api.why import Why, explained
-from raftcoord.client.async_link import AsyncLink
-from raftcoord.client.blocking_link import BlockingLink, ThreadRuntime
-from raftcoord.client.completing import Completing
-from raftcoord.client.deadlines import ATTEMPTS, GRACE_S, TIMEOUT_S, Deadlines
-from raftcoord.client.following import LEADER, Following, is_following
-from raftcoord.client.link import ClusterIdentity, Link, NodeAddress
-from raftcoord.client.locking import TTL_S, AsyncLock, ClientLocks
-from raftcoord.client.nodes import Nodes
-from raftcoord.client.open_block import warn_inside
-from raftcoord.client.rules import Rules, as_answer
-from raftcoord.client.runtime import Planned
-from raftcoord.client.side_channel import SideChannel
-from raftcoord.client.submitting import CONCURRENCY, Submissions, Transactions
-from raftcoord.env import Env
+from raftcoord.api.watches import OutcomesMissed, WatchedOutcome, WatchPosition
+from raftcoord.client.batch import CONCURRENCY, Submissions, Transactions
+from raftcoord.client.locks import TTL_S, AsyncLock, ClientLocks
+from raftcoord.client.transport.acks import Completing
+from raftcoord.client.transport.async_link import AsyncLink
+from raftcoord.client.transport.blocking_link import BlockingLink, ThreadRuntime
+from raftcoord.client.transport.deadlines import ATTEMPTS, GRACE_S, TIMEOUT_S, Deadlines
+from raftcoord.client.transport.leader import LEADER, Following, is_following
+from raftcoord.client.transport.link import ClusterIdentity, Link, NodeAddress
+from raftcoord.client.transport.nodes import Nodes
+from raftcoord.client.transport.requests import Rules, as_answer
+from raftcoord.client.transport.runtime import Planned
+from raftcoord.client.transport.side_channel import SideChannel
+from raftcoord.client.txn.context import warn_inside
 from raftcoord.errors import AbortCause, ConfigError, LocalProtocolError, RaftcoordError, Unavailable
-from raftcoord.events import Observers
-from raftcoord.foreign import shown
 from raftcoord.rpc.dial import briefly
+from raftcoord.telemetry.events import Observers
 from raftcoord.tls.keyring import Keyring, keyring_for
 from raftcoord.types import Answer, NoOutcome, Outcome, Payload, State, TxId, Verdict
 
 if TYPE_CHECKING:
-    from raftcoord.client.repeating import AsyncWork as Work
-    from raftcoord.client.snapshots import AsyncSnapshot
-    from raftcoord.client.transaction import AsyncTransaction
+    from raftcoord.client.txn.retry import AsyncWork as Work
+    from raftcoord.client.txn.snapshots import AsyncSnapshot
+    from raftcoord.client.txn.transaction import AsyncTransaction
     from raftcoord.config import Config
     from raftcoord.processes.supervisor import LocalSupervisor
 
@@ -86,8 +86,8 @@ def _load_transactions() -> None:
     """
     from raftcoord.databases import registry
 
-    for name in ("repeating", "snapshots"):
-        import_module(f"raftcoord.client.{name}")
+    for name in ("retry", "snapshots"):
+        import_module(f"raftcoord.client.txn.{name}")
     for database in registry.DATABASES:
         for driver in database.drivers:
             driver.session_class()
@@ -139,7 +139,7 @@ class AsyncClient:
         self.grace = fields.grace(grace)
         self._follows = is_following(prefer)
         self.events = Observers(self._time)
-        """The observers of the transactions that this client decides (raftcoord/events.py)."""
+        """The observers of the transactions that this client decides (raftcoord/telemetry/events.py)."""
         self._simulated = env is not None
         env = env or Env.real()
         self._rng = env.rng
@@ -231,7 +231,7 @@ class AsyncClient:
         name: str = "",
     ) -> Self:
         """See Client.local. It takes up to a few seconds when it has to start the node: call it before the event loop runs."""
-        from raftcoord.processes.own_cluster import started
+        from raftcoord.processes.autostart import started
         from raftcoord.processes.supervisor import LocalSupervisor
 
         config = started(directory, resources)
@@ -469,7 +469,7 @@ class AsyncClient:
         when ``timeout`` has passed.
         """
         warn_inside(self, "transaction")
-        from raftcoord.client.transaction import AsyncTransaction
+        from raftcoord.client.txn.transaction import AsyncTransaction
 
         return AsyncTransaction(self, timeout, self._locking.of_transaction(locks), wait)
 
@@ -484,7 +484,7 @@ class AsyncClient:
         the end of the block if a table was truncated or replaced during it: then read everything again.
         """
         self._bind(asyncio.get_running_loop())
-        from raftcoord.client.snapshots import AsyncSnapshot
+        from raftcoord.client.txn.snapshots import AsyncSnapshot
 
         return AsyncSnapshot(self, connections, timeout, self._lost_until_ms)
 
@@ -513,9 +513,9 @@ class AsyncClient:
         """
         warn_inside(self, "run")
         self._bind(asyncio.get_running_loop())
-        from raftcoord.client import repeating
+        from raftcoord.client.txn import retry
 
-        return await repeating.run_async(self, work, attempts, timeout, self._rng, wait)
+        return await retry.run_async(self, work, attempts, timeout, self._rng, wait)
 
     async def admit(self, txid: TxId, timeout: float) -> str:
         """The cluster's id. Raises Unavailable, FutureTxid or ForgottenTxid if no transaction can begin under ``txid``."""

@@ -13,10 +13,10 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, TypeVar
 
-from raftcoord import loops
+from raftcoord._internal import loops
+from raftcoord._internal.signal_safe import holding
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.errors import LocalProtocolError
-from raftcoord.holding import holding
 
 _T = TypeVar("_T")
 

@@ -18,12 +18,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Generic, Self, TypeVar
 from unicodedata import normalize
 
+from raftcoord._internal.signal_safe import holding
 from raftcoord.client.asynchronous import AsyncClient
-from raftcoord.client.deadlines import GRACE_S
-from raftcoord.client.following import LEADER
 from raftcoord.client.synchronous import Client
+from raftcoord.client.transport.deadlines import GRACE_S
+from raftcoord.client.transport.leader import LEADER
 from raftcoord.errors import ConfigError, LocalProtocolError, did_you_mean
-from raftcoord.holding import holding
 
 if TYPE_CHECKING:
     from raftcoord.config import Config

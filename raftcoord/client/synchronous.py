@@ -1,8 +1,8 @@
 """The synchronous client: the methods of the asynchronous one, in the threads of its callers.
 
 Transactions (submit, decide, status, resolve, complete, and the requests of a transaction block) use blocking connections that
-all threads share (rpc/shared.py), by the rules of both clients (rules.py, following.py). Rare requests, such as listings and
-members, go to an AsyncClient, which runs in a thread from the first of them on.
+all threads share (rpc/blocking.py), by the rules of both clients (transport/requests.py, transport/leader.py). Rare
+requests, such as listings and members, go to an AsyncClient, which runs in a thread from the first of them on.
 
 Any number of threads may use a client. Ctrl-C ends the wait of one thread, and the others keep their connections; over TLS one
 connection may be closed, and their requests are then sent again. After a fork the child must make a new client.
@@ -20,35 +20,35 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from raftcoord import limits
+from raftcoord._internal.env import monotonic
 from raftcoord.api import operations
 from raftcoord.api.answers import ActRow, DamagePage, DamageRow, NodeStatus, Page, ParticipantRow, Row
-from raftcoord.api.locking import LockRow
+from raftcoord.api.explain import Why
+from raftcoord.api.locks import LockRow
 from raftcoord.api.operations import A, Operation, R
-from raftcoord.api.watching import OutcomesMissed, WatchedOutcome, WatchPosition
-from raftcoord.api.why import Why
+from raftcoord.api.watches import OutcomesMissed, WatchedOutcome, WatchPosition
 from raftcoord.client.asynchronous import RELEASED_POLL_S, WATCH_S, AsyncClient, not_an_address
 from raftcoord.client.background import Background
-from raftcoord.client.blocking_link import BlockingLink, ThreadRuntime
-from raftcoord.client.completing import CompletionReport, ThreadCompleting
-from raftcoord.client.deadlines import ATTEMPTS, GRACE_S, TIMEOUT_S
-from raftcoord.client.following import LEADER, Following
-from raftcoord.client.holding import TransactionLocks
-from raftcoord.client.locking import TTL_S, Lock, flow_of_thread
-from raftcoord.client.nodes import Nodes
-from raftcoord.client.open_block import warn_inside
-from raftcoord.client.rules import Rules
-from raftcoord.client.runtime import run_now
-from raftcoord.client.submitting import CONCURRENCY, Submissions, Transactions
-from raftcoord.env import monotonic
+from raftcoord.client.batch import CONCURRENCY, Submissions, Transactions
+from raftcoord.client.locks import TTL_S, Lock, flow_of_thread
+from raftcoord.client.transport.acks import CompletionReport, ThreadCompleting
+from raftcoord.client.transport.blocking_link import BlockingLink, ThreadRuntime
+from raftcoord.client.transport.deadlines import ATTEMPTS, GRACE_S, TIMEOUT_S
+from raftcoord.client.transport.leader import LEADER, Following
+from raftcoord.client.transport.nodes import Nodes
+from raftcoord.client.transport.requests import Rules
+from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.context import warn_inside
+from raftcoord.client.txn.locks import TransactionLocks
 from raftcoord.errors import AbortCause, LocalProtocolError, RaftcoordError
-from raftcoord.events import Observers
-from raftcoord.rpc.shared import SharedConnection
+from raftcoord.rpc.blocking import SharedConnection
+from raftcoord.telemetry.events import Observers
 from raftcoord.types import Answer, NoOutcome, Outcome, Payload, State, TxId, Verdict
 
 if TYPE_CHECKING:
-    from raftcoord.client.repeating import Work
-    from raftcoord.client.snapshots import Snapshot
-    from raftcoord.client.transaction import Transaction
+    from raftcoord.client.txn.retry import Work
+    from raftcoord.client.txn.snapshots import Snapshot
+    from raftcoord.client.txn.transaction import Transaction
     from raftcoord.config import Config
 
 _T = TypeVar("_T")
@@ -359,7 +359,7 @@ class Client:
         when ``timeout`` has passed.
         """
         warn_inside(self, "transaction")
-        from raftcoord.client.transaction import Transaction
+        from raftcoord.client.txn.transaction import Transaction
 
         return Transaction(self, timeout, self._complete_later, self._locks_of_transaction(locks), wait)
 
@@ -373,7 +373,7 @@ class Client:
         seconds (0.001 to 600) until the block begins. Raises Unavailable if the databases did not agree in that time, or at
         the end of the block if a table was truncated or replaced during it: then read everything again.
         """
-        from raftcoord.client.snapshots import Snapshot
+        from raftcoord.client.txn.snapshots import Snapshot
 
         return Snapshot(self, connections, timeout, self._lost_until_ms)
 
@@ -398,9 +398,9 @@ class Client:
         from 50 ms to 2 s.
         """
         warn_inside(self, "run")
-        from raftcoord.client import repeating
+        from raftcoord.client.txn import retry
 
-        return repeating.run(self, work, attempts, timeout, self._client._rng, wait)
+        return retry.run(self, work, attempts, timeout, self._client._rng, wait)
 
     def cluster_id(self, *, timeout: float = TIMEOUT_S) -> str:
         """The cluster's id: 16 hexadecimal digits. Raises Unavailable if no node answers within ``timeout`` seconds."""

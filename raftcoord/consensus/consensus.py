@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, cast
 
 from raftcoord import limits
+from raftcoord._internal.env import Env
 from raftcoord.config import Config
-from raftcoord.consensus.copies import CopyInstaller, CopySender
 from raftcoord.consensus.engine import EngineTiming, Message
 from raftcoord.consensus.entries import commands_in
 from raftcoord.consensus.group import Group, MembersDone, log_of, start_of
@@ -23,16 +23,16 @@ from raftcoord.consensus.identity import Identities, PlaceInFile, not_taken_over
 from raftcoord.consensus.membership import RESIGNATION, MembershipChanges, MembershipRequest
 from raftcoord.consensus.peers import Peers
 from raftcoord.consensus.proposals import AllDone, BarrierDone, Done
-from raftcoord.consensus.pysyncobj.guard import Guarded
+from raftcoord.consensus.pysyncobj.patches import Guarded
+from raftcoord.consensus.snapshot_transfer import CopyInstaller, CopySender
 from raftcoord.consensus.sync_thread import Runner, SyncThread
 from raftcoord.consensus.wire import size_of
 from raftcoord.core.commands import SINCE, check_version, encode_decisions
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.releases import NodeRelease
 from raftcoord.core.tables.decisions import Decide, DecideResult
 from raftcoord.core.tables.members import ClusterMembers, Members, described
 from raftcoord.core.tables.table import Command, TableChange
-from raftcoord.env import Env
 from raftcoord.errors import (
     ConfigError,
     Halt,
@@ -42,10 +42,10 @@ from raftcoord.errors import (
     Unavailable,
     check,
 )
-from raftcoord.events import LeaderChanged, LedgerCopied, LinkChanged, MessageReceived, Observers, Proposed
 from raftcoord.limits import NodeBounds
 from raftcoord.storage.directory import has_spare_room
 from raftcoord.storage.node_db import NodeDb, Stored, Write
+from raftcoord.telemetry.events import LeaderChanged, LedgerCopied, LinkChanged, MessageReceived, Observers, Proposed
 from raftcoord.tls.keyring import Keyring
 from raftcoord.types import NodeName
 

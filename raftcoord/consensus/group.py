@@ -43,7 +43,7 @@ from raftcoord.consensus.entries import (
     members_in,
 )
 from raftcoord.consensus.proposals import BarrierDone, Batch, Done, Proposals
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.horizon import Lower
 from raftcoord.core.tables.members import Members, encode, follows
 from raftcoord.core.tables.table import Command

@@ -22,8 +22,8 @@ from typing import Any, Final, NamedTuple, Protocol
 from raftcoord.consensus.engine import Message, Ready
 from raftcoord.consensus.group import Group
 from raftcoord.consensus.sync_thread import Runner
-from raftcoord.events import Applied, Applying, Observers, Sending, Synced, Syncing, Turned, Turning
 from raftcoord.storage.write import Write
+from raftcoord.telemetry.events import Applied, Applying, Observers, Sending, Synced, Syncing, Turned, Turning
 
 _NEVER: Final = float("inf")
 

@@ -30,17 +30,17 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from raftcoord import __version__, limits
+from raftcoord._internal.env import Env
+from raftcoord._internal.sanitize import shown
 from raftcoord.config import Address, Config
 from raftcoord.consensus import wire
 from raftcoord.consensus.engine import Message
 from raftcoord.consensus.identity import Identities, Introduction, parse_introduction
 from raftcoord.consensus.link_ends import ROLE, Inbound, Outbound
 from raftcoord.consensus.round_trips import RoundTrips
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.releases import NodeRelease, check_fits, release_in, release_of
-from raftcoord.env import Env
 from raftcoord.errors import ConfigError, LocalProtocolError, NotTrusted, Superseded, Unavailable
-from raftcoord.foreign import shown
 from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.dial import Dialer

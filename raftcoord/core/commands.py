@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 import msgpack
 
-from raftcoord.core.machine import TABLES
+from raftcoord.core.ledger import TABLES
 from raftcoord.core.tables.decisions import DECIDE_NUMBER, Decide
 from raftcoord.core.tables.table import Command, unreadable
 from raftcoord.core.tables.version import NEWEST, OLDEST

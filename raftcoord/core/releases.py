@@ -13,8 +13,8 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord.core.asking import AppliedState, Propose, Question
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.outcome_queries import AppliedState, Propose, Question
 from raftcoord.core.tables.version import NEWEST, OLDEST, Raise
 from raftcoord.errors import ConfigError, NotKnown, NotYet, Unavailable
 from raftcoord.types import NodeName

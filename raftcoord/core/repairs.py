@@ -12,7 +12,7 @@ which is then kept permanently (tables/decisions.py). If the branch is prepared 
 needs no record, because its branches may be aborted at any time. To close one of those counts as its acknowledgement, and
 releases the locks that the transaction holds for it.
 
-The functions that return a Question are requests as in asking.py.
+The functions that return a Question are requests as in outcome_queries.py.
 """
 
 from __future__ import annotations
@@ -22,8 +22,15 @@ from contextlib import suppress
 from typing import Final
 
 from raftcoord import limits
-from raftcoord.core.asking import AppliedState, Propose, Question, check_has_branch, confirmed, recorded_by_operator
-from raftcoord.core.tables.acts import OperatorAct
+from raftcoord.core.outcome_queries import (
+    AppliedState,
+    Propose,
+    Question,
+    check_has_branch,
+    confirmed,
+    recorded_by_operator,
+)
+from raftcoord.core.tables.audit_log import OperatorAct
 from raftcoord.core.tables.damages import Damage, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete
 from raftcoord.core.tables.horizon import Lower, is_lowering

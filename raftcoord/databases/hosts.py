@@ -11,8 +11,8 @@ import re
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
+from raftcoord._internal.env import monotonic
 from raftcoord.databases.options import Options
-from raftcoord.env import monotonic
 from raftcoord.errors import ConfigError
 
 _PARTS: Final = re.compile(r"([^/]*//(?:[^/]*@)?)([^/]*)(.*)", re.DOTALL)

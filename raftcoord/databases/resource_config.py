@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlsplit
 
+from raftcoord._internal.strict_yaml import expand, holds_variable
 from raftcoord.databases import registry
 from raftcoord.databases.database import Database
 from raftcoord.errors import ConfigError, LocalProtocolError
-from raftcoord.strict_yaml import expand, holds_variable
 from raftcoord.types import Branch, checked_name
 
 _ENCODED: Final = re.compile(r"(?:[A-Za-z0-9._~!$&'()*+,;=-]|%[0-9A-Fa-f]{2})*")

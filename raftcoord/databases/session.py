@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.hosts import DatabaseHost
-from raftcoord.databases.patience import within
 from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement, Steps, run, run_async
+from raftcoord.databases.timeouts import within
 from raftcoord.errors import LocalProtocolError, Unavailable
 from raftcoord.types import Branch
 

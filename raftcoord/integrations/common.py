@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
-from raftcoord.client.transaction import Transaction
+from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.failures import transient_cause
 from raftcoord.errors import LocalProtocolError
 

@@ -31,19 +31,19 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, ParamSpec, TypeVar
 from asgiref.sync import iscoroutinefunction, sync_to_async
 from django.db import DatabaseError, InterfaceError, connections, transaction
 
+from raftcoord._internal.user_code import await_result, call_blocking
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
-from raftcoord.client.transaction import Transaction
+from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.failures import unavailable
 from raftcoord.errors import Aborted, LocalProtocolError
 from raftcoord.integrations.common import CallLog, roll_back, synchronous_client
 from raftcoord.integrations.django_connections import BlockConnection
 from raftcoord.integrations.http import NOT_COMMITTED, after_commit
 from raftcoord.types import Payload, TxId, checked_branch
-from raftcoord.user_code import await_result, call_blocking
 
 if TYPE_CHECKING:
-    from raftcoord.client.locking import Lock
+    from raftcoord.client.locks import Lock
 
 __all__ = ["Rehearsal", "atomic", "in_thread"]
 

@@ -17,13 +17,13 @@ from asgiref.sync import async_to_sync
 from django.db import transaction
 from django.db.transaction import TransactionManagementError
 
-from raftcoord.client.transaction import Transaction
+from raftcoord._internal.user_code import await_result, call_blocking
+from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.failures import cannot_connect, unavailable
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.common import CallLog
 from raftcoord.types import checked_branch
-from raftcoord.user_code import await_result, call_blocking
 
 _REPLACED: Final = ("close", "savepoint", "savepoint_commit", "savepoint_rollback")
 """The methods of Django's connection that are replaced during a block."""

@@ -32,8 +32,8 @@ from sqlalchemy.orm.session import SessionTransaction, SessionTransactionState
 from raftcoord import limits
 from raftcoord.api import fields
 from raftcoord.client.asynchronous import AsyncClient
-from raftcoord.client.deadlines import TIMEOUT_S
 from raftcoord.client.synchronous import Client
+from raftcoord.client.transport.deadlines import TIMEOUT_S
 from raftcoord.databases import registry
 from raftcoord.databases.failures import cannot_connect, unavailable
 from raftcoord.errors import Aborted, ConfigError, LocalProtocolError, Unavailable
@@ -45,7 +45,7 @@ from raftcoord.types import Outcome, Payload, TxId, checked_branch
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-    from raftcoord.client.locking import AsyncLock, Lock
+    from raftcoord.client.locks import AsyncLock, Lock
     from raftcoord.integrations.sqlalchemy_async import AsyncSession as AsyncSession
 
 __all__ = ["AsyncSession", "Session", "attach"]

@@ -13,7 +13,7 @@ from raftcoord.integrations.sqlalchemy import Session
 from raftcoord.types import Outcome, Payload, TxId
 
 if TYPE_CHECKING:
-    from raftcoord.client.locking import AsyncLock
+    from raftcoord.client.locks import AsyncLock
 
 
 class AsyncSession(sa_asyncio.AsyncSession):

@@ -1,4 +1,4 @@
-"""The transaction of one Session with several engines, whose connections become branches of client/transaction.py.
+"""The transaction of one Session with several engines, whose connections become branches of client/txn/transaction.py.
 
 A connection of the session becomes a branch at different times:
 
@@ -28,7 +28,7 @@ from sqlalchemy.util import await_only
 from raftcoord.api.operations import A, Operation, R
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
-from raftcoord.client.transaction import Transaction
+from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import AbortCause, LocalProtocolError
 from raftcoord.integrations import sqlalchemy_branches

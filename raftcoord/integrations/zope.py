@@ -37,15 +37,15 @@ from transaction.interfaces import IRetryDataManager, ISavepointDataManager
 from zope.interface import implementer
 
 from raftcoord.api import fields
-from raftcoord.client.repeating import _may_pass
 from raftcoord.client.synchronous import Client
-from raftcoord.client.transaction import Transaction
+from raftcoord.client.txn.retry import _may_pass
+from raftcoord.client.txn.transaction import Transaction
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.common import roll_back, synchronous_client
 from raftcoord.types import Payload, TxId
 
 if TYPE_CHECKING:
-    from raftcoord.client.locking import Lock
+    from raftcoord.client.locks import Lock
 
 __all__ = ["SORT_KEY", "DataManager", "join"]
 

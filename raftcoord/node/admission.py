@@ -22,17 +22,17 @@ from itertools import islice
 from typing import Any, Final
 
 from raftcoord import limits
+from raftcoord._internal.env import Env
 from raftcoord.api.answers import ParticipantRow
 from raftcoord.api.fields import checked_identity
-from raftcoord.core.asking import Propose, Question
+from raftcoord.core.outcome_queries import Propose, Question
 from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.participants import Bind, Binding
-from raftcoord.env import Env
 from raftcoord.errors import LocalProtocolError, NotKnown, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
-from raftcoord.node.agreement import Agreement, try_propose
-from raftcoord.node.alarms import Alarms
+from raftcoord.node.replication import Agreement, try_propose
 from raftcoord.node.sessions import Sessions
+from raftcoord.node.timers import Alarms
 
 log: Final = logging.getLogger("raftcoord.node")
 

@@ -10,14 +10,14 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol
 
 from raftcoord import limits
-from raftcoord.abort_reasons import is_presumed
+from raftcoord._internal.abort_reasons import is_presumed
 from raftcoord.api.operations import INCLUDED, Operation
 from raftcoord.errors import LocalProtocolError
 from raftcoord.rpc.codes import unknown_method
 from raftcoord.tls.principals import Principal, Role
 
 _NAMES_AN_OPERATOR: Final = re.compile("recorded by |its lock .* was broken by ", re.DOTALL)
-"""The beginnings of reasons that nodes record for an operator's action (core/tables/gap.py, locks.py)."""
+"""The beginnings of reasons that nodes record for an operator's action (core/tables/lost_range.py, locks.py)."""
 
 
 class Caller(Protocol):

@@ -15,8 +15,8 @@ from raftcoord.core.tables.decisions import Complete, Result
 from raftcoord.core.tables.locks import LockTable
 from raftcoord.errors import RaftcoordError
 from raftcoord.limits import NodeBounds
-from raftcoord.node.agreement import Agreement, try_propose
-from raftcoord.node.alarms import Alarm, Alarms
+from raftcoord.node.replication import Agreement, try_propose
+from raftcoord.node.timers import Alarm, Alarms
 from raftcoord.types import TxId
 
 _DEADLINE_MS: Final = 5_000

@@ -19,18 +19,18 @@ from functools import partial
 from typing import Final
 
 from raftcoord import limits
+from raftcoord._internal.env import Env
+from raftcoord._internal.sanitize import RateLimitedLogger, shown
 from raftcoord.core.repairs import too_many_damages
 from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.decisions import Result
-from raftcoord.env import Env
 from raftcoord.errors import Overloaded, RaftcoordError, Unavailable
-from raftcoord.events import Acknowledged, Damaged, Delivering, Postponed
-from raftcoord.foreign import RateLimitedLogger, shown
 from raftcoord.limits import NodeBounds
-from raftcoord.node.agreement import Agreement
-from raftcoord.node.alarms import Alarm, Alarms
 from raftcoord.node.completion import Completion
+from raftcoord.node.replication import Agreement
 from raftcoord.node.sessions import NotDone, ParticipantSession, Sessions
+from raftcoord.node.timers import Alarm, Alarms
+from raftcoord.telemetry.events import Acknowledged, Damaged, Delivering, Postponed
 from raftcoord.types import State, TxId, Verdict
 
 log: Final = logging.getLogger("raftcoord.node")

@@ -29,9 +29,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raftcoord.api.operations import CALL, DECIDE, SAGA, SUBMIT
 from raftcoord.errors import Overloaded, Unavailable
 from raftcoord.limits import NodeBounds
-from raftcoord.node.alarms import Alarm, Alarms
 from raftcoord.node.callers import OnAnswer
 from raftcoord.node.handlers import OperationHandler
+from raftcoord.node.timers import Alarm, Alarms
 from raftcoord.rpc.connection import Connection
 
 if TYPE_CHECKING:

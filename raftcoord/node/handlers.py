@@ -16,40 +16,40 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
+from raftcoord._internal.env import Env
+from raftcoord._internal.sanitize import RateLimitedLogger, shown
 from raftcoord.api import fields, operations
 from raftcoord.api.answers import ActRow, DamagePage, DamageRow, ManyAcknowledged, NodeStatus, Page, ParticipantRow, Row
 from raftcoord.api.operations import A, ActListing, Operation, R
 from raftcoord.api.tracing import Trace
-from raftcoord.core import asking, repairs
-from raftcoord.core.asking import Question
-from raftcoord.core.machine import Ledger
+from raftcoord.core import outcome_queries, repairs
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.outcome_queries import Question
 from raftcoord.core.releases import raise_version
-from raftcoord.core.tables.acts import Acts
+from raftcoord.core.tables.audit_log import Acts
 from raftcoord.core.tables.decisions import DecideResult
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.version import DIGESTS, NEWEST
-from raftcoord.env import Env
 from raftcoord.errors import InDoubt, LocalProtocolError, NotKnown, RaftcoordError, Unavailable
-from raftcoord.events import Postponed, Received, Refused
-from raftcoord.foreign import RateLimitedLogger, shown
 from raftcoord.limits import NodeBounds
 from raftcoord.node import callers, listings
-from raftcoord.node.acts import text_of
 from raftcoord.node.admission import Admission
-from raftcoord.node.agreement import Agreement, ask
+from raftcoord.node.audit_log import text_of
 from raftcoord.node.callers import Caller, OnAnswer
+from raftcoord.node.commit_pauses import CommitPauses
 from raftcoord.node.heartbeats import Heartbeats
 from raftcoord.node.listings import StoredDecisions
-from raftcoord.node.pausing import CommitPauses
+from raftcoord.node.replication import Agreement, ask
 from raftcoord.node.sessions import Reports, Sessions
 from raftcoord.node.traces import RememberedTrace, Traces
 from raftcoord.node.transactions import RequestedLocks, SubmitRequest, Transactions
+from raftcoord.telemetry.events import Postponed, Received, Refused
 from raftcoord.tls.principals import Principal, Role
 from raftcoord.types import NodeName, TxId, TxnStatus, Verdict
 
 log: Final = logging.getLogger("raftcoord.node")
 
-NOT_ATTEMPTED: Final = f"nothing was attempted: {asking.NOT_THE_LATEST}"
+NOT_ATTEMPTED: Final = f"nothing was attempted: {outcome_queries.NOT_THE_LATEST}"
 
 HandleRequest = Callable[[Any, Caller, OnAnswer], None]
 """Handles one request. An exception that it raises is the answer."""
@@ -200,16 +200,16 @@ class RequestHandlers:
 
         def used(result: DecideResult) -> None:
             assert result.decision is not None  # a forgotten txid is not reported as used
-            is_same = asking.is_same(result.decision, request.digest, agreement)
-            other = asking.used(txid, result.decision, request.digest)
-            answer(asking.status_of_decision(result.decision) if is_same else other)
+            is_same = outcome_queries.is_same(result.decision, request.digest, agreement)
+            other = outcome_queries.used(txid, result.decision, request.digest)
+            answer(outcome_queries.status_of_decision(result.decision) if is_same else other)
 
         known = agreement.ledger.decision(txid)
-        if known is not None and asking.is_same(known, request.digest, agreement):
-            answer(asking.status_of_decision(known))
+        if known is not None and outcome_queries.is_same(known, request.digest, agreement):
+            answer(outcome_queries.status_of_decision(known))
             return
         running, now_ms = self._transactions.running, self._env.wall_ms()
-        asking.check_new(agreement, txid, running, now_ms, self._clocks, request.digest)
+        outcome_queries.check_new(agreement, txid, running, now_ms, self._clocks, request.digest)
         if agreement.leader is None:
             raise Unavailable(
                 "this node has no leader, so nothing was attempted; try another node, or try again in a moment "
@@ -225,9 +225,9 @@ class RequestHandlers:
                 request.timeout_ms,
                 request.wait == fields.COMPLETED,
                 request.digest if request.digest and agreement.ledger.version >= DIGESTS else None,
-                lambda result: answer(asking.status_of_result(txid, result, agreement)),
+                lambda result: answer(outcome_queries.status_of_result(txid, result, agreement)),
                 used,
-                lambda: answer(InDoubt(txid, asking.FATE_UNKNOWN)),
+                lambda: answer(InDoubt(txid, outcome_queries.FATE_UNKNOWN)),
                 answer,
                 RequestedLocks(request.locks, request.program, request.flow) if request.locks else None,
             )
@@ -253,41 +253,46 @@ class RequestHandlers:
             except RaftcoordError as error:
                 answer(error)
 
-        self._ask(asking.confirmed(otherwise), confirmed, timeout_ms)
+        self._ask(outcome_queries.confirmed(otherwise), confirmed, timeout_ms)
 
     def _status(self, request: operations.OfTxid, caller: Caller, answer: OnAnswer) -> None:
         self._ask(
-            asking.status(self._agreement, request.txid), _mapped(partial(self._with_alive, request.txid), answer)
+            outcome_queries.status(self._agreement, request.txid),
+            _mapped(partial(self._with_alive, request.txid), answer),
         )
 
     def _status_of_branch(self, request: operations.OfBranch, caller: Caller, answer: OnAnswer) -> None:
         callers.check_own(caller, request.branch)
         answer = _mapped(self._with_running(request.txid), answer)
-        self._ask(asking.status(self._agreement, request.txid, request.branch), answer)
+        self._ask(outcome_queries.status(self._agreement, request.txid, request.branch), answer)
 
     def _with_running(self, txid: TxId) -> Callable[[TxnStatus], TxnStatus]:
         return lambda known: (
-            asking.running(known) if self._transactions.may_be_decided(txid) else self._with_alive(txid, known)
+            outcome_queries.running(known) if self._transactions.may_be_decided(txid) else self._with_alive(txid, known)
         )
 
     def _with_alive(self, txid: TxId, known: TxnStatus) -> TxnStatus:
-        return asking.running(known, asking.PROGRAM_ALIVE) if self._heartbeats.may_be_alive(txid) else known
+        return (
+            outcome_queries.running(known, outcome_queries.PROGRAM_ALIVE)
+            if self._heartbeats.may_be_alive(txid)
+            else known
+        )
 
     def _resolve(self, request: operations.ToResolve, caller: Caller, answer: OnAnswer) -> None:
         who, now_ms = callers.operator(caller), self._env.wall_ms()
-        question = asking.resolve(self._agreement, request.txid, now_ms, who=who, digest=request.digest)
+        question = outcome_queries.resolve(self._agreement, request.txid, now_ms, who=who, digest=request.digest)
         self._ask(question, answer, request.timeout_ms)
 
     def _resolve_branch(self, request: operations.ToResolveBranch, caller: Caller, answer: OnAnswer) -> None:
         callers.check_own(caller, request.branch)
-        question = asking.resolve(self._agreement, request.txid, self._env.wall_ms(), request.branch)
+        question = outcome_queries.resolve(self._agreement, request.txid, self._env.wall_ms(), request.branch)
         self._ask(question, answer, request.timeout_ms)
 
     def _complete(self, request: operations.ToComplete, caller: Caller, answer: OnAnswer) -> None:
         if caller.name:  # a client may complete every branch
             for branch in request.branches or ("",):
                 callers.check_own(caller, branch)
-        self._ask(asking.complete(self._agreement, request.txid, request.branches), answer)
+        self._ask(outcome_queries.complete(self._agreement, request.txid, request.branches), answer)
 
     # -- damage ---------------------------------------------------------------------------------------------------
 
@@ -340,7 +345,7 @@ class RequestHandlers:
         self.listings.ask(caller, listings.at_once(read), answer)
 
     def _record_outcome(self, request: operations.ToRecordOutcome, caller: Caller, answer: OnAnswer) -> None:
-        self._ask(asking.record(self._agreement, *request, self._env.wall_ms()), answer)
+        self._ask(outcome_queries.record(self._agreement, *request, self._env.wall_ms()), answer)
 
     # -- operator commands ----------------------------------------------------------------------------------------
 
@@ -425,7 +430,7 @@ class RequestHandlers:
         def ask() -> None:
             self.listings.ask(caller, listings.finished(self._agreement.ledger), answer)
 
-        self.after_read_barrier(asking.NOT_THE_LATEST, ask, answer)
+        self.after_read_barrier(outcome_queries.NOT_THE_LATEST, ask, answer)
 
     def _show(self, request: operations.OfTxid, caller: Caller, answer: OnAnswer) -> None:
         answer(self._row(request.txid))

@@ -11,11 +11,11 @@ from __future__ import annotations
 import logging
 from typing import Any, Final
 
-from raftcoord.api.leading import FOLLOWS, LEADING, Hint, Leader
-from raftcoord.env import Env
+from raftcoord._internal.env import Env
+from raftcoord.api.leader import FOLLOWS, LEADING, Hint, Leader
 from raftcoord.limits import LEADER_FULL, NodeBounds
-from raftcoord.node.agreement import Agreement
-from raftcoord.node.alarms import Alarms
+from raftcoord.node.replication import Agreement
+from raftcoord.node.timers import Alarms
 from raftcoord.rpc.connection import Connection
 
 log: Final = logging.getLogger("raftcoord.node")

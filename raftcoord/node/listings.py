@@ -17,8 +17,8 @@ from typing import Any, Final, Generic, Protocol
 from raftcoord import limits
 from raftcoord.api.answers import FinishedSpan, Page, Row, T
 from raftcoord.api.operations import Listing
-from raftcoord.core.asking import status_of_decision
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.outcome_queries import status_of_decision
 from raftcoord.core.tables.decision import Decision
 from raftcoord.errors import Overloaded
 from raftcoord.limits import NodeBounds
@@ -35,7 +35,7 @@ _SEARCHED_PER_TURN: Final = 5_000
 
 
 class StoredDecisions(Protocol):
-    """The methods of ``storage.node_db.NodeDb`` that listings.py and retirement.py use."""
+    """The methods of ``storage.node_db.NodeDb`` that listings.py and retention.py use."""
 
     def decisions(self, state: str | None, limit: int, before: bytes | None) -> list[Decision]:
         """Newest first. ``state`` is committed, aborted, open or None; ``before`` is a txid."""

@@ -14,14 +14,14 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord.api.locking import LockAnswer
+from raftcoord.api.locks import LockAnswer
 from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.locks import Acquire, LockTable, Ticket
 from raftcoord.errors import Overloaded, RaftcoordError, TxidUsed
-from raftcoord.events import Applied, LedgerCopied
-from raftcoord.node.agreement import Agreement
-from raftcoord.node.alarms import Alarm, Alarms
 from raftcoord.node.callers import OnAnswer
+from raftcoord.node.replication import Agreement
+from raftcoord.node.timers import Alarm, Alarms
+from raftcoord.telemetry.events import Applied, LedgerCopied
 from raftcoord.types import State, TicketState, TxId
 
 log: Final = logging.getLogger("raftcoord.node")

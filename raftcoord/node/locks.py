@@ -10,22 +10,22 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftcoord import limits
+from raftcoord._internal.env import Env
 from raftcoord.api import operations
 from raftcoord.api.answers import Page
-from raftcoord.api.locking import LockAnswer, LockListing, LockRow, ToBreakLock, ToLock, ToRenew, ToUnlock
-from raftcoord.core.asking import Propose, Question, abort_command, check_decidable, confirmed
+from raftcoord.api.locks import LockAnswer, LockListing, LockRow, ToBreakLock, ToLock, ToRenew, ToUnlock
+from raftcoord.core.outcome_queries import Propose, Question, abort_command, check_decidable, confirmed
 from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.locks import Acquire, Break, Expire, Lease, LockTable, Release, Released, Renew, Ticket
 from raftcoord.core.tables.table import Command
-from raftcoord.env import Env
 from raftcoord.errors import AbortCause, LocalProtocolError, NotKnown, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
-from raftcoord.node.agreement import Agreement, ask, try_propose
-from raftcoord.node.alarms import Alarms
 from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.node.handlers import RequestHandlers
 from raftcoord.node.listings import Portion
 from raftcoord.node.lock_queue import LockQueue
+from raftcoord.node.replication import Agreement, ask, try_propose
+from raftcoord.node.timers import Alarms
 from raftcoord.types import TicketState, TxId
 
 log: Final = logging.getLogger("raftcoord.node")

@@ -20,20 +20,21 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, Self
 
-from raftcoord import daemon, logs, loops, private
+from raftcoord._internal import logs, loops, permissions
+from raftcoord._internal.env import Env
 from raftcoord.config import Config, NodeConfig
 from raftcoord.consensus.consensus import Consensus
-from raftcoord.env import Env
 from raftcoord.errors import ConfigError, RaftcoordError
-from raftcoord.events import Observer
 from raftcoord.limits import NodeBounds
-from raftcoord.node.machine import check_machine
 from raftcoord.node.node import Node
+from raftcoord.node.preflight import check_machine
 from raftcoord.node.trust import Trust
-from raftcoord.processes.starting import Progress
+from raftcoord.processes import daemon
+from raftcoord.processes.readiness import Progress
 from raftcoord.storage.journal import JOURNAL_DISK, JournalDisk
 from raftcoord.storage.node_db import NodeDb
-from raftcoord.storage.past import PastDb
+from raftcoord.storage.trace_store import PastDb
+from raftcoord.telemetry.events import Observer
 from raftcoord.tls.keyring import Keyring
 
 if TYPE_CHECKING:
@@ -167,7 +168,7 @@ def run(config: Config, name: str, on_ready: Callable[[str], None], overrides: O
     node = config.node(name)
     check_machine(config, node)
     daemon.exit_with_parent()
-    os.umask(private.UMASK)
+    os.umask(permissions.UMASK)
     logs.to_stderr(f"%(asctime)s {name} %(levelname)s %(name)s: %(message)s", node=name)
     signal.signal(signal.SIGHUP, lambda *_: logs.on_hangup(_stop_early))
     if os.getpid() == 1:  # in a container, the kernel ignores signals without a handler

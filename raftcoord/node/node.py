@@ -11,17 +11,16 @@ import os
 from collections.abc import Callable
 from typing import Final
 
-from raftcoord import __version__, limits, telemetry
+from raftcoord import __version__, limits
+from raftcoord._internal.env import Env
 from raftcoord.api.answers import NodeStatus
 from raftcoord.config import Config
-from raftcoord.env import Env
 from raftcoord.limits import NodeBounds
 from raftcoord.node.admission import Admission
-from raftcoord.node.agreement import Agreement
-from raftcoord.node.alarms import Alarms
-from raftcoord.node.calling import ParticipantCalls
+from raftcoord.node.calls import ParticipantCalls
+from raftcoord.node.commit_pauses import CommitPauses
 from raftcoord.node.completion import Completion
-from raftcoord.node.deciding import DecideRequests
+from raftcoord.node.decisions import DecideRequests
 from raftcoord.node.delivery import Delivery
 from raftcoord.node.fair_queue import FairQueue
 from raftcoord.node.handlers import RequestHandlers
@@ -29,17 +28,19 @@ from raftcoord.node.leader_hints import LeaderHints
 from raftcoord.node.listings import StoredDecisions
 from raftcoord.node.lock_queue import LockQueue
 from raftcoord.node.locks import LeaseExpiry, LockHandlers
-from raftcoord.node.pausing import CommitPauses
 from raftcoord.node.port_rpc import ClientPort
 from raftcoord.node.recovery import Recovery
-from raftcoord.node.retirement import Founder, Retirement
+from raftcoord.node.replication import Agreement
+from raftcoord.node.retention import Founder, Retirement
 from raftcoord.node.sessions import Sessions
+from raftcoord.node.timers import Alarms
 from raftcoord.node.traces import TraceHistory, Traces
 from raftcoord.node.transactions import Transactions
 from raftcoord.node.trust import Trust
-from raftcoord.node.watching import OutcomeWatchers
+from raftcoord.node.watches import OutcomeWatchers
 from raftcoord.rpc.server import Server, listen
-from raftcoord.storage.past import PastDb
+from raftcoord.storage.trace_store import PastDb
+from raftcoord.telemetry import tracing
 
 LEAVE_S: Final = 1.0
 """How long a stopping node waits for its running transactions and for the next leader (s)."""
@@ -107,7 +108,7 @@ class Node:
             about=self._about,
             **names,
         )
-        telemetry.observe(self.events, self.config.name)
+        tracing.observe(self.events, self.config.name)
         self._watching = watching = OutcomeWatchers(self.consensus, self.handlers, self._alarms, bounds)
         deciding = DecideRequests(self.consensus, self.sessions, self.delivery, self._pauses, self.handlers, env)
         self._calls = ParticipantCalls(

@@ -11,11 +11,12 @@ from functools import partial
 from typing import Any, Final
 
 from raftcoord import limits
-from raftcoord.abort_reasons import cause_of, not_now
-from raftcoord.api.leading import LEADING
+from raftcoord._internal.abort_reasons import cause_of, not_now
+from raftcoord._internal.env import Env
+from raftcoord._internal.sanitize import shown
+from raftcoord.api.leader import LEADING
 from raftcoord.api.operations import ALIVE, DECIDE, Operation
 from raftcoord.core.tables.version import CAUSES, NEWEST, OLDEST
-from raftcoord.env import Env
 from raftcoord.errors import (
     AbortCause,
     ConfigError,
@@ -27,15 +28,14 @@ from raftcoord.errors import (
     code_of,
     is_code,
 )
-from raftcoord.foreign import shown
 from raftcoord.limits import NodeBounds
 from raftcoord.node.admission import Admission
-from raftcoord.node.agreement import Agreement
 from raftcoord.node.callers import own_branch
-from raftcoord.node.deciding import DecideRequests
+from raftcoord.node.decisions import DecideRequests
 from raftcoord.node.fair_queue import FairQueue
 from raftcoord.node.handlers import OperationHandler, RequestHandlers
 from raftcoord.node.leader_hints import LeaderHints
+from raftcoord.node.replication import Agreement
 from raftcoord.node.sessions import NotDone, NoVote, OnFinished, OnVote, ParticipantSession, Sessions
 from raftcoord.node.trust import Trust
 from raftcoord.rpc import codes

@@ -25,10 +25,10 @@ from typing import Final
 from raftcoord.core.tables.decision import Decision
 from raftcoord.errors import Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
-from raftcoord.node.agreement import Agreement
-from raftcoord.node.alarms import Alarm, Alarms
 from raftcoord.node.delivery import Delivery
+from raftcoord.node.replication import Agreement
 from raftcoord.node.sessions import Sessions
+from raftcoord.node.timers import Alarm, Alarms
 from raftcoord.types import TxId
 
 log: Final = logging.getLogger("raftcoord.node")

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple, Protocol
 
 from raftcoord import limits
+from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.api.problems import ReceivedReport, ToReport
 from raftcoord.errors import AbortCause, LocalProtocolError, Overloaded
-from raftcoord.foreign import RateLimitedLogger
 from raftcoord.node.callers import Caller, OnAnswer, check_own
 from raftcoord.types import Payload, TxId, Verdict, Vote
 

@@ -18,12 +18,13 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from raftcoord import events, limits
+from raftcoord import limits
 from raftcoord.api.tracing import BY, NO_VOTE, Leadership, StepKind, TraceStep
 from raftcoord.consensus.sync_thread import SyncThread
-from raftcoord.node.agreement import Agreement
-from raftcoord.node.alarms import Alarms
-from raftcoord.storage.past import KEY_BYTES, PastDb, SeenSteps, UnseenSpan
+from raftcoord.node.replication import Agreement
+from raftcoord.node.timers import Alarms
+from raftcoord.storage.trace_store import KEY_BYTES, PastDb, SeenSteps, UnseenSpan
+from raftcoord.telemetry import events
 from raftcoord.types import TxId, Vote, VoteKind
 
 _SPARED_MAX: Final = 4

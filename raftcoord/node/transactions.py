@@ -18,12 +18,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from raftcoord import events, limits
-from raftcoord.abort_reasons import deadlock, lock_not_free, not_connected
-from raftcoord.api.locking import LockAnswer
+from raftcoord import limits
+from raftcoord._internal.abort_reasons import deadlock, lock_not_free, not_connected
+from raftcoord._internal.env import Env
+from raftcoord.api.locks import LockAnswer
 from raftcoord.api.payloads import checked_result, payload_of_step, payload_with_token
 from raftcoord.api.times import Durations
-from raftcoord.core.asking import cause_and_code
+from raftcoord.core.outcome_queries import cause_and_code
 from raftcoord.core.protocols.results import NoSuchResult
 from raftcoord.core.protocols.saga import Saga
 from raftcoord.core.protocols.two_phase import (
@@ -52,15 +53,15 @@ from raftcoord.core.protocols.two_phase import (
 )
 from raftcoord.core.tables.decisions import Decide, DecideResult, Result
 from raftcoord.core.tables.locks import Acquire
-from raftcoord.env import Env
 from raftcoord.errors import AbortCause, Halt, LocalProtocolError, NotKnown, Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
-from raftcoord.node.agreement import Agreement
-from raftcoord.node.alarms import Alarm, Alarms
 from raftcoord.node.callers import own_words
 from raftcoord.node.delivery import Delivery
 from raftcoord.node.lock_queue import LockQueue
+from raftcoord.node.replication import Agreement
 from raftcoord.node.sessions import NoVote, Sessions
+from raftcoord.node.timers import Alarm, Alarms
+from raftcoord.telemetry import events
 from raftcoord.types import Payload, TicketState, TxId, Verdict, Vote
 
 log: Final = logging.getLogger("raftcoord.node")

@@ -8,8 +8,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
+from raftcoord._internal.env import wall_ms
 from raftcoord.config import Config
-from raftcoord.env import wall_ms
 from raftcoord.errors import ConfigError, NotTrusted
 from raftcoord.tls import issued
 from raftcoord.tls.issued import Tokens

@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import FIRST_COMPLETED, CancelledError, Future, wait
 from typing import Any, Final
 
-from raftcoord.user_code import await_result, run_to_end
+from raftcoord._internal.user_code import await_result, run_to_end
 
 CANCEL_S: Final = 1.0
 """How long cancelled tasks have to end (s). Some clients ignore a cancellation, or wait for a server that reads nothing."""

@@ -14,11 +14,11 @@ import time
 from contextlib import closing, suppress
 from typing import Any, Final
 
+from raftcoord._internal.sanitize import is_printable
 from raftcoord.databases.database import Database
 from raftcoord.databases.session import AsyncDriverSession, DriverSession
 from raftcoord.databases.steps import ConnectionLost, SqlError, Steps
 from raftcoord.errors import LocalProtocolError
-from raftcoord.foreign import is_printable
 from raftcoord.outbox.messages import KEY_LENGTH_MAX, literal, note_missing_tables, transaction_of
 from raftcoord.participants.records import execute
 from raftcoord.types import checked_name

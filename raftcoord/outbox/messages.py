@@ -19,6 +19,7 @@ from contextlib import closing, contextmanager, suppress
 from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
+from raftcoord._internal.sanitize import is_printable
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.database import Database
 from raftcoord.databases.failures import _codes
@@ -26,7 +27,6 @@ from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, Base, Dri
 from raftcoord.databases.sqlite.recorder import Recorder
 from raftcoord.databases.steps import ConnectionLost, SqlError, Steps, text_of
 from raftcoord.errors import LocalProtocolError
-from raftcoord.foreign import is_printable
 from raftcoord.participants.records import execute
 from raftcoord.types import Payload, TxId, checked_name
 

@@ -25,12 +25,13 @@ from dataclasses import dataclass
 from queue import Empty, SimpleQueue
 from typing import Any, Final, NamedTuple, Protocol, Self
 
+from raftcoord._internal.sanitize import RateLimitedLogger, shown
+from raftcoord._internal.user_code import check_signature
 from raftcoord.api.times import span_text
 from raftcoord.databases import drivers
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import ConnectionLost, SqlError, text_of
 from raftcoord.errors import LocalProtocolError, RaftcoordError
-from raftcoord.foreign import RateLimitedLogger, shown
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox.event_loop import AdapterLoop
 from raftcoord.outbox.messages import (
@@ -46,7 +47,6 @@ from raftcoord.outbox.messages import (
     waiting_in,
 )
 from raftcoord.participants.records import execute
-from raftcoord.user_code import check_signature
 
 log: Final = logging.getLogger("raftcoord.outbox")
 

@@ -7,7 +7,6 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from raftcoord import daemon
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.steps import SqlError
@@ -16,6 +15,7 @@ from raftcoord.outbox.adapters import TIMEOUT_S, Webhook, adapter_for
 from raftcoord.outbox.inbox import ensure_inbox
 from raftcoord.outbox.messages import NO_TABLE, WaitingMessages, checked_topic, ensure_tables, waiting_in
 from raftcoord.outbox.relay import END_S, OutboxRelay, UnservedTopics
+from raftcoord.processes import daemon
 
 log: Final = logging.getLogger("raftcoord.outbox")
 

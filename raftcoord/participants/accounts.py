@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple, Self, TypeVar
 
 import msgpack
 
-from raftcoord import private
+from raftcoord._internal import permissions
 from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError, StorageError
 from raftcoord.participants.clusters import cluster_shown
 from raftcoord.participants.file_lock import FileLock
@@ -325,7 +325,7 @@ def _records(prepared: Mapping[TxId, PreparedBranch | None]) -> Iterable[tuple[T
 
 def _connect(path: Path) -> sqlite3.Connection:
     with contextlib.suppress(OSError):  # sqlite3.connect reports the problem
-        private.make_file(path)
+        permissions.make_file(path)
     db = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=_BUSY_MS / 1000)
     db.execute("PRAGMA synchronous = EXTRA")  # some file systems do not support WAL, and without it FULL is not enough
     db.execute("PRAGMA fullfsync = 1")  # on macOS, fsync alone does not flush the disk's cache
@@ -336,7 +336,7 @@ def _restrict_access(path: Path) -> None:
     """Take the access rights to the file from everyone except its owner."""
     for file in (path, *(path.with_name(f"{path.name}{side}") for side in ("-wal", "-shm", ".lock"))):
         try:
-            if file.exists() and private.restrict(file):
+            if file.exists() and permissions.restrict(file):
                 _log.info("users other than its owner could access %s; their access rights were removed", file)
         except OSError as error:
             raise ConfigError(

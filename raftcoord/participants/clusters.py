@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, Self
 
-from raftcoord.env import wall_ms
+from raftcoord._internal.env import wall_ms
 from raftcoord.errors import ConfigError, check
 from raftcoord.participants.interface import Participant, Reply, Request, WrongCluster
 from raftcoord.types import Payload, TxId, Vote

@@ -29,16 +29,17 @@ from types import MappingProxyType
 from typing import Any, ClassVar, Final
 
 from raftcoord import limits
+from raftcoord._internal.env import monotonic
+from raftcoord._internal.sanitize import shown
+from raftcoord._internal.user_code import run_to_end
 from raftcoord.api.payloads import checked_result
 from raftcoord.core import participant as table
 from raftcoord.core.participant import TABLE, Action, Ask, BranchState
 from raftcoord.databases.failures import transient_cause
-from raftcoord.databases.patience import within
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import ConnectionLost, SqlError
-from raftcoord.env import monotonic
+from raftcoord.databases.timeouts import within
 from raftcoord.errors import LocalProtocolError, RaftcoordError, StorageError, broken
-from raftcoord.foreign import shown
 from raftcoord.participants import votes
 from raftcoord.participants.clusters import SeveralClusters
 from raftcoord.participants.dispatch import Dispatcher, Replies, RequestSource
@@ -71,7 +72,6 @@ from raftcoord.participants.stored import DoesNotFit, StoredBranch
 from raftcoord.participants.typed import reader_of
 from raftcoord.participants.votes import VoteNo
 from raftcoord.types import Payload, TxId, Vote, VoteKind, checked_cluster_id, checked_name
-from raftcoord.user_code import run_to_end
 
 __all__ = ["DatabaseParticipant", "VoteNo"]
 

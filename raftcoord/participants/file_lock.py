@@ -13,7 +13,7 @@ import os
 import sys
 from pathlib import Path
 
-from raftcoord import private
+from raftcoord._internal import permissions
 from raftcoord.errors import ConfigError
 
 
@@ -69,7 +69,7 @@ class FileLock:
         if sys.platform != "linux":
             return
         with contextlib.suppress(OSError):  # SQLite reports the problem
-            private.make_file(self.path)
+            permissions.make_file(self.path)
             self._file = os.open(self.path, os.O_RDWR | os.O_CLOEXEC)
         if self._file >= 0:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -43,10 +43,10 @@ import logging
 from collections.abc import Callable, Collection, Sequence
 from typing import Final, NamedTuple
 
+from raftcoord._internal.user_code import run_to_end
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
 from raftcoord.participants.functions import check_parameters
 from raftcoord.types import Payload, TxId, Vote
-from raftcoord.user_code import run_to_end
 
 __all__ = [
     "Abort",

@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from raftcoord import limits
+from raftcoord._internal.env import Env
 from raftcoord.api.payloads import checked_result
 from raftcoord.config import Address
 from raftcoord.core.tables.version import CAUSES, NEWEST
-from raftcoord.env import Env
 from raftcoord.errors import LocalProtocolError, RaftcoordError
 from raftcoord.participants.interface import (
     Abort,

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeGuard
 
 from raftcoord import limits
-from raftcoord.foreign import is_printable
+from raftcoord._internal.sanitize import is_printable
 from raftcoord.types import Payload
 
 AMOUNT_MIN: Final = -(1 << 63)

@@ -21,11 +21,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
+from raftcoord._internal.user_code import run_to_end
 from raftcoord.errors import RaftcoordError
 from raftcoord.participants.interface import Participant, Reply, Request, check_methods
 from raftcoord.processes.commands import python
 from raftcoord.types import Payload, TxId, Vote, VoteKind
-from raftcoord.user_code import run_to_end
 
 if TYPE_CHECKING:
     from raftcoord.participants.conformance import ParticipantConformance

@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
 from raftcoord import limits
+from raftcoord._internal.sanitize import shown
 from raftcoord.errors import StorageError
-from raftcoord.foreign import shown
 from raftcoord.participants.interface import ParticipantFailed, Prepare, Request
 from raftcoord.participants.records import DatabaseBusy
 from raftcoord.types import TxId

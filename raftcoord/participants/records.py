@@ -21,7 +21,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from hashlib import sha256
 from typing import Any, Final, NamedTuple, TypeVar
 
-from raftcoord import limits, private
+from raftcoord import limits
+from raftcoord._internal import permissions
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
 from raftcoord.databases import drivers, registry
@@ -115,7 +116,7 @@ class ThreadSessions:
         self._turn: AbstractContextManager[object] = threading.RLock() if file and is_quick else nullcontext()
         if file is not None:
             try:
-                private.make_file(file)
+                permissions.make_file(file)
             except OSError as error:
                 why = f"{file} cannot be created ({error.strerror})"
                 raise ConfigError(f"{why}: create its directory, or name another file") from None

@@ -25,20 +25,21 @@ from functools import partial
 from pathlib import Path
 from typing import Final, cast
 
-from raftcoord import daemon, logs, loops, private
+from raftcoord._internal import logs, loops, permissions
+from raftcoord._internal.env import Env
+from raftcoord._internal.user_code import await_result, run_to_end
 from raftcoord.config import Address, Config, load_clusters
 from raftcoord.databases.steps import ConnectionLost, LoginRefused
-from raftcoord.env import Env
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, StorageError
 from raftcoord.participants.clusters import parts_of, warn_of_others
 from raftcoord.participants.functions import check_parameters
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.worker import Worker
+from raftcoord.processes import daemon
 from raftcoord.tls.keyring import Keyring, keyring_for
 from raftcoord.tls.principals import Principal, Role
 from raftcoord.types import checked_name
-from raftcoord.user_code import await_result, run_to_end
 
 __all__ = ["accounts_of", "ready_line", "run", "serve", "serve_accounts", "serve_http"]
 
@@ -177,7 +178,7 @@ def serve_http(
 def _prepare_process(name: str) -> None:
     checked_name(name, "participant")
     daemon.exit_with_parent()
-    os.umask(private.UMASK)
+    os.umask(permissions.UMASK)
     logs.to_stderr("%(asctime)s %(levelname)s %(message)s", participant=name)
 
 
@@ -237,7 +238,7 @@ async def _serve(
             loop.add_signal_handler(number, stop)
         loop.add_signal_handler(signal.SIGHUP, logs.on_hangup, stop)
         if metrics is not None:
-            from raftcoord.metrics_port import served
+            from raftcoord.telemetry.metrics import served
 
             ends.enter_context(served(metrics, [worker.tally for worker in workers]))
 

@@ -22,10 +22,11 @@ from types import MappingProxyType
 from typing import Any, ClassVar, Final, Self, TypeVar
 
 from raftcoord import limits
-from raftcoord.abort_reasons import LATE
+from raftcoord._internal.abort_reasons import LATE
+from raftcoord._internal.env import wall_ms
+from raftcoord._internal.user_code import run_to_end
 from raftcoord.core.participant import BranchState
 from raftcoord.databases.session import DriverSession
-from raftcoord.env import wall_ms
 from raftcoord.errors import AbortCause, LocalProtocolError, RaftcoordError
 from raftcoord.participants import votes
 from raftcoord.participants.database import DatabaseBacked, VoteNo
@@ -35,7 +36,6 @@ from raftcoord.participants.interface import Abort, Commit, ParticipantFailed, P
 from raftcoord.participants.records import DatabaseBusy, execute
 from raftcoord.participants.stored import StoredBranch
 from raftcoord.types import Payload, TxId, Vote, VoteKind
-from raftcoord.user_code import run_to_end
 
 __all__ = ["DatabaseStep", "RemoteStep", "VoteNo"]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from raftcoord.abort_reasons import LATE, not_now
+from raftcoord._internal.abort_reasons import LATE, not_now
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
 from raftcoord.errors import AbortCause, with_code

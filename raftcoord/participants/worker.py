@@ -20,6 +20,9 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftcoord import limits
+from raftcoord._internal.env import Env
+from raftcoord._internal.sanitize import RateLimitedLogger, shown
+from raftcoord._internal.user_code import call_blocking, run_to_end
 from raftcoord.api.answers import UnreadableAnswer
 from raftcoord.api.operations import (
     POSTPONED,
@@ -34,10 +37,8 @@ from raftcoord.api.operations import (
 )
 from raftcoord.api.problems import ToReport
 from raftcoord.config import Address
-from raftcoord.env import Env
 from raftcoord.errors import LocalProtocolError, Overloaded, StorageError
-from raftcoord.foreign import RateLimitedLogger, shown
-from raftcoord.participants.doubts import LEFT_S, PROGRAM, Doubts
+from raftcoord.participants.in_doubt import LEFT_S, PROGRAM, Doubts
 from raftcoord.participants.interface import (
     Abort,
     AlreadyCommitted,
@@ -53,11 +54,10 @@ from raftcoord.participants.interface import (
 from raftcoord.participants.links import IncomingRequest, WorkerLink, encodable
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
-from raftcoord.tally import BranchTally
+from raftcoord.telemetry.counters import BranchTally
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Role
 from raftcoord.types import State, TxId, TxnStatus, Verdict, Vote, VoteKind, checked_cluster_id, checked_name
-from raftcoord.user_code import call_blocking, run_to_end
 
 __all__ = ["Worker"]
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftcoord import private
+from raftcoord._internal import permissions
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.processes.local_cluster import LocalCluster
@@ -85,7 +85,7 @@ def with_tls(config: Config) -> Config:
         made = Config.parse(text, path)
         whole = path.with_name(f"{path.name}.new")
         whole.unlink(missing_ok=True)
-        private.make_file(whole)  # a URL in it may contain a password
+        permissions.make_file(whole)  # a URL in it may contain a password
         whole.write_text(text, encoding="utf-8")
         whole.chmod(path.stat().st_mode & 0o777)
         whole.replace(path)

@@ -14,14 +14,14 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 
-from raftcoord import logs, private
+from raftcoord._internal import logs, permissions
+from raftcoord._internal.strict_yaml import variables
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.errors import ConfigError
-from raftcoord.processes import commands, starting
+from raftcoord.processes import commands, readiness
 from raftcoord.processes.local_process import STOP_TIMEOUT_S, LocalProcess
 from raftcoord.processes.ports import free_ports
-from raftcoord.processes.starting import OnReading, unwatched
-from raftcoord.strict_yaml import variables
+from raftcoord.processes.readiness import OnReading, unwatched
 from raftcoord.tls.keyring import VARIABLE
 from raftcoord.types import NodeName, checked_name
 
@@ -82,7 +82,7 @@ class LocalCluster:
             for name in started:
                 self._nodes[name].start()
             if wait_ready:
-                starting.wait_ready([self._nodes[name] for name in started], on_reading=on_reading)
+                readiness.wait_ready([self._nodes[name] for name in started], on_reading=on_reading)
         except BaseException as error:  # also Ctrl-C
             # Another command may have started some of them at the same time; these continue.
             stopped = _stop(self._nodes[name] for name in started if self._nodes[name].is_ours)
@@ -261,5 +261,5 @@ def write_local_config(directory: Path, nodes: int = 3, cluster: str = "demo") -
         members.append(NodeConfig(NodeName(f"n{number}"), peer, client, data_dir / f"n{number}"))
     config = Config(cluster, tuple(members))
     path = directory / "cluster.yaml"
-    private.replace_file(path, config.to_yaml())
+    permissions.replace_file(path, config.to_yaml())
     return Config.load(path)

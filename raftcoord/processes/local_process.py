@@ -23,10 +23,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
-from raftcoord import daemon, logs, private
+from raftcoord._internal import logs, permissions
 from raftcoord.errors import ConfigError
-from raftcoord.processes import commands
-from raftcoord.processes.starting import START_TIMEOUT_S, OnReading, Starting, unwatched, wait_ready
+from raftcoord.processes import commands, daemon
+from raftcoord.processes.readiness import START_TIMEOUT_S, OnReading, Starting, unwatched, wait_ready
 
 STOP_TIMEOUT_S: Final = 10.0
 """How long a process may take to end after SIGTERM (s). Then it gets SIGKILL, which does not harm its data."""
@@ -150,11 +150,11 @@ class LocalProcess:
         commands.check_interpreter(self.what)
         release = _release()
         try:
-            private.make_directory(self.pid_path.parent)
+            permissions.make_directory(self.pid_path.parent)
             logs.make_room(self.log_path)
             for path in (self.pid_path, self.log_path):
-                private.make_file(path)
-                private.restrict(path)
+                permissions.make_file(path)
+                permissions.restrict(path)
             with (
                 _locked(self.pid_path, "r+", fcntl.LOCK_EX) as file,
                 self.log_path.open("ab") as log,
@@ -172,7 +172,7 @@ class LocalProcess:
                     stdout=log,
                     stderr=log,
                     start_new_session=True,
-                    umask=private.UMASK,
+                    umask=permissions.UMASK,
                     env=self._environment(),
                     pass_fds=[daemon.parent_pipe()] if self._throwaway else (),
                 )

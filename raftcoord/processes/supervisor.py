@@ -19,12 +19,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from raftcoord._internal.sanitize import shown
 from raftcoord.config import Config
 from raftcoord.errors import RaftcoordError
-from raftcoord.foreign import shown
+from raftcoord.processes.autostart import locked_directory
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.processes.local_process import LocalProcess
-from raftcoord.processes.own_cluster import locked_directory
 
 log: Final = logging.getLogger("raftcoord.local")
 

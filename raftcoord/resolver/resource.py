@@ -15,7 +15,9 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Any, Final
 
-from raftcoord import env, limits
+from raftcoord import limits
+from raftcoord._internal import env
+from raftcoord._internal.env import monotonic
 from raftcoord.api import operations
 from raftcoord.api.answers import FinishedSpan
 from raftcoord.api.problems import ToReport
@@ -24,13 +26,12 @@ from raftcoord.databases.owners import Owner, claim
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import ConnectionLost, LoginRefused, SqlError
-from raftcoord.env import monotonic
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.failover import OtherHosts
 from raftcoord.resolver.rules import BranchTracker
 from raftcoord.resolver.sweep import BranchLeft, ResolverLedger, Sweep, SweepReport, by_reason
-from raftcoord.tally import BranchTally
+from raftcoord.telemetry.counters import BranchTally
 from raftcoord.types import Verdict
 
 log: Final = logging.getLogger("raftcoord.resolver")

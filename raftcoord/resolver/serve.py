@@ -15,12 +15,13 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Final, NamedTuple
 
-from raftcoord import daemon, limits
+from raftcoord import limits
 from raftcoord.api import operations
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Address, Config, load_clusters
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.limits import ResolverBounds
+from raftcoord.processes import daemon
 from raftcoord.resolver.resource import Resource
 from raftcoord.resolver.sweep import SweepReport
 from raftcoord.tls.keyring import credentials_of
@@ -72,7 +73,7 @@ def resolving(
     with ExitStack() as stack:
         resources = _resources(load_clusters(config), stack, safety_s)
         if metrics is not None:
-            from raftcoord.metrics_port import served
+            from raftcoord.telemetry.metrics import served
 
             stack.enter_context(served(metrics, [resource.tally for resource, _ in resources]))
         sweeping = [

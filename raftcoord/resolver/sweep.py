@@ -245,7 +245,8 @@ class Sweep:
 
         These markers stay, however old they are:
 
-        - those from before a recovery of the cluster, because decisions of that time may be lost (core/tables/gap.py), and an
+        - those from before a recovery of the cluster, because decisions of that time may be lost
+        (core/tables/lost_range.py), and an
           operator can then find the outcome only here
         - those since the oldest damage that no operator has acknowledged, for the same reason
         - those since the oldest prepared branch. Its own marker is a locked row, and the deletion would wait for it.

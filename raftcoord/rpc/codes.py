@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftcoord import limits
-from raftcoord.abort_reasons import LOST_CODE, LOST_REASON
+from raftcoord._internal.abort_reasons import LOST_CODE, LOST_REASON
 from raftcoord.errors import (
     ConfigError,
     DecisionLost,

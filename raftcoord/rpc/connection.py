@@ -23,8 +23,8 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from raftcoord import limits
+from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.errors import LocalProtocolError, RaftcoordError, RemoteProtocolError, broken
-from raftcoord.foreign import RateLimitedLogger
 from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc import codes, frames
 from raftcoord.rpc.codes import RpcError

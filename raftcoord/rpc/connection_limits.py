@@ -17,7 +17,7 @@ import asyncio
 import heapq
 from typing import TYPE_CHECKING, Final
 
-from raftcoord.foreign import RateLimitedLogger
+from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.limits import ConnectionBounds
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
-from raftcoord.env import monotonic
+from raftcoord._internal.env import monotonic
 
 LOOKUP_S_MAX: Final = 10.0
 """How long an attempt waits for a lookup (s): until the second name server has answered, if the first is down."""

@@ -15,8 +15,8 @@ import socket
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftcoord._internal.sanitize import shown
 from raftcoord.errors import LocalProtocolError, NoMember, NotTrusted, RaftcoordError, Unavailable
-from raftcoord.foreign import shown
 from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError

@@ -13,8 +13,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.errors import RaftcoordError, RemoteProtocolError, Unavailable
-from raftcoord.foreign import RateLimitedLogger
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection, Handler

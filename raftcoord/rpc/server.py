@@ -15,8 +15,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.errors import ConfigError
-from raftcoord.foreign import RateLimitedLogger
 from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc.connection import Connection, Handler, log
 from raftcoord.rpc.connection_limits import ConnectionLimits

@@ -1,4 +1,4 @@
-"""TLS over a socket that many threads share, with the part of the socket interface that shared.py uses.
+"""TLS over a socket that many threads share, with the part of the socket interface that blocking.py uses.
 
 An SSLSocket cannot be used by two threads at a time, and one of them might wait in it. Here no call waits.
 
@@ -17,9 +17,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftcoord.env import monotonic
+from raftcoord._internal.env import monotonic
+from raftcoord._internal.signal_safe import holding
 from raftcoord.errors import NotTrusted
-from raftcoord.holding import holding
 from raftcoord.tls.session import CLOSED_IN_HANDSHAKE, TlsSession
 
 _PORTION_BYTES: Final = 256 << 10

@@ -1,9 +1,4 @@
-"""The deterministic simulator runs the real code with a virtual clock, a simulated network and simulated disks.
+"""The former name of ``raftcoord.tools.sim``."""
 
-``Simulation(seed, Settings(...)).run()`` returns a ``Report``. If the run broke a promise, ``Report.violation`` says which.
-"""
-
-from raftcoord.sim.simulation import Report, Settings, Simulation
-from raftcoord.sim.synced import Violation
-
-__all__ = ["Report", "Settings", "Simulation", "Violation"]
+from raftcoord.tools.sim import *  # noqa: F403
+from raftcoord.tools.sim import __all__ as __all__

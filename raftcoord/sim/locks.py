@@ -1,18 +1,4 @@
-"""Locks in the simulator: ``raftcoord sim run --seeds 0:500 --settings raftcoord.sim.locks:settings``. See lockers.py."""
+"""The former name of ``raftcoord.tools.sim.locks``."""
 
-from __future__ import annotations
-
-from dataclasses import replace
-from typing import Final
-
-from raftcoord.sim.faults import KINDS
-from raftcoord.sim.simulation import Settings
-
-__all__ = ["settings"]
-
-settings: Final = replace(
-    Settings(), locks=4, clients=3, databases=0.0, kinds=tuple(kind for kind in KINDS if kind != "drift")
-)
-"""No clocks that differ by ten percent: with those a lease guarantees nothing, and a fencing token everything that it
-guarantees elsewhere.
-"""
+from raftcoord.tools.sim.locks import *  # noqa: F403
+from raftcoord.tools.sim.locks import __all__ as __all__

@@ -1,15 +1,4 @@
-"""Snapshots over two databases: ``raftcoord sim run --seeds 0:500 --settings raftcoord.sim.snapshots:settings``.
+"""The former name of ``raftcoord.tools.sim.snapshots``."""
 
-See programs.py. At the same time, programs and transactions take locks, as in locks.py.
-"""
-
-from __future__ import annotations
-
-from dataclasses import replace
-from typing import Final
-
-from raftcoord.sim import locks
-
-__all__ = ["settings"]
-
-settings: Final = replace(locks.settings, databases=1.0, readers=2)
+from raftcoord.tools.sim.snapshots import *  # noqa: F403
+from raftcoord.tools.sim.snapshots import __all__ as __all__

@@ -10,7 +10,8 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from raftcoord import limits, private
+from raftcoord import limits
+from raftcoord._internal import permissions
 from raftcoord.errors import ConfigError, StorageError
 
 _HOLDER_FILE: Final = "LOCK"
@@ -52,7 +53,7 @@ class DirectoryLock:
 
     def sign(self) -> None:
         """Write the id of this process to LOCK. Call it only after checking that the directory belongs to this node."""
-        private.make_file(self._holder)
+        permissions.make_file(self._holder)
         self._holder.write_text(f"{os.getpid()}\n")
 
     def release(self) -> None:

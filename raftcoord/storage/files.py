@@ -2,10 +2,10 @@
 
     node.db      the database (with node.db-wal and node.db-shm while it is open)
     journal-*    the log, term and vote (journal.py)
-    node.mark    the least that node.db and the journal must contain (mark.py)
+    node.mark    the least that node.db and the journal must contain (watermark.py)
     node.sums    the checksums of node.db's pages (page_sums.py)
     LOCK         the id of the process that uses the directory (directory.py)
-    past.db      recent events for ``txn why``, if the node is to keep them (past.py). This module ignores it
+    past.db      recent events for ``txn why``, if the node is to keep them (trace_store.py). This module ignores it
     copy-*.tmp   copies of the ledger in progress. The next start deletes leftovers
 
 ``node.db`` gets its name only when it is complete and synced, so a crash while it is created leaves nothing that looks like
@@ -21,13 +21,13 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from raftcoord import private
+from raftcoord._internal import permissions
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.version import ClusterVersion
 from raftcoord.errors import ConfigError, CorruptionError
 from raftcoord.storage.directory import Reading
-from raftcoord.storage.examine import Examination, check_header
-from raftcoord.storage.faults import corrupt
+from raftcoord.storage.errors import corrupt
+from raftcoord.storage.integrity import Examination, check_header
 from raftcoord.storage.journal import (
     UNFINISHED_JOURNAL,
     HardState,
@@ -38,7 +38,6 @@ from raftcoord.storage.journal import (
     log_after,
     recover,
 )
-from raftcoord.storage.mark import MARK_FILE, NOTHING, UNFINISHED_MARK, Mark, Reach, create_mark, read_mark
 from raftcoord.storage.page_sums import Pages
 from raftcoord.storage.records import (
     JOINED,
@@ -68,6 +67,7 @@ from raftcoord.storage.schema import (
     upgrade_tables,
 )
 from raftcoord.storage.segment import BrokenJournal
+from raftcoord.storage.watermark import MARK_FILE, NOTHING, UNFINISHED_MARK, Mark, Reach, create_mark, read_mark
 from raftcoord.storage.write import Extent
 
 DB_FILE: Final = "node.db"
@@ -117,7 +117,7 @@ def create(directory: Path, identity: Identity, disk: JournalDisk) -> None:
     unfinished = directory / _UNFINISHED
     for side in _SIDE_FILES:
         (directory / f"{_UNFINISHED}{side}").unlink(missing_ok=True)
-    private.make_file(unfinished)  # SQLite gives its other files the same mode
+    permissions.make_file(unfinished)  # SQLite gives its other files the same mode
     with closing(connect(unfinished, "mode=rwc")) as connection:
         for pragma in (f"page_size={PAGE_BYTES}", "journal_mode=WAL", "synchronous=FULL"):
             connection.execute(f"PRAGMA {pragma}").fetchall()

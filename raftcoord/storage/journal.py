@@ -26,9 +26,9 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from raftcoord import private
+from raftcoord._internal import permissions
 from raftcoord.errors import check
-from raftcoord.storage.faults import NO_SPACE
+from raftcoord.storage.errors import NO_SPACE
 from raftcoord.storage.records import Entry
 from raftcoord.storage.schema import sync_file
 from raftcoord.storage.segment import NO_BATCH, SECTOR, BatchLink, BrokenJournal, Segment
@@ -203,7 +203,7 @@ def create_journal(
         (directory / f"{_PREFIX}{number}").unlink()
     unfinished = directory / UNFINISHED_JOURNAL
     unfinished.unlink(missing_ok=True)
-    private.make_file(unfinished)
+    permissions.make_file(unfinished)
     segment, link, at = Segment(1, owner), NO_BATCH, 0
     descriptor = os.open(unfinished, os.O_RDWR | os.O_CLOEXEC)
     try:
@@ -297,7 +297,7 @@ class RaftJournal:
     def _begin_next(self) -> None:
         number, unfinished = self._segment.number + 1, self._directory / UNFINISHED_JOURNAL
         unfinished.unlink(missing_ok=True)
-        private.make_file(unfinished)
+        permissions.make_file(unfinished)
         descriptor = os.open(unfinished, os.O_RDWR | os.O_CLOEXEC)
         try:
             self._lengthen(descriptor, 0)

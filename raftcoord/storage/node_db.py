@@ -15,8 +15,8 @@ could not write, and a second fsync would report success (the "fsyncgate" of Pos
 The failed write may or may not turn out to be stored; it was not acknowledged.
 
 At a start everything is checked before anything is written (files.py): node.db by its page checksums (page_sums.py) or, if
-those do not match, row by row (examine.py). The mark (mark.py) detects losses that SQLite would ignore, such as a truncated
-node.db-wal.
+those do not match, row by row (integrity.py). The mark (watermark.py) detects losses that SQLite would ignore, such as
+a truncated node.db-wal.
 
 This module does not repair damaged files, does not wait for other processes, and does not write to the directory of another
 node.
@@ -34,11 +34,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, Self
 
-from raftcoord import private
-from raftcoord.core.machine import TABLES
+from raftcoord._internal import permissions
+from raftcoord.core.ledger import TABLES
+from raftcoord.core.tables.cluster_id import Founding
 from raftcoord.core.tables.decision import GROUPED, ROWS, Decision, decision_rows, decisions_in, groups_around
 from raftcoord.core.tables.decisions import Decisions
-from raftcoord.core.tables.founding import Founding
 from raftcoord.core.tables.members import ClusterMembers, Members
 from raftcoord.core.tables.table import Part, Table, TableChange
 from raftcoord.core.tables.version import ClusterVersion
@@ -46,9 +46,8 @@ from raftcoord.errors import StorageError, check
 from raftcoord.limits import NodeBounds
 from raftcoord.storage import files
 from raftcoord.storage.directory import DirectoryLock, Reading, check_room
-from raftcoord.storage.faults import corrupt, opening, refused_write
+from raftcoord.storage.errors import corrupt, opening, refused_write
 from raftcoord.storage.journal import JOURNAL_DISK, JournalDisk, RaftJournal, RecoveredJournal
-from raftcoord.storage.mark import Mark, Reach
 from raftcoord.storage.page_sums import WAL_FRAME_BYTES, PageSums
 from raftcoord.storage.reader import Reader
 from raftcoord.storage.records import (
@@ -64,6 +63,7 @@ from raftcoord.storage.records import (
 )
 from raftcoord.storage.schema import BulkInsert, connect, stored_tables, sync_file, upgrade_tables, uri
 from raftcoord.storage.snapshot import SnapshotInfo, check_snapshot, write_snapshot
+from raftcoord.storage.watermark import Mark, Reach
 from raftcoord.storage.write import (
     Extent,
     Write,
@@ -185,7 +185,7 @@ class NodeDb:
         directory = Path(directory).absolute()
         with opening(directory / files.DB_FILE), contextlib.ExitStack() as held:
             if not directory.exists():
-                private.make_directory(directory)
+                permissions.make_directory(directory)
                 sync_file(directory.parent)
             lock = DirectoryLock(directory)
             held.callback(lock.release)
@@ -194,7 +194,7 @@ class NodeDb:
             sums = held.enter_context(closing(PageSums(directory / files.DB_FILE)))
             identity = files.owner(directory)
             files.check_owner(directory, identity, cluster_name=cluster_name, node=node)
-            if taken := private.restrict_directory(directory):
+            if taken := permissions.restrict_directory(directory):
                 log.info("removed the permissions of other users from: %s", ", ".join(map(str, taken)))
             lock.sign()
             reading = reading or Reading()

@@ -2,7 +2,7 @@
 
 node.db changes only during a checkpoint, when SQLite moves the write-ahead log into it. After that the checksums of the
 moved pages are written to node.sums. If all pages of node.db match, the file is exactly what this node has written, and
-needs no examination (examine.py). The comparison takes a second for ten million decisions, and the examination a minute.
+needs no examination (integrity.py). The comparison takes a second for ten million decisions, and the examination a minute.
 
 A mismatch does not prove damage. The power may have failed, or another program or an older release may have written to the
 file. Then the file is examined, and the checksums are created again. So node.sums only saves time: it is never a reason to
@@ -33,7 +33,7 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from raftcoord import private
+from raftcoord._internal import permissions
 from raftcoord.storage.directory import Reading
 from raftcoord.storage.schema import PAGE_BYTES
 
@@ -142,7 +142,7 @@ class PageSums:
         pages = sorted({page for page in moved if 0 < page <= count}.union(range(len(known) + 1, count + 1)))
         known.extend([0] * (count - len(known)))
         try:
-            private.make_file(self._sums)
+            permissions.make_file(self._sums)
             descriptor = os.open(self._sums, os.O_WRONLY | os.O_CLOEXEC)
             try:
                 for first, run in _runs(pages):

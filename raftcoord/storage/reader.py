@@ -17,7 +17,7 @@ from typing import Any, Final
 from raftcoord.core.tables.decision import ABOVE_ALL, GROUP_FLAG, ROWS, Decision, decisions_in, groups_around
 from raftcoord.core.tables.table import Part, Rows, Table
 from raftcoord.errors import LocalProtocolError
-from raftcoord.storage.faults import corrupt, refused_read
+from raftcoord.storage.errors import corrupt, refused_read
 from raftcoord.storage.records import UNREADABLE
 from raftcoord.storage.schema import connect, stored_tables
 

@@ -14,7 +14,7 @@ from zlib import crc32
 
 import msgpack
 
-from raftcoord.core.machine import TABLES
+from raftcoord.core.ledger import TABLES
 from raftcoord.core.tables.members import ClusterMembers
 from raftcoord.core.tables.table import TableField
 

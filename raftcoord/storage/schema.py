@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from raftcoord.core.machine import TABLES
+from raftcoord.core.ledger import TABLES
 from raftcoord.core.tables.table import Rows
 from raftcoord.core.tables.version import NEWEST
 

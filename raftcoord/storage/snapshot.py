@@ -21,8 +21,8 @@ from zlib import crc32
 from raftcoord.core.tables.version import ClusterVersion
 from raftcoord.errors import CorruptionError, StorageError
 from raftcoord.storage.directory import Reading
-from raftcoord.storage.examine import Examination, check_header
-from raftcoord.storage.faults import bad_snapshot, corrupt, refused_copy
+from raftcoord.storage.errors import bad_snapshot, corrupt, refused_copy
+from raftcoord.storage.integrity import Examination, check_header
 from raftcoord.storage.records import (
     OWN_ROWS,
     UNREADABLE,

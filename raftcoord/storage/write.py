@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from raftcoord.core.machine import TABLES
+from raftcoord.core.ledger import TABLES
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.table import NO_CHANGES, Changes, TableChange
 from raftcoord.errors import check

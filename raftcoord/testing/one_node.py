@@ -16,16 +16,15 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 
-from raftcoord import loops
+from raftcoord._internal import loops
+from raftcoord._internal.env import Env
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Address, Config, NodeConfig, Timing
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.consensus.sync_thread import SyncThread
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.env import Env
 from raftcoord.errors import ConfigError, Halt, LocalProtocolError, Unavailable
-from raftcoord.events import Applied
 from raftcoord.node.node import Node
 from raftcoord.participants.http.participant import HttpParticipant
 from raftcoord.participants.http.service import trusted
@@ -35,8 +34,9 @@ from raftcoord.resolver import serve
 from raftcoord.resolver.listing import make_marks
 from raftcoord.resolver.resource import Resource
 from raftcoord.storage.node_db import NodeDb
+from raftcoord.telemetry.events import Applied
 from raftcoord.testing import forks
-from raftcoord.testing.relay import Relay, fault_of
+from raftcoord.testing.fault_proxy import Relay, fault_of
 from raftcoord.types import Branch, NodeName
 
 _CLUSTER: Final = "test"

@@ -35,9 +35,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from raftcoord import private
+from raftcoord._internal import permissions
+from raftcoord._internal.text_files import plain_lines
 from raftcoord.errors import ConfigError
-from raftcoord.text_files import plain_lines
 from raftcoord.tls import issued
 from raftcoord.tls.issued import IssuedCredential
 from raftcoord.tls.keyring import is_late
@@ -82,7 +82,7 @@ class Authority:
         """Create the authority. Raises ConfigError if there is one."""
         if (directory / _SIGNER).exists():
             raise ConfigError(f"{directory} has an authority already; to replace it: raftcoord certs rotate")
-        private.make_directory(directory)
+        permissions.make_directory(directory)
         signer = _create_issuer(cluster)
         made = cls(directory, cluster, signer, [signer.certificate])
         made._write(_TRUSTED, _pem(signer.certificate))
@@ -264,7 +264,7 @@ class Authority:
 
     def _all(self, *kinds: str) -> Iterator[Path]:
         """The credentials of all principals."""
-        for path in private.plain_files(self._directory):
+        for path in permissions.plain_files(self._directory):
             if path.suffix in kinds and path.name.partition(".")[0] in {role.value for role in Role}:
                 yield path
 
@@ -274,7 +274,7 @@ class Authority:
     def _write(self, name: str, text: str) -> Path:
         path = self._directory / name
         try:
-            private.replace_file(path, text)
+            permissions.replace_file(path, text)
         except OSError as error:
             raise ConfigError(f"{path} cannot be written: {error.strerror}") from None
         return path

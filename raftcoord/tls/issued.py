@@ -21,9 +21,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftcoord import limits, private
+from raftcoord import limits
+from raftcoord._internal import permissions
+from raftcoord._internal.text_files import decoded
 from raftcoord.errors import ConfigError, LocalProtocolError, NotTrusted
-from raftcoord.text_files import decoded
 from raftcoord.tls.principals import Principal
 
 TOKENS: Final = "tokens"
@@ -55,14 +56,14 @@ def read(directory: Path, name: str) -> list[IssuedCredential]:
     """The lines of the file ``name``, or an empty list if it does not exist. Raises ConfigError for an invalid line."""
     path = directory / name
     try:
-        mode = private.secret_mode_for_others(path)
+        mode = permissions.secret_mode_for_others(path)
         text = decoded(path.read_bytes(), path)
     except FileNotFoundError:
         return []
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
     if mode:
-        raise ConfigError(f"other users than its owner can access {path} ({mode}): {private.chmod_command(path)}")
+        raise ConfigError(f"other users than its owner can access {path} ({mode}): {permissions.chmod_command(path)}")
     lines = text.splitlines()
     if len(lines) > limits.ISSUED_MAX:
         raise ConfigError(

@@ -19,10 +19,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from raftcoord import limits, private
-from raftcoord.env import wall_ms
+from raftcoord import limits
+from raftcoord._internal import permissions
+from raftcoord._internal.env import wall_ms
+from raftcoord._internal.text_files import plain_lines
 from raftcoord.errors import ConfigError, NotTrusted
-from raftcoord.text_files import plain_lines
 from raftcoord.tls import issued
 from raftcoord.tls.principals import Principal, Proof, Role, named_in, this_user
 from raftcoord.tls.session import TlsSession
@@ -199,14 +200,14 @@ def _unreadable(path: Path, error: OSError) -> ConfigError:
 
 def _read(path: Path) -> Credentials:
     try:
-        mode = private.secret_mode_for_others(path)
+        mode = permissions.secret_mode_for_others(path)
         with path.open("rb") as file:
             raw = file.read(limits.CREDENTIALS_BYTES_MAX + 1)
     except OSError as error:
         raise _unreadable(path, error) from None
     if mode:
         raise ConfigError(
-            f"{path} contains a secret, and other users than its owner can access it ({mode}): {private.chmod_command(path)}"
+            f"{path} contains a secret, and other users than its owner can access it ({mode}): {permissions.chmod_command(path)}"
         )
     text = plain_lines(raw, path) if len(raw) <= limits.CREDENTIALS_BYTES_MAX else ""
     if not text:

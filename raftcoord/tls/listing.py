@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from raftcoord import private
-from raftcoord.env import wall_ms
+from raftcoord._internal import permissions
+from raftcoord._internal.env import wall_ms
 from raftcoord.errors import ConfigError
 from raftcoord.tls import issued
 from raftcoord.tls.issued import IssuedCredential
@@ -40,7 +40,7 @@ class CredentialsRow(NamedTuple):
 def listed(directory: Path) -> list[CredentialsRow]:
     """All credentials in ``directory``. Raises ConfigError if it cannot be read."""
     try:
-        paths = list(private.plain_files(directory))
+        paths = list(permissions.plain_files(directory))
         known = issued.read(directory, issued.TOKENS)
     except OSError as error:
         raise ConfigError(f"{directory} cannot be read: {error.strerror}; create it: raftcoord certs init") from None

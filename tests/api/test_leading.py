@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftcoord import Unavailable
-from raftcoord.api.leading import not_voting, voters
+from raftcoord.api.leader import not_voting, voters
 
 
 def node(members: dict[str, bool], epoch: int = 1, **awaits: str) -> dict[str, Any]:

@@ -19,17 +19,17 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftcoord import limits
-from raftcoord.backup import archive, founding, scratch, survivors
-from raftcoord.backup.founding import running_nodes
+from raftcoord.admin.backup import archive, recovery, scratch, survivors
+from raftcoord.admin.backup.recovery import running_nodes
 from raftcoord.config import Address, Config
 from raftcoord.consensus.engine import REGULAR
 from raftcoord.consensus.group import ledger_of
 from raftcoord.core.commands import encode_command, encode_entry
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.tables.cluster_id import Found
 from raftcoord.core.tables.decisions import Decide
-from raftcoord.core.tables.founding import Found
-from raftcoord.core.tables.gap import Fill
 from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.lost_range import Fill
 from raftcoord.core.tables.members import founded
 from raftcoord.core.tables.table import NO_CHANGES
 from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError, StorageError
@@ -377,15 +377,15 @@ def test_a_node_is_created_completely_or_not_at_all(
     with monkeypatch.context() as patch, archive.opened(backup) as (_, copy):
         patch.setattr(NodeDb, "install", fail)
         with pytest.raises(RaftcoordError, match="No space left"):
-            founding.recover_cluster(config, "n2", copy, NOW_MS)
+            recovery.recover_cluster(config, "n2", copy, NOW_MS)
         assert not target.exists()
     with archive.opened(backup) as (_, copy):
-        done = founding.recover_cluster(config, "n2", copy, NOW_MS)
+        done = recovery.recover_cluster(config, "n2", copy, NOW_MS)
     assert [member.name for member in done.members.members] == ["n2"]
     found = survivors.survey(target)
     assert (found.cluster, found.nodes) == (CLUSTER, ("n2",))
     with archive.opened(backup) as (_, copy), pytest.raises(ConfigError, match="nothing was changed"):
-        founding.recover_cluster(config, "n2", copy, NOW_MS)
+        recovery.recover_cluster(config, "n2", copy, NOW_MS)
 
 
 def test_of_two_concurrent_recoveries_one_is_refused(config: Config, backup: Path) -> None:
@@ -394,9 +394,9 @@ def test_of_two_concurrent_recoveries_one_is_refused(config: Config, backup: Pat
     with archive.opened(backup) as (_, copy):
         with closing(NodeDb.open(unfinished, cluster_name="demo", node="n2")):
             with pytest.raises(ConfigError, match="another command"):
-                founding.recover_cluster(config, "n2", copy, NOW_MS)
+                recovery.recover_cluster(config, "n2", copy, NOW_MS)
             assert (unfinished / "node.db").exists()
-        founding.recover_cluster(config, "n2", copy, NOW_MS)  # after a crash, or Ctrl-C, of the first
+        recovery.recover_cluster(config, "n2", copy, NOW_MS)  # after a crash, or Ctrl-C, of the first
     assert not unfinished.exists()
 
 
@@ -409,7 +409,7 @@ def test_files_created_by_root_get_the_owner_of_the_node(config: Config, backup:
         shutil.rmtree(node)
     os.chown(node if is_there else config.data_dir, 4711, 4712)
     with archive.opened(backup) as (_, copy):
-        founding.recover_cluster(config, "n1", copy, NOW_MS, moved if is_there else None)
+        recovery.recover_cluster(config, "n1", copy, NOW_MS, moved if is_there else None)
     owners = {(path.stat().st_uid, path.stat().st_gid) for path in (node, *node.iterdir())}
     assert owners == {(4711, 4712)}
 
@@ -450,18 +450,18 @@ def test_a_cluster_with_many_member_changes_can_be_recovered(config: Config, tmp
         db.write(Write(None, [Entry(b"\x01", 6, 1)], None, ledger.take_changes(), (6, 1), None))
     archive.write(directory, file)
     with archive.opened(file) as (_, copy):
-        made_anew = founding.recover_cluster(config, "n2", copy, NOW_MS).members
+        made_anew = recovery.recover_cluster(config, "n2", copy, NOW_MS).members
     assert survivors.survey(config.node("n2").data_dir).nodes == ("n2",)
     assert made_anew.past[-1] == tuple(names), "a file of before names members of before"
 
 
 def test_each_recovery_widens_the_gap(config: Config, backup: Path, tmp_path: Path) -> None:
     with archive.opened(backup) as (_, copy):
-        first = founding.recover_cluster(config, "n2", copy, NOW_MS)
+        first = recovery.recover_cluster(config, "n2", copy, NOW_MS)
     again = tmp_path / "again.backup"
     archive.write(config.node("n2").data_dir, again)
     with archive.opened(again) as (_, copy):
-        second = founding.recover_cluster(config, "n3", copy, NOW_MS + 5)
+        second = recovery.recover_cluster(config, "n3", copy, NOW_MS + 5)
     assert (first.gap.number, first.gap.until_ms) == (1, NOW_MS)
     assert (second.gap.number, second.gap.until_ms) == (2, NOW_MS + 5)
     ids = [done.members.members[0].id for done in (first, second)]
@@ -473,7 +473,7 @@ def test_the_new_log_reuses_no_entry_number(config: Config, backup: Path) -> Non
     lasts = []
     for name, at_ms in (("n2", NOW_MS), ("n3", NOW_MS + 60_000)):
         with archive.opened(backup) as (_, copy):
-            founding.recover_cluster(config, name, copy, at_ms)
+            recovery.recover_cluster(config, name, copy, at_ms)
         lasts.append(survivors.survey(config.node(name).data_dir).last)
     first, second = lasts
     assert first.index > 60_000 * 30
@@ -486,7 +486,7 @@ def test_a_second_recovery_never_moves_the_log_back(config: Config, backup: Path
     lasts = []
     for name, now_ms, ahead_ms in (("n2", NOW_MS, 300_000), ("n3", NOW_MS + 60_000, 5_000)):
         with archive.opened(backup) as (_, copy):
-            founding.recover_cluster(config, name, copy, founding.latest_lost_ms(now_ms, ahead_ms), now_ms=now_ms)
+            recovery.recover_cluster(config, name, copy, recovery.latest_lost_ms(now_ms, ahead_ms), now_ms=now_ms)
         lasts.append(survivors.survey(config.node(name).data_dir).last)
     assert lasts[1].index > lasts[0].index + 60_000 * 30
 
@@ -500,7 +500,7 @@ def test_after_a_horizon_in_the_future_missing_decisions_are_unknown(config: Con
         db.write(Write(None, [Entry(b"\x01", 4, 1)], None, ledger.take_changes(), (4, 1), None))
     archive.write(directory, tmp_path / "later.backup")
     with archive.opened(tmp_path / "later.backup") as (_, copy):
-        done = founding.recover_cluster(config, "n2", copy, NOW_MS)
+        done = recovery.recover_cluster(config, "n2", copy, NOW_MS)
     assert done.gap == (1, 0, NOW_MS)
     with closing(NodeDb.open(config.node("n2").data_dir, cluster_name="demo", node="n2")) as db:
         assert ledger_of(db.load()).in_gap(T)
@@ -773,10 +773,10 @@ def test_the_data_of_a_node_that_has_just_started_is_not_moved(config: Config, b
     directory = config.node("n1").data_dir
     with closing(NodeDb.open(directory, cluster_name="demo", node="n1")), archive.opened(backup) as (_, copy):
         with pytest.raises(ConfigError, match="is in use by process"):
-            founding.recover_cluster(config, "n1", copy, NOW_MS, directory.with_name("n1.before"))
+            recovery.recover_cluster(config, "n1", copy, NOW_MS, directory.with_name("n1.before"))
         assert (directory / "node.db").exists()
     with archive.opened(backup) as (_, copy):
-        assert founding.recover_cluster(config, "n1", copy, NOW_MS, directory.with_name("n1.before")).moved is not None
+        assert recovery.recover_cluster(config, "n1", copy, NOW_MS, directory.with_name("n1.before")).moved is not None
 
 
 @pytest.mark.parametrize("started", [False, True])

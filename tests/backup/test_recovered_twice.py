@@ -14,14 +14,14 @@ import pytest
 from consensus.cluster import Cluster, config_in
 from support.until import async_until
 
-from raftcoord.backup import founding
+from raftcoord.admin.backup import recovery as founding
 from raftcoord.config import Config
 from raftcoord.consensus import peers
 from raftcoord.consensus.peers import Peers
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.releases import NodeRelease, release_of
-from raftcoord.core.tables.founding import Found
-from raftcoord.core.tables.gap import LostSpan
+from raftcoord.core.tables.cluster_id import Found
+from raftcoord.core.tables.lost_range import LostSpan
 from raftcoord.core.tables.table import Part
 from raftcoord.errors import Superseded
 from raftcoord.storage.node_db import NodeDb

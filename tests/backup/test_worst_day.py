@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from support.until import until
 
 from raftcoord import Client
-from raftcoord.backup import archive, founding, survivors
+from raftcoord.admin.backup import archive, recovery, survivors
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError, InDoubt, LocalProtocolError, NotYet
 from raftcoord.participants.sqlite import SqliteParticipant
@@ -228,12 +228,12 @@ def survivor_has_applied(client: Client, name: str) -> bool:
     return indexes[name] == max(indexes.values())
 
 
-def recovered(config: Config, name: str, survivor: survivors.Survivor) -> founding.RecoveredCluster:
+def recovered(config: Config, name: str, survivor: survivors.Survivor) -> recovery.RecoveredCluster:
     target = config.node(name).data_dir
     workshop = target.with_name("workshop")
     workshop.mkdir()
     copy = survivors.copy_ledger(survivor, [survivor], workshop).ledger
-    return founding.recover_cluster(config, name, copy, int(time.time() * 1000), target.with_name(f"{name}.before"))
+    return recovery.recover_cluster(config, name, copy, int(time.time() * 1000), target.with_name(f"{name}.before"))
 
 
 @pytest.mark.slow("a cluster loses all nodes, and is recovered from a backup")
@@ -252,7 +252,7 @@ def test_a_restored_backup_has_all_earlier_decisions_and_guesses_none(town: Town
         town.cluster.kill(name)
         shutil.rmtree(town.config.node(name).data_dir)
     with archive.opened(file) as (manifest, copy):
-        made = founding.recover_cluster(town.config, "n3", copy, int(time.time() * 1000))
+        made = recovery.recover_cluster(town.config, "n3", copy, int(time.time() * 1000))
     assert (manifest.node, made.moved) == ("n2", None)
     town.cluster.start("n3")
     town.open("bank-a", "bank-b")
@@ -299,7 +299,7 @@ def test_a_backup_under_load_contradicts_nothing_that_was_acknowledged_before_it
         town.cluster.kill(name)
         shutil.rmtree(town.config.node(name).data_dir)
     with archive.opened(file) as (manifest, copy):
-        founding.recover_cluster(town.config, "n3", copy, int(time.time() * 1000))
+        recovery.recover_cluster(town.config, "n3", copy, int(time.time() * 1000))
     town.cluster.start("n3")
     town.cluster.start_participant("bank-b", town.files["bank-b"])
     with town.client() as client:

@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from raftcoord.bench import databases as bench_databases
-from raftcoord.bench.databases import Bank, Compared, Rate
-from raftcoord.bench.measuring import BenchOptions, BenchReport
 from raftcoord.databases.database import NotHere
 from raftcoord.databases.steps import Statement
 from raftcoord.errors import ConfigError, RaftcoordError
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.bench import databases as bench_databases
+from raftcoord.tools.bench.databases import Bank, Compared, Rate
+from raftcoord.tools.bench.measurement import BenchOptions, BenchReport
+from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
 
 

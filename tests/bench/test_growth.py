@@ -20,8 +20,11 @@ from typing import Any
 
 import pytest
 
-from raftcoord.bench import growth
-from raftcoord.bench.growth import (
+from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
+from raftcoord.rpc import codes
+from raftcoord.rpc.codes import RpcError
+from raftcoord.tools.bench import growth
+from raftcoord.tools.bench.growth import (
     DECISIONS_MAX,
     DECISIONS_MIN,
     Comeback,
@@ -30,10 +33,7 @@ from raftcoord.bench.growth import (
     GrowthStep,
     PauseWatch,
 )
-from raftcoord.drills.report import Event
-from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
-from raftcoord.rpc import codes
-from raftcoord.rpc.codes import RpcError
+from raftcoord.tools.drills.report import Event
 from raftcoord.types import State
 
 

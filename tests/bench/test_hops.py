@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord.bench.hops import ANSWERED, STEPS, Hop, followed, hops
 from raftcoord.errors import ConfigError, Unavailable
+from raftcoord.tools.bench.hops import ANSWERED, STEPS, Hop, followed, hops
 
 
 def notes(*times: float, at_leader: bool) -> list[tuple[float, str]]:

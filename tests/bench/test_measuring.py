@@ -7,8 +7,8 @@ from time import perf_counter
 
 import pytest
 
-from raftcoord.bench.measuring import Done, measure
 from raftcoord.errors import Unavailable
+from raftcoord.tools.bench.measurement import Done, measure
 
 
 def test_a_fixed_rate_does_not_depend_on_how_fast_operations_end() -> None:

@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from raftcoord.bench import cluster as bench
-from raftcoord.bench import usage
-from raftcoord.bench.databases import Rate, Turn, rate_of, ratio_without_nodes
-from raftcoord.bench.measuring import BenchOptions, measure
-from raftcoord.bench.usage import CpuMeter, per_operation_us, used_between
-from raftcoord.drills.node_link import NodeLink
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from raftcoord.tools.bench import cluster as bench
+from raftcoord.tools.bench import usage
+from raftcoord.tools.bench.databases import Rate, Turn, rate_of, ratio_without_nodes
+from raftcoord.tools.bench.measurement import BenchOptions, measure
+from raftcoord.tools.bench.usage import CpuMeter, per_operation_us, used_between
+from raftcoord.tools.drills.node_link import NodeLink
 from raftcoord.types import State
 
 BUSY_S = 0.2

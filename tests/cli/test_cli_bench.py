@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 from click.testing import CliRunner, Result
 
-from raftcoord.bench import growth
-from raftcoord.bench.databases import Compared, Rate
-from raftcoord.bench.growth import Comeback, GrowthOptions, GrowthReport, GrowthStep
-from raftcoord.bench.measuring import BenchReport
-from raftcoord.drills.report import OnEvent
+from raftcoord.tools.bench import growth
+from raftcoord.tools.bench.databases import Compared, Rate
+from raftcoord.tools.bench.growth import Comeback, GrowthOptions, GrowthReport, GrowthStep
+from raftcoord.tools.bench.measurement import BenchReport
+from raftcoord.tools.drills.report import OnEvent
 from raftcoord_cli import bench
 from raftcoord_cli.main import main
 

@@ -14,13 +14,13 @@ from click.testing import CliRunner, Result
 from lab.odd import ENDLESS
 
 from raftcoord.errors import ConfigError, RaftcoordError
-from raftcoord.lab import study
-from raftcoord.lab.catalog import PROTOCOLS
-from raftcoord.lab.machine import INITIAL, Transition
-from raftcoord.lab.play import LETTERS_MAX, play
-from raftcoord.lab.scenario import END_S, alone, draw
-from raftcoord.lab.study import judge
-from raftcoord.sim.pool import SeedWorker
+from raftcoord.tools.lab import study
+from raftcoord.tools.lab.catalog import PROTOCOLS
+from raftcoord.tools.lab.machine import INITIAL, Transition
+from raftcoord.tools.lab.play import LETTERS_MAX, play
+from raftcoord.tools.lab.scenario import END_S, alone, draw
+from raftcoord.tools.lab.study import judge
+from raftcoord.tools.sim.pool import SeedWorker
 from raftcoord_cli.main import main
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
@@ -45,7 +45,7 @@ def no_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (["run", "4pc"], "the lab has no protocol '4pc'; did you mean "),
         (["run", "quorum"], "the lab has no protocol 'quorum'; there are 2pc, 2pc-pa, 3pc, "),
-        (["run", "json:dumps"], "not a raftcoord.lab.catalog.CommitProtocol"),
+        (["run", "json:dumps"], "not a raftcoord.tools.lab.catalog.CommitProtocol"),
         (["run", "absent:PROTOCOL"], "module absent cannot be imported"),
         (["run", "--faults", "rain"], "the lab has no fault 'rain'; choose from: kill, power, outage, split, "),
         (["run", "--seeds", "5:5"], "there is no seed in 5:5"),

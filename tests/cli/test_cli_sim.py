@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from raftcoord.sim.faults import KINDS
+from raftcoord.tools.sim.faults import KINDS
 from raftcoord_cli.main import main
 
 ROOT = Path(__file__).parents[2]
@@ -78,8 +78,8 @@ def test_an_invalid_simulation_is_refused_in_one_sentence(
     def never(*_: object) -> None:
         raise AssertionError("something was run")
 
-    monkeypatch.setattr("raftcoord.sim.simulation.Simulation.run", never)
-    monkeypatch.setattr("raftcoord.sim.pool.SeedWorker.start", never)
+    monkeypatch.setattr("raftcoord.tools.sim.simulation.Simulation.run", never)
+    monkeypatch.setattr("raftcoord.tools.sim.pool.SeedWorker.start", never)
     result = run(*arguments)
     assert (result.exit_code, result.stdout) == (2, "")
     (line,) = result.stderr.splitlines()
@@ -164,7 +164,7 @@ def test_ctrl_c_prints_the_summary_so_far_and_leaves_no_worker() -> None:
 
 
 INTERRUPTING = """
-from raftcoord.sim.hunt import Summary
+from raftcoord.tools.sim.seed_runner import Summary
 add = Summary.add
 def counted(self, result):
     add(self, result)

@@ -20,8 +20,8 @@ from click.testing import CliRunner, Result
 from support.shell import PROGRAM, Ended, process
 from support.until import until
 
-from raftcoord.processes.database_servers import children_of
 from raftcoord.processes.local_cluster import write_local_config
+from raftcoord.tools.database_servers import children_of
 from raftcoord_cli.main import main
 from raftcoord_cli.options import Commands, summary
 

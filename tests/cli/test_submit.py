@@ -12,7 +12,7 @@ from test_submit_many import CONFIG, PAY
 from test_submit_many import node as node  # a fixture
 
 from raftcoord import InDoubt, State, TxId
-from raftcoord.abort_reasons import LOST_REASON
+from raftcoord._internal.abort_reasons import LOST_REASON
 from raftcoord.rpc import codes
 from raftcoord_cli.main import main
 

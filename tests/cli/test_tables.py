@@ -14,10 +14,10 @@ import pytest
 from rich.console import Console
 
 from raftcoord.api.answers import ActRow, ParticipantRow
-from raftcoord.api.locking import LockRow
-from raftcoord.drills.series import SeriesRow
+from raftcoord.api.locks import LockRow
 from raftcoord.errors import Unavailable
-from raftcoord.lab.page import HEADS
+from raftcoord.tools.drills.series import SeriesRow
+from raftcoord.tools.lab.page import HEADS
 from raftcoord.types import State, TxId
 from raftcoord_cli import backup, bench, certs, doctor, drill, lab, lock, participant, reports, resource, txn
 from raftcoord_cli.tables import Column, PrintedTable

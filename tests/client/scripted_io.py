@@ -7,13 +7,13 @@ from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from raftcoord.client.block_io import BlockIO
-from raftcoord.client.committing import Committing
-from raftcoord.client.runtime import run_now
+from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.coordinator import Committing
+from raftcoord.client.txn.io import BlockIO
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import Effect, NotPossible, Result, Statement
 from raftcoord.errors import RaftcoordError
-from raftcoord.events import Observers
+from raftcoord.telemetry.events import Observers
 from raftcoord.types import Branch, Outcome, TxId, Verdict
 
 CLUSTER = "00000000000000aa"

@@ -10,9 +10,9 @@ from typing import Any
 from support.memory import MemoryLoop
 
 from raftcoord import AsyncClient, Client, TxId, limits
-from raftcoord.api.leading import FOLLOWS, LEADING
-from raftcoord.client.blocking_link import BlockingLink
-from raftcoord.client.link import Link
+from raftcoord.api.leader import FOLLOWS, LEADING
+from raftcoord.client.transport.blocking_link import BlockingLink
+from raftcoord.client.transport.link import Link
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.server import Server, listen

@@ -13,8 +13,8 @@ from support.until import async_until
 
 from client.scripted_node import GRACE_S, HANG_UP, SILENCE, ClientOf, ScriptedNode, cluster, committed, in_turn, took
 from raftcoord import COMMIT, AsyncClient, TxId, limits
-from raftcoord.abort_reasons import LOST_REASON
-from raftcoord.client import admission, retry
+from raftcoord._internal.abort_reasons import LOST_REASON
+from raftcoord.client.transport import failover, preflight
 from raftcoord.errors import ForgottenTxid, FutureTxid, InDoubt, Overloaded, Unavailable
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import State
@@ -25,10 +25,10 @@ FUTURE = RpcError("bad_request", "txid lies in the future", {"clock": True})
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "REACH_S", 0.4)
-    monkeypatch.setattr(admission, "_PAUSE_S", 0.01)
-    monkeypatch.setattr(retry, "PATIENCE_S", 0.05)
-    monkeypatch.setattr(retry, "SHARE_S_MIN", 0.05)
+    monkeypatch.setattr(preflight, "REACH_S", 0.4)
+    monkeypatch.setattr(preflight, "_PAUSE_S", 0.01)
+    monkeypatch.setattr(failover, "PATIENCE_S", 0.05)
+    monkeypatch.setattr(failover, "SHARE_S_MIN", 0.05)
 
 
 class Clocked(ScriptedNode):
@@ -122,8 +122,8 @@ def test_what_could_not_be_decided_after_a_recovery_is_not_begun(
     on_nodes: OnNodes, until_ms: int, error: type[Exception], why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It would be prepared, and wait with its locks for a person."""
-    monkeypatch.setattr(admission, "REACH_S", 5.0)
-    monkeypatch.setattr(admission, "_PAUSE_S", 5.0)  # each node is asked once
+    monkeypatch.setattr(preflight, "REACH_S", 5.0)
+    monkeypatch.setattr(preflight, "_PAUSE_S", 5.0)  # each node is asked once
 
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         now_ms = time.time_ns() // 1_000_000
@@ -366,7 +366,7 @@ def test_an_abort_does_not_carry_the_advice_for_what_is_in_doubt(on_nodes: OnNod
 def test_the_error_names_the_cause_even_if_the_last_round_runs_out_of_time(
     on_nodes: OnNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "REACH_S", 1.5)
+    monkeypatch.setattr(preflight, "REACH_S", 1.5)
 
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:
@@ -379,7 +379,7 @@ def test_the_error_names_the_cause_even_if_the_last_round_runs_out_of_time(
 
 
 def test_a_closed_client_blames_no_node(on_nodes: OnNodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "REACH_S", 5.0)
+    monkeypatch.setattr(preflight, "REACH_S", 5.0)
 
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:
@@ -397,7 +397,7 @@ def test_a_client_learns_of_the_recovery_from_a_node_that_got_the_ledger_later(
     on_nodes: OnNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It was connected before the node was added to the recovered cluster. The hello said nothing of the lost time."""
-    monkeypatch.setattr(admission, "REACH_S", 1.5)
+    monkeypatch.setattr(preflight, "REACH_S", 1.5)
 
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         until_ms = time.time_ns() // 1_000_000 + 300_000

@@ -17,7 +17,7 @@ from support.until import until
 
 import raftcoord
 from raftcoord import AbortCause, Aborted, AsyncClient, Client, Declined, LocalProtocolError, State, Unavailable
-from raftcoord.client.transaction import Transaction
+from raftcoord.client.txn.transaction import Transaction
 from raftcoord.integrations.sqlalchemy import Session, attach
 from raftcoord.participants import worker
 from raftcoord.participants.steps import DatabaseStep, VoteNo

@@ -13,7 +13,7 @@ import pytest
 
 import raftcoord
 from raftcoord import AbortCause, Aborted, Client, Declined, LocalProtocolError, TxId, Unavailable, Vote
-from raftcoord.abort_reasons import LATE, LOST_CODE, LOST_REASON, PRESUMED_ABORT
+from raftcoord._internal.abort_reasons import LATE, LOST_CODE, LOST_REASON, PRESUMED_ABORT
 from raftcoord.api import answers
 from raftcoord.errors import ForgottenTxid, ParticipantUnavailable
 from raftcoord.participants.interface import Participant

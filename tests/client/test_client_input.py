@@ -9,7 +9,7 @@ from support.until import async_until
 from raftcoord import ABORT, COMMIT, AsyncClient, Client, ConfigError, LocalProtocolError, TxId, limits
 from raftcoord.api import fields
 from raftcoord.api.payloads import checked_payloads
-from raftcoord.client.deadlines import Deadlines
+from raftcoord.client.transport.deadlines import Deadlines
 from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc import frames
 from raftcoord.rpc.codes import SILENT

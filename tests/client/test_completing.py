@@ -7,7 +7,7 @@ import threading
 
 from support import memory
 
-from raftcoord.client.completing import BATCH_MAX, Completing
+from raftcoord.client.transport.acks import BATCH_MAX, Completing
 from raftcoord.errors import Unavailable
 from raftcoord.types import TxId
 

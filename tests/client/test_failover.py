@@ -24,8 +24,8 @@ from raftcoord import (
     limits,
 )
 from raftcoord.api import operations
-from raftcoord.client import link, retry
-from raftcoord.client.blocking_link import BlockingLink
+from raftcoord.client.transport import failover, link
+from raftcoord.client.transport.blocking_link import BlockingLink
 from raftcoord.errors import NotKnown, NotYet, TxidUsed
 from raftcoord.rpc.codes import RpcError, to_rpc
 from raftcoord.types import TicketState
@@ -59,10 +59,10 @@ def quick(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
     """The same rules with less waiting, where the time is real."""
     if "asynchronous" in request.node.name:
         return
-    monkeypatch.setattr(retry, "PAUSE_S_MIN", 0.001)
-    monkeypatch.setattr(retry, "PAUSE_S_MAX", 0.002)
-    monkeypatch.setattr(retry, "PATIENCE_S", 0.05)
-    monkeypatch.setattr(retry, "SHARE_S_MIN", 0.25)
+    monkeypatch.setattr(failover, "PAUSE_S_MIN", 0.001)
+    monkeypatch.setattr(failover, "PAUSE_S_MAX", 0.002)
+    monkeypatch.setattr(failover, "PATIENCE_S", 0.05)
+    monkeypatch.setattr(failover, "SHARE_S_MIN", 0.25)
 
 
 def on_cluster(script: Script, count: int = 3) -> None:
@@ -449,7 +449,9 @@ def test_a_decide_that_may_have_been_heard_is_never_called_definite(client_of: C
 
 
 def test_a_decide_that_was_never_heard_is_unavailable(client_of: ClientOf, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retry, "PAUSE_S_MIN", 2.0)  # each node is asked once: no question is on its way at the deadline
+    monkeypatch.setattr(
+        failover, "PAUSE_S_MIN", 2.0
+    )  # each node is asked once: no question is on its way at the deadline
 
     async def script(nodes: list[ScriptedNode]) -> None:
         all_answer(nodes, "decide", UNAVAILABLE)
@@ -580,7 +582,7 @@ def test_a_node_of_another_cluster_is_never_asked(client_of: ClientOf) -> None:
 
 
 def test_what_must_be_done_first_is_said_alone_and_soon(client_of: ClientOf, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retry, "FIRST_S", 0.05)
+    monkeypatch.setattr(failover, "FIRST_S", 0.05)
     first = to_rpc(NotYet("the leader is not connected to a new node n4; start it"))
 
     async def script(nodes: list[ScriptedNode]) -> None:

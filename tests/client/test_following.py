@@ -8,10 +8,11 @@ import pytest
 from support.until import async_until
 
 from raftcoord import COMMIT, AsyncClient, Client, LocalProtocolError, TxId, limits
-from raftcoord.api.leading import LEADING
-from raftcoord.client import following, synchronous
-from raftcoord.client.async_link import AsyncLink
-from raftcoord.client.link import ClusterIdentity, Link, NodeAddress
+from raftcoord.api.leader import LEADING
+from raftcoord.client import synchronous
+from raftcoord.client.transport import leader as following
+from raftcoord.client.transport.async_link import AsyncLink
+from raftcoord.client.transport.link import ClusterIdentity, Link, NodeAddress
 from raftcoord.limits import ClockBounds
 
 from .scripted_node import SILENCE, ClientOf, ScriptedNode, blocking_client_of, cluster, committed, is_down

@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 import raftcoord.client
-from raftcoord.client.branches import Savepoints
-from raftcoord.client.calling import Calls
-from raftcoord.client.committing import Committing
-from raftcoord.client.holding import TaskFlow, TransactionLocks
-from raftcoord.client.runtime import run_now
+from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.branches import Savepoints
+from raftcoord.client.txn.calls import Calls
+from raftcoord.client.txn.coordinator import Committing
+from raftcoord.client.txn.locks import TaskFlow, TransactionLocks
 from raftcoord.errors import (
     Aborted,
     ForgottenTxid,
@@ -27,7 +27,7 @@ from raftcoord.errors import (
     RaftcoordError,
     Unavailable,
 )
-from raftcoord.events import Acknowledged, Asking, Decided, Deciding, Delivering
+from raftcoord.telemetry.events import Acknowledged, Asking, Decided, Deciding, Delivering
 from raftcoord.types import State, TxId, Verdict
 
 from .scripted_io import Course, ScriptedIO, Step
@@ -197,7 +197,7 @@ class InterruptAtLine:
         sys.settrace(None)
 
     def _trace(self, frame: FrameType, event: str, _: object) -> Any:
-        if Path(frame.f_code.co_filename).parent != CLIENT:
+        if not frame.f_code.co_filename.startswith(str(CLIENT)):
             return None
         if event == "line":
             self._left -= 1

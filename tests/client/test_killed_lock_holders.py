@@ -14,8 +14,8 @@ import pytest
 from support.until import until
 
 from raftcoord import Client, NotLocked
+from raftcoord._internal.env import Env
 from raftcoord.config import Config
-from raftcoord.env import Env
 from raftcoord.participants.interface import Commit, Prepare
 from raftcoord.participants.worker import Worker
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config

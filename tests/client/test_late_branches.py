@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from raftcoord.client.committing import Committing
-from raftcoord.client.runtime import run_now
+from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.coordinator import Committing
 from raftcoord.errors import Aborted
 from raftcoord.types import TxId
 

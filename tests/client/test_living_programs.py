@@ -21,8 +21,8 @@ from support.until import until
 import raftcoord
 from raftcoord import AbortCause, Aborted, Client, Declined, LocalProtocolError, State, TxId, Unavailable, Verdict, Vote
 from raftcoord.api import operations
-from raftcoord.events import Deciding
 from raftcoord.participants.interface import Participant
+from raftcoord.telemetry.events import Deciding
 from raftcoord.testing.one_node import OneNodeCluster
 
 LONG_S = 120

@@ -17,8 +17,8 @@ from support.shell import raftcoord
 
 from raftcoord import Client, ConfigError, LocalProtocolError
 from raftcoord.config import Config
+from raftcoord.processes.autostart import _written, start_another_node
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-from raftcoord.processes.own_cluster import _written, start_another_node
 
 pytestmark = pytest.mark.cluster
 

@@ -20,8 +20,8 @@ from support.until import until
 from raftcoord import AsyncClient, Client, ConfigError, State, TxId, Unavailable, Verdict
 from raftcoord.config import Config
 from raftcoord.processes import commands, supervisor
+from raftcoord.processes.autostart import locked_directory
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-from raftcoord.processes.own_cluster import locked_directory
 from raftcoord.processes.supervisor import LocalSupervisor
 
 pytestmark = pytest.mark.cluster
@@ -226,7 +226,7 @@ def test_an_asynchronous_client_restarts_its_resolver_until_it_is_closed(stand_i
 FORKS = """
 import asyncio, os, sys, threading, warnings
 import raftcoord
-from raftcoord.processes.own_cluster import locked_directory
+from raftcoord.processes.autostart import locked_directory
 
 warnings.simplefilter("ignore")
 watches = lambda: sum(thread.name == "raftcoord supervisor" for thread in threading.enumerate())

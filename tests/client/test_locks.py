@@ -33,8 +33,8 @@ from raftcoord import (
     limits,
 )
 from raftcoord.api import operations
-from raftcoord.client import locking
-from raftcoord.client.locking import AsyncLock, Lock
+from raftcoord.client import locks as locking
+from raftcoord.client.locks import AsyncLock, Lock
 from raftcoord.core.tables import locks as table
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.testing import OneNodeCluster

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftcoord import AsyncClient, Client
-from raftcoord.client.open_block import warn_inside
+from raftcoord.client.txn.context import warn_inside
 
 from .scripted_node import Awaited, ClientOf, cluster, committed
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord.client.branches import LOOKS_EVERY
+from raftcoord.client.txn.branches import LOOKS_EVERY
 
 from .scripted_io import Course, Step
 

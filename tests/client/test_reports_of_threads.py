@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftcoord import COMMIT, Client, TxId
-from raftcoord.client import completing
+from raftcoord.client.transport import acks
 from raftcoord.rpc.codes import RpcError
 
 from .scripted_node import HANG_UP, SILENCE, ScriptedNode, committed, in_turn, raw
@@ -21,7 +21,7 @@ FAR_S = 30.0
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """No thread reports anything by itself."""
-    monkeypatch.setattr(completing, "GATHER_S", FAR_S)
+    monkeypatch.setattr(acks, "GATHER_S", FAR_S)
 
 
 def reported(node: ScriptedNode) -> list[bytes]:
@@ -57,7 +57,7 @@ def test_it_rides_with_the_next_request() -> None:
 
 
 def test_if_no_request_comes_it_is_reported_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(completing, "GATHER_S", 0.001)
+    monkeypatch.setattr(acks, "GATHER_S", 0.001)
     with a_node() as node, Client.from_addresses([node.address]) as client:
         all_heard = heard(node, 3)
         for _ in range(3):
@@ -71,9 +71,9 @@ def test_where_no_thread_can_be_made_the_program_does_not_wait_for_more_to_repor
     def no_thread(work: Callable[[], None], name: str) -> None:
         work()
 
-    monkeypatch.setattr(completing, "GATHER_S", 0.001)
-    monkeypatch.setattr(completing, "IDLE_S", None)  # a wait for more raises TypeError
-    monkeypatch.setattr(completing, "spawn", no_thread)
+    monkeypatch.setattr(acks, "GATHER_S", 0.001)
+    monkeypatch.setattr(acks, "IDLE_S", None)  # a wait for more raises TypeError
+    monkeypatch.setattr(acks, "spawn", no_thread)
     with a_node() as node, Client.from_addresses([node.address]) as client:
         heard(node, 1)
         client.nodes()
@@ -92,14 +92,14 @@ def test_closing_reports_what_is_left_and_waits_for_the_answers() -> None:
 
 
 def test_closing_does_not_wait_for_a_node_that_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(completing, "CLOSE_S", 0.1)
+    monkeypatch.setattr(acks, "CLOSE_S", 0.1)
     with a_node() as node:
         heard(node, 1, SILENCE)
         client = Client.from_addresses([node.address])
         client._complete_later(TxId.new(), ("a",))
         report, waited_s = client._completing._report, []
 
-        def noted(done: completing.CompletionReport, seconds: float) -> None:
+        def noted(done: acks.CompletionReport, seconds: float) -> None:
             waited_s.append(seconds)
             report(done, seconds)
 

@@ -21,9 +21,9 @@ from support import forking
 from support.ports import CLOSED_PORT
 
 from raftcoord import COMMIT, AsyncClient, Client, InDoubt, LocalProtocolError, State, TxId, Unavailable
-from raftcoord.client.completing import CompletionReport, Sent
-from raftcoord.client.runtime import run_now
-from raftcoord.rpc.shared import Waiting
+from raftcoord.client.transport.acks import CompletionReport, Sent
+from raftcoord.client.transport.runtime import run_now
+from raftcoord.rpc.blocking import Waiting
 
 from .scripted_node import SILENCE, ScriptedNode, committed
 

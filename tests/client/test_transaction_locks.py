@@ -26,7 +26,7 @@ from raftcoord import (
     Unavailable,
 )
 from raftcoord.api import operations
-from raftcoord.client.retry import Call
+from raftcoord.client.transport.failover import Call
 from raftcoord.node.http.as_json import request_of
 from raftcoord.participants.interface import Commit
 from raftcoord.testing import OneNodeCluster

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcoord import Answer, InDoubt, LocalProtocolError, NoOutcome, Outcome, State, TxId, Unavailable, Vote
-from raftcoord.abort_reasons import LOST_REASON
+from raftcoord._internal.abort_reasons import LOST_REASON
 from raftcoord.errors import ForgottenTxid
 
 TXID = TxId.new()

@@ -12,12 +12,12 @@ from typing import Any, Self
 
 from support.until import async_until
 
+from raftcoord._internal.env import Env
 from raftcoord.config import Address, Config, NodeConfig, Timing
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.consensus.sync_thread import Runner
 from raftcoord.core.tables.decisions import Decide, Result
 from raftcoord.core.tables.table import Command
-from raftcoord.env import Env
 from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.handlers import change_members

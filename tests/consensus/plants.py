@@ -15,14 +15,14 @@ from typing import Any
 from unittest import mock
 
 from raftcoord.consensus import entries, group, wire
-from raftcoord.consensus.copies import CopyInstaller
 from raftcoord.consensus.identity import Identities
 from raftcoord.consensus.proposals import Proposals
 from raftcoord.consensus.pysyncobj import library, raft
-from raftcoord.consensus.pysyncobj.guard import Guarded
+from raftcoord.consensus.pysyncobj.patches import Guarded
 from raftcoord.consensus.pysyncobj.raft import Raft
+from raftcoord.consensus.snapshot_transfer import CopyInstaller
 from raftcoord.core import commands
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Complete, Decisions
 from raftcoord.core.tables.table import Command, CommandKind
 from raftcoord.errors import ConfigError, CorruptionError, Unavailable

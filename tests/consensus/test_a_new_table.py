@@ -27,7 +27,7 @@ from support.until import async_until
 from raftcoord.core.tables.notes import Note, Notes
 from raftcoord.errors import NotYet
 from raftcoord.limits import NodeBounds
-from raftcoord.sim.models import LedgerModel
+from raftcoord.tools.sim.models import LedgerModel
 from raftcoord.core.tables.version import NEWEST, Raise
 
 place, source = Path(sys.argv[1]), Path(sys.argv[2])
@@ -101,10 +101,10 @@ def test_a_table_is_added_by_one_file_and_one_entry(tmp_path: Path) -> None:
     source = tmp_path / "source"
     shutil.copytree(ROOT / "raftcoord", source / "raftcoord")  # with what is compiled
     table = shutil.copy(NEW / "notes.py", source / "raftcoord/core/tables/notes.py")
-    with (source / "raftcoord/sim/models.py").open("a") as models:
+    with (source / "raftcoord/tools/sim/models.py").open("a") as models:
         models.write((NEW / "model.py").read_text().partition("from __future__ import annotations")[2])
     assert Path(table).read_text().count("\n") < LINES_MAX
-    listed = source / "raftcoord/core/machine.py"
+    listed = source / "raftcoord/core/ledger.py"
     before = listed.read_text()
     after = before.replace('\n)\n"""In the order', '\n    Notes,\n)\n"""In the order')
     assert after != before

@@ -17,7 +17,7 @@ from storage.filling import SMALL, decision, puts, write
 from support.until import async_until
 
 from raftcoord import limits
-from raftcoord.consensus.copies import CopyReceiver, CopySender, room_for
+from raftcoord.consensus.snapshot_transfer import CopyReceiver, CopySender, room_for
 from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.storage.node_db import NodeDb, SnapshotInfo

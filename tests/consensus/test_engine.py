@@ -25,13 +25,13 @@ from raftcoord import config, limits
 from raftcoord.consensus.engine import MEMBERS, REGULAR, Engine, EngineTiming, Message, StoredLog
 from raftcoord.consensus.group import Group, Start
 from raftcoord.consensus.host import DiskJob, Host
-from raftcoord.consensus.pysyncobj.guard import Guarded
-from raftcoord.core.machine import Ledger
+from raftcoord.consensus.pysyncobj.patches import Guarded
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import DecideResult
-from raftcoord.events import Observers
 from raftcoord.limits import NodeBounds
-from raftcoord.sim.loop import SimLoop
 from raftcoord.storage.write import Write
+from raftcoord.telemetry.events import Observers
+from raftcoord.tools.sim.loop import SimLoop
 from raftcoord.types import State
 
 ROOM = Path(__file__).parents[2] / "raftcoord" / "consensus"

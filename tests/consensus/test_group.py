@@ -15,7 +15,7 @@ from raftcoord.consensus import engine, entries, group
 from raftcoord.consensus.engine import StoredLog, check_copy
 from raftcoord.consensus.group import Group, Start
 from raftcoord.core.commands import encode_command, encode_entry, open_entry
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide, DecideResult
 from raftcoord.core.tables.horizon import Lower, Retire

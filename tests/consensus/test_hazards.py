@@ -25,9 +25,9 @@ from world import ANCHOR, TIMING, Clocked, World
 
 from raftcoord.consensus import engine, wire
 from raftcoord.consensus.engine import StoredLog
-from raftcoord.consensus.pysyncobj.guard import Guarded
+from raftcoord.consensus.pysyncobj.patches import Guarded
 from raftcoord.core.commands import encode_command, encode_entry
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Complete, Decide, DecideResult
 from raftcoord.core.tables.horizon import Retire
 from raftcoord.core.tables.table import NO_CHANGES, Done

@@ -16,15 +16,15 @@ from cluster import PATIENCE_S, Cluster, HeldRunner, config_in
 from support.ports import CLOSED_PORT
 from support.until import async_until
 
-from raftcoord import events, limits
-from raftcoord.consensus import copies
+from raftcoord import limits
+from raftcoord.consensus import snapshot_transfer
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.consensus.pysyncobj import raft
 from raftcoord.consensus.sync_thread import QUICK_S, SyncThread
 from raftcoord.consensus.wire import size_of
 from raftcoord.core.commands import encode_command
+from raftcoord.core.tables.cluster_id import Found, Founding
 from raftcoord.core.tables.decisions import Complete, Decide, DecideResult
-from raftcoord.core.tables.founding import Found, Founding
 from raftcoord.core.tables.table import Done
 from raftcoord.errors import (
     ConfigError,
@@ -39,6 +39,7 @@ from raftcoord.errors import (
 from raftcoord.limits import NodeBounds
 from raftcoord.storage import node_db
 from raftcoord.storage.node_db import NodeDb
+from raftcoord.telemetry import events
 from raftcoord.types import NodeName, State, TxId, Verdict
 
 Test = Callable[[Cluster], Coroutine[Any, Any, None]]
@@ -346,7 +347,7 @@ def test_a_copy_for_which_there_is_no_room_is_not_begun_and_said_once(
     short: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     tries: list[str] = []
-    module = node_db if short == "the leader" else copies
+    module = node_db if short == "the leader" else snapshot_transfer
     check = module.check_room
 
     def no_room(directory: Path, needed: int, what: str) -> None:

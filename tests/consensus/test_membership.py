@@ -18,20 +18,20 @@ from cluster import Cluster, config_in
 from support.until import async_until
 from world import World, founding
 
-from raftcoord.client.link import of_no_cluster
+from raftcoord.client.transport.link import of_no_cluster
 from raftcoord.config import Config
 from raftcoord.consensus import engine
 from raftcoord.consensus.identity import NonMember
 from raftcoord.consensus.membership import LeaderView, LearnerProgress, MembershipChanges, MembershipRequest, planned
-from raftcoord.core.tables.founding import Found
+from raftcoord.core.tables.cluster_id import Found
 from raftcoord.core.tables.members import Member, founded
 from raftcoord.errors import ConfigError, CorruptionError, LocalProtocolError, NotYet, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.handlers import change_members
-from raftcoord.storage.mark import Mark, Reach
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.records import log_crc, meta_crc, state_row
 from raftcoord.storage.schema import NODE_DB_ID, schema
+from raftcoord.storage.watermark import Mark, Reach
 from raftcoord.types import NodeName, State, Verdict
 
 N1, N2, N3, N4 = (NodeName(f"n{number}") for number in (1, 2, 3, 4))

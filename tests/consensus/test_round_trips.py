@@ -11,7 +11,7 @@ from test_raft_paper import Node
 from world import TIMING
 
 from raftcoord.consensus.round_trips import LAST, RoundTrips
-from raftcoord.sim.loop import SimLoop
+from raftcoord.tools.sim.loop import SimLoop
 
 
 def test_the_nearest_peers_that_complete_a_majority_determine_the_timeout() -> None:

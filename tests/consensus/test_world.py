@@ -8,9 +8,9 @@ import pytest
 from world import EPOCH_MS, World
 
 from raftcoord import limits
+from raftcoord.core.tables.cluster_id import Enroll, Found
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide, DecideResult, Decisions
-from raftcoord.core.tables.founding import Enroll, Found
 from raftcoord.core.tables.horizon import Retire
 from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Command

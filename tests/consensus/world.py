@@ -23,8 +23,8 @@ from raftcoord import limits
 from raftcoord.consensus import wire
 from raftcoord.consensus.engine import CurrentMembers, EngineTiming, Ready, StoredLog
 from raftcoord.consensus.group import Group, Start
-from raftcoord.consensus.pysyncobj.guard import Guarded
-from raftcoord.core.machine import Ledger
+from raftcoord.consensus.pysyncobj.patches import Guarded
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Decide, DecideResult, Decisions, Result
 from raftcoord.core.tables.members import Members, founded

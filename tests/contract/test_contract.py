@@ -21,7 +21,7 @@ from support.until import until
 
 import raftcoord.testing
 from raftcoord import AbortCause, Aborted, Client, Declined, State, TxId
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 
 from .blocks import BLOCKS, RESOURCE, TIMEOUT_S, Block, Open, django_project
 from .services import REFUSAL, Accounts, FromScratch, InDatabase, OverHttp, Remote, Seller

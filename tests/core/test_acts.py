@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftcoord import limits
-from raftcoord.core.machine import Ledger
-from raftcoord.core.tables.acts import Acts, OperatorAct
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.tables.audit_log import Acts, OperatorAct
 from raftcoord.core.tables.horizon import Retire
 from raftcoord.core.tables.table import Part, TableChange
 from raftcoord.core.tables.version import NEWEST

@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 import pytest
 
 from raftcoord import limits
-from raftcoord.core import asking, repairs
-from raftcoord.core.asking import Confirm, Propose, Question
-from raftcoord.core.machine import Ledger
+from raftcoord.core import outcome_queries, repairs
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.outcome_queries import Confirm, Propose, Question
 from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.horizon import Lower, Retire
@@ -69,15 +69,15 @@ class Asked(NamedTuple):
 
 
 def status(branch: str | None = None) -> Callable[[Here], Question[Any]]:
-    return lambda here: asking.status(here, T, branch)
+    return lambda here: outcome_queries.status(here, T, branch)
 
 
 def resolve(branch: str | None = None, digest: str = "") -> Callable[[Here], Question[Any]]:
-    return lambda here: asking.resolve(here, T, NOW_MS, branch, digest=digest)
+    return lambda here: outcome_queries.resolve(here, T, NOW_MS, branch, digest=digest)
 
 
 def complete(*branches: str) -> Callable[[Here], Question[Any]]:
-    return lambda here: asking.complete(here, T, branches or None)
+    return lambda here: outcome_queries.complete(here, T, branches or None)
 
 
 def report(branch: str = "a") -> Callable[[Here], Question[Any]]:
@@ -224,22 +224,22 @@ CLOCKS = limits.ClockBounds()
 
 def test_a_txid_begins_once_and_within_the_bounds_of_time() -> None:
     here = Here()
-    asking.check_new(here, T, (), NOW_MS, CLOCKS)
-    asking.check_new(here, T, (), NOW_MS - limits.ClockBounds.future_ms_max, CLOCKS)
+    outcome_queries.check_new(here, T, (), NOW_MS, CLOCKS)
+    outcome_queries.check_new(here, T, (), NOW_MS - limits.ClockBounds.future_ms_max, CLOCKS)
     for running, now_ms, refusal in (
         ((T,), NOW_MS, TxidUsed),
         ((), NOW_MS - limits.ClockBounds.future_ms_max - 1, FutureTxid),
     ):
         with pytest.raises(refusal):
-            asking.check_new(here, T, running, now_ms, CLOCKS)
+            outcome_queries.check_new(here, T, running, now_ms, CLOCKS)
     here.apply(decide(COMMIT, "a"))
     with pytest.raises(TxidUsed) as caught:
-        asking.check_new(here, T, (), NOW_MS, CLOCKS)
+        outcome_queries.check_new(here, T, (), NOW_MS, CLOCKS)
     assert caught.value.recorded == (COMMITTED, "", "", 3, 1, None, None)
     for command in (Complete(((T, ("a",)),)), Retire(NOW_MS + 1)):
         here.apply(command)
     with pytest.raises(ForgottenTxid):
-        asking.check_new(here, T, (), NOW_MS, CLOCKS)
+        outcome_queries.check_new(here, T, (), NOW_MS, CLOCKS)
 
 
 def test_nobody_is_sent_to_a_new_txid_with_what_may_be_committed() -> None:
@@ -247,26 +247,26 @@ def test_nobody_is_sent_to_a_new_txid_with_what_may_be_committed() -> None:
     here = Here()
     here.apply(decide(COMMIT, "a"))
     with pytest.raises(TxidUsed, match="If that was this very transaction, it is done"):
-        asking.check_new(here, T, (), NOW_MS, CLOCKS)
+        outcome_queries.check_new(here, T, (), NOW_MS, CLOCKS)
     other = Here()
     other.apply(decide(COMMIT, "a")._replace(digest="1" * 16))
     with pytest.raises(TxidUsed, match="by another transaction"):
-        asking.check_new(other, T, (), NOW_MS, CLOCKS, "2" * 16)
+        outcome_queries.check_new(other, T, (), NOW_MS, CLOCKS, "2" * 16)
     with pytest.raises(TxidUsed, match="If that was this very transaction, it is done"):
-        asking.check_new(other, T, (), NOW_MS, CLOCKS)
+        outcome_queries.check_new(other, T, (), NOW_MS, CLOCKS)
 
 
 def test_what_is_too_far_in_the_future_to_be_kept_is_not_aborted() -> None:
     here, far = Here(), TxId.new(NOW_MS + limits.DECIDE_FUTURE_MS_MAX + 1, bytes(10))
     with pytest.raises(FutureTxid):
-        next(asking.resolve(here, far, NOW_MS))
-    assert type(next(asking.resolve(here, far, NOW_MS + 1))) is Propose
+        next(outcome_queries.resolve(here, far, NOW_MS))
+    assert type(next(outcome_queries.resolve(here, far, NOW_MS + 1))) is Propose
 
 
 def test_the_ledger_is_looked_at_anew_after_a_step() -> None:
     """A copy may have taken its place meanwhile."""
     here = Here()
-    question = asking.status(here, T)
+    question = outcome_queries.status(here, T)
     assert next(question) == Confirm()
     here.ledger = Ledger()
     here.apply(decide(COMMIT, "a"))
@@ -278,6 +278,6 @@ def test_the_ledger_is_looked_at_anew_after_a_step() -> None:
 def test_a_commit_of_other_branches_is_another_transaction() -> None:
     here = Here()
     decision = here.apply(decide(COMMIT, "a", "b")).decision
-    assert not asking.is_other(decision, ("b", "a"), here)
-    assert asking.is_other(decision, ("a",), here)
-    assert not asking.is_other(decision._replace(verdict=ABORT), (), here)
+    assert not outcome_queries.is_other(decision, ("b", "a"), here)
+    assert outcome_queries.is_other(decision, ("a",), here)
+    assert not outcome_queries.is_other(decision._replace(verdict=ABORT), (), here)

@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 
 from raftcoord import limits
 from raftcoord.core.commands import FORMAT, KINDS, encode_command, encode_entry, open_entry
-from raftcoord.core.tables.acts import OperatorAct
+from raftcoord.core.tables.audit_log import OperatorAct
+from raftcoord.core.tables.cluster_id import Enroll, Found
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide
-from raftcoord.core.tables.founding import Enroll, Found
-from raftcoord.core.tables.gap import Fill
 from raftcoord.core.tables.horizon import Lower, Retire
 from raftcoord.core.tables.locks import Acquire, Break, Expire, Release, Renew
+from raftcoord.core.tables.lost_range import Fill
 from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Command
 from raftcoord.core.tables.version import NEWEST, Raise

@@ -8,13 +8,13 @@ import pytest
 from shelf import Shelf, fields
 
 from raftcoord import limits
-from raftcoord.abort_reasons import LOST_REASON
-from raftcoord.core import asking, repairs
-from raftcoord.core.asking import Confirm, Propose
-from raftcoord.core.machine import Ledger
+from raftcoord._internal.abort_reasons import LOST_REASON
+from raftcoord.core import outcome_queries, repairs
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.outcome_queries import Confirm, Propose
 from raftcoord.core.tables.decisions import Complete, Decide
-from raftcoord.core.tables.gap import Fill, LostSpan, widened
 from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.lost_range import Fill, LostSpan, widened
 from raftcoord.errors import InDoubt, LocalProtocolError
 from raftcoord.types import State, TxId, Verdict
 
@@ -72,7 +72,9 @@ def test_nothing_is_decided_in_the_gap(here: Recovered, txid: TxId, state: State
     assert here.ledger.state(txid) is state
 
 
-@pytest.mark.parametrize("ask", [asking.status, lambda *args: asking.resolve(args[0], args[1], UNTIL_MS, args[2])])
+@pytest.mark.parametrize(
+    "ask", [outcome_queries.status, lambda *args: outcome_queries.resolve(args[0], args[1], UNTIL_MS, args[2])]
+)
 def test_a_branch_in_the_gap_is_told_no_outcome(here: Recovered, ask: Any) -> None:
     """Elsewhere FORGOTTEN means ABORTED to a branch that is prepared: here it could contradict what another branch has done."""
     known = here.ask(ask(here, LAST, "bank-a"))
@@ -84,8 +86,8 @@ def test_a_branch_in_the_gap_is_told_no_outcome(here: Recovered, ask: Any) -> No
 
 def test_no_transaction_begins_in_the_gap(here: Recovered) -> None:
     with pytest.raises(InDoubt, match="that decision is lost"):
-        asking.check_new(here, LAST, (), UNTIL_MS, limits.ClockBounds())
-    asking.check_new(here, AFTER, (), UNTIL_MS, limits.ClockBounds())
+        outcome_queries.check_new(here, LAST, (), UNTIL_MS, limits.ClockBounds())
+    outcome_queries.check_new(here, AFTER, (), UNTIL_MS, limits.ClockBounds())
 
 
 def test_what_was_decided_before_is_known_as_ever() -> None:
@@ -95,7 +97,7 @@ def test_what_was_decided_before_is_known_as_ever() -> None:
     shelf.store(kept.take_changes())
     here = Recovered()
     here.ledger = shelf.ledger(10)
-    assert here.ask(asking.status(here, LAST, "a")).state is State.COMMITTED
+    assert here.ask(outcome_queries.status(here, LAST, "a")).state is State.COMMITTED
 
 
 def test_a_person_fills_it_once_and_nowhere_else(here: Recovered) -> None:
@@ -105,7 +107,7 @@ def test_a_person_fills_it_once_and_nowhere_else(here: Recovered) -> None:
     later = here.apply(fill(LAST, ABORT))
     assert (later.state, later.first) == (State.COMMITTED, False)
     assert here.apply(decide(LAST, ABORT)).state is State.COMMITTED
-    assert here.ask(asking.status(here, LAST, "a")).state is State.COMMITTED
+    assert here.ask(outcome_queries.status(here, LAST, "a")).state is State.COMMITTED
     assert here.apply(Complete(((LAST, ("a",)),))).changed
     assert here.apply(fill(AFTER)).state is State.FORGOTTEN
     assert here.ledger.state(AFTER) is State.UNDECIDED
@@ -114,9 +116,9 @@ def test_a_person_fills_it_once_and_nowhere_else(here: Recovered) -> None:
 def test_a_branch_that_the_person_has_not_named_commits_with_the_others(here: Recovered) -> None:
     """Its database was away, or the name was mistyped. Its COMMIT is lost, so nothing says that it was not part of it."""
     here.apply(fill(LAST, COMMIT, "bank-b"))
-    for ask in (asking.status(here, LAST, "bank-c"), asking.resolve(here, LAST, UNTIL_MS, "bank-c")):
+    for ask in (outcome_queries.status(here, LAST, "bank-c"), outcome_queries.resolve(here, LAST, UNTIL_MS, "bank-c")):
         assert here.ask(ask).state is State.COMMITTED
-    here.ask(asking.complete(here, LAST, ("bank-c",)))
+    here.ask(outcome_queries.complete(here, LAST, ("bank-c",)))
     assert here.ledger.decision(LAST).outstanding == ("bank-b",)  # type: ignore[union-attr]
     here.ask(repairs.report(here, LAST, "bank-c", "rolled back by hand", UNTIL_MS, 10))
     assert here.ledger.damage(LAST, "bank-c") is not None
@@ -129,9 +131,9 @@ def test_who_submits_again_is_given_what_a_person_has_recorded(here: Recovered) 
     recorded, of_a_program = here.ledger.decision(LAST), here.ledger.decision(AFTER)
     assert recorded is not None
     assert of_a_program is not None
-    assert asking.is_same(recorded, "0123456789abcdef", here)
-    assert not asking.is_same(recorded, "", here)
-    assert not asking.is_same(of_a_program, "0123456789abcdef", here)
+    assert outcome_queries.is_same(recorded, "0123456789abcdef", here)
+    assert not outcome_queries.is_same(recorded, "", here)
+    assert not outcome_queries.is_same(of_a_program, "0123456789abcdef", here)
 
 
 def test_a_branch_that_a_known_commit_does_not_name_is_aborted_as_ever() -> None:
@@ -141,12 +143,12 @@ def test_a_branch_that_a_known_commit_does_not_name_is_aborted_as_ever() -> None
     shelf.store(kept.take_changes())
     here = Recovered()
     here.ledger = shelf.ledger(10)
-    assert here.ask(asking.status(here, LAST, "b")).state is State.ABORTED
+    assert here.ask(outcome_queries.status(here, LAST, "b")).state is State.ABORTED
 
 
 def test_an_outcome_is_recorded_only_where_one_was_lost(here: Recovered) -> None:
     def record(txid: TxId, verdict: Verdict) -> Any:
-        return here.ask(asking.record(here, txid, verdict, ("a",), "ann", "seen", UNTIL_MS))
+        return here.ask(outcome_queries.record(here, txid, verdict, ("a",), "ann", "seen", UNTIL_MS))
 
     assert record(FIRST, ABORT).state is State.ABORTED
     assert record(FIRST, COMMIT).state is State.ABORTED
@@ -159,9 +161,9 @@ def test_an_outcome_is_recorded_only_where_one_was_lost(here: Recovered) -> None
 
 def test_who_completes_what_was_lost_is_not_sent_to_decide_it(here: Recovered) -> None:
     with pytest.raises(LocalProtocolError, match="that decision is lost"):
-        here.ask(asking.complete(here, LAST, None))
+        here.ask(outcome_queries.complete(here, LAST, None))
     with pytest.raises(LocalProtocolError, match="decide it first"):
-        here.ask(asking.complete(here, AFTER, None))
+        here.ask(outcome_queries.complete(here, AFTER, None))
 
 
 def test_an_outcome_needs_the_name_of_its_operator() -> None:

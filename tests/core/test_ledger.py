@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 from shelf import Shelf
 
 from raftcoord import limits
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.tables.cluster_id import Enroll, Found
 from raftcoord.core.tables.damages import SETTLED, Acknowledge, Damage, Heuristic, Settle
 from raftcoord.core.tables.decision import Closing, Decision
 from raftcoord.core.tables.decisions import Close, Complete, Decide, DecideResult, Decisions, Result
-from raftcoord.core.tables.founding import Enroll, Found
 from raftcoord.core.tables.horizon import LOWERED, Lower, Retire
 from raftcoord.core.tables.participants import Bind, Binding
 from raftcoord.core.tables.table import Changes, Command, Done

@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 
 from raftcoord import limits
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Close, Complete, Decide
-from raftcoord.core.tables.gap import Fill, LostSpan
 from raftcoord.core.tables.horizon import Retire
 from raftcoord.core.tables.locks import Acquire, Break, Expire, LockTable, Release, Renew
+from raftcoord.core.tables.lost_range import Fill, LostSpan
 from raftcoord.core.tables.table import Command, Part
 from raftcoord.core.tables.version import NEWEST, Raise
-from raftcoord.sim.models import LedgerModel
+from raftcoord.tools.sim.models import LedgerModel
 from raftcoord.types import TicketState, TxId, Verdict
 
 LEASES = [f"{number:032x}" for number in range(4)]

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from raftcoord.core.asking import Propose
 from raftcoord.core.commands import KINDS, SINCE, check_version, encode_command, encode_entry, open_entry
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.outcome_queries import Propose
 from raftcoord.core.releases import EARLIER, NodeRelease, check_fits, raise_version, read_by_all, release_in, release_of
-from raftcoord.core.tables.founding import Found
-from raftcoord.core.tables.gap import Fill
+from raftcoord.core.tables.cluster_id import Found
+from raftcoord.core.tables.lost_range import Fill
 from raftcoord.core.tables.version import NEWEST, OLDEST, Raise
 from raftcoord.errors import ConfigError, Halt, NotKnown, NotYet, Unavailable
 from raftcoord.storage.records import START, SnapshotHead, snapshot_row

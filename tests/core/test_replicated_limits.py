@@ -35,7 +35,7 @@ REPLICATED = {
 
 def test_a_limit_that_counts_in_the_replicated_state_is_not_changed_by_a_release_alone() -> None:
     folder = Path(core.__file__).parent
-    trees = [ast.parse(path.read_text("utf-8")) for path in (*folder.glob("tables/*.py"), folder / "machine.py")]
+    trees = [ast.parse(path.read_text("utf-8")) for path in (*folder.glob("tables/*.py"), folder / "ledger.py")]
     used = {
         node.attr
         for tree in trees

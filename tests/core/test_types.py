@@ -13,7 +13,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcoord import limits, uuid7
+from raftcoord import limits
+from raftcoord._internal import uuid7
 from raftcoord.errors import AbortCause, Aborted, LocalProtocolError
 from raftcoord.types import (
     Answer,
@@ -107,7 +108,8 @@ def test_new_txids_of_one_process_strictly_increase_whichever_thread_asks() -> N
 
 INTERRUPTED = """
 import os, signal
-from raftcoord import TxId, uuid7
+from raftcoord import TxId
+from raftcoord._internal import uuid7
 
 made, now = [], uuid7.wall_ms
 
@@ -136,9 +138,9 @@ def test_a_signal_handler_and_a_child_process_make_other_txids() -> None:
 
 def txids_of_a_clock(monkeypatch: pytest.MonkeyPatch, *ms: int) -> list[TxId]:
     """The txids that a process with this clock creates."""
-    monkeypatch.setattr("raftcoord.uuid7._generator", uuid7.Generator())
+    monkeypatch.setattr("raftcoord._internal.uuid7._generator", uuid7.Generator())
     clock = iter(ms)
-    monkeypatch.setattr("raftcoord.uuid7.wall_ms", lambda: next(clock))
+    monkeypatch.setattr("raftcoord._internal.uuid7.wall_ms", lambda: next(clock))
     return [TxId.new() for _ in ms]
 
 

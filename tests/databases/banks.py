@@ -21,7 +21,7 @@ from raftcoord.databases.gid import Gid
 from raftcoord.databases.registry import named
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import Effect, SqlError, Statement
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
 
 CLUSTER, OTHER_CLUSTER = secrets.token_hex(8), secrets.token_hex(8)

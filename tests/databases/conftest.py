@@ -11,8 +11,8 @@ import pytest
 
 from raftcoord import Client
 from raftcoord.config import Config
-from raftcoord.processes.database_servers import DatabaseServer
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from raftcoord.tools.database_servers import DatabaseServer
 
 from .banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 from .connecting import ASYNC, SYNC, Made

@@ -13,10 +13,10 @@ from node.world import Clock, Served, serving
 from shelf import fields
 
 from raftcoord import Client, TxId
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.damages import Damage
 from raftcoord.core.tables.decision import Decision
-from raftcoord.core.tables.gap import LostSpan
+from raftcoord.core.tables.lost_range import LostSpan
 from raftcoord.core.tables.table import Command
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.databases import gid as gids

@@ -16,6 +16,8 @@ from click.testing import CliRunner
 from sqlalchemy import create_engine
 
 from raftcoord import Client, LocalProtocolError, TxId
+from raftcoord.admin.doctor import databases
+from raftcoord.admin.doctor.findings import REACHABLE, Severity
 from raftcoord.config import Config
 from raftcoord.databases import drivers, registry
 from raftcoord.databases import gid as gids
@@ -25,8 +27,6 @@ from raftcoord.databases.owners import Owner
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import INIT, Effect, Finding, PreparedHere, Result, SqlError, Statement
 from raftcoord.databases.urls import FilePlace
-from raftcoord.doctor import databases
-from raftcoord.doctor.findings import REACHABLE, Severity
 from raftcoord.integrations.sqlalchemy import attach
 from raftcoord.resolver import listing
 from raftcoord.resolver.resource import Resource

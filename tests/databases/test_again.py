@@ -11,7 +11,7 @@ import pytest
 from psycopg import IsolationLevel
 
 from raftcoord import AbortCause, Aborted, Client, LocalProtocolError
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 
 from .banks import Bank, MariaDbBank, PostgreSqlBank
 

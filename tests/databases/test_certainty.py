@@ -28,7 +28,7 @@ from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.config import Config
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.steps import ConnectionLost, Effect
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 
 from .banks import MariaDbBank, PostgreSqlBank
 

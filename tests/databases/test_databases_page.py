@@ -15,7 +15,7 @@ from raftcoord import Client
 from raftcoord.config import Config
 from raftcoord.databases import registry
 from raftcoord.databases.postgresql import checks
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 
 from .banks import MariaDbBank, PostgreSqlBank
 from .connecting import ASYNC, SYNC

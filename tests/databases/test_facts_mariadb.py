@@ -23,7 +23,7 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import Effect, NotPossible, Result, SqlError, Statement
 from raftcoord.outbox.messages import ensure_tables
 from raftcoord.participants.records import Records, execute
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 
 from .banks import CLUSTER, MariaDbBank, SqliteBank
 from .connecting import nightly

@@ -21,7 +21,7 @@ from raftcoord.databases.postgresql.drivers import _classified
 from raftcoord.databases.postgresql.server import find
 from raftcoord.databases.registry import named
 from raftcoord.databases.steps import ConnectionLost, Effect, NotPossible, Occupied, Result, SqlError, Statement, Steps
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 
 from .banks import CLUSTER, OTHER_CLUSTER, PostgreSqlBank, SqliteBank
 from .connecting import ASYNC, SYNC, add, connected, nightly, say

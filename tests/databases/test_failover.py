@@ -18,8 +18,8 @@ from raftcoord.databases import drivers, hosts
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.steps import ConnectionLost, Statement, Steps
-from raftcoord.processes.database_servers import DatabaseServer
 from raftcoord.resolver.failover import OtherHosts
+from raftcoord.tools.database_servers import DatabaseServer
 
 from .banks import PostgreSqlBank
 from .connecting import sync_drivers, the_only

@@ -20,9 +20,9 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import Effect, Holders, PreparedHere, Statement
 from raftcoord.limits import ResolverBounds
-from raftcoord.processes.database_servers import DatabaseServer
 from raftcoord.resolver import listing
 from raftcoord.resolver.holds import Hold
+from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch, Verdict
 
 from .banks import OTHER_CLUSTER, MariaDbBank

@@ -16,9 +16,9 @@ from raftcoord.databases.owners import Marks, Owner, check, claim, read
 from raftcoord.databases.registry import named
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.steps import Result
-from raftcoord.processes.database_servers import DatabaseServer
 from raftcoord.resolver.listing import make_marks
 from raftcoord.resolver.resource import Resource
+from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch
 
 from .banks import OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank

@@ -21,7 +21,7 @@ from support.until import until
 
 from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError, Unavailable, limits
 from raftcoord.config import Config
-from raftcoord.databases import drivers, gid, patience
+from raftcoord.databases import drivers, gid, timeouts
 from raftcoord.databases.mariadb import drivers as mariadb_drivers
 from raftcoord.databases.postgresql import drivers as postgresql_drivers
 from raftcoord.databases.steps import ConnectionLost, Effect
@@ -268,9 +268,9 @@ class Line:
 
 def test_a_statement_that_ends_in_time_keeps_its_connection_and_the_next_one_is_limited_too() -> None:
     quick, slow = Line(), Line()
-    with patience.within(quick, 0.05):
+    with timeouts.within(quick, 0.05):
         pass
-    with patience.within(slow, 0.05):
+    with timeouts.within(slow, 0.05):
         assert slow.hung_up()
     quick.far.setblocking(False)
     with pytest.raises(BlockingIOError):
@@ -279,7 +279,7 @@ def test_a_statement_that_ends_in_time_keeps_its_connection_and_the_next_one_is_
 
 def test_each_statement_is_limited_and_a_closed_connection_is_not_kept_open() -> None:
     line, other = Line(), Line()
-    one = patience.Patience()
+    one = timeouts.Patience()
     for _ in range(3):
         with one.within(line, 60):
             pass
@@ -293,7 +293,7 @@ def test_each_statement_is_limited_and_a_closed_connection_is_not_kept_open() ->
 
 def test_a_connection_that_was_closed_although_the_answer_came_is_not_used_again() -> None:
     """The program was suspended after the answer, for longer than the limit."""
-    line, one = Line(), patience.Patience()
+    line, one = Line(), timeouts.Patience()
     with one.within(line, 0.05):
         assert line.hung_up()
     with pytest.raises(ConnectionLost, match="the connection was closed"), one.within(line, 60):
@@ -305,13 +305,13 @@ def test_an_interrupted_statement_does_not_close_the_connection_of_another_sessi
     end: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ctrl-C, or the time limit of a task queue, may come just before the end of a statement is recorded."""
-    one, leave = patience.Patience(), patience._Wait.__exit__
+    one, leave = timeouts.Patience(), timeouts._Wait.__exit__
 
     def interrupted(*_: object) -> None:
-        monkeypatch.setattr(patience._Wait, "__exit__", leave)
+        monkeypatch.setattr(timeouts._Wait, "__exit__", leave)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(patience._Wait, "__exit__", interrupted)
+    monkeypatch.setattr(timeouts._Wait, "__exit__", interrupted)
     line = Line()
     with pytest.raises(KeyboardInterrupt), one.within(line, 0.1):
         pass
@@ -324,8 +324,8 @@ def test_an_interrupted_statement_does_not_close_the_connection_of_another_sessi
 
 def test_an_answer_that_arrives_at_the_time_limit_keeps_the_connection() -> None:
     """The watching thread has already seen that the time is over."""
-    line, watch = Line(), patience._Watch()
-    wait = patience._Wait(line, 60)
+    line, watch = Line(), timeouts._Watch()
+    wait = timeouts._Wait(line, 60)
     with wait:
         pass
     watch._hang_up(wait, time.monotonic() + 120)
@@ -348,32 +348,32 @@ class Collecting(set[Any]):
 
 @pytest.mark.parametrize("where", ["in the thread that speaks", "in the thread that looks at the clock"])
 def test_a_finalizer_may_use_a_database_at_any_moment(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    watch, slow = patience._Watch(), Line()
-    monkeypatch.setattr(patience, "_watch", watch)
+    watch, slow = timeouts._Watch(), Line()
+    monkeypatch.setattr(timeouts, "_watch", watch)
 
     def speak() -> None:
-        patience._Wait(slow, 0.05).__enter__()
+        timeouts._Wait(slow, 0.05).__enter__()
 
-    first = patience._Wait(Line(), 60 if where == "in the thread that speaks" else 0.05)
+    first = timeouts._Wait(Line(), 60 if where == "in the thread that speaks" else 0.05)
     if where == "in the thread that speaks":
         watch._waits = Collecting(speak)
     else:
-        shut_down = patience.shut_down
+        shut_down = timeouts.shut_down
 
         def finalizing(fileno: int) -> None:
-            monkeypatch.setattr(patience, "shut_down", shut_down)
+            monkeypatch.setattr(timeouts, "shut_down", shut_down)
             speak()
 
-        monkeypatch.setattr(patience, "shut_down", finalizing)
+        monkeypatch.setattr(timeouts, "shut_down", finalizing)
     threading.Thread(target=first.__enter__, daemon=True).start()
     assert slow.hung_up()
 
 
 def test_a_session_is_not_kept_after_a_slow_statement(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a session that a program drops keeps its connection, its transaction and its locks."""
-    monkeypatch.setattr(patience, "_watch", patience._Watch())
+    monkeypatch.setattr(timeouts, "_watch", timeouts._Watch())
     slow = Line()
-    with patience.within(slow, 0.05):
+    with timeouts.within(slow, 0.05):
         assert slow.hung_up()  # so the thread has seen it
     dropped = weakref.ref(slow)
     del slow
@@ -381,19 +381,19 @@ def test_a_session_is_not_kept_after_a_slow_statement(monkeypatch: pytest.Monkey
 
 
 def test_other_errors_are_not_replaced() -> None:
-    with pytest.raises(ConnectionLost, match="by itself"), patience.within(Line(), 60):
+    with pytest.raises(ConnectionLost, match="by itself"), timeouts.within(Line(), 60):
         raise ConnectionLost("by itself")
-    with pytest.raises(ZeroDivisionError), patience.within(Line(), 60):
+    with pytest.raises(ZeroDivisionError), timeouts.within(Line(), 60):
         raise ZeroDivisionError
 
 
 def test_statements_of_a_forked_child_are_limited_too() -> None:
-    with patience.within(Line(), 60):
+    with timeouts.within(Line(), 60):
         pass  # to start the thread, which the child does not inherit
     child = forking.fork()
     if not child:
         slow = Line()
-        with patience.within(slow, 0.05):
+        with timeouts.within(slow, 0.05):
             os._exit(0 if slow.hung_up() else 1)
     assert os.waitstatus_to_exitcode(forking.wait(child)) == 0
 
@@ -401,7 +401,7 @@ def test_statements_of_a_forked_child_are_limited_too() -> None:
 def test_a_cancellation_is_not_reported_as_a_timeout() -> None:
     async def main() -> None:
         async def waits() -> None:
-            with patience.within_loop(asyncio.get_running_loop().call_later, lambda: None, 60):
+            with timeouts.within_loop(asyncio.get_running_loop().call_later, lambda: None, 60):
                 await asyncio.Event().wait()
 
         task = asyncio.create_task(waits())

@@ -25,8 +25,8 @@ from raftcoord.databases.database import NotHere
 from raftcoord.databases.steps import Effect
 from raftcoord.outbox import OutboxMessage, OutboxRelay, put
 from raftcoord.outbox.messages import ensure_tables
-from raftcoord.processes.database_servers import DatabaseServer
 from raftcoord.processes.ports import free_ports
+from raftcoord.tools.database_servers import DatabaseServer
 
 from .banks import CLUSTER, PostgreSqlBank, SqliteBank
 

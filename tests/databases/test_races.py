@@ -27,11 +27,11 @@ from raftcoord.databases.registry import named
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import Effect, Result, SqlError, Statement
-from raftcoord.drills.crash_program import DRIVERS, execute_async, finished
 from raftcoord.limits import ResolverBounds
-from raftcoord.processes.database_servers import DatabaseServer
 from raftcoord.resolver.resource import Resource
 from raftcoord.resolver.sweep import SweepReport
+from raftcoord.tools.database_servers import DatabaseServer
+from raftcoord.tools.drills.crash_program import DRIVERS, execute_async, finished
 from raftcoord.types import Branch
 
 from .banks import MariaDbBank, PostgreSqlBank, SqliteBank

@@ -19,8 +19,8 @@ from support.until import Stopwatch, until
 from raftcoord import COMMIT, TxId, limits
 from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.decisions import Decide
-from raftcoord.core.tables.gap import LostSpan
 from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.lost_range import LostSpan
 from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
 from raftcoord.databases.gid import Gid
@@ -30,10 +30,10 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import Effect, Statement
 from raftcoord.errors import RemoteProtocolError
 from raftcoord.limits import ResolverBounds
-from raftcoord.processes.database_servers import DatabaseServer
 from raftcoord.resolver.resource import Resource
 from raftcoord.resolver.rules import ON_ANSWER, ON_EFFECT, ON_OPEN, Act, BranchTracker
 from raftcoord.resolver.sweep import SweepReport
+from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch, State, Verdict
 
 from .banks import OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank

@@ -22,12 +22,12 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
 from raftcoord.databases.owners import Owner
-from raftcoord.processes.database_servers import DatabaseServer
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.local_process import LocalProcess
 from raftcoord.processes.ports import free_ports
 from raftcoord.resolver import listing, serve
 from raftcoord.resolver.resource import Resource
+from raftcoord.tools.database_servers import DatabaseServer
 
 from .banks import OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank
 from .paying import BRANCHES, STOPS

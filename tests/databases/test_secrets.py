@@ -11,12 +11,12 @@ from urllib.parse import unquote, urlsplit
 import pytest
 
 from raftcoord import Client, ConfigError, RaftcoordError, Unavailable
+from raftcoord.admin.doctor import databases
+from raftcoord.admin.doctor.findings import Severity
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.steps import LoginRefused
-from raftcoord.doctor import databases
-from raftcoord.doctor.findings import Severity
 from raftcoord.resolver import listing
 from raftcoord.resolver.resource import Resource
 from raftcoord.types import Branch

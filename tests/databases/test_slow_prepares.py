@@ -26,7 +26,7 @@ SLOW_CHECK = """
 
 STALLING_PROGRAM = """
 import sqlite3, sys, time, psycopg, raftcoord
-from raftcoord.events import Deciding
+from raftcoord.telemetry.events import Deciding
 
 client = raftcoord.Client.from_config(sys.argv[1])
 client.events.attach(lambda event: isinstance(event, Deciding) and time.sleep(100), holds=True)

@@ -16,11 +16,11 @@ from support.pages import block
 from support.until import until
 
 from raftcoord import COMMIT, AsyncClient, Client, ConfigError, LocalProtocolError, TxId, Unavailable
-from raftcoord.client.snapshots import Seeing
-from raftcoord.core.tables.gap import LostSpan
+from raftcoord.client.txn.snapshots import Seeing
+from raftcoord.core.tables.lost_range import LostSpan
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.steps import Effect
-from raftcoord.node.pausing import CommitPauses
+from raftcoord.node.commit_pauses import CommitPauses
 from raftcoord.types import Verdict
 
 from .banks import CLUSTER, Bank, SqliteBank

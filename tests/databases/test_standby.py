@@ -14,7 +14,7 @@ from raftcoord import COMMIT, AbortCause, Aborted, AsyncClient, Client
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.steps import NotReplicated
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 
 from .banks import PostgreSqlBank
 from .connecting import ASYNC, SYNC, add, connected, say

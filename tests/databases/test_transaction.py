@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord import Client, State
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 
 from .banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 

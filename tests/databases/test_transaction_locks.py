@@ -15,7 +15,7 @@ from support.until import async_until, until
 
 from raftcoord import Aborted, AsyncClient, Client, NotLocked, Unavailable
 from raftcoord.config import Config
-from raftcoord.core.tables.gap import LostSpan
+from raftcoord.core.tables.lost_range import LostSpan
 
 from .banks import Bank, SqliteBank
 from .connecting import ASYNC, SYNC, Made, add

@@ -18,12 +18,12 @@ from client.scripted_io import ScriptedIO
 from support import forking
 
 from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError, State, TxId
-from raftcoord.client.committing import Committing
+from raftcoord.client.txn.coordinator import Committing
 from raftcoord.config import Config
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.steps import Effect, Statement
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 
 from .banks import CLUSTER, MariaDbBank, PostgreSqlBank, SqliteBank
 

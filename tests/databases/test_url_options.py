@@ -20,12 +20,12 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from raftcoord import ConfigError
+from raftcoord.admin.doctor import databases as doctor
+from raftcoord.admin.doctor.findings import Severity
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.steps import ConnectionLost, SqlError, Statement
-from raftcoord.doctor import databases as doctor
-from raftcoord.doctor.findings import Severity
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch
 
 from .connecting import SERVERS, import_or_skip, nightly, the_only

@@ -16,18 +16,18 @@ from typing import Any
 import pytest
 
 from raftcoord.databases import gid as gids
-from raftcoord.demos import demo as databases_demo
-from raftcoord.demos.demo import DemoOptions, check_possible, run_databases_demo
-from raftcoord.drills import trial
-from raftcoord.drills.client_history import Told
-from raftcoord.drills.cluster import DrillCluster
-from raftcoord.drills.database_banks import DatabaseBanks, DrillDatabases
-from raftcoord.drills.faults.databases import LEDGER, ORDERS
-from raftcoord.drills.orders import Generated
-from raftcoord.drills.paying_program import unfinished
-from raftcoord.drills.programs import Begun, HeldAtPoint, Journal, JournalReader
 from raftcoord.errors import ConfigError
-from raftcoord.processes.database_servers import DatabaseServer, children_of
+from raftcoord.tools.database_servers import DatabaseServer, children_of
+from raftcoord.tools.demos import demo as databases_demo
+from raftcoord.tools.demos.demo import DemoOptions, check_possible, run_databases_demo
+from raftcoord.tools.drills import trial
+from raftcoord.tools.drills.client_history import Told
+from raftcoord.tools.drills.cluster import DrillCluster
+from raftcoord.tools.drills.database_banks import DatabaseBanks, DrillDatabases
+from raftcoord.tools.drills.faults.databases import LEDGER, ORDERS
+from raftcoord.tools.drills.orders import Generated
+from raftcoord.tools.drills.paying_program import unfinished
+from raftcoord.tools.drills.programs import Begun, HeldAtPoint, Journal, JournalReader
 from raftcoord.types import State, TxId
 
 COMMAND = [sys.executable, "-c", "from raftcoord_cli.main import main; main()", "demo", "--databases"]
@@ -186,7 +186,7 @@ def test_without_a_server_it_says_what_to_install_and_what_works_without(tmp_pat
 
 
 def test_without_drivers_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftcoord.processes.database_servers.missing", dict)
+    monkeypatch.setattr("raftcoord.tools.database_servers.missing", dict)
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None if name == "pymysql" else name)
     with pytest.raises(ConfigError, match=r"pip install 'raftcoord\[databases\]'"):
         check_possible()

@@ -21,11 +21,11 @@ pytest.importorskip("prometheus_client")
 import httpx
 from support.until import until
 
-from raftcoord.client.link import NodeAddress
-from raftcoord.demos.held_page import served
+from raftcoord.client.transport.link import NodeAddress
 from raftcoord.node.http.cluster import ClusterNodes
-from raftcoord.processes.database_servers import children_of
 from raftcoord.processes.ports import free_ports
+from raftcoord.tools.database_servers import children_of
+from raftcoord.tools.demos.interactive_page import served
 
 COMMAND = [sys.executable, "-c", "from raftcoord_cli.main import main; main()", "demo", "--hold", "-o", "json"]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
+from raftcoord.admin.doctor.findings import Row, Severity
 from raftcoord.databases.steps import Result, SqlError, Steps
-from raftcoord.doctor.findings import Row, Severity
 
 _T = TypeVar("_T")
 

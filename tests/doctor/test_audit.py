@@ -15,15 +15,15 @@ from databases.nodes import Nodes, running
 from databases.test_resolver import KINDS, bank_of, leave, new_name, prepare
 
 from raftcoord import COMMIT, TxId, limits, testing
+from raftcoord.admin.doctor.audit import Audit, AuditFinding, AuditReport, audit
+from raftcoord.admin.doctor.branch_readers import AccountsWitness, ResourceWitness, Unreadable, Witness
 from raftcoord.core.tables.decisions import Complete, Decide
-from raftcoord.core.tables.gap import LostSpan
 from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.lost_range import LostSpan
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.steps import Effect
-from raftcoord.doctor.audit import Audit, AuditFinding, AuditReport, audit
-from raftcoord.doctor.witnesses import AccountsWitness, ResourceWitness, Unreadable, Witness
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.participants.clusters import parts_of
 from raftcoord.participants.sqlite import SqliteParticipant
@@ -62,7 +62,7 @@ def committed(bank: Bank, gid: Gid) -> Gid:
 @pytest.mark.parametrize("page", [2, limits.ROWS_MAX])
 def test_every_contradiction_is_found_and_nothing_else(bank: Bank, page: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ROWS_MAX", page)
-    monkeypatch.setattr("raftcoord.doctor.audit._AGAIN_S", 0.05)
+    monkeypatch.setattr("raftcoord.admin.doctor.audit._AGAIN_S", 0.05)
     name = new_name()
     with running() as nodes:
         looked = witness(bank, name)

@@ -15,16 +15,16 @@ from support.ports import CLOSED_PORT
 from support.shell import raftcoord
 
 from raftcoord import TxId
+from raftcoord.admin.doctor import branches, databases
+from raftcoord.admin.doctor.databases import DatabaseLook
+from raftcoord.admin.doctor.findings import REACHABLE, Row, Severity
 from raftcoord.databases import drivers, registry
 from raftcoord.databases import gid as gids
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.registry import named
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.doctor import branches, databases
-from raftcoord.doctor.databases import DatabaseLook
-from raftcoord.doctor.findings import REACHABLE, Row, Severity
-from raftcoord.processes.database_servers import DatabaseServer
 from raftcoord.processes.local_cluster import write_local_config
+from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch, State
 
 from .rows import having, lacking, troubles

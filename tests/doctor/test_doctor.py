@@ -22,12 +22,12 @@ from support.shell import Shell, raftcoord
 from support.until import until
 
 from raftcoord import Client, TxId
+from raftcoord.admin.doctor import branches, clocks, databases, disks, nodes, runner
+from raftcoord.admin.doctor.findings import DAMAGE, LEADER, REACHABLE, Severity
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
-from raftcoord.doctor import branches, clocks, databases, disks, examine, nodes
-from raftcoord.doctor.findings import DAMAGE, LEADER, REACHABLE, Severity
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.rpc import destination
 from raftcoord.types import State, Verdict
@@ -124,14 +124,14 @@ def test_a_decision_that_a_participant_has_not_carried_out_is_a_warning(
     with Client.from_config(cluster.config) as client:
         txid = client.decide(TxId.new(), Verdict.COMMIT, ["bank-b"], timeout=30).txid
         until(lambda: branches.UNFINISHED in checks(cluster.config), "the node that is asked has applied it")
-        row = having(examine.examine(cluster.config).rows, "participant bank-b", f"{txid}, COMMITTED")
+        row = having(runner.examine(cluster.config).rows, "participant bank-b", f"{txid}, COMMITTED")
         assert (row.verdict, f"raftcoord txn why {txid}" in row.fix) == (Severity.WARNING, True)
         client.complete(txid, timeout=30)
         until(lambda: branches.UNFINISHED not in checks(cluster.config), "it is finished everywhere")
 
 
 def checks(config: Config) -> set[str]:
-    return {row.check for row in examine.examine(config).rows}
+    return {row.check for row in runner.examine(config).rows}
 
 
 def eventually_everywhere(config: Config, damages: int) -> None:
@@ -208,11 +208,11 @@ def test_a_hanging_driver_and_a_hanging_file_system_are_rows(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     never = threading.Event()
-    monkeypatch.setattr(examine, "DATABASE_S", 0.2)
-    monkeypatch.setattr(examine, "DISK_S", 0.2)
+    monkeypatch.setattr(runner, "DATABASE_S", 0.2)
+    monkeypatch.setattr(runner, "DISK_S", 0.2)
     monkeypatch.setattr(databases, "look", lambda *_: never.wait())
     monkeypatch.setattr(disks, "directories", lambda *_: never.wait())
-    report = examine.examine(with_resources(cluster.config, tmp_path, audit="sqlite:///audit.db"))
+    report = runner.examine(with_resources(cluster.config, tmp_path, audit="sqlite:///audit.db"))
     never.set()
     assert having(report.rows, "resource audit", REACHABLE, "did not answer within 0.2 s").verdict is Severity.ERROR
     assert having(report.rows, "their file system hangs").verdict is Severity.ERROR
@@ -224,7 +224,7 @@ def test_an_unreadable_pid_file_is_a_row(cluster: LocalCluster, monkeypatch: pyt
         raise PermissionError(13, "Permission denied", "resolver.1.pid")
 
     monkeypatch.setattr(nodes, "judge_resolver", denied)
-    row = having(examine.examine(cluster.config).rows, "Permission denied: resolver.1.pid")
+    row = having(runner.examine(cluster.config).rows, "Permission denied: resolver.1.pid")
     assert row.verdict is Severity.WARNING
 
 
@@ -236,7 +236,7 @@ def test_an_exception_of_a_driver_is_a_row_without_the_password(
 
     monkeypatch.setattr(databases, "look", failing)
     config = with_resources(cluster.config, tmp_path, ledger="postgresql://u:geheim@127.0.0.1/x")
-    row = having(examine.examine(config).rows, "resource ledger", "LookupError: *** is not right")
+    row = having(runner.examine(config).rows, "resource ledger", "LookupError: *** is not right")
     assert row.verdict is Severity.ERROR
 
 
@@ -259,23 +259,23 @@ def test_hosts_that_are_not_found_are_rows(
         stopped.wait(takes_s)
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
-    for module in (destination, examine):
+    for module in (destination, runner):
         monkeypatch.setattr(module, "LOOKUP_S_MAX", 0.2)
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     destination.destination.cache_clear()
-    report = examine.examine(config)
+    report = runner.examine(config)
     assert "no answer within 0.2 s" in having(report.rows, "node n1", REACHABLE).what
     assert report.fails(LEADER)
     takes_s = 0.0
     destination.destination.cache_clear()
-    assert "Name or service not known" in having(examine.examine(config).rows, "node n1", REACHABLE).what
+    assert "Name or service not known" in having(runner.examine(config).rows, "node n1", REACHABLE).what
     stopped.set()
 
 
 def test_a_thread_that_hangs_does_not_keep_the_process() -> None:
     program = (
         "import asyncio, threading\n"
-        "from raftcoord.doctor.examine import in_thread\n"
+        "from raftcoord.admin.doctor.runner import in_thread\n"
         "try: asyncio.run(in_thread(threading.Event().wait, 0.05))\n"
         "except TimeoutError: print('given up')\n"
     )
@@ -284,9 +284,9 @@ def test_a_thread_that_hangs_does_not_keep_the_process() -> None:
 
 
 def test_in_thread_returns_results_and_raises_errors() -> None:
-    assert asyncio.run(examine.in_thread(lambda: 7, HANGS_S)) == 7
+    assert asyncio.run(runner.in_thread(lambda: 7, HANGS_S)) == 7
     with pytest.raises(ZeroDivisionError):
-        asyncio.run(examine.in_thread(lambda: 1 // 0, HANGS_S))
+        asyncio.run(runner.in_thread(lambda: 1 // 0, HANGS_S))
 
 
 # -- clocks and the ledger ------------------------------------------------------------------------------------------
@@ -320,11 +320,11 @@ def test_an_orphan_is_shown_with_its_decision_and_stays_undecided(
         session.run(bank.dialect.begin(gid, checked=False))
         session.run(bank.dialect.prepare(gid, marks=True))
         connection.close()
-        report = examine.examine(config)
+        report = runner.examine(config)
         assert having(report.rows, "resource audit", "orphan", str(gid), "UNDECIDED").verdict is Severity.ERROR
         assert having(report.rows, "resolver", "none was started").verdict is Severity.WARNING
         assert client.status(gid.txid).state is State.UNDECIDED
         assert bank.prepared() == [gid.txid]
         client.resolve(gid.txid)
-        assert having(examine.examine(config).rows, "orphan", "ABORTED")
+        assert having(runner.examine(config).rows, "orphan", "ABORTED")
     bank.close()

@@ -12,6 +12,12 @@ from typing import Any
 import pytest
 
 from raftcoord import TxId, __version__, limits
+from raftcoord.admin.doctor import branches, clocks, disks, nodes
+from raftcoord.admin.doctor.branches import PreparedFound
+from raftcoord.admin.doctor.clocks import ClockOffset
+from raftcoord.admin.doctor.disks import Speed
+from raftcoord.admin.doctor.findings import DAMAGE, LEADER, REACHABLE, DoctorReport, Row, Severity
+from raftcoord.admin.doctor.nodes import judge_members
 from raftcoord.api.answers import DamagePage, DamageRow
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.databases import gid as gids
@@ -19,12 +25,6 @@ from raftcoord.databases.mariadb import checks as mariadb
 from raftcoord.databases.registry import named
 from raftcoord.databases.sqlite.file import may_lose_a_commit
 from raftcoord.databases.steps import Finding, PreparedHere, SqlError
-from raftcoord.doctor import branches, clocks, disks, nodes
-from raftcoord.doctor.branches import PreparedFound
-from raftcoord.doctor.clocks import ClockOffset
-from raftcoord.doctor.disks import Speed
-from raftcoord.doctor.findings import DAMAGE, LEADER, REACHABLE, DoctorReport, Row, Severity
-from raftcoord.doctor.nodes import judge_members
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.storage.directory import kind_of

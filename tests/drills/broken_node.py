@@ -21,8 +21,8 @@ from typing import Any
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.consensus.identity import Identities
 from raftcoord.consensus.membership import MembershipChanges
-from raftcoord.consensus.pysyncobj.guard import Guarded
-from raftcoord.core.machine import Ledger
+from raftcoord.consensus.pysyncobj.patches import Guarded
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.protocols.two_phase import ProposeDecide
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Decide, DecideResult, Result
@@ -32,12 +32,12 @@ from raftcoord.core.tables.table import Command
 from raftcoord.errors import CorruptionError, Overloaded, Unavailable
 from raftcoord.node import handlers, main
 from raftcoord.node.delivery import Delivery
-from raftcoord.node.retirement import Retirement
+from raftcoord.node.retention import Retirement
 from raftcoord.node.transactions import RunningTransaction
 from raftcoord.storage import files
 from raftcoord.storage.journal import JournalDisk
-from raftcoord.storage.mark import NOTHING
 from raftcoord.storage.node_db import NodeDb
+from raftcoord.storage.watermark import NOTHING
 from raftcoord.types import State, TxId, Verdict
 
 FALL_S = 1.0

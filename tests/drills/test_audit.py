@@ -7,9 +7,18 @@ from typing import NamedTuple
 
 import pytest
 
-from raftcoord.drills.audit import SHOWN_MAX, UNDECIDED, AuditResult, AuditViolation, Books, LedgerRow, Payment, audit
-from raftcoord.drills.client_history import Told
-from raftcoord.drills.orders import HOME_BANK, Opening, Order, both_ways, opening_for
+from raftcoord.tools.drills.audit import (
+    SHOWN_MAX,
+    UNDECIDED,
+    AuditResult,
+    AuditViolation,
+    Books,
+    LedgerRow,
+    Payment,
+    audit,
+)
+from raftcoord.tools.drills.client_history import Told
+from raftcoord.tools.drills.orders import HOME_BANK, Opening, Order, both_ways, opening_for
 from raftcoord.types import Branch, State, TxId
 
 OTHER = Branch("bank-aa")

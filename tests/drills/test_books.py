@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord.drills.audit import Books
-from raftcoord.drills.banks import open_banks, prepared_in, read_books
 from raftcoord.errors import CorruptionError
 from raftcoord.participants.sqlite import SqliteParticipant
+from raftcoord.tools.drills.audit import Books
+from raftcoord.tools.drills.banks import open_banks, prepared_in, read_books
 from raftcoord.types import Branch, State, TxId
 
 BANK = Branch("bank-aa")

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from raftcoord.drills import catalog, cluster, rigging, trial
-from raftcoord.drills.faults import nodes, storage
-from raftcoord.drills.options import DrillOptions
+from raftcoord.tools.drills import catalog, cluster, failpoints, trial
+from raftcoord.tools.drills.faults import nodes, storage
+from raftcoord.tools.drills.options import DrillOptions
 
 TESTS = Path(__file__).parents[1]
 
@@ -43,7 +43,7 @@ CASES = (
         "wrong outcome",
         "so it must be ABORTED",
         1,
-        rigging.MODULE,
+        failpoints.MODULE,
         True,
         nightly=True,
     ),
@@ -53,7 +53,7 @@ CASES = (
         "wrong outcome",
         "after the decision",
         3,
-        rigging.MODULE,
+        failpoints.MODULE,
         True,
         nightly=True,
     ),
@@ -80,7 +80,13 @@ CASES = (
     InjectedBug("refuse-changes", "member-change", "members not changed", "no node could remove", nightly=True),
     InjectedBug("ignore-sigterm", "rolling-restart", "did not stop", "of SIGTERM", nightly=True),
     InjectedBug(
-        "believe-its-own-clock", "clock-jump", "forgets too early", "hours too early", 1, rigging.MODULE, nightly=True
+        "believe-its-own-clock",
+        "clock-jump",
+        "forgets too early",
+        "hours too early",
+        1,
+        failpoints.MODULE,
+        nightly=True,
     ),
     InjectedBug("fall-by-itself", "kill-participant", "node fell", "node n1 has ended by itself", 4, nightly=True),
     InjectedBug(
@@ -144,7 +150,7 @@ CASES = (
         "slow-disk",
         "changed",
         "was told ABORTED",
-        module=rigging.MODULE,
+        module=failpoints.MODULE,
         names_transaction=True,
         rate=50,
         nightly=True,

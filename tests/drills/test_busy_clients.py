@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from raftcoord.drills.banks import open_banks
-from raftcoord.drills.faults import clients
-from raftcoord.drills.faults.clients import BusyClient
-from raftcoord.drills.faults.record import PromiseBroken
-from raftcoord.drills.orders import HOME_BANK, Generated, Order
-from raftcoord.drills.programs import Begun, Journal
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.processes.local_process import LocalProcess
+from raftcoord.tools.drills.banks import open_banks
+from raftcoord.tools.drills.faults import clients
+from raftcoord.tools.drills.faults.clients import BusyClient
+from raftcoord.tools.drills.faults.record import PromiseBroken
+from raftcoord.tools.drills.orders import HOME_BANK, Generated, Order
+from raftcoord.tools.drills.programs import Begun, Journal
 from raftcoord.types import TxId
 
 OPENING = Generated(1, banks=2, accounts=5).opening()

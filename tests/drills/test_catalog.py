@@ -8,11 +8,11 @@ import pytest
 from click.testing import CliRunner
 
 from raftcoord import ConfigError
-from raftcoord.drills.audit import AuditViolation
-from raftcoord.drills.catalog import DRILLS, drill_named
-from raftcoord.drills.drill import Drill
-from raftcoord.drills.options import FLAGS, DrillOptions
-from raftcoord.drills.report import DrillReport, Event, OnEvent
+from raftcoord.tools.drills.audit import AuditViolation
+from raftcoord.tools.drills.catalog import DRILLS, drill_named
+from raftcoord.tools.drills.drill import Drill
+from raftcoord.tools.drills.options import FLAGS, DrillOptions
+from raftcoord.tools.drills.report import DrillReport, Event, OnEvent
 from raftcoord_cli.main import main
 
 

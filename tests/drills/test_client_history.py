@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord.drills.client_history import History, Told, operations, percentile
-from raftcoord.drills.orders import Order
 from raftcoord.errors import Halt
-from raftcoord.history.checker import judge
-from raftcoord.history.operations import CallKind, Ending
+from raftcoord.tools.drills.client_history import History, Told, operations, percentile
+from raftcoord.tools.drills.orders import Order
+from raftcoord.tools.history.checker import judge
+from raftcoord.tools.history.operations import CallKind, Ending
 from raftcoord.types import Branch, State, TxId
 
 ORDER = Order(1, "1", Branch("bank-aa"), "2", 100, "")

@@ -12,14 +12,23 @@ import pytest
 from click.testing import CliRunner
 
 from raftcoord import ConfigError, State, limits
-from raftcoord.drills import crash_matrix
-from raftcoord.drills.cluster import ClusterPlan, DrillCluster
-from raftcoord.drills.crash_matrix import CaseResult, CrashCase, ProgramOutcome, report_of, run
-from raftcoord.drills.crash_program import CENTS, DRIVERS, PAIRS, CrashJob, DriverPair, chosen, covering, driver_pairs
-from raftcoord.drills.options import PROGRAM, DrillOptions
-from raftcoord.drills.programs import Point
 from raftcoord.errors import RaftcoordError
 from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord.tools.drills import crash_matrix
+from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
+from raftcoord.tools.drills.crash_matrix import CaseResult, CrashCase, ProgramOutcome, report_of, run
+from raftcoord.tools.drills.crash_program import (
+    CENTS,
+    DRIVERS,
+    PAIRS,
+    CrashJob,
+    DriverPair,
+    chosen,
+    covering,
+    driver_pairs,
+)
+from raftcoord.tools.drills.options import PROGRAM, DrillOptions
+from raftcoord.tools.drills.programs import Point
 from raftcoord_cli.main import main
 
 DRIVER_PAIR = DriverPair(DRIVERS["psycopg"], DRIVERS["pymysql"])

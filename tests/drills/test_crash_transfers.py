@@ -17,18 +17,18 @@ import pytest
 from click.testing import CliRunner
 
 from raftcoord import ConfigError, RaftcoordError, TxId
-from raftcoord.drills import transfers
-from raftcoord.drills.catalog import drill_named
-from raftcoord.drills.client_history import History, Told
-from raftcoord.drills.faults.databases import PayingPrograms
-from raftcoord.drills.load import Load
-from raftcoord.drills.options import DrillOptions
-from raftcoord.drills.orders import HOME_BANK, Order, both_ways, opening_for
-from raftcoord.drills.programs import Begun, Journal
-from raftcoord.drills.transfers import orders_of, run
-from raftcoord.processes.database_servers import DatabaseServer
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.processes.local_process import LocalProcess
+from raftcoord.tools.database_servers import DatabaseServer
+from raftcoord.tools.drills import transfers
+from raftcoord.tools.drills.catalog import drill_named
+from raftcoord.tools.drills.client_history import History, Told
+from raftcoord.tools.drills.faults.databases import PayingPrograms
+from raftcoord.tools.drills.load import Load
+from raftcoord.tools.drills.options import DrillOptions
+from raftcoord.tools.drills.orders import HOME_BANK, Order, both_ways, opening_for
+from raftcoord.tools.drills.programs import Begun, Journal
+from raftcoord.tools.drills.transfers import orders_of, run
 from raftcoord.types import Branch, State
 from raftcoord_cli.main import main
 

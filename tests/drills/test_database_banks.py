@@ -10,10 +10,10 @@ import pytest
 
 from raftcoord import Aborted, Client, TxId
 from raftcoord.databases import gid as gids
-from raftcoord.drills.database_banks import DatabaseBanks, OrderRefused, make_banks, pay
-from raftcoord.drills.orders import HOME_BANK, Order, opening_for
-from raftcoord.processes.database_servers import DatabaseServer
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from raftcoord.tools.database_servers import DatabaseServer
+from raftcoord.tools.drills.database_banks import DatabaseBanks, OrderRefused, make_banks, pay
+from raftcoord.tools.drills.orders import HOME_BANK, Order, opening_for
 from raftcoord.types import Branch, State
 
 AA = Branch("bank-aa")

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from raftcoord.drills.drill import EXPECTATIONS, KINDS, parse
-from raftcoord.drills.faults.table import FAULTS
 from raftcoord.errors import ConfigError
+from raftcoord.tools.drills.drill import EXPECTATIONS, KINDS, parse
+from raftcoord.tools.drills.faults.table import FAULTS
 from raftcoord_cli.main import main
 
 DOCS = (Path(__file__).parents[2] / "docs" / "drills.md").read_text()
@@ -96,7 +96,7 @@ def test_the_example_of_the_help_is_accepted(tmp_path: Path) -> None:
 
 
 def test_a_dry_run_shows_the_steps_and_begins_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftcoord.drills.catalog.run", lambda *_: pytest.fail("it was begun"))
+    monkeypatch.setattr("raftcoord.tools.drills.catalog.run", lambda *_: pytest.fail("it was begun"))
     file = tmp_path / "mine.yaml"
     file.write_text(EXAMPLE)
     code, output = cli("--file", str(file), "kill-leader", "--dry-run")

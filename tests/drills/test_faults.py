@@ -8,9 +8,10 @@ from functools import partial
 
 import pytest
 
-from raftcoord.drills.catalog import DRILLS, drill_named
-from raftcoord.drills.faults import nodes
-from raftcoord.drills.faults.nodes import (
+from raftcoord.errors import ConfigError
+from raftcoord.tools.drills.catalog import DRILLS, drill_named
+from raftcoord.tools.drills.faults import nodes
+from raftcoord.tools.drills.faults.nodes import (
     kill,
     kill_all,
     kill_coordinator,
@@ -23,9 +24,8 @@ from raftcoord.drills.faults.nodes import (
     pause_participant,
     wipe_node,
 )
-from raftcoord.drills.faults.record import Act, FaultStep, Leader, PromiseBroken
-from raftcoord.drills.faults.table import FAULTS
-from raftcoord.errors import ConfigError
+from raftcoord.tools.drills.faults.record import Act, FaultStep, Leader, PromiseBroken
+from raftcoord.tools.drills.faults.table import FAULTS
 
 
 class Recorded:

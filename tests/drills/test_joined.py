@@ -11,8 +11,8 @@ import pytest
 from click.testing import CliRunner
 
 from drills.test_report_files import EVIL, SHOWN, TXID, report, run_of, text_of
-from raftcoord.drills.html_report import page
-from raftcoord.drills.series import LeftOut, SeriesReport
+from raftcoord.tools.drills.html_report import page
+from raftcoord.tools.drills.series import LeftOut, SeriesReport
 from raftcoord_cli.main import main
 
 

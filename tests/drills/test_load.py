@@ -8,11 +8,11 @@ import random
 from collections.abc import Callable, Mapping
 from itertools import islice
 
-from raftcoord.drills.client_history import History
-from raftcoord.drills.load import Load
-from raftcoord.drills.orders import Generated, Order
+from raftcoord._internal.loops import wait_until
 from raftcoord.errors import Aborted, InDoubt, Overloaded, Unavailable
-from raftcoord.loops import wait_until
+from raftcoord.tools.drills.client_history import History
+from raftcoord.tools.drills.load import Load
+from raftcoord.tools.drills.orders import Generated, Order
 from raftcoord.types import Answer, Outcome, Payload, State, TxId
 
 ORDERS = tuple(islice(Generated(1).orders(), 20))

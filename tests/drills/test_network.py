@@ -11,9 +11,9 @@ from typing import NamedTuple, TypeVar
 import pytest
 
 from raftcoord.config import Config
-from raftcoord.drills import network as networks
-from raftcoord.drills.network import HELD_BYTES_MAX, BreakableNetwork
 from raftcoord.processes.local_cluster import write_local_config
+from raftcoord.tools.drills import network as networks
+from raftcoord.tools.drills.network import HELD_BYTES_MAX, BreakableNetwork
 
 T = TypeVar("T")
 SOON_S = 10.0

@@ -13,16 +13,16 @@ from typing import Any, TypeVar
 import pytest
 
 from raftcoord import limits
-from raftcoord.bench.cluster import requests_to
-from raftcoord.bench.measuring import Measured, measure
+from raftcoord._internal.loops import wait_until
 from raftcoord.config import Address, NodeConfig
-from raftcoord.drills.audit import LedgerRow
-from raftcoord.drills.faults.record import Leader
-from raftcoord.drills.node_link import NodeLink, leader_among
 from raftcoord.errors import LocalProtocolError, RaftcoordError, Unavailable
-from raftcoord.loops import wait_until
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.server import listen
+from raftcoord.tools.bench.cluster import requests_to
+from raftcoord.tools.bench.measurement import Measured, measure
+from raftcoord.tools.drills.audit import LedgerRow
+from raftcoord.tools.drills.faults.record import Leader
+from raftcoord.tools.drills.node_link import NodeLink, leader_among
 from raftcoord.types import NodeName, State, TxId
 
 T = TypeVar("T")

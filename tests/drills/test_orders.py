@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord.drills.orders import (
+from raftcoord.errors import ConfigError
+from raftcoord.tools.drills.orders import (
     CENTS_MAX,
     HOME_BANK,
     Generated,
@@ -19,7 +20,6 @@ from raftcoord.drills.orders import (
     parse,
     text_of,
 )
-from raftcoord.errors import ConfigError
 from raftcoord.types import checked_branch
 
 HEADER = "order_id\taccount_from\tbank_to\taccount_to\tamount\tpurpose\n"

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord.drills.faults import links
-from raftcoord.drills.faults.links import (
+from raftcoord.processes.local_cluster import write_local_config
+from raftcoord.tools.drills.faults import links
+from raftcoord.tools.drills.faults.links import (
     deafen_follower,
     deafen_leader,
     form_ring,
@@ -20,10 +21,9 @@ from raftcoord.drills.faults.links import (
     slow_follower,
     slow_links,
 )
-from raftcoord.drills.faults.record import Act, FaultStep, Leader, PromiseBroken
-from raftcoord.drills.faults.table import FAULTS as TABLE
-from raftcoord.drills.network import BreakableNetwork
-from raftcoord.processes.local_cluster import write_local_config
+from raftcoord.tools.drills.faults.record import Act, FaultStep, Leader, PromiseBroken
+from raftcoord.tools.drills.faults.table import FAULTS as TABLE
+from raftcoord.tools.drills.network import BreakableNetwork
 
 FAULTS = (
     partition_leader,

@@ -13,15 +13,15 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord.bench import cluster as bench
-from raftcoord.bench.measuring import BenchOptions, Measured
-from raftcoord.demos.demo import DemoOptions, run_demo
-from raftcoord.drills import banks, catalog
-from raftcoord.drills.node_link import NodeLink
-from raftcoord.drills.options import DrillOptions
-from raftcoord.drills.report import Event
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.local_process import look_at
+from raftcoord.tools.bench import cluster as bench
+from raftcoord.tools.bench.measurement import BenchOptions, Measured
+from raftcoord.tools.demos.demo import DemoOptions, run_demo
+from raftcoord.tools.drills import banks, catalog
+from raftcoord.tools.drills.node_link import NodeLink
+from raftcoord.tools.drills.options import DrillOptions
+from raftcoord.tools.drills.report import Event
 
 TESTS = Path(__file__).parents[1]
 
@@ -155,7 +155,7 @@ def test_ctrl_c_heals_the_fault_audits_what_was_done_and_leaves_nothing_behind(t
 def test_an_interrupted_drill_stops_all_that_it_has_started(temp: Path, number: signal.Signals) -> None:
     """By the second Ctrl-C, or by SIGTERM."""
     program = (
-        "from raftcoord.drills.catalog import DrillOptions, run\n"
+        "from raftcoord.tools.drills.catalog import DrillOptions, run\n"
         "def tell(event):\n"
         "    print(event.kind, flush=True)\n"
         "    if event.kind == 'step': input()\n"  # the audit waits for the second signal

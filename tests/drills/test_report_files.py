@@ -11,19 +11,19 @@ from xml.etree import ElementTree as Xml
 import pytest
 from click.testing import CliRunner
 
-from raftcoord.api.why import Moment, Why
-from raftcoord.drills import words
-from raftcoord.drills.audit import AuditViolation
-from raftcoord.drills.catalog import DRILLS
-from raftcoord.drills.client_history import Stretch, Told, timeline
-from raftcoord.drills.drill import Drill
-from raftcoord.drills.html_report import page
-from raftcoord.drills.markup import linear, logarithmic
-from raftcoord.drills.options import DrillOptions
-from raftcoord.drills.report import DrillReport, FaultRecord, OnEvent, RunDetails
-from raftcoord.drills.report_files import junit as document
-from raftcoord.drills.series import DrillRun, LeftOut, SeriesReport
+from raftcoord.api.explain import Moment, Why
 from raftcoord.errors import Unavailable
+from raftcoord.tools.drills import report_text
+from raftcoord.tools.drills.audit import AuditViolation
+from raftcoord.tools.drills.catalog import DRILLS
+from raftcoord.tools.drills.client_history import Stretch, Told, timeline
+from raftcoord.tools.drills.drill import Drill
+from raftcoord.tools.drills.html_report import page
+from raftcoord.tools.drills.markup import linear, logarithmic
+from raftcoord.tools.drills.options import DrillOptions
+from raftcoord.tools.drills.report import DrillReport, FaultRecord, OnEvent, RunDetails
+from raftcoord.tools.drills.report_files import junit as document
+from raftcoord.tools.drills.series import DrillRun, LeftOut, SeriesReport
 from raftcoord.types import State, TxId
 from raftcoord_cli.errors import BROKEN
 from raftcoord_cli.main import main
@@ -174,8 +174,8 @@ def test_a_drill_begins_with_a_summary_of_one_page_and_ends_with_the_figures() -
 
 
 def test_a_summary_says_what_to_do_after_a_broken_promise_and_after_ctrl_c() -> None:
-    assert "keep the files in /t" in dict(words.summary(report(broken=True)))["Next step"]
-    assert dict(words.summary(replace(report(), interrupted=True, figures=COUNTED)))["Next step"].startswith(
+    assert "keep the files in /t" in dict(report_text.summary(report(broken=True)))["Next step"]
+    assert dict(report_text.summary(replace(report(), interrupted=True, figures=COUNTED)))["Next step"].startswith(
         "Run the drill"
     )
 

@@ -11,19 +11,19 @@ from typing import Any
 
 import pytest
 
-from raftcoord.bench import cluster as bench
-from raftcoord.bench.cluster import Measured
-from raftcoord.bench.measuring import BenchOptions, BenchReport
-from raftcoord.demos.demo import DemoOptions, paid
-from raftcoord.drills import trial
-from raftcoord.drills.audit import AuditViolation
-from raftcoord.drills.catalog import drill_named
-from raftcoord.drills.client_history import History
-from raftcoord.drills.cluster import ClusterPlan, spread_banks
-from raftcoord.drills.options import DrillOptions
-from raftcoord.drills.orders import Generated
-from raftcoord.drills.report import DrillReport, FaultRecord, client_figures, failover_figures
 from raftcoord.errors import ConfigError, Halt
+from raftcoord.tools.bench import cluster as bench
+from raftcoord.tools.bench.cluster import Measured
+from raftcoord.tools.bench.measurement import BenchOptions, BenchReport
+from raftcoord.tools.demos.demo import DemoOptions, paid
+from raftcoord.tools.drills import trial
+from raftcoord.tools.drills.audit import AuditViolation
+from raftcoord.tools.drills.catalog import drill_named
+from raftcoord.tools.drills.client_history import History
+from raftcoord.tools.drills.cluster import ClusterPlan, spread_banks
+from raftcoord.tools.drills.options import DrillOptions
+from raftcoord.tools.drills.orders import Generated
+from raftcoord.tools.drills.report import DrillReport, FaultRecord, client_figures, failover_figures
 from raftcoord.types import TxId
 
 HELD = {

@@ -10,9 +10,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftcoord.drills import rigged_node, rigging
-from raftcoord.drills.rigged_node import Rig
-from raftcoord.drills.rigging import (
+from raftcoord.telemetry.events import Acknowledged, Asking, Decided, Delivering, Submitting, Voted
+from raftcoord.tools.drills import failpoint_node, failpoints
+from raftcoord.tools.drills.failpoint_node import Rig
+from raftcoord.tools.drills.failpoints import (
     NodePoint,
     PointHit,
     SlowJournalDisk,
@@ -22,7 +23,6 @@ from raftcoord.drills.rigging import (
     forget_claim,
     write_wish,
 )
-from raftcoord.events import Acknowledged, Asking, Decided, Delivering, Submitting, Voted
 from raftcoord.types import State, TxId, Verdict, Vote
 
 ONE, OTHER = TxId.new(), TxId.new()
@@ -54,7 +54,7 @@ def rigged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Wish], 
         assert pid == os.getpid()
         raise Killed
 
-    monkeypatch.setattr(rigged_node.os, "kill", kill)
+    monkeypatch.setattr(failpoint_node.os, "kill", kill)
 
     def make(wish: Wish) -> Rig:
         write_wish(tmp_path, "n1", wish)
@@ -126,7 +126,7 @@ def test_its_syncs_are_as_slow_as_is_wanted(
 ) -> None:
     slept: list[float] = []
     monkeypatch.setattr(
-        rigging, "time", SimpleNamespace(sleep=slept.append)
+        failpoints, "time", SimpleNamespace(sleep=slept.append)
     )  # not the module's: other threads sleep, too
     with (tmp_path / "journal").open("wb") as file:
         SlowJournalDisk(rigged(Wish()).sync_s).sync(file.fileno())

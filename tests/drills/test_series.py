@@ -7,14 +7,14 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from raftcoord.drills import catalog
-from raftcoord.drills.audit import AuditViolation
-from raftcoord.drills.catalog import DRILLS
-from raftcoord.drills.drill import Drill
-from raftcoord.drills.options import DrillOptions
-from raftcoord.drills.report import DrillReport, OnEvent
-from raftcoord.drills.series import planned
 from raftcoord.errors import ConfigError, Unavailable
+from raftcoord.tools.drills import catalog
+from raftcoord.tools.drills.audit import AuditViolation
+from raftcoord.tools.drills.catalog import DRILLS
+from raftcoord.tools.drills.drill import Drill
+from raftcoord.tools.drills.options import DrillOptions
+from raftcoord.tools.drills.report import DrillReport, OnEvent
+from raftcoord.tools.drills.series import planned
 from raftcoord_cli.main import main
 
 FIGURES = {"transactions": 9, "faults": 2, "commits_per_s": 187.4, "longest_pause_s": 0.314, "wall_s": 17.2}

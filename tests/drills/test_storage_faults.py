@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from storage.test_journal import lived
 
-from raftcoord.drills.faults import storage
 from raftcoord.errors import CorruptionError
 from raftcoord.storage.node_db import NodeDb
+from raftcoord.tools.drills.faults import storage
 
 
 @pytest.mark.parametrize(

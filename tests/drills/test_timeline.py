@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from raftcoord.drills.client_history import (
+from raftcoord.tools.drills.client_history import (
     CAUSES_MAX,
     STEPS_MAX,
     Certainty,

@@ -12,14 +12,14 @@ from typing import Any, TypeVar
 
 import pytest
 
-from raftcoord.api.why import Why
-from raftcoord.drills import trial as trials
-from raftcoord.drills.audit import Books, LedgerRow
-from raftcoord.drills.faults.record import Act, FaultStep, FaultSteps, Leader
-from raftcoord.drills.orders import HOME_BANK, Generated, Order
-from raftcoord.drills.report import DrillReport, Event
-from raftcoord.drills.trial import Trial
+from raftcoord.api.explain import Why
 from raftcoord.errors import RaftcoordError, Unavailable
+from raftcoord.tools.drills import trial as trials
+from raftcoord.tools.drills.audit import Books, LedgerRow
+from raftcoord.tools.drills.faults.record import Act, FaultStep, FaultSteps, Leader
+from raftcoord.tools.drills.orders import HOME_BANK, Generated, Order
+from raftcoord.tools.drills.report import DrillReport, Event
+from raftcoord.tools.drills.trial import Trial
 from raftcoord.types import Answer, Outcome, Payload, State, TxId
 
 T = TypeVar("T")

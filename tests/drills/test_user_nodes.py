@@ -17,8 +17,8 @@ from support.until import until
 
 from raftcoord import COMMIT, TxId
 from raftcoord.client.synchronous import Client
-from raftcoord.drills.user_nodes import UserNodes
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from raftcoord.tools.drills.user_nodes import UserNodes
 
 pytestmark = pytest.mark.cluster
 ACTIONS = ("kill", "start", "pause", "resume")

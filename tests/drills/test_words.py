@@ -8,14 +8,14 @@ import shlex
 import pytest
 from click.testing import CliRunner
 
-from raftcoord.drills import catalog, words
-from raftcoord.drills.audit import AuditViolation
-from raftcoord.drills.catalog import DRILLS
-from raftcoord.drills.drill import Drill
-from raftcoord.drills.faults.rigged import NodePoint
-from raftcoord.drills.options import FLAGS, DrillOptions
-from raftcoord.drills.report import DrillReport, FaultRecord, OnEvent
-from raftcoord.drills.words import shown
+from raftcoord.tools.drills import catalog, report_text
+from raftcoord.tools.drills.audit import AuditViolation
+from raftcoord.tools.drills.catalog import DRILLS
+from raftcoord.tools.drills.drill import Drill
+from raftcoord.tools.drills.faults.failpoints import NodePoint
+from raftcoord.tools.drills.options import FLAGS, DrillOptions
+from raftcoord.tools.drills.report import DrillReport, FaultRecord, OnEvent
+from raftcoord.tools.drills.report_text import shown
 from raftcoord.types import TxId
 from raftcoord_cli.main import main
 
@@ -54,7 +54,7 @@ def test_the_output_leads_from_the_claim_to_the_command_that_repeats_it() -> Non
 
 def test_the_points_that_were_hit_are_counted() -> None:
     report = DrillReport("storm", [], {}, 1, more={"points": {NodePoint.VOTED: 2, NodePoint.REPLIED: 1}})
-    assert words.done(report) == [
+    assert report_text.done(report) == [
         "points that were hit: 2 x after the votes, before the proposal; 1 x after the reply, before delivery"
     ]
 

@@ -16,13 +16,13 @@ from support import memory
 from support.effort import examples
 
 from raftcoord import limits
+from raftcoord._internal.env import Env
 from raftcoord.api import answers
+from raftcoord.api.explain import explained
 from raftcoord.api.tracing import TRACE, StepKind, Trace
-from raftcoord.api.why import explained
 from raftcoord.client.asynchronous import AsyncClient
-from raftcoord.client.link import NodeAddress
+from raftcoord.client.transport.link import NodeAddress
 from raftcoord.config import Address
-from raftcoord.env import Env
 from raftcoord.errors import RaftcoordError
 from raftcoord.participants.interface import WrongCluster
 from raftcoord.participants.sqlite import SqliteParticipant

@@ -17,10 +17,10 @@ from raftcoord import limits
 from raftcoord.consensus import engine, wire
 from raftcoord.consensus.engine import EngineTiming, StoredLog
 from raftcoord.consensus.group import Group, Start
-from raftcoord.consensus.pysyncobj.guard import Guarded
+from raftcoord.consensus.pysyncobj.patches import Guarded
 from raftcoord.core.commands import encode_command, encode_entry
-from raftcoord.core.machine import Ledger
-from raftcoord.core.tables.founding import Found
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.tables.cluster_id import Found
 from raftcoord.core.tables.members import founded
 from raftcoord.errors import Halt, LocalProtocolError, RaftcoordError, RemoteProtocolError
 from raftcoord.limits import NodeBounds

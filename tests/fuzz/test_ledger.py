@@ -16,7 +16,7 @@ from support.effort import examples
 
 from raftcoord.consensus.group import ledger_of
 from raftcoord.core.commands import encode_command, encode_entry, open_entry
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide, Decisions
 from raftcoord.core.tables.horizon import Lower, Retire

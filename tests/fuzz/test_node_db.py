@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from storage.filling import contents, decision, files_of, fill, opened, puts, rows, write
 from support.effort import examples
 
-from raftcoord.consensus.copies import CopyReceiver
+from raftcoord.consensus.snapshot_transfer import CopyReceiver
 from raftcoord.errors import (
     ConfigError,
     CorruptionError,
@@ -28,7 +28,7 @@ from raftcoord.errors import (
     StorageError,
     Unavailable,
 )
-from raftcoord.storage import mark
+from raftcoord.storage import watermark
 from raftcoord.storage.snapshot import SnapshotInfo, _size_and_crc, check_snapshot
 
 from .shapes import altered, damaged, ints, texts, values
@@ -199,12 +199,12 @@ def opens_or_refuses(original: Path, damage: Callable[[Path], object]) -> None:
 
 
 @examples(150)
-@given(st.binary(max_size=24) | damaged(st.just(mark._sealed(mark.Reach(3, 9)))))
+@given(st.binary(max_size=24) | damaged(st.just(watermark._sealed(watermark.Reach(3, 9)))))
 def test_a_mark_is_read_or_refused(data: bytes) -> None:
     with tempfile.TemporaryDirectory() as scratch:
-        (Path(scratch) / mark.MARK_FILE).write_bytes(data)
+        (Path(scratch) / watermark.MARK_FILE).write_bytes(data)
         with suppress(ValueError):
-            assert mark._sealed(mark.read_mark(Path(scratch)) or mark.NOTHING) == data
+            assert watermark._sealed(watermark.read_mark(Path(scratch)) or watermark.NOTHING) == data
 
 
 # -- copies of the ledger -------------------------------------------------------------------------------------------------

@@ -21,11 +21,11 @@ from support import memory
 from support.effort import examples
 
 from raftcoord import limits
+from raftcoord._internal.env import Env
 from raftcoord.config import Address, Config, NodeConfig, Timing
 from raftcoord.consensus import engine
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.consensus.sync_thread import Runner
-from raftcoord.env import Env
 from raftcoord.errors import RaftcoordError
 from raftcoord.rpc import codes, dial, server
 from raftcoord.rpc.codes import RpcError

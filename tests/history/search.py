@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from raftcoord.history.operations import CallKind, Ending, RecordedCall
+from raftcoord.tools.history.operations import CallKind, Ending, RecordedCall
 from raftcoord.types import State, TxId, Verdict
 
 

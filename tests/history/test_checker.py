@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from raftcoord.errors import Halt
-from raftcoord.history.checker import Judgement, judge
-from raftcoord.history.operations import CallKind, Ending, RecordedCall
-from raftcoord.history.rules import HistoryViolation
+from raftcoord.tools.history.checker import Judgement, judge
+from raftcoord.tools.history.operations import CallKind, Ending, RecordedCall
+from raftcoord.tools.history.rules import HistoryViolation
 from raftcoord.types import State, TxId, Verdict
 
 COMMITTED, ABORTED, UNDECIDED, FORGOTTEN = State.COMMITTED, State.ABORTED, State.UNDECIDED, State.FORGOTTEN

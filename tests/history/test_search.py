@@ -14,8 +14,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftcoord.history import checker, rules
-from raftcoord.history.operations import CallKind, Ending, RecordedCall
+from raftcoord.tools.history import checker, rules
+from raftcoord.tools.history.operations import CallKind, Ending, RecordedCall
 from raftcoord.types import State, TxId, Verdict
 
 from .search import Search

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from raftcoord.history.operations import CallKind, Ending, RecordedCall
+from raftcoord.tools.history.operations import CallKind, Ending, RecordedCall
 from raftcoord.types import State, TxId, Verdict
 
 TXIDS = tuple(TxId.new(ms, bytes([ms // 1000] * 10)) for ms in (1000, 2000))

@@ -9,7 +9,7 @@ from databases.conftest import client, config, pytest_pyfunc_call
 
 from raftcoord import Client
 from raftcoord.config import Config
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 
 from .shop import Shop
 from .site import Site

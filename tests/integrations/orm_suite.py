@@ -21,7 +21,7 @@ import sqlalchemy
 
 from raftcoord.databases import drivers
 from raftcoord.databases.steps import Statement
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 
 ROOT: Final = Path(__file__).parents[2]
 FETCH_S: Final = 300

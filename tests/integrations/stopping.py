@@ -7,7 +7,7 @@ from typing import Any
 
 from support.block_steps import before_each_step
 
-from raftcoord.client.transaction import Transaction
+from raftcoord.client.txn.transaction import Transaction
 
 STOPS = (
     "first prepare",

@@ -21,7 +21,7 @@ from raftcoord.databases.registry import named
 from raftcoord.databases.steps import ConnectionLost, LoginRefused
 from raftcoord.integrations.http import answer
 from raftcoord.integrations.sqlalchemy import AsyncSession, Session, attach
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 
 from .shop import url
 from .site import Site

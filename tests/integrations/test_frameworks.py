@@ -22,8 +22,8 @@ from support.until import until
 
 from raftcoord import Client
 from raftcoord.config import Config
-from raftcoord.processes.database_servers import DatabaseServer
 from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord.tools.database_servers import DatabaseServer
 
 from .world import TESTS, Banks
 
@@ -113,7 +113,7 @@ def killed_after(call):
         os.kill(os.getpid(), 9)
     return then_killed
 if os.environ["FATE"] == "KILL":
-    from raftcoord.client.transaction import Transaction
+    from raftcoord.client.txn.transaction import Transaction
     Transaction.__exit__ = killed_after(Transaction.__exit__)
     Client.submit = killed_after(Client.submit)
 """

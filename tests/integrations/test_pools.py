@@ -17,7 +17,7 @@ from sqlalchemy.orm import sessionmaker
 
 from raftcoord import Aborted, Client, InDoubt, Unavailable
 from raftcoord.integrations.sqlalchemy import Session, attach
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 
 from .shop import abort_once, in_doubt, url
 from .world import Astray

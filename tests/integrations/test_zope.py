@@ -15,7 +15,7 @@ from raftcoord import Aborted, Client, InDoubt, LocalProtocolError, LockLost, Ou
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.fences import make_table
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 
 from .stopping import STOPS
 from .world import Astray, Banks

@@ -15,8 +15,8 @@ from support.until import until
 from raftcoord import Client, Outcome, TxId, Verdict
 from raftcoord.config import Config
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.processes.database_servers import DatabaseServer
 from raftcoord.resolver.resource import Resource
+from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch
 
 TESTS = Path(__file__).parents[1]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sys
 
-from raftcoord.lab.catalog import CommitProtocol
-from raftcoord.lab.machine import INITIAL, Says, SiteEffect, SiteEvent, Transition, Whom
+from raftcoord.tools.lab.catalog import CommitProtocol
+from raftcoord.tools.lab.machine import INITIAL, Says, SiteEffect, SiteEvent, Transition, Whom
 
 _PING, _PONG = Says("ping", Whom.PARTICIPANTS), Says("pong", Whom.OTHERS)
 

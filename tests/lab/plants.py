@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
-from raftcoord.lab.catalog import PROTOCOLS, CommitProtocol
-from raftcoord.lab.machine import (
+from raftcoord.tools.lab.catalog import PROTOCOLS, CommitProtocol
+from raftcoord.tools.lab.machine import (
     ABORTED,
     COMMITTED,
     INITIAL,
@@ -19,8 +19,8 @@ from raftcoord.lab.machine import (
     Transition,
     Whom,
 )
-from raftcoord.lab.protocols import decentralised, paxos_commit, three_phase, two_phase
-from raftcoord.lab.scenario import FAULTS
+from raftcoord.tools.lab.protocols import decentralised, paxos_commit, three_phase, two_phase
+from raftcoord.tools.lab.scenario import FAULTS
 
 ALL = tuple(FAULTS)
 CRASHES = ("kill", "power", "outage")

@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 import pytest
 
-from raftcoord.lab.catalog import PROTOCOLS
-from raftcoord.lab.diagram import SequenceDiagram
-from raftcoord.lab.page import LabFindings, cost_rows
-from raftcoord.lab.play import play
-from raftcoord.lab.scenario import FAULTS, draw
-from raftcoord.lab.study import Fate, Prices, bill, judge
+from raftcoord.tools.lab.catalog import PROTOCOLS
+from raftcoord.tools.lab.diagram import SequenceDiagram
+from raftcoord.tools.lab.page import LabFindings, cost_rows
+from raftcoord.tools.lab.play import play
+from raftcoord.tools.lab.scenario import FAULTS, draw
+from raftcoord.tools.lab.study import Fate, Prices, bill, judge
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "protocols.md").read_text(encoding="utf-8")

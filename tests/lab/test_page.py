@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from browser import CHROMIUM, browser  # tests/browser.py
 
-from raftcoord.lab.catalog import PROTOCOLS
-from raftcoord.lab.page import LabFindings, page
-from raftcoord.lab.scenario import FAULTS
-from raftcoord.lab.study import Record
+from raftcoord.tools.lab.catalog import PROTOCOLS
+from raftcoord.tools.lab.page import LabFindings, page
+from raftcoord.tools.lab.scenario import FAULTS
+from raftcoord.tools.lab.study import Record
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")

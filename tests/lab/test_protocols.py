@@ -10,14 +10,14 @@ import pytest
 from test_tidy import SIDE_EFFECTS, imports, tree_of
 
 from lab.plants import ALL, CONTRADICTING, CRASHES, UNFORCED_COMMIT, UNFORCED_VOTE, Mistake
-from raftcoord.lab import machine
-from raftcoord.lab.catalog import PROTOCOLS, CommitProtocol
-from raftcoord.lab.machine import COMMITTED, Begin, ComeBack, Hear, Sites, Tell, TimeIsUp, Whom, WriteLog
-from raftcoord.lab.play import play
-from raftcoord.lab.protocols.paxos_commit import PaxosSite
-from raftcoord.lab.scenario import Scenario, alone, draw
-from raftcoord.lab.study import Ruling, bill, judge
-from raftcoord.sim.fault import Fault
+from raftcoord.tools.lab import machine
+from raftcoord.tools.lab.catalog import PROTOCOLS, CommitProtocol
+from raftcoord.tools.lab.machine import COMMITTED, Begin, ComeBack, Hear, Sites, Tell, TimeIsUp, Whom, WriteLog
+from raftcoord.tools.lab.play import play
+from raftcoord.tools.lab.protocols.paxos_commit import PaxosSite
+from raftcoord.tools.lab.scenario import Scenario, alone, draw
+from raftcoord.tools.lab.study import Ruling, bill, judge
+from raftcoord.tools.sim.fault import Fault
 
 TABLES = [protocol for protocol in PROTOCOLS.values() if not protocol.is_own_code]
 every_protocol = pytest.mark.parametrize("protocol", PROTOCOLS.values(), ids=lambda protocol: protocol.name)
@@ -144,7 +144,7 @@ def test_a_machine_does_no_io_and_reads_no_clock() -> None:
     for path in (room / "machine.py", *sorted((room / "protocols").glob("*.py"))):
         for _, name in imports(tree_of(path)):
             assert name.partition(".")[0] not in SIDE_EFFECTS, path
-            assert not name.startswith("raftcoord.") or name.startswith("raftcoord.lab."), path
+            assert not name.startswith("raftcoord.") or name.startswith("raftcoord.tools.lab."), path
 
 
 @every_protocol

@@ -14,7 +14,7 @@ from shelf import fields
 
 from raftcoord.consensus.consensus import Position
 from raftcoord.core.commands import encode_command, encode_entry, open_entry
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.releases import NodeRelease, release_of
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Decide, DecideResult, Decisions, Result
@@ -22,7 +22,7 @@ from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.table import Command
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.errors import NotKnown, RaftcoordError, Unavailable
-from raftcoord.events import Applied, Observers
+from raftcoord.telemetry.events import Applied, Observers
 from raftcoord.types import NodeName
 
 Done = Callable[[Result | RaftcoordError], None]

@@ -10,13 +10,13 @@ import pytest
 from node.test_closing import decided
 from node.world import Caller, Served, new_txid, serving_one
 from raftcoord.api.operations import CHANGE_MEMBERS, RECORD_OUTCOME
-from raftcoord.core.machine import Ledger
-from raftcoord.core.tables.acts import OperatorAct
-from raftcoord.core.tables.gap import Fill
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.tables.audit_log import OperatorAct
+from raftcoord.core.tables.lost_range import Fill
 from raftcoord.core.tables.table import Command, Part
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.errors import Unavailable
-from raftcoord.node.acts import text_of
+from raftcoord.node.audit_log import text_of
 from raftcoord.types import State, TicketState, TxnStatus, Verdict
 
 

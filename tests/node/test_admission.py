@@ -12,9 +12,9 @@ from support.until import async_until
 from node.local_consensus import Log
 from node.world import Bank, Caller, Served, new_txid, serving, serving_one
 from raftcoord import limits
+from raftcoord._internal.env import Env
 from raftcoord.config import Address
 from raftcoord.core.tables.participants import Bind
-from raftcoord.env import Env
 from raftcoord.errors import LocalProtocolError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.participants.sqlite import SqliteParticipant

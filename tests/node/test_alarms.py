@@ -7,8 +7,8 @@ from typing import Any
 
 from support.until import async_until
 
-from raftcoord.node import alarms as module
-from raftcoord.node.alarms import Alarms
+from raftcoord.node import timers as module
+from raftcoord.node.timers import Alarms
 
 
 async def test_alarms_ring_in_order_of_their_times_and_then_of_their_making() -> None:

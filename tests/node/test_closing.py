@@ -10,7 +10,7 @@ from support.until import async_until
 from node.local_consensus import Log
 from node.world import SILENCE, Bank, Caller, Served, new_txid, serving, serving_one
 from raftcoord import limits
-from raftcoord.core.tables.acts import Acts
+from raftcoord.core.tables.audit_log import Acts
 from raftcoord.core.tables.decision import Closing
 from raftcoord.core.tables.decisions import Close, Complete, Decide
 from raftcoord.core.tables.horizon import Retire

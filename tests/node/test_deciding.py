@@ -14,10 +14,10 @@ from node.world import NOW_MS, Bank, Caller, new_txid, serving, serving_one
 from raftcoord.core.tables.locks import Acquire
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import Overloaded
-from raftcoord.events import Decided
 from raftcoord.limits import DECIDE_FUTURE_MS_MAX, NodeBounds
-from raftcoord.node.deciding import DecideRequests
+from raftcoord.node.decisions import DecideRequests
 from raftcoord.rpc.codes import RpcError
+from raftcoord.telemetry.events import Decided
 from raftcoord.types import State, TxId
 
 Request = list[Any]

@@ -8,9 +8,9 @@ import pytest
 from support.until import async_until
 
 from node.world import NO, Bank, Caller, new_txid, serving_one
-from raftcoord import events
 from raftcoord.errors import LocalProtocolError
 from raftcoord.limits import NodeBounds
+from raftcoord.telemetry import events
 from raftcoord.types import State, Verdict, Vote
 
 

@@ -25,7 +25,7 @@ from node.local_consensus import Log
 from node.world import NO, SILENCE, Bank, Served, new_txid, serving
 from raftcoord import limits
 from raftcoord.api.operations import OPERATIONS
-from raftcoord.client.link import NodeAddress
+from raftcoord.client.transport.link import NodeAddress
 from raftcoord.config import Address
 from raftcoord.core.tables.horizon import Retire
 from raftcoord.core.tables.version import CAUSES, Raise

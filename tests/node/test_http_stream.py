@@ -21,7 +21,7 @@ from node.test_http import World, served_over_http
 from node.test_watching import decided
 from node.world import new_txid
 from raftcoord import limits
-from raftcoord.api.watching import WatchedOutcome, WatchPage, WatchPosition
+from raftcoord.api.watches import WatchedOutcome, WatchPage, WatchPosition
 from raftcoord.errors import Unavailable
 from raftcoord.node.http.stream import _events, written
 from raftcoord.types import State, TxId, Verdict

@@ -8,7 +8,7 @@ from support.until import async_until
 
 from node.local_consensus import Log
 from node.world import End, Served, dial, serving
-from raftcoord.api.leading import FOLLOWS, LEADING, Hint, Leader, read_hint
+from raftcoord.api.leader import FOLLOWS, LEADING, Hint, Leader, read_hint
 from raftcoord.limits import LEADER_FULL, NodeBounds
 from raftcoord.node.leader_hints import OverloadDetector
 from raftcoord.rpc.connection import Connection

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from raftcoord.core.machine import Ledger
+from raftcoord._internal.env import Env
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Decide
-from raftcoord.core.tables.gap import LostSpan
 from raftcoord.core.tables.locks import Acquire, Expire, LockTable, Release, Renew
+from raftcoord.core.tables.lost_range import LostSpan
 from raftcoord.core.tables.table import Part
 from raftcoord.core.tables.version import NEWEST
-from raftcoord.env import Env
 from raftcoord.limits import NodeBounds
 from raftcoord.node.locks import LeaseExpiry
 from raftcoord.types import TxId, Verdict

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.locks import Acquire
 from raftcoord.core.tables.table import Part
 from raftcoord.core.tables.version import NEWEST
-from raftcoord.events import Observers
 from raftcoord.node.lock_queue import LockQueue
+from raftcoord.telemetry.events import Observers
 from raftcoord.types import TicketState
 
 

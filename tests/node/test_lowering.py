@@ -10,7 +10,7 @@ from node.local_consensus import Log
 from node.world import NOW_MS, Caller, Clock, Served, new_txid, serving, serving_one
 from raftcoord import limits
 from raftcoord.api.times import clock_text
-from raftcoord.core.tables.acts import OperatorAct
+from raftcoord.core.tables.audit_log import OperatorAct
 from raftcoord.core.tables.horizon import LOWERED, Lower, Retire
 from raftcoord.types import NodeName, State, TxId, Verdict
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
+from raftcoord.admin.doctor import runner
 from raftcoord.config import Config
-from raftcoord.doctor import examine
-from raftcoord.node import machine
-from raftcoord.node.machine import check_machine
+from raftcoord.node import preflight
 from raftcoord.node.main import main
+from raftcoord.node.preflight import check_machine
 
 NAMES = """cluster: shop
 data_dir: data
@@ -55,7 +55,7 @@ def test_a_node_whose_name_leads_to_loopback_is_not_started(
 
 def test_the_doctor_finds_such_a_name_and_has_the_same_fix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hosts(monkeypatch, n1="127.0.1.1", n2="10.0.0.2")
-    (row,) = asyncio.run(examine.listening(Config.load(written(tmp_path))))
+    (row,) = asyncio.run(runner.listening(Config.load(written(tmp_path))))
     assert (row.subject, row.fix) == ("node n1", "add 'listen: 0.0.0.0' to node n1 in cluster.yaml")
 
 
@@ -85,7 +85,7 @@ def test_other_addresses_are_accepted(
 def test_a_network_file_system_is_refused_unless_cluster_yaml_allows_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(machine, "kind_of", lambda _: "nfs4")
+    monkeypatch.setattr(preflight, "kind_of", lambda _: "nfs4")
     local = NAMES.replace("n1:", "127.0.0.1:").replace("n2:", "127.0.0.2:").replace("n3:", "127.0.0.3:")
     assert main([str(written(tmp_path, local)), "n1"]) == 2
     assert "is on a network file system (nfs4)" in capsys.readouterr().err
@@ -93,6 +93,6 @@ def test_a_network_file_system_is_refused_unless_cluster_yaml_allows_it(
     allowed = Config.load(written(tmp_path, f"{local}allow_network_disk: true\n"))
     check_machine(allowed, allowed.node("n1"))
     assert Config.parse(allowed.to_yaml()).allow_network_disk
-    monkeypatch.setattr(machine, "kind_of", lambda _: "ext4")
+    monkeypatch.setattr(preflight, "kind_of", lambda _: "ext4")
     config = Config.load(written(tmp_path, local))
     check_machine(config, config.node("n1"))

@@ -19,8 +19,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from node.test_http import served_over_http
 from node.world import Bank, new_txid
-from raftcoord.metrics_port import BranchMetrics
-from raftcoord.tally import BranchTally
+from raftcoord.telemetry.counters import BranchTally
+from raftcoord.telemetry.metrics import BranchMetrics
 
 REAL_TIME = True
 

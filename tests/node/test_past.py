@@ -13,14 +13,14 @@ import pytest
 from node.test_why import NOW_MS, TXID, said, step, trace
 from node.world import new_txid
 from raftcoord import limits
+from raftcoord.api.explain import Why, explained
 from raftcoord.api.tracing import StepKind, Trace, TraceStep
-from raftcoord.api.why import Why, explained
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
-from raftcoord.node.alarms import Alarms
+from raftcoord.node.timers import Alarms
 from raftcoord.node.traces import RememberedTrace, TraceHistory
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-from raftcoord.storage.past import PastDb
+from raftcoord.storage.trace_store import PastDb
 from raftcoord.types import State, TxId
 
 REAL_TIME = True

@@ -18,9 +18,9 @@ from raftcoord.core.tables.decisions import Decide
 from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node import callers
-from raftcoord.node.agreement import Agreement
-from raftcoord.node.alarms import Alarms
-from raftcoord.node.pausing import CommitPauses
+from raftcoord.node.commit_pauses import CommitPauses
+from raftcoord.node.replication import Agreement
+from raftcoord.node.timers import Alarms
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import State, TxId, Verdict

@@ -9,7 +9,7 @@ import pytest
 from storage.filling import fill, opened
 from support.until import until
 
-from raftcoord.processes import starting
+from raftcoord.processes import readiness
 from raftcoord.storage.directory import Reading
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.page_sums import SUMS_FILE
@@ -30,9 +30,9 @@ def test_the_decisions_that_were_read_are_counted(tmp_path: Path) -> None:
 def test_progress_is_told_and_standstill_is_not(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(starting, "EVERY_S", 0.1)
+    monkeypatch.setattr(readiness, "EVERY_S", 0.1)
     caplog.set_level("INFO")
-    with starting.Progress() as told:
+    with readiness.Progress() as told:
         told.reading.begin("decisions", 10)
         until(lambda: "reading decisions: 0 of 10" in caplog.text)
         told.reading.done = 7
@@ -42,8 +42,8 @@ def test_progress_is_told_and_standstill_is_not(
         began = caplog.text.count("reading structure")
         until(lambda: sum(range(3_000_000)) and caplog.text.count("reading structure") > began)
         told.stop()
-    waiting = starting.Progress()
-    monkeypatch.setattr(starting, "_used", lambda: (0.0, 0))
+    waiting = readiness.Progress()
+    monkeypatch.setattr(readiness, "_used", lambda: (0.0, 0))
     caplog.clear()
     with waiting:
         waiting.reading.begin("structure")

@@ -11,11 +11,11 @@ from support.until import async_until
 from node.local_consensus import CLUSTER, Log
 from node.world import NOW_MS, Caller, Clock, Served, new_txid, serving, serving_one
 from raftcoord import limits
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.releases import EARLIER, NodeRelease, release_of
-from raftcoord.core.tables.founding import Found
-from raftcoord.core.tables.gap import LostSpan
+from raftcoord.core.tables.cluster_id import Found
 from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.lost_range import LostSpan
 from raftcoord.core.tables.version import NEWEST, OLDEST, Raise
 from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
@@ -173,8 +173,8 @@ async def found_late(served: Served) -> str:
 
 @pytest.mark.parametrize("how", ["refused", "lost"])
 async def test_founding_is_tried_until_it_succeeds(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftcoord.node.retirement._FOUND_RETRY_MS", 2)
-    monkeypatch.setattr("raftcoord.node.retirement._DEADLINE_MS", 10)
+    monkeypatch.setattr("raftcoord.node.retention._FOUND_RETRY_MS", 2)
+    monkeypatch.setattr("raftcoord.node.retention._DEADLINE_MS", 10)
     log = Log("n1", founded=False)
     log.nodes[0].refusing = Unavailable("full") if how == "refused" else None
     log.nodes[0].held = how == "lost"

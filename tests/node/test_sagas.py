@@ -10,8 +10,8 @@ from support.until import async_until
 
 from node.world import NO, SILENCE, YES, Bank, Caller, Served, new_txid, serving_one
 from raftcoord import limits
+from raftcoord.api.explain import explained
 from raftcoord.api.tracing import TRACE, StepKind
-from raftcoord.api.why import explained
 from raftcoord.types import State, TxId
 
 

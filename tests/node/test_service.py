@@ -12,7 +12,7 @@ from node.local_consensus import CLUSTER, Log
 from node.world import NOW_MS, SILENCE, YES, Bank, Caller, Clock, End, dial, new_txid, serving, serving_one
 from raftcoord import limits
 from raftcoord.core.protocols.two_phase import BranchAcknowledged
-from raftcoord.core.tables.acts import OperatorAct
+from raftcoord.core.tables.audit_log import OperatorAct
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.horizon import Retire
 from raftcoord.core.tables.members import founded

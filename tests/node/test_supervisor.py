@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord.node.main import Supervisor
-from raftcoord.processes import starting
+from raftcoord.processes import readiness
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 
 
@@ -43,8 +43,8 @@ def test_a_node_says_that_it_is_ready_alive_and_stopping(
 def test_a_long_start_is_given_time_for_as_long_as_there_is_progress(
     tmp_path: Path, manager: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(starting, "EVERY_S", 0.01)
-    with manager, starting.Progress(Supervisor(str(tmp_path / "notify")).starting) as start:
+    monkeypatch.setattr(readiness, "EVERY_S", 0.01)
+    with manager, readiness.Progress(Supervisor(str(tmp_path / "notify")).starting) as start:
         start.reading.begin("decisions", 10)
         assert manager.recv(500) == b"STATUS=reading decisions: 0 of 10\nEXTEND_TIMEOUT_USEC=60000000"
         start.reading.done = 7

@@ -17,7 +17,8 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from node.world import NO, Bank, new_txid, serving_one
-from raftcoord import AsyncClient, TxId, limits, telemetry
+from raftcoord import AsyncClient, TxId, limits
+from raftcoord.telemetry import tracing
 
 
 @pytest.fixture
@@ -74,12 +75,13 @@ def trace_of_or_none(span: ReadableSpan) -> TxId | None:
 
 def test_others_join_by_the_txid_alone() -> None:
     txid = TxId.new()
-    context = trace.get_current_span(telemetry.context_of(txid)).get_span_context()
+    context = trace.get_current_span(tracing.context_of(txid)).get_span_context()
     digits = str(txid)  # docs/http.md: the traceparent is 00-TXID-LAST16-01
     assert (context.trace_id, context.span_id) == (int(digits, 16), int(digits[-16:], 16))
     assert context.trace_flags == 1
 
 
 def test_who_does_not_use_it_does_not_load_it() -> None:
-    code = "import sys, raftcoord.client.rules, raftcoord.node.node; print([m for m in sys.modules if 'opentelemetry' in m])"
+    code = "import sys, raftcoord.client.transport.requests, raftcoord.node.node; "
+    code += "print([m for m in sys.modules if 'opentelemetry' in m])"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "[]\n"

@@ -10,9 +10,9 @@ from support.until import async_until
 
 from node.local_consensus import CLUSTER, Log
 from node.world import NO, NOW_MS, READ_ONLY, SILENCE, YES, Bank, Caller, new_txid, serving, serving_one
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Decide
-from raftcoord.core.tables.gap import LostSpan
+from raftcoord.core.tables.lost_range import LostSpan
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.errors import Overloaded, Unavailable
 from raftcoord.limits import NodeBounds

@@ -5,7 +5,7 @@ from __future__ import annotations
 from node.local_consensus import Log
 from node.world import serving
 from raftcoord.client.asynchronous import AsyncClient
-from raftcoord.client.waiting import waiting
+from raftcoord.client.overdue import waiting
 from raftcoord.types import TxId, Verdict
 
 

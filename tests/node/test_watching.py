@@ -14,10 +14,10 @@ from support.until import async_until
 from node.local_consensus import CLUSTER, Log
 from node.world import NOW_MS, Caller, Served, new_txid, serving
 from raftcoord import AsyncClient, LocalProtocolError, OutcomesMissed, Overloaded, Unavailable, WatchedOutcome
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Complete, Decide
-from raftcoord.core.tables.gap import Fill, LostSpan
 from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.lost_range import Fill, LostSpan
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.limits import NodeBounds
 from raftcoord.types import State, TxId, Verdict

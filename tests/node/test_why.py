@@ -10,9 +10,9 @@ from support.until import async_until
 from node.local_consensus import Log
 from node.world import NOW_MS, SILENCE, Bank, Caller, Served, new_txid, serving
 from raftcoord.api import operations
+from raftcoord.api.explain import Why, explained
 from raftcoord.api.times import span_text
 from raftcoord.api.tracing import Leadership, StepKind, Trace, TraceStep
-from raftcoord.api.why import Why, explained
 from raftcoord.client.asynchronous import AsyncClient, program_name
 from raftcoord.errors import LocalProtocolError, Unavailable
 from raftcoord.limits import NodeBounds

@@ -13,10 +13,10 @@ from support.until import async_until
 
 from node.local_consensus import LocalConsensus, Log
 from raftcoord import limits
+from raftcoord._internal.env import Env
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.core.tables.decision import Decision
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.env import Env
 from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.node import Node

@@ -28,7 +28,7 @@ from raftcoord.outbox import NotDelivered, OutboxMessage, messages, put, relay
 from raftcoord.outbox.inbox import ensure_inbox, is_new
 from raftcoord.outbox.messages import waiting_in
 from raftcoord.participants.database import DatabaseParticipant
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
 
 KINDS = ("sqlite", "postgresql", "mariadb")

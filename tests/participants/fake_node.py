@@ -8,8 +8,8 @@ from typing import Any
 from support.until import async_until
 
 from raftcoord import limits
+from raftcoord._internal.env import Env
 from raftcoord.config import Address
-from raftcoord.env import Env
 from raftcoord.errors import RaftcoordError
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.worker import Worker

@@ -16,7 +16,7 @@ from support.until import until
 
 from raftcoord.participants.http.checks import OBLIGATIONS, check_all
 from raftcoord.participants.http.service import VARIABLE, Service
-from raftcoord.participants.http.under_check import ServiceUnderCheck
+from raftcoord.participants.http.service_under_test import ServiceUnderCheck
 from raftcoord.processes.ports import free_ports
 from raftcoord_cli.main import main
 

@@ -6,7 +6,7 @@ import pytest
 
 from raftcoord import limits
 from raftcoord.participants import worker
-from raftcoord.participants.doubts import ANSWER_S_MAX, BACKOFF_S_MAX, RUNS_S, Doubts, OutcomeQuery
+from raftcoord.participants.in_doubt import ANSWER_S_MAX, BACKOFF_S_MAX, RUNS_S, Doubts, OutcomeQuery
 from raftcoord.types import TxId
 
 T = [TxId.new(1_000_000 + i) for i in range(200)]

@@ -18,14 +18,14 @@ from toys import Toy
 from raftcoord.config import Address
 from raftcoord.errors import ConfigError
 from raftcoord.processes.ports import free_ports
-from raftcoord.tally import BranchTally
+from raftcoord.telemetry.counters import BranchTally
 from raftcoord.types import TxId
 
 pytest.importorskip("prometheus_client")
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftcoord.metrics_port import served
+from raftcoord.telemetry.metrics import served
 
 HERE = Address("127.0.0.1", 0)
 
@@ -96,7 +96,7 @@ def test_the_error_names_a_port_that_is_in_use() -> None:
 
 
 def test_without_the_extra_the_error_says_how_to_install_it() -> None:
-    program = "import sys; sys.modules['prometheus_client'] = None; import raftcoord.metrics_port"
+    program = "import sys; sys.modules['prometheus_client'] = None; import raftcoord.telemetry.metrics"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.stderr.splitlines()[-1].endswith(
         "ConfigError: metrics need another package: pip install 'raftcoord[http]'"

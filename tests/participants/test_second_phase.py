@@ -23,7 +23,7 @@ import pytest
 from support.until import until
 
 import raftcoord.testing
-from raftcoord.env import wall_ms
+from raftcoord._internal.env import wall_ms
 from raftcoord.errors import AbortCause, LocalProtocolError
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Abort, Commit, Participant, ParticipantFailed, Prepare

@@ -13,7 +13,7 @@ import theatre
 from fake_node import FakeNode, listening, running, serving
 from support.until import async_until
 
-from raftcoord.env import Env, wall_ms
+from raftcoord._internal.env import Env, wall_ms
 from raftcoord.errors import AbortCause
 from raftcoord.participants import records
 from raftcoord.participants.clusters import parts_of

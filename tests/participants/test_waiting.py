@@ -17,14 +17,14 @@ import theatre
 from fake_node import FakeNode, listening
 from support.until import async_until, until
 
-from raftcoord import daemon
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.steps import LoginRefused, Statement
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.participants import serve as serving
 from raftcoord.participants.interface import Participant
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.processes import daemon
+from raftcoord.tools.database_servers import DatabaseServer
 
 CONFIG = "cluster: demo\ndata_dir: data\nnodes:\n  - {{name: n1, peer: 127.0.0.1:1, client: 127.0.0.1:{port}}}\n"
 

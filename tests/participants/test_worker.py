@@ -13,13 +13,14 @@ import pytest
 from fake_node import CLUSTER, SILENCE, FakeNode, listening, serving
 from support.until import async_until
 
-from raftcoord import limits, loops
-from raftcoord.abort_reasons import LOST_REASON
+from raftcoord import limits
+from raftcoord._internal import loops
+from raftcoord._internal.abort_reasons import LOST_REASON
+from raftcoord._internal.env import Env
 from raftcoord.config import Address
-from raftcoord.core.asking import RUNS_HERE
-from raftcoord.env import Env
+from raftcoord.core.outcome_queries import RUNS_HERE
 from raftcoord.errors import LocalProtocolError, Overloaded, RaftcoordError, StorageError, Unavailable
-from raftcoord.participants import doubts, worker
+from raftcoord.participants import in_doubt, worker
 from raftcoord.participants.interface import Participant, Reply, Request, WrongCluster
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.worker import Worker
@@ -43,8 +44,8 @@ def bank(tmp_path: Path) -> Iterator[SqliteParticipant]:
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker, "GRACE_S", 0.02)
     monkeypatch.setattr(worker, "RESTORED_GRACE_S", 0.1)
-    monkeypatch.setattr(doubts, "BACKOFF_S_MIN", 0.001)
-    monkeypatch.setattr(doubts, "BACKOFF_S_MAX", 0.02)
+    monkeypatch.setattr(in_doubt, "BACKOFF_S_MIN", 0.001)
+    monkeypatch.setattr(in_doubt, "BACKOFF_S_MAX", 0.02)
     monkeypatch.setattr(worker, "LEFT_S", 0.02)
 
 
@@ -673,7 +674,7 @@ def test_a_node_gets_a_report_if_an_outcome_cannot_be_carried_out(bank: SqlitePa
 
 @pytest.mark.usefixtures("impatient")
 def test_another_node_is_asked_if_one_does_not_answer(bank: SqliteParticipant, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doubts, "ANSWER_S_MAX", 0.02)
+    monkeypatch.setattr(in_doubt, "ANSWER_S_MAX", 0.02)
     ts = [TxId.new() for _ in range(2)]
     for t, key in zip(ts, ("alice", "bob"), strict=True):
         bank.prepare(t, [{"op": "add", "key": key, "amount": 1}])

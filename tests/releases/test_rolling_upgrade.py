@@ -15,18 +15,18 @@ import pytest
 from releases.node_of_a_release import FIRST, MODULE, choose, chosen_for
 from support.shell import process
 
+from raftcoord._internal.loops import wait_until
 from raftcoord.core.tables.version import NEWEST
-from raftcoord.drills import under_load
-from raftcoord.drills.cluster import DrillCluster
-from raftcoord.drills.drill import Drill
-from raftcoord.drills.faults.nodes import wipe_node
-from raftcoord.drills.faults.record import Act, DrillFault, FaultStep, FaultSteps, PromiseBroken
-from raftcoord.drills.faults.table import FAULTS
-from raftcoord.drills.options import DrillOptions
 from raftcoord.errors import RaftcoordError
-from raftcoord.loops import wait_until
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.storage.schema import connect
+from raftcoord.tools.drills import under_load
+from raftcoord.tools.drills.cluster import DrillCluster
+from raftcoord.tools.drills.drill import Drill
+from raftcoord.tools.drills.faults.nodes import wipe_node
+from raftcoord.tools.drills.faults.record import Act, DrillFault, FaultStep, FaultSteps, PromiseBroken
+from raftcoord.tools.drills.faults.table import FAULTS
+from raftcoord.tools.drills.options import DrillOptions
 
 pytestmark = pytest.mark.cluster
 

@@ -14,10 +14,10 @@ import pytest
 from support.until import async_until
 
 from raftcoord.errors import Unavailable
+from raftcoord.rpc import blocking, dial, server
 from raftcoord.rpc import destination as destinations
-from raftcoord.rpc import dial, server, shared
-from raftcoord.sim.loop import Process, SimLoop
-from raftcoord.sim.network import Network
+from raftcoord.tools.sim.loop import Process, SimLoop
+from raftcoord.tools.sim.network import Network
 
 from .ends import FRAME_BYTES_MAX, Recorder, listening
 
@@ -74,7 +74,7 @@ async def greet(way: str, timeout: float) -> str:
     """Connect to node.example, whose hello names the node."""
     given: dict[str, Any] = {"role": "client", "details": {}, "max_frame_bytes": FRAME_BYTES_MAX, "label": "test link"}
     if way == "in a thread":
-        shared_conn, said = await asyncio.to_thread(shared.dial, "node.example", 7501, timeout=timeout, **given)
+        shared_conn, said = await asyncio.to_thread(blocking.dial, "node.example", 7501, timeout=timeout, **given)
         shared_conn.close("done")
     else:
         conn, said = await dial.connect("node.example", 7501, Recorder(), timeout=timeout, **given)

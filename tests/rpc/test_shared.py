@@ -17,13 +17,14 @@ from typing import Any
 
 import pytest
 
-from raftcoord.client import background, blocking_link, clusters
-from raftcoord.client import following as leader_tracking
+from raftcoord.client import background, clusters
+from raftcoord.client.transport import blocking_link
+from raftcoord.client.transport import leader as leader_tracking
 from raftcoord.errors import RemoteProtocolError, Unavailable
 from raftcoord.limits import ConnectionBounds
-from raftcoord.rpc import codes, frames, shared, tls_socket
+from raftcoord.rpc import blocking, codes, frames, tls_socket
+from raftcoord.rpc.blocking import SharedConnection
 from raftcoord.rpc.codes import SILENT, RpcError
-from raftcoord.rpc.shared import SharedConnection
 from raftcoord.rpc.tls_socket import AnySocket, secured
 from raftcoord.tls.authority import Authority
 from raftcoord.tls.keyring import Keyring
@@ -165,7 +166,7 @@ def following(conn: SharedConnection, pool: ThreadPoolExecutor, peer: Peer) -> t
 
 
 def test_who_has_read_for_all_wakes_the_next(pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared, "_LOOK_S", FAR_S)
+    monkeypatch.setattr(blocking, "_LOOK_S", FAR_S)
     with connected() as (conn, peer):
         first, its_request = reading(conn, pool, peer)
         second, other_request = following(conn, pool, peer)
@@ -257,7 +258,7 @@ def test_a_request_that_was_sent_may_have_been_carried_out(pool: ThreadPoolExecu
 
 
 def test_closing_it_ends_the_wait_of_all(pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared, "_LOOK_S", FAR_S)
+    monkeypatch.setattr(blocking, "_LOOK_S", FAR_S)
     with connected() as (conn, peer):
         waiting = [reading(conn, pool, peer)[0], following(conn, pool, peer)[0]]
         conn.close("enough")
@@ -386,11 +387,11 @@ def test_ctrl_c_at_any_moment_costs_no_other_thread_its_answer(
 
 @pytest.mark.parametrize(
     "module",
-    [background, blocking_link, clusters, leader_tracking, shared, tls_socket],
+    [background, blocking_link, clusters, leader_tracking, blocking, tls_socket],
     ids=lambda each: each.__name__.rpartition(".")[2],
 )
 def test_locks_of_a_client_are_taken_by_holding(module: ModuleType) -> None:
-    """``with lock:`` may keep the lock after Ctrl-C, see raftcoord/holding.py."""
+    """``with lock:`` may keep the lock after Ctrl-C, see raftcoord/_internal/signal_safe.py."""
     blocks = [each for each in ast.walk(ast.parse(inspect.getsource(module))) if isinstance(each, ast.With)]
     assert not [each.lineno for each in blocks if "self._" in ast.unparse(each.items[0])]
     assert "holding(self._" in inspect.getsource(module)
@@ -443,7 +444,7 @@ def dialed(
         playing = pool.submit(played)
         try:
             host, port = server.getsockname()
-            return shared.dial(
+            return blocking.dial(
                 host,
                 port,
                 role="client",

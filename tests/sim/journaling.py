@@ -8,9 +8,9 @@ from plants import Plant, both, replacing  # tests/consensus/plants.py
 
 from raftcoord.storage import files
 from raftcoord.storage.journal import RaftJournal
-from raftcoord.storage.mark import NOTHING
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.segment import Segment
+from raftcoord.storage.watermark import NOTHING
 
 JOURNALING: Final[dict[str, Plant]] = {}
 

@@ -16,10 +16,10 @@ from plants import Plant, both, handling, replacing  # tests/consensus/plants.py
 from raftcoord.consensus import consensus, entries, proposals
 from raftcoord.consensus.group import Group
 from raftcoord.consensus.host import Host
-from raftcoord.consensus.pysyncobj import guard
-from raftcoord.consensus.pysyncobj.guard import Guarded
+from raftcoord.consensus.pysyncobj import patches
+from raftcoord.consensus.pysyncobj.patches import Guarded
 from raftcoord.consensus.pysyncobj.raft import Raft
-from raftcoord.core import asking, participant
+from raftcoord.core import outcome_queries, participant
 from raftcoord.core.participant import Action, Ask, BranchState, Rule
 from raftcoord.core.protocols import two_phase
 from raftcoord.core.protocols.two_phase import (
@@ -39,7 +39,7 @@ from raftcoord.node import port_rpc
 from raftcoord.node.admission import Admission
 from raftcoord.node.completion import Completion
 from raftcoord.node.recovery import Recovery
-from raftcoord.node.retirement import Retirement
+from raftcoord.node.retention import Retirement
 from raftcoord.node.transactions import RunningTransaction
 from raftcoord.participants import accounts
 from raftcoord.participants.accounts import AccountsFile
@@ -202,7 +202,11 @@ plant(
 
 plant(
     "absence read as abort",
-    (asking, "undecided", lambda term, index: TxnStatus(State.ABORTED, "nothing is recorded", "", term, index)),
+    (
+        outcome_queries,
+        "undecided",
+        lambda term, index: TxnStatus(State.ABORTED, "nothing is recorded", "", term, index),
+    ),
 )
 
 
@@ -218,17 +222,17 @@ def _settled_here(
 ) -> Any:
     yield from ()
     presumed = TxnStatus(State.ABORTED, "presumed abort", "", applied.applied_term, applied.applied_index)
-    return asking.as_seen_by(branch, asking.final(txid, applied) or presumed, txid, applied)
+    return outcome_queries.as_seen_by(branch, outcome_queries.final(txid, applied) or presumed, txid, applied)
 
 
-plant("resolve without proposing", (asking, "resolve", _settled_here))
+plant("resolve without proposing", (outcome_queries, "resolve", _settled_here))
 
 
 def _named_or_not(known: TxnStatus, txid: Any, branch: str, applied: Any) -> TxnStatus:
     return known._replace(state=State.ABORTED, branch="") if known.state is State.FORGOTTEN else known
 
 
-plant("a commit is told to a branch that it does not name", (asking, "for_branch", _named_or_not))
+plant("a commit is told to a branch that it does not name", (outcome_queries, "for_branch", _named_or_not))
 
 
 def _as_of_now(txid: Any, applied: Any) -> Any:
@@ -236,8 +240,8 @@ def _as_of_now(txid: Any, applied: Any) -> Any:
     return known and known._replace(term=applied.applied_term, index=applied.applied_index)
 
 
-_recorded = asking.recorded
-plant("an answer names the last applied entry instead of the decision's", (asking, "recorded", _as_of_now))
+_recorded = outcome_queries.recorded
+plant("an answer names the last applied entry instead of the decision's", (outcome_queries, "recorded", _as_of_now))
 
 # -- the ledger -------------------------------------------------------------------------------------------------------
 
@@ -488,5 +492,5 @@ plant("a sync that is left out after one that was not needed", (NodeDb, "_sync_c
 
 # -- numbers and entries that no node would send ----------------------------------------------------------------------
 
-plant("a peer's term is believed, however far ahead", (guard, "check_term", lambda *_: None))
+plant("a peer's term is believed, however far ahead", (patches, "check_term", lambda *_: None))
 plant("what a leader sends is appended unread", (entries, "decode_received", lambda *_: None))

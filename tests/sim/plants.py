@@ -16,7 +16,7 @@ from plants import Plant, both, replacing
 
 from raftcoord.consensus import group, wire
 from raftcoord.consensus.entries import acceptable
-from raftcoord.consensus.pysyncobj.guard import Guarded
+from raftcoord.consensus.pysyncobj.patches import Guarded
 from raftcoord.consensus.pysyncobj.raft import Peer
 from raftcoord.errors import RemoteProtocolError
 from sim.journaling import JOURNALING

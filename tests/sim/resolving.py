@@ -10,14 +10,14 @@ from typing import Any, Final
 
 from plants import Plant, replacing  # tests/consensus/plants.py
 
-from raftcoord.client.calling import Calls
-from raftcoord.client.committing import Committing
+from raftcoord.client.txn.calls import Calls
+from raftcoord.client.txn.coordinator import Committing
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.mariadb.dialect import XAER_NOTA, MariaDb
 from raftcoord.databases.postgresql.dialect import PostgreSql
 from raftcoord.databases.steps import Effect, SqlError, Statement
 from raftcoord.errors import Declined, InDoubt
-from raftcoord.node.deciding import DecideRequests
+from raftcoord.node.decisions import DecideRequests
 from raftcoord.resolver.sweep import Sweep
 from raftcoord.types import Answer, Outcome, State
 

@@ -27,8 +27,8 @@ from typing import Any, Final, NamedTuple
 if not __package__:  # a script: this package is found by its name, as it is by pytest
     sys.path[0] = str(Path(__file__).parents[1])
 
-from raftcoord.sim.fault import Fault
-from raftcoord.sim.simulation import Settings, Simulation
+from raftcoord.tools.sim.fault import Fault
+from raftcoord.tools.sim.simulation import Settings, Simulation
 from sim.plants import NODES, PLANTS, Plant
 
 START_GAP: Final = 1_000_003

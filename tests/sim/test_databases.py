@@ -11,11 +11,11 @@ from raftcoord.databases import gid as gids
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.registry import named
 from raftcoord.databases.steps import BranchEnded, Effect, Holders, Statement, Steps
-from raftcoord.sim.database import READ, UPDATE, SimBranch, SimServer
-from raftcoord.sim.database_kinds import MariaDbServer, PostgreSqlServer
-from raftcoord.sim.loop import Process, SimLoop
-from raftcoord.sim.programs import ProgramSession, ReaderSession
-from raftcoord.sim.simulation import Settings, Simulation
+from raftcoord.tools.sim.database import READ, UPDATE, SimBranch, SimServer
+from raftcoord.tools.sim.database_kinds import MariaDbServer, PostgreSqlServer
+from raftcoord.tools.sim.loop import Process, SimLoop
+from raftcoord.tools.sim.programs import ProgramSession, ReaderSession
+from raftcoord.tools.sim.simulation import Settings, Simulation
 from raftcoord.types import TxId
 
 CLUSTER = "0123456789abcdef"

@@ -9,8 +9,8 @@ from collections import Counter
 
 import pytest
 
-from raftcoord import events
-from raftcoord.sim.events import (
+from raftcoord.telemetry import events
+from raftcoord.tools.sim.events import (
     AtNode,
     Began,
     Born,
@@ -20,12 +20,12 @@ from raftcoord.sim.events import (
     Noted,
     OutcomeMade,
 )
-from raftcoord.sim.simulation import Report, Settings, Simulation
-from raftcoord.sim.timeline import Traced
+from raftcoord.tools.sim.simulation import Report, Settings, Simulation
+from raftcoord.tools.sim.timeline import Traced
 
 PROGRAM = """
 import sys
-from raftcoord.sim.simulation import Settings, Simulation
+from raftcoord.tools.sim.simulation import Settings, Simulation
 seed, nodes, databases, duration_s = int(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]), float(sys.argv[4])
 report = Simulation(seed, Settings(nodes=nodes, duration_s=duration_s, databases=databases)).run()
 print(report.digest, report.settled_s, report.virtual_s, report.outcomes, report.states, report.violation)

@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 
 from raftcoord.errors import ConfigError
-from raftcoord.sim import pool
-from raftcoord.sim.faults import KINDS
-from raftcoord.sim.hunt import SeedResult, Summary, hunt, run_one
-from raftcoord.sim.pool import WORKERS_MAX
-from raftcoord.sim.recipe import Recipe
+from raftcoord.tools.sim import pool
+from raftcoord.tools.sim.faults import KINDS
+from raftcoord.tools.sim.pool import WORKERS_MAX
+from raftcoord.tools.sim.recipe import Recipe
+from raftcoord.tools.sim.seed_runner import SeedResult, Summary, hunt, run_one
 from sim import hunted
 
 SHORT = Recipe(duration_s=1.0)
@@ -87,8 +87,8 @@ def test_who_stops_listening_ends_the_workers() -> None:
 def test_workers_end_when_their_parent_is_killed(tmp_path: Path) -> None:
     program = (
         "import multiprocessing, sys\n"
-        "from raftcoord.sim.hunt import hunt\n"
-        "from raftcoord.sim.recipe import Recipe\n"
+        "from raftcoord.tools.sim.seed_runner import hunt\n"
+        "from raftcoord.tools.sim.recipe import Recipe\n"
         "if __name__ == '__main__':\n"
         "    for result in hunt(Recipe(duration_s=1.0), range(100_000), workers=1):\n"
         "        print(*(child.pid for child in multiprocessing.active_children()), flush=True)\n"

@@ -16,15 +16,15 @@ from typing import Any, NamedTuple
 import pytest
 from plants import Plant, replacing  # tests/consensus/plants.py
 
-import raftcoord.sim
-from raftcoord.client.calling import Calls
-from raftcoord.client.side_channel import SideChannel
+import raftcoord.tools.sim
+from raftcoord.client.transport.side_channel import SideChannel
+from raftcoord.client.txn.calls import Calls
 from raftcoord.consensus.proposals import Proposals
 from raftcoord.core.tables.locks import LockTable
-from raftcoord.sim import sagas
-from raftcoord.sim.fault import SERVERS, Fault
-from raftcoord.sim.models import LocksModel, TicketModel
-from raftcoord.sim.simulation import Settings
+from raftcoord.tools.sim import sagas
+from raftcoord.tools.sim.fault import SERVERS, Fault
+from raftcoord.tools.sim.models import LocksModel, TicketModel
+from raftcoord.tools.sim.simulation import Settings
 from sim import test_locks, test_sagas
 from sim.plants import PLANTS
 from sim.table import run
@@ -170,7 +170,7 @@ def test_each_invariant_finds_an_injected_bug_and_nothing_without_it(invariant: 
     [("together: all are told their proposal", "one outcome"), ("a quick disk is not waited for", "disk first")],
 )
 def test_the_simulator_reaches_the_fast_paths(bug: str, invariant: str) -> None:
-    """Decisions that are proposed together (node/deciding.py), and a sync in the event loop (consensus/host.py)."""
+    """Decisions that are proposed together (node/decisions.py), and a sync in the event loop (consensus/host.py)."""
     assert invariant in (run(PLANTS[bug], seed, BUSY, ())[0] for seed in range(1, 1 + SEEDS))
 
 
@@ -182,9 +182,9 @@ def test_the_simulator_finds_an_applied_proposal_without_an_answer() -> None:
 
 
 def test_every_invariant_has_an_injected_bug() -> None:
-    """In raftcoord/sim the name of an invariant is the first literal text that ``must`` or ``violate`` receives."""
+    """In raftcoord/tools/sim the name of an invariant is the first literal text that ``must`` or ``violate`` receives."""
     found = set()
-    for source in Path(raftcoord.sim.__file__).parent.rglob("*.py"):
+    for source in Path(raftcoord.tools.sim.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(source.read_text(encoding="utf-8"))):
             if isinstance(node, ast.Call):
                 called = node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", "")

@@ -12,11 +12,11 @@ from raftcoord.core.tables.locks import Acquire
 from raftcoord.core.tables.members import encode, founded
 from raftcoord.core.tables.version import NEWEST, Raise
 from raftcoord.participants.interface import Abort, Commit, Prepare
-from raftcoord.sim.branches import Branches
-from raftcoord.sim.lockers import Lockers, _Holding
-from raftcoord.sim.synced import SyncedDisks, Violation
 from raftcoord.storage.node_db import Stored
 from raftcoord.storage.records import Entry
+from raftcoord.tools.sim.branches import Branches
+from raftcoord.tools.sim.lock_programs import Lockers, _Holding
+from raftcoord.tools.sim.synced_disks import SyncedDisks, Violation
 from raftcoord.types import NodeName, TxId, Vote
 
 OLD, NEW = (TxId.new(1_700_000_000_000 + at, bytes(10)) for at in (0, 1))

@@ -10,15 +10,15 @@ import pytest
 from plants import Plant, replacing  # tests/consensus/plants.py
 
 from raftcoord.api.payloads import payload_with_token
-from raftcoord.client.locking import AsyncLock
+from raftcoord.client.locks import AsyncLock
 from raftcoord.core.tables.decisions import Decide, Decisions
 from raftcoord.core.tables.locks import Expire, LockTable
 from raftcoord.node import transactions
 from raftcoord.node.lock_queue import LockQueue
 from raftcoord.node.locks import LeaseExpiry
-from raftcoord.sim.locks import settings
-from raftcoord.sim.models import LocksModel
-from raftcoord.sim.simulation import Settings, Simulation
+from raftcoord.tools.sim.locks import settings
+from raftcoord.tools.sim.models import LocksModel
+from raftcoord.tools.sim.simulation import Settings, Simulation
 from raftcoord.types import TicketState
 from sim.table import run
 

@@ -6,10 +6,10 @@ import random
 
 import pytest
 
-from raftcoord.sim.fault import Fault
-from raftcoord.sim.operators import STRANGE, other_names
-from raftcoord.sim.simulation import Settings
-from raftcoord.sim.timeline import Traced
+from raftcoord.tools.sim.fault import Fault
+from raftcoord.tools.sim.operators import STRANGE, other_names
+from raftcoord.tools.sim.simulation import Settings
+from raftcoord.tools.sim.timeline import Traced
 
 SETTINGS = Settings(duration_s=2.0)
 

@@ -7,8 +7,8 @@ import random
 
 import pytest
 
-from raftcoord.sim.loop import Process, SimLoop
-from raftcoord.sim.network import Network
+from raftcoord.tools.sim.loop import Process, SimLoop
+from raftcoord.tools.sim.network import Network
 
 
 class Ear(asyncio.Protocol):

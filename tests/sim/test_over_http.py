@@ -13,8 +13,8 @@ from raftcoord.participants.http.participant import HttpParticipant
 from raftcoord.participants.http.service import ServiceFailed
 from raftcoord.participants.interface import Prepare
 from raftcoord.participants.worker import Worker
-from raftcoord.sim.over_http import settings
-from raftcoord.sim.simulation import Simulation
+from raftcoord.tools.sim.over_http import settings
+from raftcoord.tools.sim.simulation import Simulation
 from raftcoord.types import Vote
 from sim.table import run
 

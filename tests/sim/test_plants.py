@@ -13,7 +13,7 @@ from plants import replacing  # tests/consensus/plants.py
 from support.markers import end_of_tests, skip_after_the_end
 
 from raftcoord.consensus.proposals import Proposals
-from raftcoord.sim import Settings
+from raftcoord.tools.sim import Settings
 from sim.plants import NODES, PLANTS
 from sim.table import hunt, run
 

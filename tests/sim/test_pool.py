@@ -11,8 +11,8 @@ PROGRAM = """
 import signal, sys
 from multiprocessing import util
 
-from raftcoord.sim.hunt import hunt
-from raftcoord.sim.recipe import Recipe
+from raftcoord.tools.sim.seed_runner import hunt
+from raftcoord.tools.sim.recipe import Recipe
 
 spawn, left = util.spawnv_passfds, [int(sys.argv[1])]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftcoord.sim import Settings, Simulation
+from raftcoord.tools.sim import Settings, Simulation
 
 pytestmark = pytest.mark.nightly
 

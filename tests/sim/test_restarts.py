@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from raftcoord.consensus.engine import NO_OP
-from raftcoord.sim.synced import SyncedDisks, Violation
 from raftcoord.storage.node_db import NodeDb, Write
 from raftcoord.storage.records import Entry
+from raftcoord.tools.sim.synced_disks import SyncedDisks, Violation
 
 LOG = Write(append=[Entry(NO_OP, 2, 1), Entry(NO_OP, 3, 2)], hard_state=(3, None))
 REPLACEMENT = Write(truncate_from=3, append=[Entry(NO_OP, 3, 1)])

@@ -13,8 +13,8 @@ from raftcoord.core.protocols.results import filled
 from raftcoord.core.protocols.saga import Saga
 from raftcoord.core.protocols.two_phase import Ballot, BallotEvent, SendPrepare
 from raftcoord.node.transactions import RunningTransaction
-from raftcoord.sim.sagas import SteppingBank, settings
-from raftcoord.sim.simulation import Simulation
+from raftcoord.tools.sim.sagas import SteppingBank, settings
+from raftcoord.tools.sim.simulation import Simulation
 from sim.table import run
 
 pytestmark = pytest.mark.nightly

@@ -7,13 +7,13 @@ from dataclasses import replace
 
 import pytest
 
-from raftcoord.sim import locks, operators, over_http, sagas
-from raftcoord.sim.fault import Fault
-from raftcoord.sim.healing import LIVENESS_S
-from raftcoord.sim.hunt import Summary, hunt
-from raftcoord.sim.recipe import Recipe
-from raftcoord.sim.simulation import Settings, Simulation
-from raftcoord.sim.world import World
+from raftcoord.tools.sim import locks, operators, over_http, sagas
+from raftcoord.tools.sim.fault import Fault
+from raftcoord.tools.sim.liveness import LIVENESS_S
+from raftcoord.tools.sim.recipe import Recipe
+from raftcoord.tools.sim.seed_runner import Summary, hunt
+from raftcoord.tools.sim.simulation import Settings, Simulation
+from raftcoord.tools.sim.world import World
 
 SEEDS = range(1, 13)
 

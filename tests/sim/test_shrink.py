@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 
 from raftcoord.errors import ConfigError, RaftcoordError
-from raftcoord.sim.case import Case, explain, shrink
-from raftcoord.sim.fault import RESOLVERS, Fault
-from raftcoord.sim.faults import KINDS, draw, draw_for_databases, draw_for_services
-from raftcoord.sim.hunt import run_one
-from raftcoord.sim.recipe import Recipe, check_plan, read_plan
-from raftcoord.sim.simulation import BANKS, Settings, Simulation
-from raftcoord.sim.timeline import Traced
+from raftcoord.tools.sim.case import Case, explain, shrink
+from raftcoord.tools.sim.fault import RESOLVERS, Fault
+from raftcoord.tools.sim.faults import KINDS, draw, draw_for_databases, draw_for_services
+from raftcoord.tools.sim.recipe import Recipe, check_plan, read_plan
+from raftcoord.tools.sim.seed_runner import run_one
+from raftcoord.tools.sim.simulation import BANKS, Settings, Simulation
+from raftcoord.tools.sim.timeline import Traced
 from sim import hunted
 
 PLANTED = Recipe(around="sim.hunted:overwriting", duration_s=3.0)

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from plants import Plant, replacing  # tests/consensus/plants.py
 
-from raftcoord.api.watching import WatchPage
-from raftcoord.client.snapshots import Seeing
-from raftcoord.node.watching import OutcomeWatchers
-from raftcoord.sim.simulation import Simulation
-from raftcoord.sim.snapshots import settings
+from raftcoord.api.watches import WatchPage
+from raftcoord.client.txn.snapshots import Seeing
+from raftcoord.node.watches import OutcomeWatchers
+from raftcoord.tools.sim.simulation import Simulation
+from raftcoord.tools.sim.snapshots import settings
 from sim.table import run
 
 pytestmark = pytest.mark.nightly

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError, StorageError
-from raftcoord.storage.faults import opening, refused_copy, refused_read, refused_write
+from raftcoord.storage.errors import opening, refused_copy, refused_read, refused_write
 
 
 def sqlite_error(code: int) -> sqlite3.Error:

@@ -17,7 +17,7 @@ from support import forking
 from raftcoord.core.tables.table import Part
 from raftcoord.core.tables.version import NEWEST, OLDEST
 from raftcoord.errors import ConfigError, CorruptionError
-from raftcoord.storage import examine, files, journal, mark, schema
+from raftcoord.storage import files, integrity, journal, schema, watermark
 from raftcoord.storage.files import ANCHOR
 from raftcoord.storage.node_db import Entry, NodeDb, SnapshotInfo
 from raftcoord.storage.records import log_crc, meta_crc
@@ -52,7 +52,9 @@ def make_earlier(directory: Path, form: int) -> None:
         db.execute(f"PRAGMA user_version={form}")
         if form == 1:
             db.execute("DROP TABLE participants")
-    (directory / mark.MARK_FILE).write_bytes(mark._sealed(mark.Reach(state["writes"], stored.log[-1].index)))
+    (directory / watermark.MARK_FILE).write_bytes(
+        watermark._sealed(watermark.Reach(state["writes"], stored.log[-1].index))
+    )
     for path in directory.glob("journal-*"):
         path.unlink()
 
@@ -114,8 +116,8 @@ STEPS: list[tuple[Any, str]] = [
     (journal, "sync_file"),
     (journal.JournalDisk, "write"),
     (journal.JournalDisk, "sync"),
-    (mark.Mark, "set"),
-    (mark.Mark, "sync"),
+    (watermark.Mark, "set"),
+    (watermark.Mark, "sync"),
     (Path, "rename"),
     (Path, "unlink"),
 ]
@@ -227,7 +229,7 @@ def test_a_format_with_a_table_of_a_later_one_is_refused(tmp_path: Path) -> None
 def test_an_older_release_refuses_this_format(old: Old, monkeypatch: pytest.MonkeyPatch) -> None:
     """As soon as the node has been opened by this release, before it has written anything else."""
     opened(old.directory).close()
-    monkeypatch.setattr(examine, "format_of", lambda _: 2)
+    monkeypatch.setattr(integrity, "format_of", lambda _: 2)
     with pytest.raises(ConfigError, match="has format 3, and this release of raftcoord reads format 2"):
         opened(old.directory)
 

@@ -19,7 +19,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.effort import examples
 
-from raftcoord import private
+from raftcoord._internal import permissions
 from raftcoord.errors import CorruptionError, StorageError
 from raftcoord.limits import NodeBounds
 from raftcoord.storage import journal
@@ -200,7 +200,7 @@ STEPS: Final[list[tuple[Any, str]]] = [
     (QuickDisk, "sync"),
     (Path, "rename"),
     (Path, "unlink"),
-    (private, "make_file"),
+    (permissions, "make_file"),
     (journal, "sync_file"),
     (os, "ftruncate"),
 ]
@@ -424,7 +424,7 @@ def test_each_file_of_the_journal_is_its_owners_alone(tmp_path: Path) -> None:
         lived(tmp_path / "n1")
     finally:
         os.umask(before)
-    assert [path for path in (tmp_path / "n1").iterdir() if private.mode_for_others(path)] == []
+    assert [path for path in (tmp_path / "n1").iterdir() if permissions.mode_for_others(path)] == []
 
 
 class FailingDisk(CountingDisk):

@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.tables.cluster_id import Found
 from raftcoord.core.tables.damages import Acknowledge, Damage, Heuristic
 from raftcoord.core.tables.decision import GROUPED, SPAN_MS, Decision, end_of_span
 from raftcoord.core.tables.decisions import Complete, Decide
-from raftcoord.core.tables.founding import Found
 from raftcoord.core.tables.horizon import Lower, Retire
 from raftcoord.core.tables.table import NO_CHANGES, Command, TableChange
 from raftcoord.core.tables.version import CAUSES, Raise

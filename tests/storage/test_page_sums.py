@@ -12,11 +12,11 @@ from unittest.mock import patch
 
 import pytest
 
-from raftcoord import private
+from raftcoord._internal import permissions
 from raftcoord.errors import CorruptionError
 from raftcoord.limits import NodeBounds
 from raftcoord.storage.directory import Reading
-from raftcoord.storage.examine import Examination
+from raftcoord.storage.integrity import Examination
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.page_sums import SUMS_FILE, WAL_FRAME_BYTES, Pages, PageSums
 from raftcoord.storage.schema import PAGE_BYTES
@@ -278,14 +278,14 @@ def test_an_older_node_db_is_refused_though_its_checksums_fit(tmp_path: Path) ->
 
 def test_checksums_that_could_not_be_written_once_are_no_damage(closed: Path, caplog: pytest.LogCaptureFixture) -> None:
     (closed / SUMS_FILE).unlink()
-    make_file = private.make_file
+    make_file = permissions.make_file
 
     def full(path: Path) -> None:
         if path.name == SUMS_FILE:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         make_file(path)
 
-    with patch.object(private, "make_file", full):
+    with patch.object(permissions, "make_file", full):
         db = opened(closed)
     for number in range(3):
         db.write(write(changes=puts(decision(1000 + number))))

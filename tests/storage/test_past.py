@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord import limits
-from raftcoord.storage.past import PAST_FILE, PastDb, SeenSteps, UnseenSpan
+from raftcoord.storage.trace_store import PAST_FILE, PastDb, SeenSteps, UnseenSpan
 
 BYTES = limits.PAST_MIB_MIN << 20
 A, B = b"a" * 16, b"b" * 16

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from raftcoord.errors import ConfigError, StorageError
-from raftcoord.storage import files, mark
+from raftcoord.storage import files, watermark
 from raftcoord.storage.journal import JOURNAL_DISK, JournalDisk
 from raftcoord.storage.node_db import Entry, SnapshotInfo
 from raftcoord.storage.records import Identity
@@ -299,7 +299,7 @@ def test_a_failed_installation_changes_nothing_and_stops_the_node(tmp_path: Path
 
 def test_a_mark_that_cannot_be_written_stops_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     db = opened(tmp_path)
-    monkeypatch.setattr(mark.os, "pwrite", lambda *_: 5)
+    monkeypatch.setattr(watermark.os, "pwrite", lambda *_: 5)
     with pytest.raises(StorageError, match="is full"):
         db.write(write(append=rows(2, 2)))
     monkeypatch.undo()
@@ -316,7 +316,7 @@ def test_a_node_stops_cleanly_though_its_disk_has_become_full(tmp_path: Path, mo
     db.write(write(append=rows(21, 21)))
     db.write(write(changes=puts(decision(5000)), applied=(21, 2))._replace(synced=False))
     before = contents(db)
-    monkeypatch.setattr(mark.os, "pwrite", lambda *_: 5)
+    monkeypatch.setattr(watermark.os, "pwrite", lambda *_: 5)
     db.close()
     monkeypatch.undo()
     db = opened(tmp_path)
@@ -353,7 +353,7 @@ def opened_until(directory: Path, monkeypatch: pytest.MonkeyPatch, last: int) ->
     with monkeypatch.context() as patched:
         for owner, name in (
             (files, "sync_file"),
-            (mark, "sync_file"),
+            (watermark, "sync_file"),
             (files, "create_tables"),
             (files, "connect"),
             (os, "pwrite"),
@@ -394,7 +394,7 @@ def test_a_file_is_synced_before_it_gets_its_name_and_the_name_after(
         inode = os.fstat(descriptor).st_ino
         seen.extend(("sync", path.name) for path in tmp_path.iterdir() if path.stat().st_ino == inode)
 
-    for room in (files, mark):
+    for room in (files, watermark):
         monkeypatch.setattr(room, "sync_file", lambda path: seen.append(("sync", path.name)))
     monkeypatch.setattr(Path, "rename", renaming)
     monkeypatch.setattr(JournalDisk, "sync", syncing)

@@ -14,11 +14,11 @@ import pytest
 
 from raftcoord.consensus.group import ledger_of
 from raftcoord.core.commands import encode_command, encode_entry, open_entry
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.damages import SETTLED, Damage
 from raftcoord.core.tables.decision import Closing
 from raftcoord.core.tables.horizon import LOWERED
-from raftcoord.storage import mark
+from raftcoord.storage import watermark
 from raftcoord.storage.node_db import Entry, NodeDb
 from raftcoord.storage.schema import NODE_DB_ID, SNAPSHOT_ID
 from raftcoord.types import State, TxId
@@ -27,7 +27,7 @@ from .filling import START_MS, field, items, opened, write
 from .test_snapshot import SnapshotInfo, info_of
 
 HERE = Path(__file__).parent
-MARK = mark.Reach(3, 8)
+MARK = watermark.Reach(3, 8)
 TABLES = ("decisions", "damages", "participants")
 
 
@@ -46,7 +46,7 @@ def old(tmp_path: Path) -> Path:
     directory = tmp_path / "old"
     directory.mkdir()
     made_of("node_of_format_2.sql", directory / "node.db", NODE_DB_ID)
-    (directory / mark.MARK_FILE).write_bytes(mark._sealed(MARK))
+    (directory / watermark.MARK_FILE).write_bytes(watermark._sealed(MARK))
     return directory
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftcoord.client.block_io import ThreadIO
+from raftcoord.client.txn.io import ThreadIO
 
 STEPS: Final = ("enter", "run", "start", "finish", "restore", "close", "rest", "decide", "ask", "complete_later")
 

@@ -20,7 +20,7 @@ from typing import IO, Any
 import pytest
 
 from raftcoord.databases import registry
-from raftcoord.processes.database_servers import DatabaseServer
+from raftcoord.tools.database_servers import DatabaseServer
 
 
 @contextmanager

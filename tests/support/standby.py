@@ -19,7 +19,7 @@ from typing import Any
 
 import psycopg
 
-from raftcoord.processes.database_servers import DatabaseServer, children_of
+from raftcoord.tools.database_servers import DatabaseServer, children_of
 from support.until import until
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord.sim.loop import SimLoop
+from raftcoord.tools.sim.loop import SimLoop
 from support import until as module
 from support.until import Stopwatch, async_until, until
 

@@ -32,7 +32,7 @@ from support.pages import block
 from support.until import until
 
 from raftcoord import Client, TxId, testing
-from raftcoord.client.block_io import ThreadIO
+from raftcoord.client.txn.io import ThreadIO
 from raftcoord.participants.sqlite import SqliteParticipant
 
 PAGE = Path(__file__).parents[2] / "docs" / "exactly-once.md"

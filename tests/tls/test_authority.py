@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord import private
+from raftcoord._internal import permissions
 from raftcoord.errors import ConfigError, NotTrusted
 from raftcoord.tls import authority
 from raftcoord.tls.authority import Authority
@@ -44,7 +44,7 @@ def test_a_rotation_can_be_interrupted_before_any_file_is_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = Authority.init(tmp_path / "certs", "demo")
-    directory, write = tmp_path / "certs", private.replace_file
+    directory, write = tmp_path / "certs", permissions.replace_file
     for who in WHO:
         made.issue(Principal.parse(who.replace(".", ":")))
     first, steps = (directory / "authorities.crt").read_text(), []
@@ -56,7 +56,7 @@ def test_a_rotation_can_be_interrupted_before_any_file_is_written(
                 raise Interrupted
             write(path, text)
 
-        monkeypatch.setattr(private, "replace_file", killed)
+        monkeypatch.setattr(permissions, "replace_file", killed)
         with suppress(Interrupted):
             steps.append(Authority.load(directory, "demo").rotate().number)
         all_accept_each_other(directory)

@@ -19,7 +19,7 @@ from raftcoord.core.tables.version import NEWEST, OLDEST
 from raftcoord.errors import NotTrusted
 from raftcoord.processes.certificates import authority_of
 from raftcoord.processes.local_cluster import LocalCluster
-from raftcoord.rpc import shared
+from raftcoord.rpc import blocking
 from raftcoord.rpc.dial import connect
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Principal
@@ -209,7 +209,7 @@ def test_certificates_are_rotated_while_the_cluster_decides(cluster: LocalCluste
     shop, place = issued_once(config, "client:shop"), config.node("n1").client
     old, tls = shop.read_text(), Keyring(shop).dialer("n1")
     given = {"role": "client", "details": {"name": "t"}, "max_frame_bytes": 1 << 20, "label": "t", "timeout": 5}
-    stays, _ = shared.dial(place.host, place.port, tls=tls, **given)  # type: ignore[arg-type]
+    stays, _ = blocking.dial(place.host, place.port, tls=tls, **given)  # type: ignore[arg-type]
     pids = {node.name: cluster.pid(node.name) for node in config.nodes}
     with Client.from_config(config) as before:
         assert before.decide(TxId.new(), COMMIT).committed

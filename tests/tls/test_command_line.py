@@ -16,7 +16,7 @@ from raftcoord import COMMIT, Client, RaftcoordError, TxId
 from raftcoord.config import Config
 from raftcoord.processes.certificates import with_tls
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-from raftcoord.rpc import shared
+from raftcoord.rpc import blocking
 from raftcoord.tls import issued, listing
 from raftcoord.tls.keyring import Keyring
 from raftcoord_cli.main import main
@@ -161,7 +161,7 @@ def test_an_expired_token_ends_its_connection_without_a_reload(directory: Path) 
     place, tls = config.node("n1").client, Keyring(directory / "certs" / "client.shop.token")
     hello = {"name": "t", **tls.introduction}
     given = {"role": "client", "details": hello, "max_frame_bytes": 1 << 20, "label": "t", "timeout": 5}
-    conn, _ = shared.dial(place.host, place.port, tls=tls.dialer("n1"), **given)  # type: ignore[arg-type]
+    conn, _ = blocking.dial(place.host, place.port, tls=tls.dialer("n1"), **given)  # type: ignore[arg-type]
 
     def is_closed() -> bool:
         conn.notice()

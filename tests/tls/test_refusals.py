@@ -19,9 +19,10 @@ from node.local_consensus import Log
 from node.world import End, Served, serving
 from support.until import async_until
 
-from raftcoord import limits, private
+from raftcoord import limits
+from raftcoord._internal import permissions
 from raftcoord.errors import ConfigError, NotTrusted, RaftcoordError
-from raftcoord.rpc import shared
+from raftcoord.rpc import blocking
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.dial import connect
 from raftcoord.tls import authority
@@ -115,7 +116,7 @@ async def greeted(served: Served, who: Keyring | None) -> tuple[Connection, dict
 
 
 def dialed_by_a_thread(port: int, who: Keyring | None) -> None:
-    conn, _ = shared.dial(
+    conn, _ = blocking.dial(
         "127.0.0.1",
         port,
         role="client",
@@ -287,4 +288,4 @@ def test_a_group_can_read_credentials_that_belong_to_root(tmp_path: Path, monkey
     monkeypatch.setattr(os, "getuid", lambda: 1000)
     for mode, opened in ((0o100440, ""), (0o100400, ""), (0o100460, "0460"), (0o100444, "0444")):
         monkeypatch.setattr(Path, "stat", lambda _, mode=mode: os.stat_result((mode, *of_root[1:])))
-        assert private.secret_mode_for_others(path) == opened
+        assert permissions.secret_mode_for_others(path) == opened

@@ -11,7 +11,7 @@ from node.world import Served, serving
 from support.until import async_until
 
 from raftcoord import ConfigError
-from raftcoord.env import wall_ms
+from raftcoord._internal.env import wall_ms
 from raftcoord.node import trust
 from raftcoord.rpc.connection import Connection
 from raftcoord.tls import issued, keyring

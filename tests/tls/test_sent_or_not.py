@@ -13,8 +13,8 @@ import pytest
 
 from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc import codes, frames
+from raftcoord.rpc.blocking import SharedConnection
 from raftcoord.rpc.codes import RpcError
-from raftcoord.rpc.shared import SharedConnection
 from raftcoord.rpc.tls_socket import TlsSocket
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.session import TlsSession

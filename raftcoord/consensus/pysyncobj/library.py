@@ -6,7 +6,7 @@ are not affected. These parts are replaced:
     monotonicTime    returns the time that was passed to the current call (``CLOCK``)
     createJournal    returns the journal object that was passed as ``journalFile``
     pickle           raises Halt (hazard H8: anyone who reaches the port could execute code)
-    logger           silent: where PySyncObj would log a warning, guard.py raises Halt
+    logger           silent: where PySyncObj would log a warning, patches.py raises Halt
 
 ``INTERNALS`` and ``METHODS`` name all private parts of PySyncObj that raftcoord uses. A contract test checks each of
 them, so an incompatible version fails with one clear error.
@@ -41,7 +41,7 @@ INTERNALS: Final = (
     "_SyncObj__selfNode",
     "_SyncObj__raftLog",
 )
-"""The attributes that guard.py and raft.py use."""
+"""The attributes that patches.py and raft.py use."""
 
 METHODS: Final = (
     "_SyncObj__onMessageReceived",
@@ -60,7 +60,7 @@ METHODS: Final = (
     "_SyncObj__applyLogEntries",
     "_onTick",
 )
-"""The methods that guard.py and raft.py call or override."""
+"""The methods that patches.py and raft.py call or override."""
 
 
 class Clock:

@@ -1,4 +1,4 @@
-"""PySyncObj as an Engine (engine.py), without the handling of messages (guard.py).
+"""PySyncObj as an Engine (engine.py), without the handling of messages (patches.py).
 
 Every call that needs the time gets it as an argument. The log collects changes, and the leader counts its own copy of
 an entry only when it is synced.

@@ -35,7 +35,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord.abort_reasons import no_vote, not_connected, too_late
+from raftcoord._internal.abort_reasons import no_vote, not_connected, too_late
 from raftcoord.core.tables.decisions import DecideResult
 from raftcoord.errors import AbortCause, broken, check
 from raftcoord.types import State, Verdict, Vote, VoteKind

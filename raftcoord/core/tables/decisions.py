@@ -5,7 +5,7 @@ memory limits or files. So all nodes give the same result for a proposed decisio
 
     the txid has a decision        that decision, whatever is proposed
     older than the horizon         FORGOTTEN: it was finished, or never committed; nothing is recorded
-    in the gap (gap.py)            FORGOTTEN: its decision may be lost, so nothing is recorded
+    in the gap (lost_range.py)            FORGOTTEN: its decision may be lost, so nothing is recorded
     otherwise                      the proposed decision is recorded
 
 A decision is forgotten when it is older than the horizon and also retirable: an ABORT, or a COMMIT that every branch has
@@ -214,7 +214,7 @@ class Close(NamedTuple):
 class Decisions(Table):
     """The decisions of one ledger. Txids below ``bound`` are older than the horizon, which horizon.py moves.
 
-    ``gap``: the first txid whose decision may be lost, and the first one after the gap (gap.py).
+    ``gap``: the first txid whose decision may be lost, and the first one after the gap (lost_range.py).
     """
 
     name = "decisions"

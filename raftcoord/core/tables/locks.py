@@ -15,7 +15,7 @@ A transaction that names locks also has a lease, whose id is its txid, with one 
 can end it: it lasts until the transaction is decided and no branch is outstanding. ``apply_and_release`` checks that after every
 command. For the same reason an ABORT must reach every participant that may have been asked to prepare, even if the proposer
 of the ABORT does not know them. So another program gets the lock only when no participant has work left, and none can start
-any. A decided transaction cannot take locks, however late the request arrives. If its decision may be lost (gap.py), it
+any. A decided transaction cannot take locks, however late the request arrives. If its decision may be lost (lost_range.py), it
 keeps its locks until an operator has recorded an outcome, because one participant may have committed and another may still
 do so.
 
@@ -34,8 +34,8 @@ from typing import Any, ClassVar, Final, NamedTuple, Self
 from raftcoord import limits
 from raftcoord.core.tables.damages import Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide, Decisions
-from raftcoord.core.tables.gap import Fill
 from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.lost_range import Fill
 from raftcoord.core.tables.table import (
     CHANGED,
     UNCHANGED,

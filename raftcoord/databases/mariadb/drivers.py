@@ -16,9 +16,9 @@ from typing import Any, Final, Self
 from raftcoord.databases.mariadb import DATABASE
 from raftcoord.databases.mariadb.options import CHARSET, NAMES, TIMEOUTS, tls_of
 from raftcoord.databases.options import Tls, TlsMode
-from raftcoord.databases.patience import CONNECT_S, shut_down, within
 from raftcoord.databases.session import AsyncDriverSession, Base, DriverSession, OverlappingSession
 from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement
+from raftcoord.databases.timeouts import CONNECT_S, shut_down, within
 from raftcoord.databases.urls import UNREADABLE, Url
 from raftcoord.errors import ConfigError
 

@@ -17,7 +17,6 @@ from itertools import takewhile
 from typing import Any, Final, Self
 
 from raftcoord.databases.options import Options
-from raftcoord.databases.patience import CONNECT_S, shut_down, within
 from raftcoord.databases.postgresql import DATABASE
 from raftcoord.databases.postgresql.options import PG8000_NAMES, WANTED_SESSIONS, pg8000_arguments
 from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, Base, DriverSession, OverlappingSession
@@ -33,6 +32,7 @@ from raftcoord.databases.steps import (
     SqlError,
     Statement,
 )
+from raftcoord.databases.timeouts import CONNECT_S, shut_down, within
 from raftcoord.databases.urls import UNREADABLE, Url
 from raftcoord.errors import ConfigError
 from raftcoord.types import Branch

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftcoord.databases.options import Options, Tls, TlsMode
-from raftcoord.databases.patience import KEEPALIVE_OPTIONS
+from raftcoord.databases.timeouts import KEEPALIVE_OPTIONS
 from raftcoord.databases.urls import Url
 
 PG8000_NAMES: Final = frozenset(

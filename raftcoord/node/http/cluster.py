@@ -14,12 +14,12 @@ from typing import Annotated, Any, Final, NamedTuple
 from raftcoord.api import answers, fields, operations
 from raftcoord.api.answers import Row
 from raftcoord.api.fields import WireField
-from raftcoord.api.leading import leader_among, not_voting, voters
+from raftcoord.api.leader import leader_among, not_voting, voters
 from raftcoord.api.operations import Operation
 from raftcoord.api.problems import problems_of
 from raftcoord.client.asynchronous import AsyncClient
-from raftcoord.client.link import NodeAddress
-from raftcoord.client.waiting import ROWS, waiting
+from raftcoord.client.overdue import ROWS, waiting
+from raftcoord.client.transport.link import NodeAddress
 from raftcoord.config import Config
 from raftcoord.errors import LocalProtocolError
 from raftcoord.tls.keyring import Keyring

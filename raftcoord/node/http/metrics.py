@@ -27,12 +27,13 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.registry import Collector
 
-from raftcoord import events, limits
+from raftcoord import limits
 from raftcoord.api.answers import NodeStatus
 from raftcoord.api.operations import OPERATIONS
 from raftcoord.api.problems import ProblemKind, problems_of
 from raftcoord.errors import AbortCause, InDoubt
-from raftcoord.node.agreement import Agreement
+from raftcoord.node.replication import Agreement
+from raftcoord.telemetry import events
 from raftcoord.types import Cause, NodeName, State, Verdict
 
 CONTENT_TYPE: Final = CONTENT_TYPE_LATEST

@@ -17,9 +17,9 @@ from uvicorn import Config, Server
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from raftcoord import limits
+from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.config import Address
 from raftcoord.errors import ConfigError, NotTrusted
-from raftcoord.foreign import RateLimitedLogger
 from raftcoord.node.http.app import NodeGate, made_app
 from raftcoord.node.http.cluster import ClusterHandlers, ClusterNodes
 from raftcoord.node.http.guard import SESSION, AuthenticatedApp

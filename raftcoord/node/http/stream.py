@@ -23,7 +23,7 @@ from typing import Final
 from starlette.responses import StreamingResponse
 from starlette.types import Receive, Scope, Send
 
-from raftcoord.api.watching import OutcomesMissed, WatchPage, WatchPosition
+from raftcoord.api.watches import OutcomesMissed, WatchPage, WatchPosition
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
 from raftcoord.rpc import codes
 

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from raftcoord.participants.http.protocol import ServiceState, has_reason, join_service, read_vote, send_prepare
 from raftcoord.participants.http.service import CALL_S, Service, ServiceFailed
-from raftcoord.participants.http.under_check import ObligationBroken, ServiceUnderCheck, must
+from raftcoord.participants.http.service_under_test import ObligationBroken, ServiceUnderCheck, must
 from raftcoord.participants.participant_under_test import CLUSTER
 from raftcoord.types import Payload, TxId, VoteKind
 

@@ -15,11 +15,11 @@ from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import ClassVar, Final
 
+from raftcoord._internal.env import wall_ms
+from raftcoord._internal.sanitize import shown
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
-from raftcoord.env import wall_ms
 from raftcoord.errors import ConfigError
-from raftcoord.foreign import shown
 from raftcoord.participants import votes
 from raftcoord.participants.dispatch import Dispatcher, RequestSource
 from raftcoord.participants.http.protocol import (

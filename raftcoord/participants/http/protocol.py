@@ -15,9 +15,9 @@ from __future__ import annotations
 import enum
 from typing import Any, Final, NamedTuple, NoReturn
 
+from raftcoord._internal.sanitize import shown
 from raftcoord.api.payloads import checked_result
 from raftcoord.errors import AbortCause, LocalProtocolError
-from raftcoord.foreign import shown
 from raftcoord.participants.http.service import Service, ServiceFailed
 from raftcoord.types import Payload, TxId, Vote, is_identity
 

@@ -25,12 +25,12 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from raftcoord._internal.sanitize import shown
+from raftcoord._internal.text_files import credential, secret_in
 from raftcoord.config import Address
 from raftcoord.errors import ConfigError
-from raftcoord.foreign import shown
 from raftcoord.participants.interface import ParticipantFailed
 from raftcoord.rpc.sockets import is_ready
-from raftcoord.text_files import credential, secret_in
 
 TIME: Final = "Raftcoord-Time"
 """This header has the Unix time in whole seconds."""

@@ -6,9 +6,9 @@ from typing import Any
 
 from raftcoord.core.tables.notes import Note, Notes
 
-from raftcoord.core.machine import Ledger
+from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.table import Command
-from raftcoord.sim.models import LedgerModel, TableModel
+from raftcoord.tools.sim.models import LedgerModel, TableModel
 
 
 class NotesModel(TableModel):

@@ -1,0 +1,57 @@
+"""Event loops: uvloop's if it is installed (the extra "fast"), otherwise asyncio's. And waiting in them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from inspect import isawaitable
+from typing import Any, Final, TypeVar, overload
+
+from raftcoord._internal.env import monotonic
+
+_T = TypeVar("_T")
+_LOOK_S: Final = 0.01
+
+
+def fast() -> Callable[[], asyncio.AbstractEventLoop] | None:
+    """The factory of uvloop's event loops, or None without uvloop. ``asyncio.Runner`` accepts both."""
+    try:
+        import uvloop
+    except ImportError:
+        return None
+    new_loop: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
+    return new_loop
+
+
+def unfrozen() -> asyncio.AbstractEventLoop:
+    """An asyncio loop whose clock keeps running while a test freezes the time; see ``env.monotonic``."""
+    loop = asyncio.new_event_loop()
+    loop.time = monotonic  # type: ignore[method-assign]
+    return loop
+
+
+def run(main: Coroutine[Any, Any, _T]) -> _T:
+    """``asyncio.run`` on the fast loop."""
+    with asyncio.Runner(loop_factory=fast()) as runner:
+        return runner.run(main)
+
+
+@overload
+async def wait_until(condition: Callable[[], Coroutine[Any, Any, _T]], seconds: float) -> _T: ...
+
+
+@overload
+async def wait_until(condition: Callable[[], _T], seconds: float) -> _T: ...
+
+
+async def wait_until(condition: Callable[[], Any], seconds: float) -> Any:
+    """Check every 10 ms until ``condition()`` returns something true, and return that; after ``seconds``, its last result."""
+    loop = asyncio.get_running_loop()
+    until_s = loop.time() + seconds
+    while True:
+        found = condition()
+        if isawaitable(found):
+            found = await found
+        if found or loop.time() >= until_s:
+            return found
+        await asyncio.sleep(_LOOK_S)

@@ -1,0 +1,1 @@
+"""Tasks of operators: backups and recovery, and the checks of ``raftcoord doctor``."""

@@ -1,0 +1,210 @@
+"""Backup files. A backup is a ZIP file with a copy of the ledger after one log entry.
+
+    backup.json   the Manifest: cluster, log entry, time
+    ledger.db     the copy, in the format that a node sends to a node that is far behind (storage/snapshot.py)
+
+A backup gets its name only when it is complete and synced. ``opened`` checks everything and refuses files that ``write`` did
+not make.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import tempfile
+import time
+import zipfile
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from raftcoord._internal import permissions
+from raftcoord.admin.backup.recovery import newest_ms
+from raftcoord.admin.backup.scratch import scratch_directory
+from raftcoord.admin.backup.survivors import LastEntry
+from raftcoord.errors import ConfigError, CorruptionError, StorageError
+from raftcoord.storage import files
+from raftcoord.storage.directory import DirectoryLock, check_room
+from raftcoord.storage.errors import NO_SPACE, opening
+from raftcoord.storage.schema import sync_file
+from raftcoord.storage.snapshot import SnapshotInfo, check_snapshot, write_snapshot
+
+FORMAT: Final = 1
+_MANIFEST: Final = "backup.json"
+_LEDGER: Final = "ledger.db"
+_MANIFEST_BYTES_MAX: Final = 64 << 10
+
+
+class Manifest(NamedTuple):
+    """The description of a backup.
+
+    ``cluster``: its id. ``node``: whose ledger was copied. ``index``, ``term``: the last log entry. ``bytes``, ``crc32``: of
+    the copy.
+    """
+
+    form: int
+    cluster_name: str
+    cluster: str
+    node: str
+    made_at_ms: int
+    index: int  # type: ignore[assignment]
+    term: int
+    bytes: int
+    crc32: int
+
+    @property
+    def copy(self) -> SnapshotInfo:
+        """The values that identify the copy."""
+        return SnapshotInfo(self.index, self.term, self.bytes, self.crc32)
+
+
+def write(directory: Path, target: Path) -> tuple[Manifest, int]:
+    """Back up the ledger in the data directory of a node, which may be running, to the new file ``target``.
+
+    Returns the manifest and the time of the newest decision in the backup (``newest_ms``).
+
+    Raises ConfigError if there is no node or ``target`` exists, StorageError if the disk fails, and CorruptionError.
+    """
+    if target.exists():
+        raise ConfigError(f"{target} exists, and a backup replaces nothing: give another name")
+    must_have_node(directory)
+    if files.is_of_earlier_release(directory):
+        raise ConfigError(
+            f"the data in {directory} was written by an earlier release and must be converted before a backup: stop all nodes, "
+            "copy their data directories, start them with this release, and then make the backup"
+        )
+    owner = files.owner(directory)
+    try:
+        _leave_room(directory / files.DB_FILE, target.absolute().parent)
+        with scratch_directory(target.absolute().parent, f".raftcoord-backup-{owner.uuid.hex()}-") as place:
+            copy = place / _LEDGER
+            info = write_snapshot(directory / files.DB_FILE, copy, owner.cluster_name)
+            head = check_snapshot(copy, info, cluster_name=owner.cluster_name, cluster="")
+            if not head.cluster:
+                raise ConfigError(
+                    f"the cluster of node {owner.node} has not been created yet, so there is nothing to back up"
+                )
+            known_ms, made_at_ms = newest_ms(copy), time.time_ns() // 1_000_000
+            manifest = Manifest(FORMAT, owner.cluster_name, head.cluster, owner.node, made_at_ms, *info)
+            unfinished = place / "backup"  # not next to the target, where a second backup of that name would write
+            permissions.make_file(unfinished)
+            with zipfile.ZipFile(unfinished, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
+                archive.writestr(_MANIFEST, json.dumps(manifest._asdict(), indent=2) + "\n")
+                archive.write(copy, _LEDGER)
+            sync_file(unfinished)
+            _name(unfinished, target)
+        sync_file(target.absolute().parent)
+    except FileExistsError:
+        raise ConfigError(f"{target} exists, and a backup replaces nothing: give another name") from None
+    except OSError as error:
+        raise StorageError(
+            f"the backup {target} cannot be written: {error.strerror}; no file was made. Name one in a directory that you can "
+            "write to"
+        ) from None
+    return manifest, known_ms
+
+
+def _name(whole: Path, target: Path) -> None:
+    """Give the file its final name. Raises FileExistsError if the name is taken: unlike a rename, a link replaces nothing."""
+    try:
+        os.link(whole, target)
+    except FileExistsError:
+        raise
+    except OSError:  # a file system without links, such as FAT; there the file is empty for a moment
+        target.touch(mode=0o600, exist_ok=False)
+        try:
+            whole.replace(target)
+        except BaseException:  # including Ctrl-C
+            target.unlink(missing_ok=True)
+            raise
+
+
+def _leave_room(node_db: Path, place: Path) -> None:
+    """Raise StorageError if a backup in ``place`` could fill the disk of the node, which would stop the node."""
+    status = node_db.stat()
+    needed = 2 * status.st_size  # for the copy, and for the archive that it is packed into
+    if status.st_dev == place.stat().st_dev and 2 * needed > shutil.disk_usage(place).free:
+        check_room(place, needed, "a backup")
+
+
+@contextmanager
+def opened(path: Path) -> Iterator[tuple[Manifest, Path]]:
+    """The manifest and the extracted copy of a backup. Both have been checked. The copy is deleted at the end.
+
+    Raises ConfigError if the file is not a backup or was made by a newer release, and CorruptionError if it is damaged.
+    """
+    with tempfile.TemporaryDirectory(prefix="raftcoord-restore-") as name:
+        copy = Path(name) / _LEDGER
+        try:
+            with zipfile.ZipFile(path) as archive:
+                manifest = _manifest_of(archive, path)
+                with archive.open(_LEDGER) as packed, copy.open("wb") as file:
+                    shutil.copyfileobj(packed, file, 1 << 20)
+        except FileNotFoundError:
+            raise ConfigError(f"there is no file {path}") from None
+        except (zipfile.BadZipFile, zlib.error, EOFError, KeyError, RuntimeError, ValueError) as error:
+            what = str(error).strip("'\"") or "it ends too early"
+            raise CorruptionError(
+                f"{path} is not a backup, or it is damaged ({what}); nothing was changed. Give a file that `raftcoord backup` "
+                "has made"
+            ) from None
+        except OSError as error:
+            where = f" in {name}, and TMPDIR can name another directory" if error.errno in NO_SPACE else ""
+            raise StorageError(f"{path} cannot be unpacked: {error.strerror}{where}; nothing was changed") from None
+        check_snapshot(copy, manifest.copy, cluster_name=manifest.cluster_name, cluster=manifest.cluster)
+        yield manifest, copy
+
+
+def _manifest_of(archive: zipfile.ZipFile, path: Path) -> Manifest:
+    if archive.getinfo(_MANIFEST).file_size > _MANIFEST_BYTES_MAX:
+        raise KeyError(f"its {_MANIFEST} is too long")
+    try:
+        value: Any = json.loads(archive.read(_MANIFEST))
+    except ValueError:
+        raise KeyError(f"its {_MANIFEST} is not JSON") from None
+    form = value.get("form") if isinstance(value, dict) else None
+    if type(form) is int and form > FORMAT:
+        raise ConfigError(f"{path} was written by a newer version of raftcoord (format {form}); use that version")
+    kinds = {name: str if name in ("cluster_name", "cluster", "node") else int for name in Manifest._fields}
+    if form != FORMAT or value.keys() != kinds.keys() or any(type(value[name]) is not kinds[name] for name in kinds):
+        raise KeyError(f"its {_MANIFEST} is not what raftcoord writes")
+    return Manifest(**value)
+
+
+class Source(NamedTuple):
+    """The data of a node. ``last``: the last entry that its ledger includes. ``runs``: whether the node is running.
+
+    The order of the fields makes the most recent ledger the largest.
+    """
+
+    last: LastEntry
+    runs: bool
+    node: str
+    directory: Path
+
+
+def must_have_node(directory: Path) -> None:
+    """Raise ConfigError if the directory has no data of a node, or if this user cannot read it."""
+    if not files.has_node(directory):
+        raise ConfigError(
+            f"no node has its data in {directory}: run this on the machine of a node, and name it with --node"
+        )
+
+
+def inspect_node(directory: Path) -> Source:
+    """The state of the node in ``directory``, which may be running. Raises ConfigError, CorruptionError or StorageError."""
+    must_have_node(directory)
+    with opening(directory / files.DB_FILE):
+        node, last = files.owner(directory).node, LastEntry(*files.applied(directory))
+        return Source(last, _is_in_use(directory), node, directory)
+
+
+def _is_in_use(directory: Path) -> bool:
+    try:
+        DirectoryLock(directory).release()
+    except ConfigError:
+        return True
+    return False

@@ -1,0 +1,243 @@
+"""Recreates a cluster with one node from a copy of its ledger. `raftcoord node add` then adds the others.
+
+The copy becomes the start of a new log. Its entry number and term are higher than those of any earlier node. The only member
+is a node with a new id and a new identity, so messages from earlier nodes never count (hazard H16). After that, the cluster
+works as usual: the one node leads, and new nodes get the ledger from it.
+
+The cluster keeps its id, so participants and databases find their decisions again. Decisions that may have been made after the
+copy are marked as lost (core/tables/lost_range.py), and the cluster never reports an outcome for them.
+
+Existing data is never changed or deleted. A data directory gets its name only when it is complete.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import statistics
+from contextlib import closing
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from raftcoord import limits
+from raftcoord._internal import permissions
+from raftcoord.api.times import clock_text
+from raftcoord.config import Address, Config
+from raftcoord.core.tables.decision import ROWS, decisions_in
+from raftcoord.core.tables.lost_range import LostSpan, widened
+from raftcoord.core.tables.members import Member, Members
+from raftcoord.core.tables.table import NO_CHANGES
+from raftcoord.core.tables.version import NEWEST, ClusterVersion
+from raftcoord.errors import ConfigError, StorageError
+from raftcoord.limits import ClockBounds
+from raftcoord.storage.directory import DirectoryLock
+from raftcoord.storage.errors import opening
+from raftcoord.storage.node_db import NodeDb
+from raftcoord.storage.records import SnapshotHead
+from raftcoord.storage.schema import connect, sync_file
+from raftcoord.storage.snapshot import edited
+from raftcoord.storage.write import Write
+from raftcoord.types import NodeName
+
+_ENTRIES_PER_MS: Final = 64
+"""Faster than any log grows. The new log starts beyond every entry that any node has ever written, including the lost nodes.
+Otherwise programs that have seen those entries (`txn watch --after`) would miss new ones."""
+
+_NEWEST: Final = 100
+"""Decisions whose times are read."""
+
+_TERM_STEP: Final = 1 << 16
+"""More elections than the lost nodes can have held, so that clients that know an earlier leader accept the new one."""
+
+AHEAD_MS_MAX: Final = ClockBounds().future_ms_max
+"""No node has started a transaction whose txid was further ahead of its clock."""
+
+CONNECT_S: Final = 2.0
+"""How long a machine may take to accept a connection (s)."""
+
+HELD_S: Final = 0.5
+"""A node waits longer than this for the first message (s). A proxy or tunnel without a node behind it accepts and disconnects
+sooner."""
+
+
+class RecoveredCluster(NamedTuple):
+    """The result of a recovery.
+
+    ``node``: the only member. ``gap``: the transactions whose decisions may be lost. ``moved``: where the previous data is, or
+    None.
+    """
+
+    node: str
+    directory: Path
+    members: Members
+    gap: LostSpan
+    moved: Path | None
+
+
+def recover_cluster(
+    config: Config, name: str, copy: Path, until_ms: int, moved: Path | None = None, *, now_ms: int = 0
+) -> RecoveredCluster:
+    """Create the data of node ``name`` from a copy of the ledger, which is consumed.
+
+    ``until_ms``: decisions of transactions that began before this time may be lost (``latest_lost_ms``). ``moved``: where to
+    move existing data; None: the data directory must be empty. ConfigError if it is not, or is in use. ``now_ms``: the time of
+    the recovery. It ensures that the log of a later recovery starts later, even if its ``until_ms`` is earlier.
+    """
+    node = config.node(name)
+    target = node.data_dir
+    unfinished = target.with_name(f"{target.name}.unfinished")
+    try:
+        if moved is None and target.exists() and any(target.iterdir()):
+            raise ConfigError(
+                f"there is data in {target}, and nothing was changed; if it is no longer needed, move it away and run this "
+                "again"
+            )
+        _clear(unfinished)
+        unfinished.parent.mkdir(parents=True, exist_ok=True)
+        with closing(NodeDb.open(unfinished, cluster_name=config.cluster, node=node.name)) as db:
+            own = db.identity.uuid.hex()
+            place = Member(0, node.name, own, True, str(node.peer), str(node.client))
+            names = tuple(sorted(each.name for each in config.nodes))
+            head, info = edited(copy, lambda before: _beginning(before, place, names, until_ms, now_ms))
+            db.write(Write(None, [], (head.term, None), NO_CHANGES, None, None))
+            db.install(copy, info)
+        if os.geteuid() == 0:
+            _hand_over(unfinished, target if target.exists() else target.parent)
+        if target.exists():
+            if moved is None:
+                target.rmdir()
+            else:
+                _move_away(target, moved)
+        unfinished.rename(target)
+        sync_file(target.parent)
+    except OSError as error:
+        raise StorageError(f"the data of node {name} cannot be created in {target}: {error}") from None
+    return RecoveredCluster(node.name, target, head.fields["members"], head.fields["gap"], moved)
+
+
+def _clear(unfinished: Path) -> None:
+    """Delete the files of an interrupted command. ConfigError if another command is using them."""
+    if unfinished.exists():
+        try:
+            lock = DirectoryLock(unfinished)
+        except ConfigError:
+            raise ConfigError(
+                f"another command is recovering the cluster now, in {unfinished}; nothing was changed: wait for it"
+            ) from None
+        try:
+            shutil.rmtree(unfinished)
+        finally:
+            lock.release()
+
+
+def _hand_over(directory: Path, like: Path) -> None:
+    """Give files that root has created to the owner of ``like``, so that the node can read them."""
+    owner = like.stat()
+    for path in (directory, *permissions.plain_files(directory)):
+        os.chown(path, owner.st_uid, owner.st_gid)
+
+
+def _move_away(directory: Path, moved: Path) -> None:
+    """Raises ConfigError if a supervisor has started the node in the meantime."""
+    lock = DirectoryLock(directory)
+    try:
+        directory.rename(moved)
+    finally:
+        lock.release()
+
+
+def newest_ms(ledger: Path) -> int:
+    """The time of the newest decision in a node.db or a copy of a ledger (Unix time, ms), or 0."""
+    return max(_newest_times_ms(ledger), default=0)
+
+
+def _newest_times_ms(ledger: Path) -> list[int]:
+    """The times of its newest decisions."""
+    with opening(ledger), closing(connect(ledger, "mode=ro")) as connection:
+        rows = connection.execute(
+            f"SELECT {', '.join(ROWS.columns)} FROM decisions ORDER BY txid DESC LIMIT {_NEWEST}"
+        ).fetchall()
+    decisions = sorted(decision for row in rows for decision in decisions_in(*row))
+    return [decision.at_ms for decision in decisions[-_NEWEST:]]
+
+
+def checked_now_ms(now_ms: int, copy: Path) -> int:
+    """``now_ms`` of this machine's clock, or the time of the newest decisions if that is later.
+
+    Raises ConfigError if the clock is clearly behind them. Decisions made after that time would count as undecided, and would
+    be aborted. The median of the newest decisions is used, because the clock of a single node may have been wrong.
+    """
+    times_ms = _newest_times_ms(copy)
+    known_ms = statistics.median_low(times_ms) if times_ms else 0
+    if now_ms + ClockBounds().spread_ms_max < known_ms:
+        raise ConfigError(
+            f"the clock of this machine shows {clock_text(now_ms)}, but the ledger has decisions of {clock_text(known_ms)}; "
+            "nothing was changed: set the clock first, or decisions made until now could be lost"
+        )
+    return max(now_ms, known_ms)
+
+
+def latest_lost_ms(now_ms: int, ahead_ms: int = AHEAD_MS_MAX) -> int:
+    """The latest possible time in the txid of a transaction that was decided until ``now_ms`` (Unix time)."""
+    return now_ms + min(ahead_ms, AHEAD_MS_MAX)
+
+
+def _beginning(
+    before: SnapshotHead, place: Member, names: tuple[NodeName, ...], until_ms: int, now_ms: int
+) -> SnapshotHead:
+    """The head of the new ledger."""
+    known: Members | None = before.fields["members"]
+    if known is None:  # a ledger of a release without members
+        known = Members(1, 1, ())
+    member = place._replace(id=known.next_id)
+    past = [*known.past, *dict.fromkeys((known.names, names))] if known.members else [names]
+    others = tuple(each for each in past if each != (place.name,))[-limits.MEMBERS_PAST_MAX :]
+    members = Members(known.epoch + 1, known.next_id + 1, (member,), others)
+    gap = widened(before.fields["gap"], _since_ms(before.fields["horizon_ms"], until_ms), until_ms, now_ms)
+    # No earlier node returns, and the commands that record lost outcomes need this release.
+    fields = {**before.fields, "members": members, "gap": gap, ClusterVersion.name: NEWEST}
+    index = max(before.index + 1, max(until_ms, latest_lost_ms(now_ms)) * _ENTRIES_PER_MS)
+    return before._replace(index=index, term=before.term + _TERM_STEP, fields=fields)
+
+
+def _since_ms(horizon_ms: int, until_ms: int) -> int:
+    """The time from which on decisions may be lost. Transactions that are older than the horizon cannot be decided.
+
+    A horizon that is later than any retention allows was moved by a wrong clock. It may have been lowered after the copy was
+    made, and older transactions decided after that.
+    """
+    return horizon_ms if horizon_ms <= until_ms - limits.RETENTION_MS_MIN else 0
+
+
+def running_nodes(config: Config) -> list[str]:
+    """The names of the nodes that are running. Blocks.
+
+    Recreating a cluster while old nodes run would give two clusters with one id, and two outcomes. A node counts as running if
+    one of its ports keeps a connection open. No answer is needed, because a node gives none without valid certificates or
+    while it is stopped by SIGSTOP.
+    """
+    return asyncio.run(_running(config))
+
+
+async def _running(config: Config) -> list[str]:
+    places = [(node.name, address) for node in config.nodes for address in (node.client, node.peer)]
+    held = await asyncio.gather(*(_is_held(address) for _, address in places))
+    return list(dict.fromkeys(name for (name, _), is_held in zip(places, held, strict=True) if is_held))
+
+
+async def _is_held(address: Address) -> bool:
+    try:
+        async with asyncio.timeout(CONNECT_S):
+            reader, writer = await asyncio.open_connection(address.host, address.port)
+    except (OSError, TimeoutError):
+        return False
+    try:
+        async with asyncio.timeout(HELD_S):
+            return bool(await reader.read(1))
+    except TimeoutError:
+        return True
+    except OSError:
+        return False
+    finally:
+        writer.close()

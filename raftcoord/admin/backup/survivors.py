@@ -1,0 +1,212 @@
+"""Reads the remaining disks of a cluster that has lost the majority of its nodes.
+
+The disks are only read. Every entry that one of them has applied was committed, so the new cluster needs a log with all of these.
+The latest log may lack some: a leader that was cut off may have appended entries of a later term, while the lost nodes committed
+earlier ones (Raft, figure 8). Among the logs that have them all, the latest one is used.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from raftcoord._internal import permissions
+from raftcoord.admin.backup.scratch import scratch_directory
+from raftcoord.consensus.engine import MEMBERS
+from raftcoord.consensus.entries import commands_in, members_in
+from raftcoord.consensus.group import ledger_of
+from raftcoord.core.tables.cluster_id import Found
+from raftcoord.core.tables.decisions import Decide
+from raftcoord.core.tables.lost_range import Fill
+from raftcoord.core.tables.members import Members
+from raftcoord.core.tables.table import NO_CHANGES
+from raftcoord.errors import ConfigError, RaftcoordError, StorageError
+from raftcoord.storage import files
+from raftcoord.storage.directory import DirectoryLock, Reading
+from raftcoord.storage.errors import opening
+from raftcoord.storage.node_db import NodeDb
+from raftcoord.storage.snapshot import write_snapshot
+from raftcoord.storage.write import Write
+
+
+class LastEntry(NamedTuple):
+    """The last entry of a log. Compared in this order, the later log is the greater one."""
+
+    term: int
+    index: int  # type: ignore[assignment]
+
+
+class Survivor(NamedTuple):
+    """The contents of a data directory.
+
+    ``cluster``: the id, or "" if it is not applied here. ``applied``: the last applied entry. ``terms``: the first entry of each
+    term in the log.
+
+    ``nodes``: the names of the members. ``identity``: that of the data. ``voters``: the identities that count for a majority.
+    ``proposed``: the cluster's id if only the log has it, not the ledger.
+    """
+
+    directory: Path
+    node: str
+    cluster_name: str
+    cluster: str
+    last: LastEntry
+    applied: int
+    nodes: tuple[str, ...]
+    identity: str
+    voters: tuple[str, ...]
+    proposed: str
+    terms: tuple[LastEntry, ...]
+
+    def term_at(self, index: int) -> int | None:
+        """The term of an entry, or None if the log does not show it."""
+        return max((term for term, first in self.terms if first <= index <= self.last.index), default=None)
+
+
+def survey(directory: Path) -> Survivor:
+    """Read a data directory, which may be on a read-only disk.
+
+    Raises ConfigError (no node, in use, or written by a newer release), CorruptionError, or StorageError if the disk cannot be
+    read.
+    """
+    if not files.has_node(directory):
+        raise ConfigError(f"no node has its data in {directory}")
+    with opening(directory / files.DB_FILE):
+        lock = DirectoryLock(directory)
+        try:
+            owner = files.owner(directory, read_only=True)
+            judged = files.check_data(directory, owner, Reading(), read_only=True)
+            journal = judged.journal
+            log = journal.log if isinstance(journal, files.EarlierFormat) else files.log_of(journal, judged.state)
+        finally:
+            lock.release()
+    members: Members | None = judged.fields["members"]
+    cluster, proposed = judged.state.cluster, ""
+    for row in log:
+        if row.index <= judged.state.applied_index:
+            continue
+        if row.data[:1] == MEMBERS:
+            members = members_in(row.data)
+        elif not (
+            cluster or proposed
+        ):  # after a power failure, node.db lacks the last half minute, and the log nothing
+            proposed = next((each.cluster for each in commands_in(row.data) if isinstance(each, Found)), "")
+    return Survivor(
+        directory,
+        owner.node,
+        owner.cluster_name,
+        cluster,
+        LastEntry(log[-1].term, log[-1].index),
+        judged.state.applied_index,
+        () if members is None else members.names,
+        owner.uuid.hex(),
+        () if members is None else tuple(each.identity for each in members.members if each.voter),
+        proposed,
+        tuple(LastEntry(term, first) for term, first in {row.term: row.index for row in reversed(log)}.items()),
+    )
+
+
+def latest(survivors: list[Survivor]) -> Survivor:
+    """The survivor with the latest log that has every applied entry. ConfigError if they belong to different clusters."""
+    founded = [each for each in survivors if each.cluster]
+    known = founded + [each for each in survivors if each.proposed]
+    if not known:
+        raise ConfigError(
+            "none of these disks shows that the cluster was ever created; nothing was changed. If a majority of the nodes still "
+            "has its data, start them. If not, restore a backup: raftcoord restore FILE. If there is none, move the data "
+            "directories away and start all nodes. They create a new cluster, which never changes branches of the old one"
+        )
+    ahead = max(known, key=lambda each: each.applied)
+    term = ahead.term_at(ahead.applied)
+    able = [each for each in known if each is ahead or (term is not None and each.term_at(ahead.applied) == term)]
+    best = max(able, key=lambda each: each.last)
+    # The latest log contains every committed entry, and so the id that the others have applied.
+    ids = {each.directory: each.cluster or each.proposed for each in (*founded, best)}
+    if len(set(ids.values())) > 1:
+        told = ", ".join(f"{directory}: {cluster}" for directory, cluster in ids.items())
+        raise ConfigError(f"these are the data of different clusters ({told}); give those of one")
+    return best
+
+
+def majority(found: list[Survivor], best: Survivor) -> list[str]:
+    """The nodes that could continue the cluster, if their data is unchanged since they stopped. Empty if they are too few.
+
+    ``best`` is included even if it is not a voter. It may have removed itself as the leader, and be the only node with that
+    entry. Then no other node can be elected.
+    """
+    here = {each.identity: each.node for each in found if each.identity in best.voters}
+    return sorted({*here.values(), best.node}) if 2 * len(here) > len(best.voters) else []
+
+
+@contextmanager
+def scratch_for(target: Path) -> Iterator[Path]:
+    """A temporary directory for ``copy_ledger`` on the disk of ``target``. StorageError if it cannot be created."""
+    with ExitStack() as held:
+        try:
+            target.parent.mkdir(parents=True, exist_ok=True)
+            made = held.enter_context(scratch_directory(target.parent, ".raftcoord-recover-"))
+        except OSError as error:
+            raise StorageError(
+                f"nothing can be created in {target.parent}: {error.strerror}; nothing was changed"
+            ) from None
+        yield made
+
+
+class LedgerCopy(NamedTuple):
+    """The copy in the file ``ledger``. ``uncertain``: the last proposals, which may have been decided differently."""
+
+    ledger: Path
+    uncertain: tuple[Decide, ...]
+
+
+def copy_ledger(survivor: Survivor, found: list[Survivor], place: Path) -> LedgerCopy:
+    """Copy the ledger of one of the ``found`` disks into the directory ``place``. The disk itself is only read.
+
+    An entry was committed if any of them has applied it. The end of the log may contain others. They may have been committed
+    and acknowledged, or this node may have been cut off while the lost nodes decided differently. So they are not applied,
+    except for the cluster's id. If the lost nodes had agreed on a different id, their participants refuse this cluster.
+    """
+    disk = place / survivor.node
+    lock = DirectoryLock(survivor.directory)
+    try:
+        permissions.make_directory(disk)
+        for path in survivor.directory.iterdir():
+            if path.is_file():
+                shutil.copyfile(path, disk / path.name)  # without the mode, which may be read-only
+    except OSError as error:
+        raise RaftcoordError(f"{survivor.directory} cannot be copied to {place}: {error}") from None
+    finally:
+        lock.release()
+    committed = max(each.applied for each in found)
+    with closing(NodeDb.open(disk, cluster_name=survivor.cluster_name, node=survivor.node)) as db:
+        stored = db.load()
+        ledger = ledger_of(stored)
+        applied = stored.applied_index, stored.applied_term
+        proposed: list[Decide] = []
+        for row in stored.log:
+            if row.index <= stored.applied_index:
+                continue
+            if row.data[:1] == MEMBERS:  # committed or not, its ids must never be used again
+                ledger.change_members(members_in(row.data))
+            commands = commands_in(row.data)
+            if row.index <= committed:
+                applied = row.index, row.term
+                for command in commands:
+                    ledger.apply(command, row.term, row.index)
+            else:
+                for command in commands:
+                    if isinstance(command, Found):
+                        ledger.apply(command, row.term, row.index)
+                proposed += [
+                    each.decision if isinstance(each, Fill) else each
+                    for each in commands
+                    if isinstance(each, (Decide, Fill))
+                ]
+        uncertain = tuple(each for each in proposed if ledger.decision(each.txid) is None)
+        db.write(Write(None, [], None, ledger.take_changes() or NO_CHANGES, applied, None))
+        path = place / "ledger.db"
+        write_snapshot(disk / files.DB_FILE, path, survivor.cluster_name)  # no running node needs the space for its log
+        return LedgerCopy(path, uncertain)

@@ -1,0 +1,294 @@
+"""The audit: compares the branches in databases and participants with the ledger.
+
+Both sides are read in pages, from the newest txid to the oldest, while the cluster keeps running. A difference may only mean
+that something changed between the two reads. So it is read again, in the order in which it proves an error:
+
+    committed here, not in the ledger        first here, then in the ledger: a branch commits only after the decision
+    committed in the ledger, and not here    first in the ledger, then here: a decision names only prepared branches, and
+                                             acknowledged branches are committed
+
+Transactions whose decision may be lost (core/tables/lost_range.py) have no outcome to compare with. If a branch of one
+is prepared, an operator must record an outcome, and gets the state of the other branches.
+
+The audit changes nothing, and its memory does not grow with the number of transactions.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from raftcoord import limits
+from raftcoord._internal.abort_reasons import LOST_CODE
+from raftcoord.admin.doctor.branch_readers import AccountsWitness, ResourceWitness, Unreadable, Witness
+from raftcoord.api import operations
+from raftcoord.api.answers import Row
+from raftcoord.client.synchronous import Client
+from raftcoord.config import Config
+from raftcoord.databases.steps import Effect
+from raftcoord.errors import RaftcoordError
+from raftcoord.types import State, TxId
+
+_FIRST: Final = bytes(16)
+_END: Final = b"\xff" * 16
+_AGAIN_S: Final = 1.0
+"""The pause before a branch is read again that was neither prepared nor committed (s). A commit in progress looks the same."""
+
+_UNDO: Final = "the ledger is right: undo the work of this branch by hand"
+_DECIDE: Final = (
+    "it was committed by hand. `raftcoord txn resolve {0}` decides it; then correct this branch by the outcome"
+)
+_FINISH: Final = "start its participant, or the resolver (raftcoord resolver run --once), which commits it,"
+_BY_HAND: Final = "the ledger is right: check the other branches, and make the same change here by hand"
+_TOO_OLD: Final = (
+    "it is older than the horizon, so no outcome can be recorded: check the other branches, and finish this one by hand"
+)
+
+
+class AuditFinding(NamedTuple):
+    """A branch whose database contradicts the ledger.
+
+    ``shown``: its state in the database. ``ledger``: the decision. ``fix``: what to do.
+
+    ``lost``: there is no contradiction, but the decision may be lost, so an operator must record one.
+    """
+
+    txid: TxId
+    branch: str
+    shown: str
+    ledger: str
+    fix: str
+    lost: bool = False
+
+    def to_json(self) -> dict[str, Any]:
+        """The finding as JSON values."""
+        return {**self._asdict(), "txid": str(self.txid)}
+
+
+@dataclass
+class AuditReport:
+    """The result of an audit. ``agree``: branches that match the ledger. ``unknown``: branches without a record.
+
+    ``unheard``: participants and resources that could not be read completely, and why.
+    """
+
+    agree: int = 0
+    contradictions: int = 0
+    lost: int = 0
+    unknown: int = 0
+    unheard: dict[str, str] = field(default_factory=dict)
+
+
+def audit(config: Config, files: Mapping[str, Path], tell: Callable[[AuditFinding], None]) -> AuditReport:
+    """Compare every resource of ``config`` and the ``files`` of SQLite participants with the ledger. Blocks.
+
+    ``files``: by the name of the participant. ``tell``: receives each finding. Raises Unavailable if the nodes do not answer.
+    """
+    with Client.from_config(config, name="audit") as client, ExitStack() as stack:
+        cluster, report = client.cluster_id(), AuditReport()
+        identities = {row.name: row.identity for row in client.participants()} if files else {}
+        opening: dict[str, Callable[[], Witness]] = {
+            **{each.name: partial(ResourceWitness, each, cluster) for each in config.resources},
+            **{
+                name: partial(AccountsWitness, name, file, cluster, identities.get(name, ""))
+                for name, file in files.items()
+            },
+        }
+        witnesses = []
+        for name, opened in opening.items():
+            try:
+                witnesses.append(stack.enter_context(closing(opened())))
+            except RaftcoordError as error:
+                report.unheard[name] = str(error)
+        Audit(client, witnesses, tell, report, config.retention_ms).run()
+        return report
+
+
+class Audit:
+    """Compares ``witnesses`` with the ledger behind ``client``. Findings go to ``tell`` and are counted in ``report``.
+
+    ``retention_ms``: how long databases keep their markers.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        witnesses: list[Witness],
+        tell: Callable[[AuditFinding], None],
+        report: AuditReport,
+        retention_ms: int,
+    ) -> None:
+        self._client = client
+        self._witnesses = witnesses
+        self._tell = tell
+        self._report = report
+        self._retention_ms = retention_ms
+        self._lost_until_ms = 0
+
+    def run(self) -> None:
+        self._lost_until_ms = self._client.node_info().get("lost_until_ms", 0)
+        if self._lost_until_ms:
+            self._judge_lost()
+        for since, before, rows in self._decisions():
+            self._each(lambda witness: self._compare(witness, since, before, rows))  # noqa: B023 - called at once
+
+    def _each(self, look: Callable[[Witness], None]) -> None:
+        """Call ``look`` for each witness. Those that fail are left out from then on."""
+        for witness in tuple(self._witnesses):
+            try:
+                look(witness)
+            except Unreadable as error:
+                self._report.unheard[witness.name] = str(error)
+                self._witnesses.remove(witness)
+
+    def _decisions(self) -> Iterator[tuple[bytes, bytes, list[Row]]]:
+        """All decisions in the ledger, in pages.
+
+        Each page has the first txid that it covers, and the first above it that it does not.
+        """
+        before: TxId | None = None
+        while True:
+            page = self._client.transactions(limit=limits.ROWS_MAX, before=before)
+            is_last = len(page) < limits.ROWS_MAX
+            yield _FIRST if is_last else page[-1]["txid"], before or _END, page
+            if is_last:
+                return
+            before = page[-1]["txid"]
+
+    def _compare(self, witness: Witness, since: bytes, before: bytes, rows: list[Row]) -> None:
+        """Compare one page. The database may have many more committed branches than the page has decisions."""
+        is_last = False
+        while not is_last:
+            committed = witness.committed(since, before, limits.ROWS_MAX)
+            is_last = len(committed) < limits.ROWS_MAX
+            reached = since if is_last else committed[-1]
+            known = {row["txid"]: row for row in rows if reached <= row["txid"] < before}
+            self._judge_committed(witness.name, committed, known)
+            for txid in committed:
+                known.pop(txid, None)
+            self._judge_missing(witness, known)
+            before = reached
+
+    # -- committed here -------------------------------------------------------------------------------------------
+
+    def _judge_committed(self, name: str, txids: list[TxId], known: Mapping[TxId, Row]) -> None:
+        past_ms = 0 if known.keys() >= set(txids) else max(self._horizon_ms(), self._lost_until_ms)
+        for txid in txids:
+            row = known.get(txid)
+            if row is None and txid.ms >= past_ms:
+                row = self._row(txid)
+            if row is None:  # deleted, or its decision may be lost
+                self._report.unknown += 1
+            elif row["state"] is not State.COMMITTED:
+                fix = _UNDO if row["state"] is State.ABORTED else _DECIDE.format(txid)
+                self._contradicts(txid, name, "committed", row["state"].name, fix)
+            elif (
+                name in row["branches"] or row["reason"]
+            ):  # an operator who records a COMMIT names only the open branches
+                self._report.agree += 1
+            else:
+                self._contradicts(txid, name, "committed", "COMMITTED without this branch", _UNDO)
+
+    def _row(self, txid: TxId) -> Row | None:
+        """The ledger's current row for a transaction, or None if it was deleted."""
+        state = self._client.status(txid).state
+        if state is State.COMMITTED:
+            return self._client.show(txid)
+        return None if state is State.FORGOTTEN else {"state": state}
+
+    # -- committed by the ledger ----------------------------------------------------------------------------------
+
+    def _judge_missing(self, witness: Witness, rows: Mapping[TxId, Row]) -> None:
+        name = witness.name
+        due = {txid: row for txid, row in rows.items() if row["state"] is State.COMMITTED and _is_due(row, name)}
+        if not due:
+            return
+        effects = dict(witness.effects(due))
+        again = [txid for txid, row in due.items() if effects[txid] is Effect.ABSENT and name in row["outstanding"]]
+        if again:
+            time.sleep(_AGAIN_S)
+            effects.update(witness.effects(again))
+        past_ms = self._lost_until_ms - self._retention_ms
+        if Effect.ABSENT in effects.values():
+            past_ms = max(past_ms, self._client.ask(operations.FINISHED).before_ms)
+        for txid, row in due.items():
+            is_open = name in row["outstanding"]
+            match effects[txid]:
+                case Effect.ABSENT if txid.ms < past_ms:
+                    # The transaction was finished and its marker deleted. A restored backup of the ledger contains it again, or
+                    # a node is behind and still lists it as open.
+                    self._report.unknown += 1
+                case Effect.PREPARED if not is_open:
+                    shown, fix = "prepared", f"{_FINISH} while the ledger remembers it"
+                    self._contradicts(txid, name, shown, "COMMITTED, and carried out by this branch", fix)
+                case Effect.ABSENT if is_open:
+                    self._contradicts(txid, name, "neither prepared nor committed", "COMMITTED", _BY_HAND)
+                case Effect.ABSENT:
+                    shown, fix = "not committed", f"was the database restored from a backup? {_BY_HAND}"
+                    self._contradicts(txid, name, shown, "COMMITTED, and carried out by this branch", fix)
+                case Effect.UNKNOWN:
+                    self._report.unknown += 1
+                case _:
+                    self._report.agree += 1
+
+    def _horizon_ms(self) -> int:
+        """The time before which records may have been deleted. A node may be behind, so the latest horizon counts."""
+        told = self._client.nodes().values()
+        return max((said["horizon_ms"] for said in told if isinstance(said, dict)), default=0)
+
+    # -- lost decisions -------------------------------------------------------------------------------------------
+
+    def _judge_lost(self) -> None:
+        """Report prepared branches that will not get an outcome, because their decision may be lost."""
+        waiting: dict[TxId, list[str]] = {}
+
+        def listed(witness: Witness) -> None:
+            for txid in witness.prepared():
+                if txid.ms < self._lost_until_ms:
+                    waiting.setdefault(txid, []).append(witness.name)
+
+        self._each(listed)
+        horizon_ms = self._horizon_ms() if waiting else 0
+        for txid, names in sorted(waiting.items()):
+            answer = self._client.status(txid)
+            if answer.state is State.FORGOTTEN and answer.code == LOST_CODE:
+                self._tell_lost(txid, names, horizon_ms)
+
+    def _tell_lost(self, txid: TxId, names: list[str], horizon_ms: int) -> None:
+        committed: list[str] = []
+        silent: list[str] = []
+
+        def look(witness: Witness) -> None:
+            match witness.effects([txid])[txid]:
+                case Effect.COMMITTED:
+                    committed.append(witness.name)
+                case Effect.UNKNOWN:
+                    silent.append(witness.name)
+
+        self._each(look)
+        outcome = "committed" if committed else "aborted"
+        fix = f"raftcoord txn record {txid} {outcome}{''.join(f' --branch {name}' for name in names)} --as NAME --why TEXT"
+        if not committed:
+            fix = f"if no other branch of it is committed anywhere: {fix}"
+        if txid.ms < horizon_ms:
+            fix = _TOO_OLD
+        others = f"{', '.join(committed)} committed it" if committed else "no branch that was checked has committed it"
+        if silent and not committed:
+            others = f"no branch shows that it was committed, and {', '.join(silent)} may have deleted its record"
+        for name in names:
+            self._report.lost += 1
+            self._tell(AuditFinding(txid, name, f"prepared; {others}", "its decision may be lost", fix, lost=True))
+
+    def _contradicts(self, txid: TxId, name: str, shown: str, ledger: str, fix: str) -> None:
+        self._report.contradictions += 1
+        self._tell(AuditFinding(txid, name, shown, ledger, fix))
+
+
+def _is_due(row: Row, name: str) -> bool:
+    """Whether the branch must commit, and no operator has closed it."""
+    return name in row["branches"] and all(closing["branch"] != name for closing in row.get("closed", ()))

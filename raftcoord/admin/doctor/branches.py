@@ -1,0 +1,194 @@
+"""Checks of branches: damaged ones, those that hold up a decision, and those that have been prepared for long.
+
+Branches of other clusters and of other programs are counted and left alone.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Any, Final, NamedTuple
+
+from raftcoord.admin.doctor.findings import CLUSTER, DAMAGE, Row, Severity
+from raftcoord.api.answers import DamagePage
+from raftcoord.api.times import span_text
+from raftcoord.databases.steps import PreparedHere
+from raftcoord.errors import RaftcoordError
+from raftcoord.types import State, TxId
+
+ORPHAN_S: Final = 60.0
+"""How long a branch may stay prepared (s). A resolver finishes the branches of a crashed program in about two seconds."""
+
+SHOWN_MAX: Final = 20
+"""Branches of one resource that get their own row."""
+
+LATE_S: Final = 60.0
+"""The age of a decision by which all its participants should have acknowledged it (s)."""
+
+UNFINISHED_MAX: Final = 200
+"""Unfinished decisions that are read. A larger number would not change the advice."""
+
+UNFINISHED: Final = "unfinished"
+
+
+class PreparedFound(NamedTuple):
+    """The prepared branches of one resource.
+
+    ``ours``: those of raftcoord, of any cluster, with their age (s). ``others``: of other programs.
+
+    ``user``: the user of the resource if it can finish only its own branches, otherwise "". ``owners``: the user who prepared
+    each branch.
+    """
+
+    ours: list[tuple[PreparedHere, float]]
+    others: list[str]
+    user: str = ""
+    owners: Mapping[str, str] = {}
+
+
+def questions(found: PreparedFound, cluster: str) -> list[TxId]:
+    """The transactions whose state in the ledger is needed."""
+    stale = [each.gid.txid for each, age_s in found.ours if each.gid.cluster == cluster and age_s >= ORPHAN_S]
+    return list(dict.fromkeys(stale))[:SHOWN_MAX]
+
+
+def judge_prepared(
+    resource: str, named: frozenset[str], found: PreparedFound, cluster: str, states: Mapping[TxId, State | None]
+) -> list[Row]:
+    """The rows of ``resource``.
+
+    ``named``: the names of all resources. ``states``: the state of each transaction in the ledger.
+
+    ``cluster``: this cluster's id, or "" if no node answered.
+    """
+    subject = f"resource {resource}"
+    rows: list[Row] = []
+    if found.user:
+        what = f"user {found.user} is not a superuser: it can end what {found.user} has prepared, and nothing else"
+        fix = f"let the programs connect as {found.user} too, or name a superuser in the url"
+        rows.append(Row(subject, "rights", Severity.NOTE, what, fix))
+    clusters = Counter(each.gid.cluster for each, _ in found.ours)
+    if not cluster:
+        if clusters:
+            what = f"{clusters.total()} prepared, of cluster {', '.join(clusters)}; no node could tell which is this cluster"
+            rows.append(Row(subject, "prepared", Severity.NOTE, what))
+    else:
+        mine = [(each, age_s) for each, age_s in found.ours if each.gid.cluster == cluster]
+        rows += _ours(subject, resource, named, mine, found, states)
+        rows += [_of_another(subject, other, number, found) for other, number in clusters.items() if other != cluster]
+    if found.others:
+        names = ", ".join(repr(name) for name in found.others[:3])
+        more = f" and {len(found.others) - 3} more" if len(found.others) > 3 else ""
+        what = f"{len(found.others)} prepared by other programs ({names}{more}): they are left alone"
+        rows.append(Row(subject, "other programs", Severity.NOTE, what))
+    return rows
+
+
+def _ours(
+    subject: str,
+    resource: str,
+    named: frozenset[str],
+    mine: list[tuple[PreparedHere, float]],
+    found: PreparedFound,
+    states: Mapping[TxId, State | None],
+) -> list[Row]:
+    stale = [
+        (each, age_s)
+        for each, age_s in mine
+        if age_s >= ORPHAN_S and (each.gid.branch == resource or each.gid.branch not in named)
+    ]
+    fresh = sum(age_s < ORPHAN_S for _, age_s in mine)
+    what = f"{fresh} of this cluster, for less than {ORPHAN_S:.0f} s" if fresh else "nothing of this cluster"
+    rows = [Row(subject, "prepared", Severity.OK, what)] if fresh or not stale else []
+    for each, age_s in stale[:SHOWN_MAX]:
+        state = states.get(each.gid.txid)
+        what = (
+            f"{each.gid} is prepared for {span_text(int(age_s * 1000))} and holds its locks; "
+            f"{'the nodes could not be asked' if state is None else f'the ledger says {state}'}"
+        )
+        if state is State.FORGOTTEN:  # not an outcome for a prepared branch: an operator must find it out
+            advice = what, f"`raftcoord txn show {each.gid.txid}` says why no outcome is known, and what to do"
+        else:
+            advice = _advice(each, what, resource, found)
+        rows.append(Row(subject, "orphan", Severity.ERROR, *advice))
+    if len(stale) > SHOWN_MAX:
+        rows.append(
+            Row(subject, "orphan", Severity.ERROR, f"{len(stale) - SHOWN_MAX} more", "raftcoord resource ls shows all")
+        )
+    return rows
+
+
+def _advice(each: PreparedHere, what: str, resource: str, found: PreparedFound) -> tuple[str, str]:
+    owner = found.owners.get(str(each.gid), "")
+    if each.gid.branch != resource:
+        return what, f"name its resource, {each.gid.branch!r}, in cluster.yaml, and start the resolver again"
+    if not each.here:
+        return what, f"put its database, {each.database!r}, into the url of the resource, and start the resolver again"
+    if found.user and owner and owner != found.user:
+        return (
+            f"{what}; user {owner} has prepared it, and {found.user} may not end it",
+            f"put user {owner} or a superuser into the url of the resource, and start the resolver again",
+        )
+    return what, "raftcoord resolver run --once, which says why if it cannot finish it"
+
+
+def _of_another(subject: str, cluster: str, number: int, found: PreparedFound) -> Row:
+    oldest = max(age_s for each, age_s in found.ours if each.gid.cluster == cluster)
+    what = f"{number} of cluster {cluster}, the oldest for {span_text(int(oldest * 1000))}: they are left alone"
+    name = subject.removeprefix("resource ")
+    here = "nothing, if that cluster uses this database too. Only in a copy of it, free their locks: "
+    fix = f"{here}raftcoord resource unlock-copy {name}"
+    return Row(subject, "other clusters", Severity.NOTE, what, fix)
+
+
+def judge_unfinished(
+    unfinished: Iterable[Mapping[str, Any]] | RaftcoordError, damaged: Collection[tuple[TxId, str]], now_ms: int
+) -> Iterator[Row]:
+    """A row for each participant that holds up decisions. ``unfinished``: recorded decisions, newest first.
+
+    ``damaged``: branches that already have a row.
+    """
+    if isinstance(unfinished, RaftcoordError):
+        what = f"cannot check whether a decision waits for a participant: {unfinished}"
+        yield Row("cluster", UNFINISHED, Severity.WARNING, what, "raftcoord txn ls --state open, when nodes answer")
+        return
+    waiting: dict[str, list[Mapping[str, Any]]] = {}
+    for decision in (each for each in unfinished if now_ms - each["at_ms"] >= LATE_S * 1000):
+        for branch in decision["outstanding"]:
+            if (decision["txid"], branch) not in damaged:
+                waiting.setdefault(str(branch), []).append(decision)
+    for participant, decisions in sorted(waiting.items()):
+        oldest = decisions[-1]
+        number = f"{len(decisions)} transactions wait" if len(decisions) > 1 else "1 transaction waits"
+        what = (
+            f"{number} until it has carried out the decision; the oldest is {oldest['txid']}, "
+            f"{oldest['state']} {span_text(now_ms - oldest['at_ms'])} ago"
+        )
+        fix = f"start {participant} and its database; what it waits for: raftcoord txn why {oldest['txid']}"
+        yield Row(f"participant {participant}", UNFINISHED, Severity.WARNING, what, fix)
+
+
+def judge_damages(found: DamagePage | RaftcoordError) -> list[Row]:
+    """A row for each damaged branch that no operator has acknowledged."""
+    if isinstance(found, RaftcoordError):
+        what = f"cannot check for damaged branches: {found}"
+        return [Row(CLUSTER, "damage list", Severity.WARNING, what, "raftcoord txn ls --heuristic, when nodes answer")]
+    pending = [damage for damage in found.shown if not damage.acknowledged_by]
+    rows = [
+        Row(
+            CLUSTER,
+            DAMAGE,
+            Severity.ERROR,
+            f"transaction {each.txid}, branch {each.branch}: {each.what}",
+            f"compare its branches and correct them by the ledger; then: raftcoord txn acknowledge {each.txid} {each.branch} "
+            "--as NAME",
+        )
+        for each in pending
+    ]
+    if found.pending > len(pending):
+        what = f"{found.pending - len(pending)} more damaged branches"
+        rows.append(Row(CLUSTER, DAMAGE, Severity.ERROR, what, "raftcoord txn ls --heuristic"))
+    if not found.pending:
+        acknowledged = f", {found.total} acknowledged" if found.total else ""
+        rows.append(Row(CLUSTER, DAMAGE, Severity.OK, f"no branch is damaged{acknowledged}"))
+    return rows

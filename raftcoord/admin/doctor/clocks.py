@@ -1,0 +1,146 @@
+"""Checks of clocks, of the horizon and of the retention.
+
+A clock counts as wrong only by the part of the difference that the duration of the request cannot explain. The horizon is
+compared with the median clock of the nodes, because a single clock may be wrong.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Iterator, Mapping
+from typing import Final, NamedTuple
+
+from raftcoord import limits
+from raftcoord.admin.doctor.findings import CLUSTER, Row, Severity
+from raftcoord.api.answers import NodeStatus
+
+APART_MS: Final = 1_000
+"""The difference between clocks from which on there is a warning (ms). NTP keeps machines within tens of milliseconds."""
+
+CHECK: Final = "clock"
+_NTP: Final = "let NTP keep that machine's clock: timedatectl set-ntp true, or chronyc tracking to see why it does not"
+HERE: Final = "this machine"
+HORIZON: Final = "horizon"
+RETENTION: Final = "retention"
+_LOWER: Final = (
+    "correct the clocks first (the rows of each node); then run: raftcoord horizon lower --as NAME. It explains the "
+    "consequences, and changes nothing until you confirm them. If it was already lowered with --after (see raftcoord acts), "
+    "wait instead"
+)
+_WAIT: Final = "wait until the clocks have reached it; it is too close to them to be lowered"
+
+
+class ClockOffset(NamedTuple):
+    """How far a node's clock is ahead of this machine's (ms; negative: behind), with its uncertainty ``error_ms``."""
+
+    ahead_ms: float
+    error_ms: float
+
+
+def measured(asked_ms: float, told_ms: float, took_ms: float) -> ClockOffset:
+    """The offset of a node that reported ``told_ms`` during a request.
+
+    The request began at ``asked_ms`` here and lasted ``took_ms``.
+    """
+    return ClockOffset(told_ms - (asked_ms + took_ms / 2), took_ms / 2)
+
+
+def judge_clocks(clocks: Mapping[str, ClockOffset], retention_ms: int) -> list[Row]:
+    """A row for each node, compared with the median of the nodes, and one for this machine."""
+    if not clocks:
+        return []
+    middle = statistics.median_low(clocks.values())
+    rows = [_node(name, clock, middle) for name, clock in clocks.items()]
+    return [*rows, _here(-middle.ahead_ms, middle.error_ms, retention_ms)]
+
+
+def _node(name: str, clock: ClockOffset, middle: ClockOffset) -> Row:
+    subject, apart = f"node {name}", clock.ahead_ms - middle.ahead_ms
+    certain = abs(apart) - clock.error_ms - middle.error_ms
+    if certain <= APART_MS:
+        what = (
+            f"{_span(abs(clock.ahead_ms))} {_side(clock.ahead_ms)} this machine's, give or take {_span(clock.error_ms)}"
+        )
+        return Row(subject, CHECK, Severity.OK, what)
+    what = f"{_span(abs(apart))} {_side(apart)} those of the other nodes"
+    if certain > limits.ClockBounds.spread_ms_max:
+        what += f": more than {limits.ClockBounds.spread_ms_max // 1000} s, so it blocks the deletion of old decisions"
+        return Row(subject, CHECK, Severity.ERROR, what, _NTP)
+    return Row(subject, CHECK, Severity.WARNING, what, _NTP)
+
+
+def _here(ahead_ms: float, error_ms: float, retention_ms: int) -> Row:
+    certain = abs(ahead_ms) - error_ms
+    what = f"{_span(abs(ahead_ms))} {_side(ahead_ms)} those of the nodes"
+    if ahead_ms > 0 and certain > limits.ClockBounds.future_ms_max:
+        return Row(HERE, CHECK, Severity.ERROR, f"{what}: they refuse txids made here, which are in the future", _NTP)
+    if ahead_ms < 0 and certain > retention_ms:
+        return Row(
+            HERE, CHECK, Severity.ERROR, f"{what}: txids made here are older than the retention of the nodes", _NTP
+        )
+    verdict = Severity.WARNING if certain > APART_MS else Severity.OK
+    return Row(HERE, CHECK, verdict, what, _NTP if verdict else "")
+
+
+def _side(ahead_ms: float) -> str:
+    return "ahead of" if ahead_ms > 0 else "behind"
+
+
+def _span(ms: float) -> str:
+    if ms < 1_000:
+        return f"{ms:.0f} ms"
+    return f"{ms / 1000:.1f} s" if ms < 120_000 else f"{ms / 60_000:.0f} min"
+
+
+def judge_horizon(
+    answering: Mapping[str, NodeStatus], clocks: Mapping[str, ClockOffset], now_ms: int, retention_ms: int
+) -> list[Row]:
+    """Check the horizon and the retention of the nodes in ``answering``.
+
+    ``now_ms`` is this machine's clock, to which the offsets in ``clocks`` refer. ``retention_ms`` is the value in this
+    machine's cluster.yaml.
+    """
+    told = {name: info["retention_ms"] for name, info in answering.items() if type(info.get("retention_ms")) is int}
+    rows = list(_retentions(told, retention_ms))
+    if clocks and answering:
+        middle = statistics.median_low(clocks.values())
+        time_ms = now_ms + middle.ahead_ms
+        horizon_ms = max(info["horizon_ms"] for info in answering.values())
+        rows.append(
+            _horizon(horizon_ms - time_ms, middle.error_ms, min(told.values(), default=retention_ms), horizon_ms)
+        )
+    return rows
+
+
+def _horizon(ahead_ms: float, error_ms: float, retention_ms: int, horizon_ms: int) -> Row:
+    if not horizon_ms:
+        return Row(CLUSTER, HORIZON, Severity.OK, "nothing has been deleted yet")
+    if ahead_ms > error_ms:
+        what = (
+            f"it is {_long_span(ahead_ms)} ahead of the nodes' clocks: until then the nodes refuse every new txid, "
+            "and finished transactions are forgotten at once. A majority of the clocks was wrong, or an older release ran"
+        )
+        lowest_ms = limits.ClockBounds().used_ahead_ms_max
+        return Row(CLUSTER, HORIZON, Severity.ERROR, what, _LOWER if ahead_ms - error_ms > lowest_ms else _WAIT)
+    early_ms = ahead_ms + retention_ms - error_ms
+    if early_ms > limits.ClockBounds.spread_ms_max:
+        kept = _long_span(retention_ms)
+        what = f"transactions that finished {_long_span(-ahead_ms)} ago are deleted, and the retention is {kept}"
+        fix = "nothing: this ends by itself. Clocks were wrong, or the retention was shorter before"
+        return Row(CLUSTER, HORIZON, Severity.WARNING, what, fix)
+    return Row(
+        CLUSTER, HORIZON, Severity.OK, f"transactions that finished more than {_long_span(-ahead_ms)} ago are deleted"
+    )
+
+
+def _retentions(told: Mapping[str, int], here_ms: int) -> Iterator[Row]:
+    for name, retention_ms in told.items():
+        if retention_ms != here_ms:
+            what = f"its retention is {_long_span(retention_ms)}, and this cluster.yaml says {_long_span(here_ms)}"
+            fix = "write the same retention_hours into every cluster.yaml and restart the nodes one at a time"
+            yield Row(f"node {name}", RETENTION, Severity.WARNING, f"{what}; the leader's value is used", fix)
+
+
+def _long_span(ms: float) -> str:
+    hours = ms / 3_600_000
+    return f"{hours:.1f} h" if hours >= 1 else _span(ms)

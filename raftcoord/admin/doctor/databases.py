@@ -1,0 +1,125 @@
+"""Checks of one resource, over its own database session.
+
+Every problem becomes a row; nothing is raised. The functions block for as long as the database does, so call them in a thread.
+They change nothing, and no row contains a password.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from raftcoord.admin.doctor import branches, disks
+from raftcoord.admin.doctor.branches import PreparedFound
+from raftcoord.admin.doctor.findings import REACHABLE, Row, Severity
+from raftcoord.databases.drivers import connect
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.databases.session import DriverSession
+from raftcoord.databases.steps import INIT, ConnectionLost, LoginRefused, PreparedHere, SqlError, Statement
+from raftcoord.errors import ConfigError
+
+LOGIN: Final = "login"
+SECOND_LOOK_S: Final = 1.0
+"""The pause before branches without an age are listed again (s). A running program commits within milliseconds."""
+
+
+class DatabaseLook(NamedTuple):
+    """The rows, and the prepared branches for a caller that can ask the ledger. ``found`` is None if they could not be listed."""
+
+    rows: list[Row]
+    found: PreparedFound | None
+
+
+def look(resource: ResourceConfig, now_ms: Callable[[], int]) -> DatabaseLook:
+    """Check ``resource``. ``now_ms``: the wall clock."""
+    subject = f"resource {resource.name}"
+    try:
+        where, url = resource.shown(), resource.url()
+    except ConfigError as error:
+        fix = "export the variable that it names, or correct the resource in cluster.yaml"
+        return DatabaseLook([Row(subject, "url", Severity.ERROR, str(error), fix)], None)
+    try:
+        session = connect(url)
+    except ConfigError as error:
+        fix = "install the driver, or correct the resource in cluster.yaml, as it says"
+        return DatabaseLook([Row(subject, "url", Severity.ERROR, resource.scrub(str(error)), fix)], None)
+    except LoginRefused as error:
+        what = f"{where}: {resource.scrub(str(error))}"
+        fix = "correct user, password and database of the url in cluster.yaml, or the variable that it names"
+        return DatabaseLook([Row(subject, LOGIN, Severity.ERROR, what, fix)], None)
+    except ConnectionLost as error:
+        return DatabaseLook([unreachable(resource.name, f"{where}: {resource.scrub(str(error))}")], None)
+    rows: list[Row] = []
+    try:
+        return DatabaseLook(rows, _look(session, resource.name, where, url, now_ms, rows))
+    except ConnectionLost as error:
+        rows.append(unreachable(resource.name, f"{where}: {resource.scrub(str(error))}"))
+    except SqlError as error:
+        what = f"{where} refuses to list its branches: {resource.scrub(session.database.explained(error))}"
+        fix = "give the user of the url that right; the resolver needs it as well"
+        rows.append(Row(subject, "rights", Severity.ERROR, what, fix))
+    finally:
+        session.close()
+    return DatabaseLook(rows, None)
+
+
+def unreachable(name: str, why: str) -> Row:
+    """The row of a resource that does not answer."""
+    fix = "start the database (SQLite: create the file), or correct the url in cluster.yaml"
+    return Row(f"resource {name}", REACHABLE, Severity.ERROR, why, fix)
+
+
+def _look(
+    session: DriverSession, name: str, where: str, url: str, now_ms: Callable[[], int], rows: list[Row]
+) -> PreparedFound | None:
+    subject, database = f"resource {name}", session.database
+    checks = database.checks
+    ((version,),) = session.execute(Statement(checks.version, reads=True, outside=True)).rows
+    rows.append(Row(subject, REACHABLE, Severity.OK, f"{where}, {checks.runs} {version}"))
+    if (path := database.place.file(url)) is not None:
+        rows += _file(subject, path)
+    fix = "correct or remove it in cluster.yaml"
+    rows += [Row(subject, "url", Severity.WARNING, warning, fix) for warning in session.warnings]
+    findings = session.run(checks.check())
+    for finding in findings:
+        verdict = Severity.ERROR if finding.fatal else Severity.WARNING
+        fix = f"{INIT} {name}" if finding.fix == INIT else finding.fix
+        rows.append(Row(subject, "set-up", verdict, finding.what, fix))
+    if not findings:
+        rows.append(Row(subject, "set-up", Severity.OK, "settings, rights and markers are correct"))
+    return PreparedFound(
+        _aged(session, now_ms),
+        session.run(checks.others()),
+        session.run(checks.limited_user()),
+        session.run(checks.preparers()),
+    )
+
+
+def _aged(session: DriverSession, now_ms: Callable[[], int]) -> list[tuple[PreparedHere, float]]:
+    """The prepared branches with their ages. Without an age from the database, that of the transaction is used.
+
+    A branch of an old transaction may have been prepared just now, so such branches are listed twice.
+    """
+    listed = session.run(session.dialect.list_prepared(None))
+    aged = [(each, _age_s(each, now_ms())) for each in listed]
+    if any(each.age_s is None and age_s >= branches.ORPHAN_S for each, age_s in aged):
+        time.sleep(SECOND_LOOK_S)
+        still = {each.gid for each in session.run(session.dialect.list_prepared(None))}
+        aged = [(each, age_s) for each, age_s in aged if each.gid in still]
+    return aged
+
+
+def _age_s(each: PreparedHere, now_ms: int) -> float:
+    return max(0.0, (now_ms - each.gid.txid.ms) / 1000) if each.age_s is None else each.age_s
+
+
+def _file(subject: str, path: Path) -> list[Row]:
+    """The rows of a SQLite file. Its journal is in the same directory, so that is checked too."""
+    rows = disks.look(subject, path.parent)
+    if not os.access(path, os.W_OK):
+        fix = f"chown or chmod it for the user that runs the resolver: {path}"
+        rows.append(Row(subject, "rights", Severity.ERROR, f"{path} cannot be written by this user", fix))
+    return rows

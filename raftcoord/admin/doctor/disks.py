@@ -1,0 +1,203 @@
+"""Checks of data directories: whether they exist, who can use them, their file system, free space and the speed of fsync.
+
+The probe that measures fsync has no name from the moment it is created, so it never remains. No check can prove that a disk
+keeps data in a power failure, and the rows say so.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from raftcoord._internal import permissions
+from raftcoord.admin.doctor.findings import Row, Severity
+from raftcoord.config import Config, NodeConfig
+from raftcoord.errors import ConfigError
+from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord.storage.directory import CONTAINER_LAYER, IN_MEMORY, NETWORK, OF_THE_HOST, kind_of
+
+FREE_BYTES_ERROR: Final = 128 << 20
+"""Free bytes below which a node may stop within minutes. Its log keeps up to 64 MiB, and the write-ahead log of node.db 15
+MiB."""
+
+FREE_BYTES_WARNING: Final = 1 << 30
+"""Free bytes below which there is a warning. A busy day, or a copy of the ledger for a slow node, can need as much."""
+
+HONEST_S: Final = 20e-6
+"""The shortest plausible fdatasync (s). The fastest NVMe disks with a protected cache need about this for one write and flush."""
+
+SLOW_S: Final = 0.02
+"""The median from which on an fdatasync is too slow (s). Each decision waits for one on a majority of the nodes."""
+
+PROBES: Final = 50
+PROBE_S_MAX: Final = 0.5
+_PROBE_BYTES: Final = 512
+
+_FSYNC_DISABLERS: Final = ("libeatmydata", "libnosync")
+"""Libraries that replace fsync with a function that does nothing, if they are preloaded."""
+
+
+class Speed(NamedTuple):
+    """The duration of fdatasyncs after small appends (s)."""
+
+    median_s: float
+    slowest_s: float
+    times: int
+
+
+def look(subject: str, directory: Path, *, measure: bool = True) -> list[Row]:
+    """The rows of ``directory``. Blocks if its file system hangs. ``measure``: measure fsync too."""
+    if not directory.is_dir():
+        what = f"{directory} does not exist"
+        return [
+            Row(subject, "directory", Severity.ERROR, what, "mount its volume, or correct data_dir in cluster.yaml")
+        ]
+    if not os.access(directory, os.W_OK | os.X_OK):
+        what = f"{directory} cannot be written by this user; its fsync was not measured"
+        return [
+            Row(subject, "directory", Severity.WARNING, what, "run this as the user that the node runs as, to be sure"),
+            *_place(subject, directory),
+        ]
+    rows = [Row(subject, "directory", Severity.OK, f"{directory} can be written"), *_place(subject, directory)]
+    if measure:
+        try:
+            rows.append(judge_speed(subject, speed(directory)))
+        except OSError as error:
+            what = f"a probe cannot be written to {directory}: {error.strerror}"
+            fix = "make room on it" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "check dmesg and the mount"
+            rows.append(Row(subject, "fsync", Severity.ERROR, what, fix))
+    return rows
+
+
+def _place(subject: str, directory: Path) -> list[Row]:
+    return [judge_kind(subject, directory, kind_of(directory)), judge_room(subject, shutil.disk_usage(directory).free)]
+
+
+def judge_kind(subject: str, directory: Path, kind: str) -> Row:
+    """The row for a file system of type ``kind``, as mount(8) names it; "" if it is unknown."""
+    check, fix = "file system", "stop what uses the directory, move it to a local disk, and configure its new path"
+    if kind in IN_MEMORY:
+        return Row(subject, check, Severity.ERROR, f"{directory} is in memory ({kind}): lost at reboot", fix)
+    if kind in NETWORK | OF_THE_HOST:
+        what = f"{directory} is on a network file system ({kind}): whether a sync reaches a disk is up to its server"
+        if kind in NETWORK:
+            what += ", and another machine could write to it at the same time"
+        return Row(subject, check, Severity.WARNING, what, fix)
+    if kind in CONTAINER_LAYER:
+        what = f"{directory} is in a container's own layer ({kind}): it is deleted with the container"
+        return Row(subject, check, Severity.WARNING, what, "mount a volume there")
+    if not kind:
+        return Row(subject, check, Severity.NOTE, "its file system is not known on this system: see mount")
+    return Row(subject, check, Severity.OK, kind)
+
+
+def judge_room(subject: str, free_bytes: int) -> Row:
+    """The row for the free space."""
+    what, fix = f"{free_bytes / (1 << 30):.1f} GiB free", "make room; the node stops when a write fails"
+    if free_bytes < FREE_BYTES_ERROR:
+        return Row(subject, "room", Severity.ERROR, f"{free_bytes >> 20} MiB free", fix)
+    return (
+        Row(subject, "room", Severity.WARNING, what, fix)
+        if free_bytes < FREE_BYTES_WARNING
+        else Row(subject, "room", Severity.OK, what)
+    )
+
+
+def judge_speed(subject: str, found: Speed) -> Row:
+    """The row for the speed of fdatasync."""
+    figure = f"fdatasync of {_PROBE_BYTES} bytes: median {_ms(found.median_s)}, slowest {_ms(found.slowest_s)} of {found.times}"
+    if found.median_s < HONEST_S:
+        what = f"{figure}: no disk is that fast, so fdatasync does nothing, and a power failure can lose decisions"
+        fix = "no tmpfs, no eatmydata, no barrier=0 or nobarrier mount, no cache=unsafe below a virtual machine"
+        return Row(subject, "fsync", Severity.WARNING, what, fix)
+    if found.median_s > SLOW_S:
+        what = f"{figure}: each decision waits for one on a majority of the nodes"
+        return Row(subject, "fsync", Severity.WARNING, what, "use a faster disk, or one with a protected write cache")
+    unknown = "no check can tell whether the disk, its controller or the hypervisor keeps the data in a power cut"
+    return Row(subject, "fsync", Severity.OK, f"{figure}; {unknown}")
+
+
+def speed(directory: Path, clock: Callable[[], float] = time.perf_counter) -> Speed:
+    """Append to an unnamed file in ``directory`` and sync it, PROBES times or until PROBE_S_MAX has passed. Raises OSError."""
+    sync = getattr(os, "fdatasync", os.fsync)
+    took: list[float] = []
+    with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
+        until = clock() + PROBE_S_MAX
+        while len(took) < PROBES and (not took or clock() < until):
+            file.write(bytes(_PROBE_BYTES))
+            began = clock()
+            sync(file.fileno())
+            took.append(clock() - began)
+    return Speed(statistics.median(took), max(took), len(took))
+
+
+def judge_process(subject: str, pid: int) -> list[Row]:
+    """An error if a library that disables fsync is loaded into process ``pid``. No row if not, or if that cannot be checked."""
+    if sys.platform != "linux":
+        return []
+    try:
+        maps = Path(f"/proc/{pid}/maps").read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return []
+    for name in _FSYNC_DISABLERS:
+        if name in maps:
+            what = (
+                f"{name} is loaded into it (pid {pid}): its fsync does nothing, and a power failure can lose decisions"
+            )
+            return [Row(subject, "fsync", Severity.ERROR, what, "start the node without LD_PRELOAD")]
+    return []
+
+
+def _ms(seconds: float) -> str:
+    return f"{seconds * 1000:.3f} ms" if seconds < 0.001 else f"{seconds * 1000:.1f} ms"
+
+
+def judge_files(subject: str, directory: Path, beside: Iterable[Path]) -> Row:
+    """Whether other users can access a node's ``directory``, the files in it, or the files ``beside`` it. Raises OSError."""
+    here = [directory, *permissions.plain_files(directory)] if directory.is_dir() else []
+    opened = [path for path in (*here, *beside) if path.exists() and permissions.mode_for_others(path)]
+    if not opened:
+        return Row(subject, "access", Severity.OK, "only its owner can use its files")
+    named = ", ".join(str(path) for path in opened[:3]) + (f" and {len(opened) - 3} more" if len(opened) > 3 else "")
+    what = f"other users of this machine can use {named}: a user who can read them can stop the node with a lock"
+    shown = " ".join(str(path) for path in opened)
+    return Row(subject, "access", Severity.ERROR, what, f"chmod go-rwx {shown}; the node's next start does it as well")
+
+
+def directories(config: Config) -> list[Row]:
+    """The rows for the data directories and processes of the nodes of this machine. Blocks."""
+    rows: list[Row] = []
+    measured_devices: set[int] = set()
+    local = LocalCluster(config)
+    for node in config.nodes:
+        try:
+            rows += _directory(node, local, measured_devices)
+        except (OSError, ConfigError) as error:
+            what = f"{node.data_dir} cannot be read: {getattr(error, 'strerror', None) or error}"
+            rows.append(
+                Row(f"node {node.name}", "directory", Severity.WARNING, what, "run this as the user of the node")
+            )
+    return rows
+
+
+def _directory(node: NodeConfig, local: LocalCluster, measured_devices: set[int]) -> list[Row]:
+    """``measured_devices``: devices whose fsync has been measured."""
+    subject, directory = f"node {node.name}", node.data_dir
+    pid = local.pid(node.name)
+    there = directory.exists()
+    if not there and pid is None:
+        what = f"{directory} is not on this machine, or the node was never started here; it was not looked at"
+        return [Row(subject, "directory", Severity.NOTE, what, "on the node's machine: raftcoord doctor")]
+    device = directory.stat().st_dev if there else -1
+    rows = look(subject, directory, measure=device not in measured_devices)
+    rows.append(judge_files(subject, directory, local.files_of(node.name)))
+    measured_devices.add(device)
+    return rows if pid is None else [*rows, *judge_process(subject, pid)]

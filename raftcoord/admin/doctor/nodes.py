@@ -1,0 +1,271 @@
+"""Checks of the nodes, by what each one reports about itself.
+
+``judge`` and its helpers work on values and ask nothing. Each node in cluster.yaml gets a row that says whether it answers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Mapping
+from datetime import UTC, datetime
+from typing import Final
+
+from raftcoord import __version__
+from raftcoord._internal.env import wall_ms
+from raftcoord.admin.doctor.clocks import ClockOffset, measured
+from raftcoord.admin.doctor.findings import CLUSTER, LEADER, REACHABLE, Row, Severity
+from raftcoord.api.answers import NodeStatus, not_raised
+from raftcoord.api.leader import leader_among, not_voting, voters
+from raftcoord.api.problems import ProblemKind, problems_of
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.config import Config
+from raftcoord.errors import ConfigError, RaftcoordError
+from raftcoord.node.main import OPEN_TO_ALL
+from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord.tls.keyring import is_late
+
+ASK_S: Final = 3.0
+"""How long a node may take to answer (s)."""
+
+CLOCK_LOOKS: Final = 3
+"""How often each clock is read. The fastest request gives the most precise result."""
+
+SETTLED_S: Final = 15.0
+"""How long after its start a node may have fewer participants than others (s). They reconnect within a few seconds."""
+
+SHOWN_MAX: Final = 8
+"""Participants that one row names."""
+
+BEHIND_ENTRIES: Final = 1_000
+"""Log entries from which on a node counts as behind. Under load this is well below a second."""
+
+NodeAnswers = Mapping[str, NodeStatus | RaftcoordError]
+"""For each node its status, or the error of the request."""
+
+RESOLVER: Final = ("resolver", "running")
+"""Subject and check of the row that says whether a resolver runs."""
+
+
+async def clocks(client: AsyncClient, answers: NodeAnswers, now_ms: Callable[[], int]) -> dict[str, ClockOffset]:
+    """The clock offset of each node that answers, from its fastest response."""
+    loop = asyncio.get_running_loop()
+
+    async def ask(name: str) -> ClockOffset:
+        asked_ms, began = now_ms(), loop.time()
+        info = await client.node_info(name, timeout=ASK_S / CLOCK_LOOKS)
+        return measured(asked_ms, info["wall_ms"], (loop.time() - began) * 1000)
+
+    found: dict[str, ClockOffset] = {}
+    for name in [name for name, info in answers.items() if isinstance(info, dict)]:
+        try:
+            looks = [await ask(name) for _ in range(CLOCK_LOOKS)]
+        except RaftcoordError:  # it answered before, so another row reports that it stopped
+            continue
+        found[name] = min(looks, key=lambda clock: clock.error_ms)
+    return found
+
+
+def judge(answers: NodeAnswers) -> list[Row]:
+    """The rows that follow from the nodes' answers."""
+    answering = {name: info for name, info in answers.items() if isinstance(info, dict)}
+    leads = leader_among(answering)
+    leader = None if leads is None else leads.name
+    known = {member["name"] for member in (answering[leader].get("members") or ())} if leader is not None else set()
+    removed = {
+        name for name in answers.keys() - answering.keys() if known and name not in known
+    }  # judge_members has a row for them
+    rows = [_reachable(name, info) for name, info in answers.items() if name not in removed]
+    rows.append(_led(leader, answers))
+    rows += judge_members(answering, tuple(answers), leader)
+    rows += _waiting(answering)
+    rows += _links(answering)
+    rows += _participants(answering)
+    rows += _problems(answering)
+    if leader is not None:
+        rows += _behind(answering, answering[leader]["commit_index"])
+    rows += _versions(answering)
+    return rows
+
+
+def _reachable(name: str, info: NodeStatus | RaftcoordError) -> Row:
+    subject = f"node {name}"
+    if isinstance(info, dict):
+        return Row(subject, REACHABLE, Severity.OK, f"{info['role']} of term {info['term']}, release {info['version']}")
+    fix = f"raftcoord node start {name} on its machine; why it does not run: raftcoord node logs {name}"
+    if isinstance(info, ConfigError):
+        fix = f"correct the addresses of {name} in cluster.yaml, or stop what runs there"
+    return Row(subject, REACHABLE, Severity.ERROR, str(info), fix)
+
+
+def _led(leader: str | None, answers: NodeAnswers) -> Row:
+    answering, idle = sum(isinstance(info, dict) for info in answers.values()), len(not_voting(answers))
+    votes = f", {answering - idle} of them vote" if idle else ""
+    if leader is not None:
+        return Row(CLUSTER, LEADER, Severity.OK, f"{leader} leads, {answering} of {len(answers)} nodes answer{votes}")
+    what = (
+        f"there is no leader, so nothing is decided; {answering} of {len(answers)} nodes answer{votes}, "
+        f"{len(voters(answers)) // 2 + 1} are needed"
+    )
+    fix = (
+        "start the nodes that do not answer; if a majority answers, check their logs"
+        if answering
+        else "start the nodes, on each of their machines: raftcoord up -d"
+    )
+    return Row(CLUSTER, LEADER, Severity.ERROR, what, fix)
+
+
+def _waiting(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
+    refused = {peer for info in answering.values() for peer, link in info["peers"].items() if link["refused"]}
+    for name, info in answering.items():
+        awaited = [peer for peer, link in info["peers"].items() if link["awaited"]]
+        if awaited:
+            what = f"it does not take part until it has connected to {', '.join(awaited)}"
+            fix = f"start {', '.join(awaited)}"
+            if name in refused:
+                what += "; other nodes refuse it, because its name is known and its data directory is new"
+                fix = f"give it its old data directory back, or, if that is lost permanently: raftcoord node replace {name}"
+            yield Row(f"node {name}", "takes part", Severity.ERROR, what, fix)
+
+
+def _links(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
+    """Missing connections between two nodes that both answer here."""
+    refusing = {
+        name: {peer for peer, link in info["peers"].items() if link["refused"]} for name, info in answering.items()
+    }
+    for name, info in answering.items():
+        for peer, link in info["peers"].items():
+            if peer in answering and not link["up"] and not link["awaited"]:
+                fix = f"let {name} reach the peer port of {peer}: the firewall, and 'peer' in both cluster.yaml"
+                if link["refused"] or name in refusing.get(peer, ()):
+                    fix = f"follow the message; raftcoord node logs {peer} says it too"
+                yield Row(f"node {name}", "peers", Severity.WARNING, f"it has no link to {peer}: {link['why']}", fix)
+
+
+def _participants(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
+    """Participants that are connected only to some of the nodes. The other nodes abort transactions with them."""
+    voting = {name: info for name, info in answering.items() if info["role"] not in ("waiting", "removed")}
+    known = sorted({each for info in voting.values() for each in info["participants"]})
+    for name, info in voting.items():
+        missing = [each for each in known if each not in info["participants"]]
+        if missing and info["uptime_s"] >= SETTLED_S:
+            more = f" and {len(missing) - SHOWN_MAX} more" if len(missing) > SHOWN_MAX else ""
+            what = (
+                f"connected to other nodes and not to this one: {', '.join(missing[:SHOWN_MAX])}{more}; it aborts every "
+                "transaction with them that it coordinates"
+            )
+            fix = f"restart them with a cluster.yaml that names {name} as it is now; if it does, let them reach its client port"
+            yield Row(f"node {name}", "participants", Severity.WARNING, what, fix)
+
+
+def _problems(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
+    """Problems that resolvers and participants have reported to the nodes."""
+    problems = problems_of(answering)
+    resources = {name for info in answering.values() for name in info.get("resources", ())}
+    for problem in problems:
+        name, fix = problem.branches[0], f"{problem.todo} {problem.run}"
+        subject, check = f"{'resource' if name in resources else 'participant'} {name}", problem.kind.replace("_", " ")
+        verdict = Severity.WARNING
+        if problem.kind is ProblemKind.NO_RESOLVER:
+            subject, check = RESOLVER
+        elif problem.kind is ProblemKind.UNREACHABLE:
+            verdict, fix = Severity.ERROR, "start the database, or correct the url in the cluster.yaml of that process"
+        yield Row(subject, check, verdict, f"{problem.what} {problem.why}", fix)
+    reported = {report["branch"] for info in answering.values() for report in info.get("reports", ())}
+    watched = sorted(reported.intersection(*(info.get("resources", ()) for info in answering.values())))
+    if watched and not any(problem.kind is ProblemKind.NO_RESOLVER for problem in problems):
+        yield Row(*RESOLVER, Severity.OK, f"a resolver reports on {', '.join(watched)}")
+
+
+def _behind(answering: Mapping[str, NodeStatus], committed: int) -> Iterator[Row]:
+    for name, info in answering.items():
+        behind = committed - info["applied_index"]
+        if behind > BEHIND_ENTRIES:
+            what = f"it is {behind:,} log entries behind the leader"
+            fix = "wait until it has caught up before another node is stopped; if it does not: its disk, its network"
+            yield Row(f"node {name}", "behind", Severity.WARNING, what, fix)
+
+
+def _versions(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
+    for name, info in answering.items():
+        if info["version"] != __version__:
+            what = f"it runs release {info['version']}, and this is {__version__}"
+            fix = "install the same release on every machine, and restart one node at a time, the leader last"
+            yield Row(f"node {name}", "release", Severity.WARNING, what, fix)
+    if what := not_raised(answering):
+        yield Row(CLUSTER, "version", Severity.NOTE, what, "when you want to stay with this release: raftcoord upgrade")
+
+
+def judge_resolver(config: Config) -> list[Row]:
+    """Whether a resolver runs that was started from here. Blocks."""
+    if not config.resources:
+        return []
+    try:
+        pid = LocalCluster(config).resolver.pid
+    except ConfigError as error:  # it belongs to another user
+        return [Row(*RESOLVER, Severity.NOTE, str(error))]
+    if pid is not None:
+        return [Row(*RESOLVER, Severity.OK, f"pid {pid}")]
+    what = "none was started from here; without one, the prepared branches of a crashed program keep their locks"
+    return [Row(*RESOLVER, Severity.WARNING, what, "raftcoord up, or raftcoord resolver run on its machine")]
+
+
+def judge_members(answering: Mapping[str, NodeStatus], file: tuple[str, ...], leader: str | None) -> Iterator[Row]:
+    """Compare the members that the leader knows with ``file``, the nodes in cluster.yaml."""
+    if leader is None or not answering[leader].get("members"):
+        return
+    epoch, members = answering[leader]["epoch"], answering[leader]["members"]
+    names = sorted(member["name"] for member in members)
+    voters = [member["name"] for member in members if member["voter"]]
+    for learner in sorted(set(names) - set(voters)):
+        fix = f"wait; if it does not catch up: raftcoord node logs {learner}, or raftcoord node remove {learner}"
+        yield Row(CLUSTER, "members", Severity.WARNING, f"node {learner} is catching up and does not vote yet", fix)
+    for name in sorted(set(file) - set(names)):
+        fix = f"add it with raftcoord node add {name}, or remove it from cluster.yaml"
+        yield Row(CLUSTER, "members", Severity.WARNING, f"cluster.yaml names {name}, which is not a member", fix)
+    for name in sorted(set(names) - set(file)):
+        fix = f"add it to cluster.yaml, or remove it with raftcoord node remove {name}"
+        yield Row(
+            CLUSTER, "members", Severity.WARNING, f"node {name} is a member, and cluster.yaml does not name it", fix
+        )
+    if len(voters) % 2 == 0:
+        fix = "change to an odd number with raftcoord node add or raftcoord node remove"
+        what = f"{len(voters)} voters tolerate no more failures than {len(voters) - 1}"
+        yield Row(CLUSTER, "members", Severity.WARNING, what, fix)
+    if names == sorted(file) == sorted(voters) and len(voters) % 2:
+        yield Row(CLUSTER, "members", Severity.OK, f"epoch {epoch}: {', '.join(names)}")
+
+
+def judge_certificates(answers: Mapping[str, NodeStatus]) -> Iterator[Row]:
+    """A row for the certificate of each node that answers, if the cluster uses TLS."""
+    for name, status in answers.items():
+        if "certificate" in status:
+            expires_s = status["certificate"]["expires_s"]
+            what = f"it is valid until {datetime.fromtimestamp(expires_s, UTC):%Y-%m-%d}"
+            if expires_s * 1000 <= wall_ms():
+                fix = f"raftcoord certs issue node:{name}; then copy the file there, and restart the node"
+                yield Row(f"node {name}", "certificate", Severity.ERROR, f"{what}, so it is no longer accepted", fix)
+            elif is_late(expires_s):
+                fix = f"raftcoord certs issue node:{name}; then copy the file there, and kill -HUP its process"
+                yield Row(
+                    f"node {name}",
+                    "certificate",
+                    Severity.WARNING,
+                    f"{what}: after that it is no longer accepted",
+                    fix,
+                )
+            else:
+                yield Row(f"node {name}", "certificate", Severity.OK, what)
+
+
+def judge_ports(config: Config) -> Iterator[Row]:
+    """A row for each node that other machines can reach without TLS."""
+    if config.tls is not None:
+        return
+    for node in config.nodes:
+        opened = [address for address in (node.peer, node.client) if not address.loopback]
+        if opened:
+            what = f"{' and '.join(map(str, opened))} can be reached from other machines (allow_remote): {OPEN_TO_ALL}"
+            fix = (
+                "a firewall that admits only nodes, clients and participants; 127.0.0.1 if they are all on this machine"
+            )
+            yield Row(f"node {node.name}", "ports", Severity.WARNING, what, fix)

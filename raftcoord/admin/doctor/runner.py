@@ -1,0 +1,219 @@
+"""Runs all checks of the doctor at the same time.
+
+The examination takes at most about 20 s, even if name servers, nodes, databases or file systems hang. Problems become rows,
+not exceptions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+from raftcoord._internal.env import Env
+from raftcoord.admin.doctor import branches, clocks, databases, disks, nodes
+from raftcoord.admin.doctor.databases import DatabaseLook
+from raftcoord.admin.doctor.findings import CLUSTER, DoctorReport, Row, Severity
+from raftcoord.api.answers import DamagePage
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.config import Config, NodeConfig
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.errors import RaftcoordError, Unavailable
+from raftcoord.node.preflight import LISTEN, only_local
+from raftcoord.rpc.destination import LOOKUP_S_MAX
+from raftcoord.types import State, TxId
+
+DATABASE_S: Final = 9.0
+"""How long a database may take (s). Drivers give up connecting after 5 s, and old branches are listed twice."""
+
+DISK_S: Final = 9.0
+
+LEDGER_S: Final = 2.0
+"""How long a node may take to report the state of one transaction (s)."""
+
+TELL_AFTER_S: Final = 2.0
+"""How often a slow examination reports what it waits for (s)."""
+
+DAMAGES_SHOWN: Final = 20
+_T = TypeVar("_T")
+
+
+def examine(config: Config, tell: Callable[[str], None] = lambda _: None) -> DoctorReport:
+    """Check everything in ``config``, whose ``path`` must be a file. ``tell``: receives progress if it is slow. Blocks."""
+    return asyncio.run(_Examination(config, tell).run())
+
+
+class _Examination:
+    def __init__(self, config: Config, tell: Callable[[str], None]) -> None:
+        self._config = config
+        self._tell = tell
+        self._now_ms = Env.real().wall_ms
+        self._waiting: dict[str, None] = {}
+
+    async def run(self) -> DoctorReport:
+        teller = asyncio.create_task(self._progress())
+        try:
+            async with asyncio.TaskGroup() as group:
+                looks = [group.create_task(self._database(resource)) for resource in self._config.resources]
+                local = group.create_task(self._local())
+                named = group.create_task(self._waits("the nodes' host names", listening(self._config)))
+                asked = group.create_task(self._nodes(looks))
+        finally:
+            teller.cancel()
+        rows = asked.result()
+        if any(row[:2] == nodes.RESOLVER for row in rows):  # the nodes' row covers every machine
+            here = [row for row in local.result() if row[:2] != nodes.RESOLVER]
+        else:
+            here = local.result()
+        return DoctorReport([_read(self._config), *rows, *named.result(), *here])
+
+    # -- the nodes, and the prepared branches about which they are asked ----------------------------------------------
+
+    async def _nodes(self, looks: list[asyncio.Task[DatabaseLook]]) -> list[Row]:
+        rows: list[Row] = []
+        found: DamagePage | RaftcoordError = Unavailable("no node of the cluster answers")
+        states: dict[TxId, State | None] = {}
+        async with AsyncClient.from_config(self._config, name="doctor") as client:
+            answers = await self._waits("the nodes", client.nodes(timeout=nodes.ASK_S))
+            ids = [info["cluster"] for info in answers.values() if isinstance(info, dict) and info["cluster"]]
+            cluster = str(ids[0]) if ids else ""
+            times = await nodes.clocks(client, answers, self._now_ms)
+            answering = {name: info for name, info in answers.items() if isinstance(info, dict)}
+            rows += clocks.judge_clocks(times, self._config.retention_ms)
+            rows += nodes.judge_certificates(answering)
+            rows += clocks.judge_horizon(answering, times, self._now_ms(), self._config.retention_ms)
+            found = await self._damages(client) if ids else found
+            rows += await self._unfinished(client, found) if ids else []
+            looked = await asyncio.gather(*looks)
+            states = await self._states(client, looked, cluster) if ids else states
+        in_order: nodes.NodeAnswers = {str(node.name): answers[node.name] for node in self._config.nodes}
+        named = frozenset(resource.name for resource in self._config.resources)
+        for resource, each in zip(self._config.resources, looked, strict=True):
+            rows += each.rows
+            if each.found is not None:
+                rows += branches.judge_prepared(resource.name, named, each.found, cluster, states)
+        return [*nodes.judge(in_order), *branches.judge_damages(found), *rows]
+
+    async def _damages(self, client: AsyncClient) -> DamagePage | RaftcoordError:
+        try:
+            return await client.damages(limit=DAMAGES_SHOWN, timeout=nodes.ASK_S)
+        except RaftcoordError as error:
+            return error
+
+    async def _unfinished(self, client: AsyncClient, found: DamagePage | RaftcoordError) -> list[Row]:
+        """``found``: the damaged branches."""
+        now_ms = self._now_ms()
+        late = TxId.new(now_ms - int(branches.LATE_S * 1000))
+        try:
+            answers = await client.transactions("open", limit=branches.UNFINISHED_MAX, before=late, timeout=nodes.ASK_S)
+        except RaftcoordError as error:
+            return list(branches.judge_unfinished(error, (), now_ms))
+        damaged = {(each.txid, each.branch) for each in found.shown} if isinstance(found, DamagePage) else ()
+        return list(branches.judge_unfinished(answers, damaged, now_ms))
+
+    async def _states(self, client: AsyncClient, looked: list[DatabaseLook], cluster: str) -> dict[TxId, State | None]:
+        """The ledger's state of each transaction that has been prepared for long, or None without an answer."""
+
+        async def ask(txid: TxId) -> tuple[TxId, State | None]:
+            try:
+                return txid, (await client.status(txid, timeout=LEDGER_S)).state
+            except RaftcoordError:
+                return txid, None
+
+        txids = {txid for each in looked if each.found for txid in branches.questions(each.found, cluster)}
+        return dict(await asyncio.gather(*map(ask, txids)))
+
+    # -- in threads -----------------------------------------------------------------------------------------------
+
+    async def _database(self, resource: ResourceConfig) -> DatabaseLook:
+        name = f"resource {resource.name}"
+        try:
+            work = in_thread(lambda: databases.look(resource, self._now_ms), DATABASE_S)
+            return await self._waits(name, work)
+        except TimeoutError:
+            what = f"it did not answer within {DATABASE_S:g} s"
+            return DatabaseLook([databases.unreachable(resource.name, what)], None)
+        except Exception as error:  # drivers have their own exceptions
+            what = f"the driver failed: {type(error).__name__}: {resource.scrub(str(error))}"
+            return DatabaseLook([databases.unreachable(resource.name, what)], None)
+
+    async def _local(self) -> list[Row]:
+        try:
+            return await self._waits("the data directories", in_thread(self._here, DISK_S))
+        except TimeoutError:
+            what = f"the data directories did not answer within {DISK_S:g} s: their file system hangs"
+            return [Row(clocks.HERE, "directory", Severity.ERROR, what, "check dmesg and the mount")]
+        except OSError as error:
+            what = f"cannot check the processes of this machine: {error.strerror}: {error.filename}"
+            return [Row(clocks.HERE, "directory", Severity.WARNING, what, "run this as the user that runs the nodes")]
+
+    def _here(self) -> list[Row]:
+        here = [*disks.directories(self._config), *nodes.judge_resolver(self._config)]
+        return [*here, *nodes.judge_ports(self._config)]
+
+    # -- progress --------------------------------------------------------------------------------------------------
+
+    async def _waits(self, what: str, work: Awaitable[_T]) -> _T:
+        self._waiting[what] = None
+        try:
+            return await work
+        finally:
+            del self._waiting[what]
+
+    async def _progress(self) -> None:
+        while True:
+            await asyncio.sleep(TELL_AFTER_S)
+            if self._waiting:
+                self._tell(f"waiting for {', '.join(self._waiting)}")
+
+
+def _read(config: Config) -> Row:
+    resources = f", {len(config.resources)} resources" if config.resources else ", no resources"
+    return Row(CLUSTER, "cluster.yaml", Severity.OK, f"{config.path}: {len(config.nodes)} nodes{resources}")
+
+
+async def in_thread(work: Callable[[], _T], timeout_s: float) -> _T:
+    """The result of ``work()``, which runs in its own thread. Raises TimeoutError after ``timeout_s``.
+
+    A thread that hangs, because of a database or a network file system, blocks neither the event loop nor the end of the
+    process. With ``asyncio.to_thread`` the process would wait for it.
+    """
+    loop = asyncio.get_running_loop()
+    answered: asyncio.Future[_T] = loop.create_future()
+
+    def settle(result: _T | None, error: BaseException | None) -> None:
+        if answered.done():
+            return
+        if error is None:
+            answered.set_result(result)  # type: ignore[arg-type]  # None is a valid result
+        else:
+            answered.set_exception(error)
+
+    def run() -> None:
+        result, failure = None, None
+        try:
+            result = work()
+        except BaseException as error:
+            failure = error
+        with contextlib.suppress(RuntimeError):  # the loop is closed after a timeout
+            loop.call_soon_threadsafe(settle, result, failure)
+
+    threading.Thread(target=run, name="raftcoord-doctor", daemon=True).start()
+    async with asyncio.timeout(timeout_s):
+        return await answered
+
+
+async def listening(config: Config) -> list[Row]:
+    """A row for each node whose host name resolves to a loopback address here."""
+
+    async def judge(node: NodeConfig) -> list[Row]:
+        try:
+            what = await in_thread(lambda: only_local(node), LOOKUP_S_MAX)
+        except TimeoutError:  # another row reports the name server
+            return []
+        fix = f"add {LISTEN} to node {node.name} in cluster.yaml"
+        return [Row(f"node {node.name}", "address", Severity.WARNING, what, fix)] if what else []
+
+    return [row for rows in await asyncio.gather(*map(judge, config.nodes)) for row in rows]

@@ -1,0 +1,397 @@
+"""The answer of ``txn why``: one explanation and one timeline, made from what every node remembers of a transaction.
+
+The sentences name the cause and the next step, and say what is unknown. Only recorded outcomes are reported as outcomes.
+
+Each node reports its steps by its own clock, and how far the clocks of the other nodes are ahead. All times are converted
+to the clock of one node. That is accurate to a few milliseconds, and two steps may be closer together than that. So steps
+that follow from the decision are never shown before it. Other steps of one node keep their order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from raftcoord._internal.abort_reasons import LOST_CODE
+from raftcoord.api.answers import DamageRow, Row
+from raftcoord.api.problems import Problem, ProblemKind
+from raftcoord.api.times import clock_text, span_text
+from raftcoord.api.tracing import NO_VOTE, BranchVote, StepKind, Trace, TraceStep, votes_of
+from raftcoord.errors import AbortCause, RaftcoordError
+from raftcoord.types import Answer, State, TxId
+
+_BRANCHES_SHOWN: Final = 5
+_CLOCKS_APART_MS: Final = 50
+"""From this difference on, the answer mentions that the clocks differ."""
+
+_TAIL_MS: Final = 1_000
+"""The normal time between an outcome and the last step that follows from it is shorter than this (ms)."""
+
+_NEVER_MS: Final = 1 << 62
+
+
+class Moment(NamedTuple):
+    """One line of the timeline: the time (Unix, ms) and the node; "": it comes from the ledger.
+
+    ``kind``: a StepKind, or "" for other events; ``branch``: "" if it concerns the whole transaction. Both are for
+    diagrams.
+    """
+
+    at_ms: int
+    node: str
+    text: str
+    kind: str = ""
+    branch: str = ""
+
+
+class Why(NamedTuple):
+    """``sentences``: the explanation; ``unknown``: missing information; ``votes``: the answers of the branches.
+
+    ``state`` None: it is unknown whether there is an outcome.
+    """
+
+    txid: TxId
+    state: State | None
+    sentences: list[str]
+    timeline: list[Moment]
+    unknown: list[str]
+    votes: list[BranchVote]
+
+    def about(self, branch: str) -> str:
+        """Why this branch is outstanding, and what to do; "" if it is not. Such a sentence begins with the branch's name."""
+        return next((sentence for sentence in self.sentences if sentence.startswith(f"{branch} ")), "")
+
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "txid": str(self.txid),
+            "state": None if self.state is None else self.state.name,
+            "why": " ".join(self.sentences),
+            "timeline": [moment._asdict() for moment in self.timeline],
+            "unknown": self.unknown,
+            "votes": [vote._asdict() for vote in self.votes],
+        }
+
+
+def explained(
+    txid: TxId,
+    told: Mapping[str, Trace | RaftcoordError],
+    answer: Answer | RaftcoordError | None,
+    problems: Sequence[Problem] = (),
+) -> Why:
+    """The explanation. ``told``: each node's answer; ``answer``: to ``status``, for use when no node has a decision.
+
+    ``problems``: those that databases and participants have now.
+    """
+    traces = [each for each in told.values() if isinstance(each, Trace)]
+    silent = [f"{name} does not answer: {each}" for name, each in told.items() if isinstance(each, RaftcoordError)]
+    if not traces:
+        return Why(txid, None, ["No node answers questions about this transaction."], [], silent, [])
+    return _Explanation(txid, traces, silent, answer, problems).made()
+
+
+class _Explanation:
+    def __init__(
+        self,
+        txid: TxId,
+        traces: list[Trace],
+        silent: list[str],
+        answer: Answer | RaftcoordError | None,
+        problems: Sequence[Problem],
+    ) -> None:
+        self._txid = txid
+        self._traces = traces
+        self._silent = silent
+        self._answer = answer
+        self._problems = [
+            each for each in problems if each.kind is not ProblemKind.NOT_CONNECTED
+        ]  # the traces show this too
+        self._reference = max(traces, key=lambda trace: len(trace.clocks))  # the leader has compared all
+        self._now_ms = self._reference.now_ms
+        self._row = _decided_row(traces)
+
+    def made(self) -> Why:
+        timeline = self._timeline()
+        unknown = [*self._silent, *self._forgotten(), *self._unseen(), *self._clocks()]
+        votes = votes_of(self._row, self._traces)
+        if self._row is not None:
+            row = self._row
+            sentences = [*self._outcome(row), *self._outstanding(row), *self._postponed(row), *self._closed(row)]
+            return Why(self._txid, row["state"], sentences, timeline, unknown, votes)
+        if isinstance(self._answer, Answer):
+            return Why(self._txid, self._answer.state, list(self._undecided(self._answer)), timeline, unknown, votes)
+        why = "" if self._answer is None else f" ({self._answer})"
+        sentence = f"Whether it is decided is not known: no majority answers{why}."
+        return Why(self._txid, None, [sentence], timeline, unknown, votes)
+
+    # -- sentences ------------------------------------------------------------------------------------------------
+
+    def _outcome(self, row: Row) -> Iterator[str]:
+        # A presumed abort was caused by a request for the outcome, not by the coordinator.
+        at, by = clock_text(row["at_ms"]), "" if _is_presumed(row) else self._coordinator()
+        how = f"{at}{f' by {by}' if by else ''} in term {row['term']}"
+        if row["state"] is State.COMMITTED:
+            yield f"Committed at {how}."
+        else:
+            cause = f"{row['branch']}: " if row["branch"] and row["branch"] not in row["reason"] else ""
+            yield f"Aborted at {how}: {cause}{row['reason'] or 'no reason was given'}."
+
+    def _coordinator(self) -> str:
+        """The node that ran the transaction; "": a program ran it itself, or it is too long ago."""
+        return next((trace.node for trace in self._traces if _find(trace, StepKind.SUBMITTED)), "")
+
+    def _outstanding(self, row: Row) -> Iterator[str]:
+        names = row["outstanding"]
+        if not names:
+            if row["branches"] and row["state"] is State.COMMITTED and not row.get("closed"):
+                count = len(row["branches"])
+                yield "Its branch has carried it out." if count == 1 else f"All {count} branches have carried it out."
+            return
+        for name in names[:_BRANCHES_SHOWN]:
+            yield self._why_open(row, name)
+        if len(names) > _BRANCHES_SHOWN:
+            yield f"{len(names) - _BRANCHES_SHOWN} more branches have not acknowledged."
+
+    def _why_open(self, row: Row, name: str) -> str:
+        damage = self._damage(name)
+        if damage is not None:
+            return (
+                f"{name} cannot carry it out: {damage.what}. Compare its data with the outcome and correct it, then run "
+                f"raftcoord txn acknowledge {self._txid} {name} --as YOUR-NAME."
+            )
+        late = f"{name} has not acknowledged for {span_text(self._now_ms - row['at_ms'])}"
+        for problem in self._problems:
+            if name in problem.branches:
+                return f"{late}. {problem.text}"
+        if any(name in trace.resources for trace in self._traces):
+            return (
+                f"{late}: it is a database, whose branch the program or a resolver finishes. See raftcoord resource ls."
+            )
+        where = [trace.node for trace in self._traces if name in trace.connected]
+        if not where:
+            behind = [trace.node for trace in self._traces if _decided_row([trace]) is None]
+            if behind:
+                return (
+                    f"{late}: it is not connected to a node that has the decision. {', '.join(behind)} does not know of it "
+                    "yet. Check the nodes first: raftcoord status."
+                )
+            but = " that answers" if self._silent else ""
+            return f"{late}: it is not connected to any node{but}. Start it; it then gets the outcome at once."
+        return f"{late}: {self._why_late(name, where)}"
+
+    def _why_late(self, name: str, where: list[str]) -> str:
+        """Why a connected participant has not acknowledged."""
+        postponed = self._latest(StepKind.POSTPONED, name)
+        sent = self._latest(StepKind.SENT, name)
+        if postponed is not None:
+            count = f"{postponed.times} times, the last time" if postponed.times > 1 else "once,"
+            return f"it could not carry it out {count} because: {postponed.detail}. It gets the outcome again."
+        if sent is not None:
+            return f"it got the outcome at {clock_text(sent.last_ms)} and has not answered. Look at its log."
+        if not any(_leads(trace) for trace in self._traces):
+            return f"it is connected to {', '.join(where)}, but no node leads, and only the leader delivers open decisions."
+        return f"it is connected to {', '.join(where)} and gets the outcome within seconds."
+
+    def _postponed(self, row: Row) -> Iterator[str]:
+        """Branches that asked for the outcome ABORT themselves and cannot carry it out. The ledger does not wait for them."""
+        told = {step.branch for trace in self._traces for step in trace.steps if step.kind is StepKind.POSTPONED}
+        for name in sorted(told.difference(row["branches"])):
+            step = self._latest(StepKind.POSTPONED, name)
+            if step is not None:
+                count = f"{step.times} times until" if step.times > 1 else "at"
+                yield f"{name} could not carry it out {count} {clock_text(step.last_ms)}: {step.detail}. It tries again."
+
+    def _closed(self, row: Row) -> Iterator[str]:
+        for closing in row.get("closed", ()):
+            yield f"{closing['who']} has closed {closing['branch']}, so the cluster does not wait for it ({closing['why']})."
+
+    def _undecided(self, answer: Answer) -> Iterator[str]:
+        if answer.state is State.FORGOTTEN:
+            if answer.code == LOST_CODE:
+                yield f"No outcome is known: {answer.reason}."
+                return
+            yield "It is older than what the cluster remembers: it was finished, or never committed."
+            return
+        running = [(trace, trace.row["running"]) for trace in self._traces if trace.row and trace.row.get("running")]
+        if not running:
+            yield f"There is no outcome as of term {answer.term}, index {answer.index}, and no answering node runs it."
+            yield (
+                "If a participant has prepared it, its request for the outcome soon aborts it. To abort it now: "
+                f"raftcoord txn resolve {self._txid}."
+            )
+            yield from (problem.text for problem in self._problems)  # any of these databases may have a prepared branch
+            return
+        trace, progress = running[0]
+        submitted = _find(trace, StepKind.SUBMITTED)
+        since = f" for {span_text(trace.now_ms - submitted.first_ms)}" if submitted else ""
+        if waits_for := progress.get("waits_for"):
+            yield (
+                f"Not decided yet: {trace.node} has run it{since} and waits: {waits_for}. "
+                "It has not asked any participant for a vote yet."
+            )
+            return
+        waits = [f"{name} ({said})" for name, said in progress["ballots"].items() if said in ("asked", "not connected")]
+        what = f"waits for the vote of {', '.join(waits)}" if waits else "waits for its outcome to be recorded"
+        yield f"Not decided yet: {trace.node} has run it{since} and {what}."
+
+    # -- what is known --------------------------------------------------------------------------------------------
+
+    def _damage(self, name: str) -> DamageRow | None:
+        found = (damage for trace in self._traces for damage in trace.damages)
+        return next((each for each in found if each.branch == name and not each.acknowledged_by), None)
+
+    def _latest(self, kind: StepKind, branch: str) -> TraceStep | None:
+        found = [self._moved(trace, step) for trace in self._traces if (step := _find(trace, kind, branch))]
+        return max(found, key=lambda step: step.last_ms, default=None)
+
+    def _ahead_ms(self, trace: Trace) -> int | None:
+        """How far that node's clock is ahead of the reference node's; None: they were not compared."""
+        if trace is self._reference:
+            return 0
+        if trace.node in self._reference.clocks:
+            return self._reference.clocks[trace.node]
+        behind_ms = trace.clocks.get(self._reference.node)
+        return None if behind_ms is None else -behind_ms
+
+    def _moved(self, trace: Trace, step: TraceStep) -> TraceStep:
+        ahead_ms = self._ahead_ms(trace) or 0
+        return step._replace(first_ms=step.first_ms - ahead_ms, last_ms=step.last_ms - ahead_ms)
+
+    def _clocks(self) -> Iterator[str]:
+        for trace in self._traces:
+            ahead_ms = self._ahead_ms(trace)
+            ahead = ahead_ms or 0
+            if ahead_ms is None and trace.steps:
+                yield f"The clock of {trace.node} was not compared with that of {self._reference.node}: its times may be off."
+            elif abs(ahead) >= _CLOCKS_APART_MS:
+                yield (
+                    f"The clock of {trace.node} is {span_text(abs(ahead))} {'ahead' if ahead > 0 else 'behind'}; all "
+                    f"times are by the clock of {self._reference.node}."
+                )
+
+    def _forgotten(self) -> Iterator[str]:
+        """Report that a node may have taken part and no longer remembers it."""
+        row = self._row or {"at_ms": self._txid.ms, "reason": ""}
+        kinds = {step.kind for trace in self._traces for step in trace.steps}
+        if StepKind.SUBMITTED in kinds or (StepKind.DECIDED in kinds and not _is_presumed(row)):
+            return
+        since_ms = max(trace.since_ms for trace in self._traces)
+        # The txid has the time of the client's clock, which may be ahead.
+        began_ms = min(self._txid.ms, row["at_ms"])
+        if self._silent or began_ms < since_ms or any(self._unseen()):
+            how = "began" if kinds else "went"
+            yield f"No node that answers remembers how it {how}; they remember what began after {clock_text(since_ms)}."
+        elif _is_presumed(row):
+            yield "None of the nodes that answer saw it begin: a program ran it itself, or the node that ran it was restarted."
+        elif not kinds and self._row is not None:
+            yield "A program ran it over its own connections; the nodes only recorded the decision."
+
+    def _unseen(self) -> Iterator[str]:
+        """Periods in which a node did not run, or could not store its steps, while the transaction ran."""
+        steps = [self._moved(trace, step) for trace in self._traces for step in trace.steps]
+        row = self._row or {"at_ms": self._txid.ms, "branches": [], "outstanding": ["its votes"]}
+        whole = {(StepKind.SUBMITTED, ""), *((StepKind.ACKNOWLEDGED, branch) for branch in row["branches"])}
+        is_open = bool(row["outstanding"])
+        if not is_open and whole.issubset((step.kind, step.branch) for step in steps):
+            return
+        began_ms = min([row["at_ms"], *(step.first_ms for step in steps)])
+        ended_ms = _NEVER_MS if is_open else max([row["at_ms"], *(step.last_ms for step in steps)]) + _TAIL_MS
+        for trace in self._traces:
+            ahead_ms = self._ahead_ms(trace) or 0
+            spans = [(from_ms - ahead_ms, until_ms - ahead_ms) for from_ms, until_ms in trace.unseen]
+            found = [span for span in spans if span[0] <= ended_ms and span[1] >= began_ms]
+            if found:
+                first = " to ".join(map(clock_text, found[0]))
+                more = f", and {len(found) - 1} times since," if len(found) > 1 else ""
+                yield f"What {trace.node} saw from {first}{more} is not known: it was not running, or could not store it."
+
+    # -- the timeline ---------------------------------------------------------------------------------------------
+
+    def _timeline(self) -> list[Moment]:
+        before: list[Moment] = []
+        after: list[Moment] = []
+        decided: Moment | None = None
+        for trace in self._traces:
+            for step in trace.steps:
+                moved = self._moved(trace, step)
+                moment = Moment(moved.first_ms, trace.node, _step_text(moved, self._row), step.kind.value, step.branch)
+                if step.kind is StepKind.DECIDED:
+                    decided = moment if decided is None or moment.at_ms < decided.at_ms else decided
+                else:
+                    (after if step.kind in _AFTER_DECISION else before).append(moment)
+        if decided is None and self._row is not None:
+            decided = Moment(self._row["at_ms"], "", _decision_text(self._row), StepKind.DECIDED.value)
+        if decided is not None:
+            at_ms = decided.at_ms
+            after = [moment._replace(at_ms=max(moment.at_ms, at_ms)) for moment in after]
+            before.append(decided)
+        found = [*before, *after, *self._acts()]
+        found += self._leaderships(found)
+        return sorted(found, key=lambda moment: moment.at_ms)
+
+    def _acts(self) -> Iterator[Moment]:
+        """Actions of operators."""
+        for closing in (self._row or {}).get("closed", ()):
+            yield Moment(closing["at_ms"], "", f"{closing['who']} closed {closing['branch']}: {closing['why']}")
+
+    def _leaderships(self, found: Iterable[Moment]) -> Iterator[Moment]:
+        """Each new leader once, as the first node saw it, while the transaction ran."""
+        times = [moment.at_ms for moment in found]
+        is_open = self._row is None or bool(self._row["outstanding"])
+        first_ms, last_ms = min(times, default=_NEVER_MS), _NEVER_MS if is_open else max(times, default=0)
+        seen: dict[tuple[str, int], Moment] = {}
+        for trace in self._traces:
+            ahead_ms = self._ahead_ms(trace) or 0
+            for at_ms, leader, term in trace.leaders:
+                moment = Moment(at_ms - ahead_ms, trace.node, f"{leader} leads in term {term}")
+                known = seen.get((leader, term))
+                if leader and first_ms <= moment.at_ms <= last_ms and (known is None or moment.at_ms < known.at_ms):
+                    seen[leader, term] = moment
+        yield from seen.values()
+
+
+_AFTER_DECISION: Final = (StepKind.SENT, StepKind.POSTPONED, StepKind.ACKNOWLEDGED, StepKind.DAMAGED)
+
+
+def _decided_row(traces: Iterable[Trace]) -> Row | None:
+    """The decision from the node that knows most acknowledgements, because others may lag."""
+    rows = [trace.row for trace in traces if trace.row and trace.row["state"] is not State.UNDECIDED]
+    return min(rows, key=lambda row: len(row["outstanding"]), default=None)
+
+
+def _is_presumed(row: Row) -> bool:
+    """Whether the transaction was aborted by a request for its outcome."""
+    return row.get("cause") == AbortCause.DECIDED_ELSEWHERE
+
+
+def _find(trace: Trace, kind: StepKind, branch: str = "") -> TraceStep | None:
+    return next((step for step in trace.steps if step.kind is kind and step.branch == branch), None)
+
+
+def _leads(trace: Trace) -> bool:
+    return bool(trace.leaders) and bool(trace.leaders[-1].leader)
+
+
+def _decision_text(row: Row) -> str:
+    return f"{row['state'].name} is recorded in term {row['term']}, index {row['index']}"
+
+
+def _step_text(step: TraceStep, row: Row | None) -> str:
+    again = f", {step.times} times until {clock_text(step.last_ms)}" if step.times > 1 else ""
+    match step.kind:
+        case StepKind.SUBMITTED:
+            return f"submitted, for {step.detail}"
+        case StepKind.ASKED:
+            return f"{step.branch} is asked to prepare"
+        case StepKind.VOTED:
+            why = step.detail.removeprefix(NO_VOTE)
+            return f"{step.branch} votes {why}" if why == step.detail else f"{step.branch} gives no vote: {why}"
+        case StepKind.DECIDED:
+            return step.detail if row is None else _decision_text(row)
+        case StepKind.SENT:
+            return f"{step.branch} gets {step.detail}{again}"
+        case StepKind.POSTPONED:
+            return f"{step.branch} cannot carry it out yet{again}: {step.detail}"
+        case StepKind.ACKNOWLEDGED:
+            return f"{step.branch} has carried it out"
+        case StepKind.DAMAGED:
+            return f"DAMAGE of {step.branch}: {step.detail}"

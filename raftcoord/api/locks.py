@@ -1,0 +1,227 @@
+"""Requests about locks, their fields, and the codecs of the answers. For lease, ticket and flow see core/tables/locks.py."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Annotated, Any, Final, NamedTuple
+
+from raftcoord import limits
+from raftcoord._internal.sanitize import is_printable
+from raftcoord.api import fields
+from raftcoord.api.answers import Codec, Page, UnreadableAnswer
+from raftcoord.errors import LocalProtocolError
+from raftcoord.types import TicketState
+
+# -- fields -------------------------------------------------------------------------------------------------------
+
+
+def lock_name(value: object) -> str:
+    """``value`` if it is a valid name of a lock, else LocalProtocolError."""
+    if type(value) is str and 0 < len(value) <= limits.LOCK_NAME_LENGTH_MAX and is_printable(value) and value.strip():
+        return value
+    raise LocalProtocolError(
+        f"the lock {repr(value)[:80]}: give a name of 1 to {limits.LOCK_NAME_LENGTH_MAX} printable characters"
+    )
+
+
+def lock_names(value: Iterable[str]) -> tuple[str, ...]:
+    """The names of locks to take together: without duplicates, sorted."""
+    if isinstance(value, (str, bytes)) or not isinstance(value, Iterable):
+        raise LocalProtocolError(f"the locks {repr(value)[:80]}: give a list of names, even for a single one")
+    names = tuple(value)
+    found = tuple(sorted(set(map(lock_name, names))))
+    if len(found) < len(names):
+        raise LocalProtocolError("a lock is named twice; name each once")
+    if 0 < len(found) <= limits.LOCKS_TOGETHER_MAX:
+        return found
+    raise LocalProtocolError(f"{len(found)} locks: give a list of 1 to {limits.LOCKS_TOGETHER_MAX} names")
+
+
+def _no_or_more_names(value: Iterable[str]) -> tuple[str, ...]:
+    return () if value in ((), []) else lock_names(value)
+
+
+def _ttl_ms(value: object) -> int:
+    if type(value) is int and limits.LOCK_TTL_MS_MIN <= value <= limits.LOCK_TTL_MS_MAX:
+        return value
+    low, high = limits.LOCK_TTL_MS_MIN // 1000, limits.LOCK_TTL_MS_MAX // 1000
+    raise LocalProtocolError(
+        f"a ttl of {str(value)[:60]} ms: give {low} to {high} seconds, and renew the lease in time"
+    )
+
+
+def _flag(name: str) -> Callable[[object], bool]:
+    def check(value: object) -> bool:
+        if type(value) is bool:
+            return value
+        raise LocalProtocolError(f"{name} {repr(value)[:60]}: give true or false")
+
+    return check
+
+
+def _number(value: object) -> int:
+    if type(value) is int and 0 < value <= limits.LOCK_NUMBER_MAX:
+        return value
+    raise LocalProtocolError(f"{repr(value)[:60]} is not the number of a ticket: count them from 1")
+
+
+def _flow(value: object) -> int:
+    return 0 if type(value) is int and value == 0 else _number(value)
+
+
+def _numbers(value: object) -> tuple[int, ...]:
+    if isinstance(value, (list, tuple)) and len(value) <= limits.LOCK_TICKETS_MAX:
+        return tuple(map(_number, value))
+    raise LocalProtocolError(f"give a list of at most {limits.LOCK_TICKETS_MAX} numbers of tickets")
+
+
+_NAME_SCHEMA: Final = fields.line_of(limits.LOCK_NAME_LENGTH_MAX)
+_NUMBER_SCHEMA: Final = {"type": "integer", "minimum": 1, "maximum": limits.LOCK_NUMBER_MAX}
+_NAME: Final = fields.checked_by(lock_name, _NAME_SCHEMA)
+_NAMES: Final = fields.checked_by(
+    lock_names,
+    {
+        "type": "array",
+        "items": _NAME_SCHEMA,
+        "minItems": 1,
+        "maxItems": limits.LOCKS_TOGETHER_MAX,
+        "uniqueItems": True,
+    },
+)
+_NUMBER: Final = fields.checked_by(_number, _NUMBER_SCHEMA)
+_NUMBERS: Final = fields.checked_by(
+    _numbers, {"type": "array", "items": _NUMBER_SCHEMA, "maxItems": limits.LOCK_TICKETS_MAX}
+)
+_TTL_MS: Final = fields.checked_by(
+    _ttl_ms, {"type": "integer", "minimum": limits.LOCK_TTL_MS_MIN, "maximum": limits.LOCK_TTL_MS_MAX}
+)
+_YES_OR_NO: Final = {"type": "boolean"}
+_SHARED: Final = fields.checked_by(_flag("shared"), _YES_OR_NO)
+_WOUNDS: Final = fields.checked_by(_flag("wounds"), _YES_OR_NO)
+_IS_TRANSACTION: Final = fields.checked_by(_flag("is_transaction"), _YES_OR_NO)
+LOCK_NAMES: Final = fields.checked_by(
+    _no_or_more_names,
+    {"type": "array", "items": _NAME_SCHEMA, "maxItems": limits.LOCKS_TOGETHER_MAX, "uniqueItems": True},
+)
+"""No lock, or several."""
+FLOW: Final = fields.checked_by(_flow, {**_NUMBER_SCHEMA, "minimum": 0})
+"""0: the caller did not give one."""
+_Lease = Annotated[str, fields.IDENTITY]
+
+# -- requests -----------------------------------------------------------------------------------------------------
+
+
+class ToLock(NamedTuple):
+    """Take locks together, or keep waiting for them. ``lease``, ``number``: of the ticket; ``flow``: the thread or task
+    that waits.
+
+    Number the tickets of a lease from 1, and use each number once: a second request could get the answer for the first.
+    ``program``: the caller's name, for people. ``ttl_ms``: how long the lease lasts without a renewal. ``wounds``: if both
+    sides have this flag, a program that began earlier takes the lock from one that began later. ``is_transaction``: the
+    lease is the txid of a transaction that this program decides.
+    """
+
+    lease: _Lease
+    number: Annotated[int, _NUMBER]
+    names: Annotated[tuple[str, ...], _NAMES]
+    shared: Annotated[bool, _SHARED]
+    program: Annotated[str, fields.WHO]
+    flow: Annotated[int, _NUMBER]
+    ttl_ms: Annotated[int, _TTL_MS]
+    timeout_ms: Annotated[int, fields.TIMEOUT_MS]
+    wounds: Annotated[bool, _WOUNDS] = False
+    is_transaction: Annotated[bool, _IS_TRANSACTION] = False
+
+
+class ToUnlock(NamedTuple):
+    """Release locks. The answer names tickets that had lost their locks before. The next renewal must not name these."""
+
+    lease: _Lease
+    numbers: Annotated[tuple[int, ...], _NUMBERS]
+
+
+class ToRenew(NamedTuple):
+    """Renew a lease. Of its tickets with a number below ``below``, only those in ``numbers`` are kept."""
+
+    lease: _Lease
+    below: Annotated[int, _NUMBER]
+    numbers: Annotated[tuple[int, ...], _NUMBERS]
+
+
+class LockListing(NamedTuple):
+    """List up to ``limit`` tickets, optionally of one lock."""
+
+    limit: Annotated[int, fields.up_to(limits.ROWS_MAX)] = 100
+    name: Annotated[str | None, fields.optional(_NAME)] = None
+
+
+class ToBreakLock(NamedTuple):
+    """Take a lock away from its holders."""
+
+    name: Annotated[str, _NAME]
+    who: Annotated[str, fields.WHO]
+    why: Annotated[str, fields.WHY]
+
+
+# -- answers ------------------------------------------------------------------------------------------------------
+
+
+class LockAnswer(NamedTuple):
+    """The state of ticket ``number``. ``token``: if it holds its locks; ``why``: who holds them, or how they were lost."""
+
+    number: int
+    state: TicketState
+    token: int
+    why: str
+
+
+class LockRow(NamedTuple):
+    """A program that holds locks or waits for them. ``token`` 0: it waits; ``at_ms``: since when (Unix time).
+
+    ``txid``: of the transaction that holds them until it is complete; "": the program itself does.
+    """
+
+    names: list[str]
+    program: str
+    token: int
+    shared: bool
+    at_ms: int
+    ttl_ms: int
+    lost: str
+    txid: str
+
+
+_STATES: Final = frozenset(TicketState)
+
+
+def _answer(result: Any) -> LockAnswer:
+    match result:
+        case [int(number), int(state), int(token), str(why)] if state in _STATES:
+            return LockAnswer(number, TicketState(state), token, why)
+    raise UnreadableAnswer(result)
+
+
+def _answers(result: Any) -> list[LockAnswer]:
+    if type(result) is not list:
+        raise UnreadableAnswer(result)
+    return list(map(_answer, result))
+
+
+def _row(result: Any) -> LockRow:
+    match result:
+        case [[*names], str(), int(), bool(), int(), int(), str(), str()] if all(type(name) is str for name in names):
+            return LockRow(*result)
+    raise UnreadableAnswer(result)
+
+
+def _page(result: Any) -> Page[LockRow]:
+    match result:
+        case [[*rows], bool(is_cut)]:
+            return Page(list(map(_row, rows)), is_cut)
+    raise UnreadableAnswer(result)
+
+
+LOCK_ANSWER: Final[Codec[LockAnswer]] = Codec(_answer, lambda answer: answer)
+LOCK_ANSWERS: Final[Codec[list[LockAnswer]]] = Codec(_answers, lambda answers: answers)
+"""For a renewal: the tickets that no longer hold or wait. For a release: those that had lost their locks before."""
+LOCK_ROWS: Final[Codec[Page[LockRow]]] = Codec(_page, lambda page: page)

@@ -1,0 +1,123 @@
+"""``client.submit_many(transactions)``: submits a limited number at a time, and yields the results in the order of the input.
+
+The next item is read from the caller's iterable when there is room for it, in the caller's thread. If the iterable raises an
+exception, the results of all items before it are yielded first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from copy import deepcopy
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+
+from raftcoord.api import fields
+from raftcoord.client.txn.locks import TaskFlow
+from raftcoord.errors import LocalProtocolError, RaftcoordError
+from raftcoord.types import NoOutcome, Outcome, Payload, TxId
+
+if TYPE_CHECKING:
+    from raftcoord.client.asynchronous import AsyncClient
+    from raftcoord.client.background import Background
+
+CONCURRENCY: Final = 64
+CONCURRENCY_MAX: Final = 1000
+"""A node accepts some thousand open requests on one connection, and refuses more as overloaded."""
+
+Submittable = Mapping[str, Payload] | list[Mapping[str, Payload]]
+"""The payloads for ``submit``, or a list: the steps of a saga."""
+Transactions = Iterable[
+    Submittable | tuple[TxId | str | None, Submittable] | tuple[TxId | str | None, Mapping[str, Payload], Sequence[str]]
+]
+
+
+class _Begun(Protocol):
+    def done(self) -> bool:
+        """Whether it has ended."""
+
+
+_B = TypeVar("_B", bound=_Begun)
+
+
+class Submissions:
+    """Submits transactions, at most ``concurrency`` at a time. Checks its arguments."""
+
+    def __init__(self, client: AsyncClient, concurrency: int, timeout: float, wait: str) -> None:
+        if type(concurrency) is not int or not 1 <= concurrency <= CONCURRENCY_MAX:
+            raise LocalProtocolError(
+                f"concurrency is {concurrency!r:.60}; give a whole number from 1 to {CONCURRENCY_MAX}"
+            )
+        self._client = client
+        self._concurrency = concurrency
+        self._timeout = fields.seconds(timeout)
+        self._wait = fields.WAIT.give(wait)
+
+    async def results(self, transactions: Transactions) -> AsyncIterator[Outcome | NoOutcome]:
+        """The results, for the asynchronous client."""
+        begun: deque[asyncio.Task[Outcome | NoOutcome]] = deque()
+        flow = self._client._locking.flow()
+        try:
+            for task in self._in_order(transactions, lambda each: asyncio.create_task(self._submit(each, flow)), begun):
+                yield await task
+        finally:
+            for task in begun:
+                task.cancel()
+            await asyncio.gather(*begun, return_exceptions=True)
+
+    def results_from(
+        self, background: Background, transactions: Transactions, flow: TaskFlow
+    ) -> Iterator[Outcome | NoOutcome]:
+        """The results, for the synchronous client. ``flow``: that of the calling thread."""
+        begun: deque[Future[Outcome | NoOutcome]] = deque()
+        try:
+            for future in self._in_order(
+                transactions, lambda each: background.begin(lambda: self._submit(each, flow)), begun
+            ):
+                yield future.result()
+        finally:
+            for future in begun:
+                future.cancel()
+
+    def _in_order(self, items: Iterable[Any], begin: Callable[[Any], _B], begun: deque[_B]) -> Iterator[_B]:
+        """Start items, and yield the oldest one in ``begun``. It is removed when the caller continues."""
+        failed = None
+        try:
+            for item in items:
+                begun.append(begin(_as_it_is_now(item)))
+                while len(begun) == self._concurrency or (begun and begun[0].done()):
+                    yield begun[0]
+                    begun.popleft()
+        except Exception as error:
+            failed = error
+        while begun:
+            yield begun[0]
+            begun.popleft()
+        if failed is not None:
+            raise failed
+
+    async def _submit(self, item: Any, flow: TaskFlow) -> Outcome | NoOutcome:
+        """``flow``: the thread or task that waits for the result."""
+        txid, payloads, *locks = item if isinstance(item, tuple) and len(item) in (2, 3) else (None, item)
+        submit: Any = self._client.saga if isinstance(payloads, list) else self._client.submit
+        named = {"locks": locks[0]} if locks and locks[0] else {}
+        try:
+            if named and isinstance(payloads, list):
+                raise LocalProtocolError(
+                    "a saga holds no locks; take them around it, with client.locks(), and wait until it is completed"
+                )
+            if named:
+                self._client._locking.work_for(flow, named["locks"])
+            outcome: Outcome = await submit(payloads, txid=txid, timeout=self._timeout, wait=self._wait, **named)
+            return outcome
+        except RaftcoordError as error:
+            return NoOutcome(error)
+
+
+def _as_it_is_now(item: Any) -> Any:
+    """A copy, because it is sent later, and the caller may change its lists for the next transaction."""
+    try:
+        return deepcopy(item)
+    except Exception:  # it is not a valid payload, and submit raises the reason
+        return item

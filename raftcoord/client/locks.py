@@ -1,0 +1,501 @@
+"""Locks: ``with client.lock("order:4711") as lock``, and the same with ``async with``.
+
+A client has one lease for each ttl that it locks with. While it has locks, a task renews the leases, three times as often as
+needed. A renewal names the locks that the client still wants, so it also clears those of a request whose fate was unknown.
+
+Whether a lock may be lost is computed from the clock at each use, because the renewing task can stand still like the rest of the
+program. A lease lasts from the moment when its renewal was sent. The leader counts from when it received it, which is later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import secrets
+import threading
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextvars import ContextVar
+from types import TracebackType
+from typing import Any, Final, NamedTuple, Self
+from weakref import WeakKeyDictionary
+
+from raftcoord import limits
+from raftcoord._internal.env import Env
+from raftcoord._internal.sanitize import shown
+from raftcoord.api import fields, operations
+from raftcoord.api.locks import LockAnswer, lock_names
+from raftcoord.client.transport.runtime import OneProcess
+from raftcoord.client.txn.locks import TaskFlow, TransactionLocks
+from raftcoord.errors import Deadlock, LocalProtocolError, LockLost, NotLocked, Overloaded, RaftcoordError, Unavailable
+from raftcoord.types import TicketState
+
+TTL_S: Final = 10.0
+"""The default ttl: how long a lease lasts without a renewal (s)."""
+
+_RELEASE_S: Final = 2.0
+"""How long a release waits for the cluster (s). After that, the next renewal releases the lock."""
+
+_CLOSE_S: Final = 1.0
+"""How long closing a client waits for the cluster to clear its unused tickets (s)."""
+
+Ask = Callable[..., Coroutine[Any, Any, Any]]
+"""AsyncClient.ask."""
+
+
+class AsyncLock:
+    """One lock, or several that are taken together. Use ``async with``, or call ``acquire`` and ``release``."""
+
+    def __init__(
+        self, locking: ClientLocks, names: Iterable[str], shared: bool, timeout: float, ttl: float, wound: bool
+    ) -> None:
+        self.names: Final = lock_names(names)
+        self._locking = locking
+        self._shared = shared
+        self._wound = wound
+        self._timeout = fields.seconds(timeout)
+        self._lease = locking.lease(ttl)
+        self._number = 0
+        self._token = 0
+        self._until = 0.0
+        self._why = ""
+        self._pid = os.getpid()
+        self._flow: TaskFlow
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {', '.join(self.names)}{'' if self._token else ', not held'}>"
+
+    @property
+    def token(self) -> int:
+        """The fencing token: each later holder of the lock gets a larger one. Raises LockLost if the lock is lost."""
+        self.check()
+        return self._token
+
+    @property
+    def lost(self) -> bool:
+        """Whether it was held, and another program may hold it."""
+        return bool(self._token) and (bool(self._why) or self._is_of_parent or self._locking.now() >= self._until)
+
+    @property
+    def _is_of_parent(self) -> bool:
+        """Whether it was taken before a fork. Only the parent process holds and renews it."""
+        return os.getpid() != self._pid
+
+    def check(self) -> None:
+        """Raise LockLost if the lock is lost, and LocalProtocolError if it was never taken."""
+        if not self._token:
+            raise LocalProtocolError(f"the lock {', '.join(self.names)} is not held; take it with `with`")
+        if self._is_of_parent:
+            raise self._lost("it was taken before a fork, and only the parent process holds it; take it in the child")
+        if self.lost:
+            raise self._lost(
+                self._why or "its lease was not renewed in time, because this program or the cluster stood still"
+            )
+
+    def _lost(self, why: str) -> LockLost:
+        return LockLost(f"the lock {', '.join(self.names)} is lost, and another program may hold it: {why}")
+
+    async def acquire(self, flow: TaskFlow | None = None) -> Self:
+        """Wait for the lock. Raises NotLocked if that takes longer than its timeout, and Deadlock.
+
+        ``flow``: the thread or task that waits; None: the running task.
+        """
+        if self._number:
+            raise LocalProtocolError(f"the lock {', '.join(self.names)} is in use; make another one with client.lock()")
+        lease, now, flow = self._lease, self._locking.now, flow or self._locking.flow()
+        deadline = now() + self._timeout
+        while not self._token:
+            self._until, sent_at, number = 0.0, now(), lease.enter(self)
+            self._number = number
+            try:
+                answer = await self._wait(flow, deadline)
+            except BaseException:
+                self._number = 0
+                lease.abandon(number, flow)
+                raise
+            self.renewed(sent_at)
+            if answer.state == TicketState.HELD and now() < self._until:
+                self._token, self._why, self._flow, self._pid = answer.token, "", flow, os.getpid()
+                return self
+            self._number = 0
+            await lease.leave(number, flow)
+            names = ", ".join(self.names)
+            if answer.state == TicketState.DEADLOCK:
+                raise Deadlock(f"deadlock over {names}: {answer.why}; release your locks and try again")
+            if answer.state == TicketState.WAITING:
+                raise NotLocked(f"the lock {names} was not free in {self._timeout:g} s: {answer.why}")
+        return self
+
+    async def _wait(self, flow: TaskFlow, deadline: float) -> LockAnswer:
+        """The state of the ticket, when it no longer waits or at the deadline.
+
+        A node answers after some seconds, so this asks again.
+        """
+        lease, locking = self._lease, self._locking
+        request = lease.id, self._number, self.names, self._shared, locking.program, flow.number, lease.ttl_ms
+        while True:
+            left = max(deadline - locking.now(), limits.TIMEOUT_MS_MIN / 1000)
+            try:
+                answer: LockAnswer = await locking.ask(operations.LOCK, *request, self._wound, False, timeout=left)
+            except RaftcoordError:
+                lease.check_open()
+                raise
+            lease.check_open()
+            if answer.state != TicketState.WAITING or locking.now() >= deadline:
+                return answer
+
+    async def release(self) -> None:
+        """Release the lock. Raises LockLost if another program may have held it meanwhile."""
+        number, self._number = self._number, 0
+        if not number:
+            return
+        try:
+            self.check()
+        finally:
+            self._token = 0
+            why = await self._lease.leave(number, self._flow)
+        if why:  # since the last renewal
+            raise self._lost(why)
+
+    def renewed(self, sent_at: float) -> None:
+        """The cluster has confirmed the ticket in the answer to a request that was sent at ``sent_at``.
+
+        A lost lock stays lost: the lease may have ended, and the ticket may come from a repeated request.
+        """
+        if not self.lost:
+            self._until = max(self._until, sent_at + self._lease.lasts_s)
+
+    def lose(self, why: str) -> None:
+        """The cluster has reported the lock as lost."""
+        self._why = why
+
+    @property
+    def held(self) -> bool:
+        """Whether it was taken, and not released."""
+        return bool(self._token)
+
+    async def __aenter__(self) -> Self:
+        return await self.acquire()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        try:
+            await self.release()
+        except LockLost:
+            if error is None:  # otherwise keep the original exception: LockLost is only a consequence
+                raise
+
+
+class _Leaving(NamedTuple):
+    """Tickets that one request releases. ``lost``: the reason for each that was lost before, by number; None: no answer."""
+
+    numbers: list[int]
+    lost: asyncio.Future[dict[int, str] | None]
+
+
+class _Lease:
+    """The lease of all locks of a client with the same ttl."""
+
+    def __init__(self, locking: ClientLocks, ttl_ms: int) -> None:
+        self.id = ""
+        """Random, made with the first ticket, because a program may create its locks before it forks."""
+        self.ttl_ms: Final = ttl_ms
+        self.lasts_s: Final = ttl_ms / 1000 * (1 - limits.LOCK_CLOCKS_APART)
+        self._locking = locking
+        self._next = 1
+        self._locks: dict[int, AsyncLock] = {}
+        self._parting: set[int] = set()
+        """The tickets that are being released."""
+        self._clear_until = 0.0
+        """Until then the cluster may have a ticket that is not needed, from a request whose fate is unknown."""
+        self._hurry = asyncio.Event()
+        self._renewing: asyncio.Task[None] | None = None
+        self._leaving: _Leaving | None = None
+        """The tickets that the next request releases."""
+        self._is_closed = False
+
+    def enter(self, lock: AsyncLock) -> int:
+        """The number of a new ticket for ``lock``. Starts the renewals."""
+        if (
+            taken := len(self._locks) + len(self._parting)
+        ) >= limits.LOCK_TICKETS_MAX:  # more do not fit into a renewal
+            raise Overloaded(
+                f"this client holds {taken} locks or waits for them, which is the limit; release some first"
+            )
+        self.id = self.id or self._locking.env.rng.randbytes(16).hex()
+        self._next += 1
+        self._locks[self._next - 1] = lock
+        self._go_on()
+        return self._next - 1
+
+    def held_by(self, flow: TaskFlow) -> Iterator[str]:
+        """The names of the locks that ``flow`` holds. Any thread may call it."""
+        for lock in tuple(self._locks.values()):
+            if lock.held and lock._flow is flow:
+                yield from lock.names
+
+    def _named(self) -> tuple[int, ...]:
+        """The tickets in a renewal.
+
+        Those that are being released stay in it, so that a repeated release can still return the reason for a loss.
+        """
+        return (*self._locks, *self._parting)
+
+    def _go_on(self) -> None:
+        if self._renewing is None and not self._is_closed:
+            self._renewing = asyncio.get_running_loop().create_task(self._renew(), name="renew a lease")
+
+    async def leave(self, number: int, flow: TaskFlow) -> str:
+        """Release the ticket. Returns the reason if the cluster has reported it as lost, otherwise "".
+
+        Tickets that are released in the same pass of the event loop share one request.
+        """
+        del self._locks[number]
+        self._parting.add(number)
+        is_first = self._leaving is None
+        leaving = self._leaving = self._leaving or _Leaving([], asyncio.get_running_loop().create_future())
+        leaving.numbers.append(number)
+        lost: dict[int, str] | None = None
+        try:
+            lost = await (self._release(leaving) if is_first else asyncio.shield(leaving.lost))
+        finally:
+            self._parting.discard(number)
+            if lost is None:
+                self.abandon(number, flow)
+            elif number in lost:
+                self._clear()
+        return (lost or {}).get(number, "")
+
+    async def _release(self, leaving: _Leaving) -> dict[int, str] | None:
+        lost: dict[int, str] | None = None
+        try:
+            await asyncio.sleep(0)
+            self._leaving = None
+            with contextlib.suppress(RaftcoordError):
+                told: list[LockAnswer] = await self._locking.ask(
+                    operations.UNLOCK, self.id, tuple(leaving.numbers), timeout=_RELEASE_S
+                )
+                lost = {answer.number: answer.why for answer in told}
+        finally:
+            if self._leaving is leaving:
+                self._leaving = None
+            leaving.lost.set_result(lost)
+        return lost
+
+    def abandon(self, number: int, flow: TaskFlow) -> None:
+        """The cluster may have this ticket, and it is not needed: renew now, which clears it.
+
+        ``flow`` gets another number, so that it does not seem to wait for itself until then.
+        """
+        self._locks.pop(number, None)
+        flow.number = self._locking.new_number()
+        self._clear()
+
+    def _clear(self) -> None:
+        """Renew now, which clears all tickets that the renewal does not name."""
+        self._clear_until = self._locking.now() + self.ttl_ms / 1000
+        self._hurry.set()
+        self._go_on()
+
+    def check_open(self) -> None:
+        """Raise Unavailable if the client is closed."""
+        if self._is_closed:
+            raise Unavailable("this client was closed while it waited for a lock, and does not hold it") from None
+
+    async def close(self) -> None:
+        """Clear the tickets that wait, for at most _CLOSE_S. Locks that are still held become free when the lease ends."""
+        renewing, self._is_closed = self._renewing, True
+        for number in [number for number, lock in self._locks.items() if not lock.held]:
+            del self._locks[number]
+            self._clear_until = self._locking.now() + self.ttl_ms / 1000
+            self._hurry.set()
+        if renewing is None:
+            return
+        try:
+            if self._clear_until:
+                await asyncio.wait((renewing,), timeout=_CLOSE_S)
+        finally:  # even after a cancellation: a lease that is renewed keeps its locks from all others
+            renewing.cancel()
+            await asyncio.gather(renewing, return_exceptions=True)
+
+    async def _renew(self) -> None:
+        every_s, now = self.ttl_ms / 3000, self._locking.now
+        try:
+            await self._rest(every_s)
+            while self._named() or now() < self._clear_until:
+                sent_at, clear_until, numbers = now(), self._clear_until, self._named()
+                held = {number for number, lock in self._locks.items() if lock.held}
+                try:
+                    lost: list[LockAnswer] = await self._locking.ask(
+                        operations.RENEW, self.id, self._next, numbers, timeout=every_s
+                    )
+                except RaftcoordError:
+                    await asyncio.sleep(every_s / 10)
+                    continue
+                if self._clear_until == clear_until:  # no ticket was abandoned since
+                    self._clear_until = 0.0
+                self._renewed(sent_at, numbers, held, {answer.number: answer.why for answer in lost})
+                if self._named():
+                    await self._rest(sent_at + every_s - now())
+        finally:
+            self._renewing = None
+
+    def _renewed(self, sent_at: float, numbers: Iterable[int], held: set[int], lost: dict[int, str]) -> None:
+        """Apply the answer to a renewal. Tickets that are not in ``held`` may have been granted after the renewal was sent."""
+        for number in numbers:
+            lock = self._locks.get(number)  # None: it has been released
+            if lock is not None and number not in lost:
+                lock.renewed(sent_at)
+            elif lock is not None and number in held:
+                lock.lose(lost[number])
+
+    async def _rest(self, seconds: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(max(0.0, seconds)):
+                await self._hurry.wait()
+        self._hurry.clear()
+
+
+class ClientLocks:
+    """The leases of one client. ``ask``: AsyncClient.ask. ``program``: the name of the client, shown to programs that wait."""
+
+    def __init__(self, ask: Ask, env: Env, program: str) -> None:
+        self.ask = ask
+        self.env = env
+        self.now: Final = env.steady_s
+        self.program: Final = shown(program)[: limits.WHO_LENGTH_MAX].strip() or "client"
+        self._leases: dict[int, _Lease] = {}
+        self._flows: WeakKeyDictionary[asyncio.Task[Any], TaskFlow] = WeakKeyDictionary()
+
+    def lease(self, ttl: float) -> _Lease:
+        """The lease for locks with this ttl (s)."""
+        low, high = limits.LOCK_TTL_MS_MIN / 1000, limits.LOCK_TTL_MS_MAX / 1000
+        if type(ttl) not in (int, float) or not low <= ttl <= high:
+            raise LocalProtocolError(f"ttl {ttl!r}: give seconds, a number from {low:g} to {high:g}")
+        ttl_ms = fields.milliseconds(ttl)
+        return self._leases.get(ttl_ms) or self._leases.setdefault(ttl_ms, _Lease(self, ttl_ms))  # from any thread
+
+    def flow(self) -> TaskFlow:
+        """The flow of the running task."""
+        task = asyncio.current_task()
+        if task is None:
+            raise LocalProtocolError("take a lock in a task of the event loop")
+        return self._flows.setdefault(task, TaskFlow(self.new_number()))
+
+    def of_transaction(self, names: Iterable[str], flow: TaskFlow | None = None) -> TransactionLocks | None:
+        """The locks that a transaction names; None if it names none.
+
+        ``flow``: that of the transaction; None: the running task's.
+        """
+        if names in ((), []):
+            return None
+        return TransactionLocks(names, self.program, flow or self.flow(), self.new_number)
+
+    def work_for(self, flow: TaskFlow, names: Iterable[str]) -> None:
+        """The running task is about to take ``names`` for a transaction that ``flow`` waits for.
+
+        If ``flow`` holds one of them, that is a deadlock. The nodes detect it because the task then uses the same flow.
+        """
+        held = {name for lease in tuple(self._leases.values()) for name in lease.held_by(flow)}
+        task = asyncio.current_task()
+        if task is not None and held.intersection(lock_names(names)):
+            self._flows[task] = flow
+
+    def new_number(self) -> int:
+        """A random number for a new flow."""
+        return self.env.rng.getrandbits(62) + 1
+
+    async def close(self) -> None:
+        """Stop all renewals."""
+        await asyncio.gather(*(lease.close() for lease in self._leases.values()))
+
+
+# -- the synchronous client -------------------------------------------------------------------------------------------
+
+_Call = Callable[[], Coroutine[Any, Any, Any]]
+
+
+class Lock(OneProcess):
+    """As AsyncLock, without ``await``. Any thread may use it. Deadlocks are detected between the threads that take locks."""
+
+    def __init__(self, lock: AsyncLock, run: Callable[[_Call], Any]) -> None:
+        """``run``: runs a coroutine of the asynchronous client."""
+        super().__init__()
+        self._lock = lock
+        self._run = run
+        self.names: Final = lock.names
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {', '.join(self.names)}{'' if self._lock.held else ', not held'}>"
+
+    @property
+    def token(self) -> int:
+        """See AsyncLock."""
+        return self._lock.token
+
+    @property
+    def lost(self) -> bool:
+        """See AsyncLock."""
+        return self._lock.lost
+
+    def check(self) -> None:
+        """See AsyncLock."""
+        self._lock.check()
+
+    def acquire(self) -> Self:
+        """See AsyncLock."""
+        flow, taken = flow_of_thread(), list[AsyncLock]()
+
+        async def take() -> None:
+            taken.append(await self._lock.acquire(flow))
+
+        async def give_back() -> None:
+            for lock in taken:
+                await lock.release()
+
+        self._run_whole(take, give_back)
+        return self
+
+    def release(self) -> None:
+        """See AsyncLock."""
+        self._run_whole(self._lock.release, self._lock.release)
+
+    def __enter__(self) -> Self:
+        return self.acquire()
+
+    def __exit__(self, *raised: Any) -> None:
+        if raised[0] is not None and self.is_child():
+            return
+        self._run_whole(lambda: self._lock.__aexit__(*raised), self._lock.release)
+
+    def _run_whole(self, call: _Call, afterwards: _Call) -> None:
+        """Run ``call``. If Ctrl-C ends the wait, ``call`` may have taken effect, so ``afterwards`` is run too.
+
+        Otherwise the lock could stay held, and be renewed, for as long as the client lives.
+        """
+        try:
+            self._run(call)
+        except RaftcoordError:
+            raise
+        except BaseException:
+            with contextlib.suppress(RaftcoordError):
+                self._run(afterwards)
+            raise
+
+
+_flow: ContextVar[tuple[int, int, TaskFlow] | None] = ContextVar("raftcoord_flow", default=None)
+"""The flow of a thread, with the process and the thread that it belongs to."""
+
+
+def flow_of_thread() -> TaskFlow:
+    """The flow of the calling thread.
+
+    Frameworks run each request in a copy of the context, and give its thread to the next request while it still holds a lock.
+    So each copy has its own flow. Otherwise the next request would seem to wait for itself.
+    """
+    here, found = (os.getpid(), threading.get_ident()), _flow.get()
+    if found is None or found[:2] != here:
+        found = (*here, TaskFlow(secrets.randbits(62) + 1))
+        _flow.set(found)
+    return found[2]

@@ -1,0 +1,109 @@
+"""The asynchronous client's link to one node. Requests that wait for a connection share one attempt to connect."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from raftcoord import limits
+from raftcoord.client.transport.deadlines import Deadlines
+from raftcoord.client.transport.link import CONNECT_S_MAX, MUTE_S, ClusterIdentity, Follower, Link, NodeAddress
+from raftcoord.errors import RaftcoordError
+from raftcoord.limits import ClockBounds
+from raftcoord.rpc import codes, dial
+from raftcoord.rpc.codes import SILENT
+from raftcoord.rpc.connection import Connection
+from raftcoord.tls.keyring import Keyring
+
+
+class AsyncLink(Link):
+    """It is also the handler of its connection."""
+
+    def __init__(
+        self,
+        endpoint: NodeAddress,
+        cluster: ClusterIdentity,
+        clocks: ClockBounds,
+        follower: Follower | None,
+        keyring: Keyring | None,
+        deadlines: Deadlines,
+        client_name: str,
+    ) -> None:
+        super().__init__(endpoint, cluster, clocks, follower, keyring)
+        self._deadlines = deadlines
+        self._client_name = client_name
+        self._dialing: asyncio.Task[None] | None = None
+
+    async def put(
+        self, conn: Connection, method: str, params: tuple[Any, ...], until: float, mute_s: float = MUTE_S
+    ) -> Any:
+        """See Link."""
+        exchange = self._deadlines.exchange(conn, until, mute_s)
+        try:
+            conn.call(method, params, exchange)
+            reply = await exchange.future
+            self.silent = reply is SILENT
+            return reply
+        finally:
+            self._deadlines.discard(exchange)
+
+    async def dial(self, until: float) -> None:
+        """See Link."""
+        if self.conn is not None or self.closed:
+            return
+        loop = asyncio.get_running_loop()
+        if self._dialing is None:
+            self._dialing = loop.create_task(self._dial(), name=f"dial {self}")
+            self._dialing.add_done_callback(self._dialed)
+        await asyncio.wait((self._dialing,), timeout=max(0.0, until - loop.time()))
+
+    async def close(self) -> None:
+        """Close the connection, and do not connect again."""
+        self.closed = True
+        self.why = "the client is closed"
+        if self._dialing is not None:
+            self._dialing.cancel()
+            await asyncio.gather(self._dialing, return_exceptions=True)
+        if self.conn is not None:
+            self.conn.close("the client is closed")
+            self.conn = self.ready = None
+
+    async def _dial(self) -> None:
+        conn: Connection | None = None
+        try:
+            conn, hello = await dial.connect(
+                self.endpoint.host,
+                self.endpoint.port,
+                self,
+                role="client",
+                details=self.introduction(self._client_name),
+                max_frame_bytes=limits.CLIENT_FRAME_BYTES_MAX,
+                label=f"node {self}",
+                timeout=CONNECT_S_MAX,
+                tls=self.tls,
+            )
+            self.greeted(conn, hello, asyncio.get_running_loop().time())
+        except RaftcoordError as error:
+            self.why = str(error)
+            if conn is not None:
+                conn.close(self.why)
+
+    def _dialed(self, _task: asyncio.Task[None]) -> None:
+        self._dialing = None
+
+    # -- the handler of its connection ----------------------------------------------------------------------------
+
+    def on_open(self, conn: Connection) -> None:
+        """Nothing to do before the hello."""
+
+    def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
+        """Only the dialing end sends a hello."""
+        raise codes.unknown_method("hello")
+
+    def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
+        """Nodes send no requests to clients."""
+        raise codes.unknown_method(method)
+
+    def on_closed(self, conn: Connection, reason: str) -> None:
+        """Part of Handler."""
+        self.ended(conn, reason)

@@ -1,0 +1,180 @@
+"""The synchronous client's link to one node: a connection that all threads share.
+
+Threads that wait for a connection share one attempt to connect, which runs in its own thread. So none waits beyond its deadline,
+even while the system looks up a host name.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from functools import partial
+from operator import call
+from queue import SimpleQueue
+from typing import Any, TypeVar, cast
+
+from raftcoord import limits
+from raftcoord._internal.env import monotonic
+from raftcoord._internal.signal_safe import holding
+from raftcoord.client.transport.link import CONNECT_S_MAX, MUTE_S, ClusterIdentity, Follower, Link, NodeAddress
+from raftcoord.client.transport.runtime import Planned, run_now
+from raftcoord.errors import RaftcoordError
+from raftcoord.limits import ClockBounds
+from raftcoord.rpc import blocking
+from raftcoord.rpc.blocking import SharedConnection
+from raftcoord.rpc.codes import SILENT
+from raftcoord.tls.keyring import Keyring
+
+_T = TypeVar("_T")
+
+
+class BlockingLink(Link):
+    """Its coroutines block instead of suspending: see runtime.py.
+
+    ``send_along``: adds other requests before one is sent to a node of our cluster.
+    """
+
+    def __init__(
+        self,
+        endpoint: NodeAddress,
+        cluster: ClusterIdentity,
+        clocks: ClockBounds,
+        follower: Follower | None,
+        keyring: Keyring | None,
+        send_along: Callable[[SharedConnection], None],
+        client_name: str,
+    ) -> None:
+        super().__init__(endpoint, cluster, clocks, follower, keyring)
+        self._send_along = send_along
+        self._client_name = client_name
+        self._lock = threading.Lock()
+        self._dialed: threading.Event | None = None
+
+    async def put(
+        self, conn: SharedConnection, method: str, params: tuple[Any, ...], until: float, mute_s: float = MUTE_S
+    ) -> Any:
+        """See Link."""
+        if conn is self.ready:
+            self._send_along(conn)
+        reply = conn.wait(conn.put(method, params), until, mute_s)
+        self.silent = reply is SILENT
+        if conn.closed:
+            self.ended(conn, conn.why)
+        return reply
+
+    async def dial(self, until: float) -> None:
+        """See Link."""
+        dialed = holding(self._lock, self._begin_dial)
+        if dialed is not None:
+            dialed.wait(max(0.0, until - monotonic()))
+
+    def _begin_dial(self) -> threading.Event | None:
+        """An event for the end of the attempt. None: no attempt is needed."""
+        if self.conn is not None or self.closed:
+            return None
+        if self._dialed is None or self._dialed.is_set():
+            dialed = threading.Event()
+            spawn(lambda: self._dial(dialed), f"dial {self}")
+            self._dialed = dialed
+        return self._dialed
+
+    async def open(self, until: float, *, any_cluster: bool = False) -> Any:
+        """See Link."""
+        self.notice()
+        return await super().open(until, any_cluster=any_cluster)
+
+    def notice(self) -> None:
+        """Find out without a round trip whether the connection is still open."""
+        if self.conn is not None:
+            self.conn.notice()
+
+    def close(self) -> None:
+        """Close the connection, and do not connect again. Takes no lock, so a signal handler may call it."""
+        self.closed = True
+        conn = self.conn
+        if conn is not None:
+            conn.close("the client is closed")
+        self.why = "the client is closed"
+
+    def _dial(self, dialed: threading.Event) -> None:
+        conn: SharedConnection | None = None
+        try:
+            conn, hello = blocking.dial(
+                self.endpoint.host,
+                self.endpoint.port,
+                role="client",
+                details=self.introduction(self._client_name),
+                max_frame_bytes=limits.CLIENT_FRAME_BYTES_MAX,
+                label=f"node {self}",
+                timeout=CONNECT_S_MAX,
+                tls=self.tls,
+                on_notify=self.on_notify,
+            )
+            conn.on_end = self.ended
+            self.greeted(conn, hello, monotonic())
+            if self.closed:
+                conn.close(self.why)
+        except RaftcoordError as error:
+            self.why = str(error)
+            if conn is not None:
+                conn.close(self.why)
+        finally:
+            dialed.set()
+
+
+def spawn(work: Callable[[], None], name: str) -> threading.Thread | None:
+    """Run ``work`` in a new thread; in this one if the interpreter is ending and starts no more threads."""
+    made = threading.Thread(target=work, name=name, daemon=True)
+    try:
+        made.start()
+    except RuntimeError:
+        work()
+        return None
+    return made
+
+
+class ThreadRuntime:
+    """See Runtime. Its coroutines block, and so end in their first step. ``busily``: see Client."""
+
+    def __init__(self, busily: Callable[[Callable[[], Any]], Any] = call) -> None:
+        self.time = monotonic
+        self._busily = busily
+        self._open = threading.Lock()  # held until ``close``; unlike an Event, a signal handler may release it
+        self._open.acquire()
+
+    def close(self) -> None:
+        """End all pauses, now and later."""
+        with suppress(RuntimeError):
+            self._open.release()
+
+    async def rest(self, seconds: float) -> None:
+        if self._open.acquire(timeout=seconds):
+            self.close()
+
+    def later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> Planned:
+        timer = threading.Timer(seconds, lambda: self._busily(lambda: run_now(work())))
+        timer.daemon = True
+        with suppress(RuntimeError):  # the interpreter ends and makes no more threads
+            timer.start()
+        return timer
+
+    async def together(self, each: Sequence[Coroutine[Any, Any, _T]], is_enough: Callable[[_T], bool]) -> list[_T]:
+        """Each runs in a thread. Those that are not waited for end at their own deadlines."""
+        ended: SimpleQueue[tuple[_T | None, BaseException | None]] = SimpleQueue()
+
+        def run(one: Coroutine[Any, Any, _T]) -> None:
+            try:
+                ended.put((self._busily(lambda: run_now(one)), None))
+            except BaseException as error:
+                ended.put((None, error))
+
+        for one in each:
+            spawn(partial(run, one), "raftcoord look")
+        found: list[_T] = []
+        while len(found) < len(each) and not (found and is_enough(found[-1])):
+            result, error = ended.get()
+            if error is not None:
+                raise error
+            found.append(cast("_T", result))
+        return found

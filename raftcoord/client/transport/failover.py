@@ -1,0 +1,262 @@
+"""The rules for retrying one request at the nodes of the cluster.
+
+The failure of a try shows whether the node may have carried out the request:
+
+    unavailable, or never sent    no: try another node. If the node names a step for the operator, stop after a few seconds
+    overloaded                    no: try again after a growing pause, a few times
+    in the future                 no: the clock of that node may be wrong; if a majority says so, raise the error
+    silent, connection lost,
+    in doubt, internal error      unknown
+    bad request, txid used        no: raise the error
+
+If it is unknown, a repeatable request (status, resolve, decide) is sent to another node. A submit is never sent twice, and raises
+FateUnknown. From then on a later "no" does not help: the request ends with an answer or InDoubt, never with Unavailable.
+
+A request that no node has carried out is tried until ``deadline``. One that may have been is tried for ``grace`` seconds more.
+"""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any, Final, Generic
+
+from raftcoord import limits
+from raftcoord.api.answers import UnreadableAnswer
+from raftcoord.api.fields import milliseconds
+from raftcoord.api.operations import DECIDE, A, Operation, R
+from raftcoord.client.transport.link import MUTE_S, Link
+from raftcoord.client.transport.nodes import Nodes
+from raftcoord.core.tables.version import CAUSES, DIGESTS
+from raftcoord.errors import InDoubt, NotYet, Overloaded, RaftcoordError, Unavailable
+from raftcoord.rpc import codes
+from raftcoord.rpc.codes import SILENT, RpcError
+from raftcoord.rpc.dial import briefly
+from raftcoord.types import State, TxId
+
+PAUSE_S_MIN: Final = 0.02
+PAUSE_S_MAX: Final = 0.25
+SHARE_S_MIN: Final = 0.5
+"""The minimum time for one try, if the caller's timeout allows it (s)."""
+
+FIRST_S: Final = 2.5
+"""How long to retry if a node names a step for the operator. A node that was just started needs about a second."""
+
+PATIENCE_S: Final = limits.CLIENT_PATIENCE_MS / 1000
+_MUTE_SUBMIT_S: Final = limits.CLIENT_MUTE_SUBMIT_MS / 1000
+_REQUEST_S_MAX: Final = limits.TIMEOUT_MS_MAX / 1000
+"""A node refuses requests with a longer timeout. A timeout and its grace may be longer together."""
+
+
+class Call(Generic[A]):
+    """An encoded request.
+
+    ``txid``: the transaction that is in doubt if the fate of the request is unknown; None if it decides nothing.
+    """
+
+    __slots__ = ("_digest_at", "_params", "_timeout_at", "method", "mute_s", "operation", "txid")
+
+    def __init__(self, operation: Operation[R, A], request: R) -> None:
+        self.operation: Operation[Any, A] = operation
+        self.method = operation.method
+        self.mute_s = MUTE_S if operation.repeatable else _MUTE_SUBMIT_S
+        self.txid: TxId | None = request.txid if operation.settles else None  # type: ignore[attr-defined]  # all have it
+        self._params = operation.encode(request)
+        self._timeout_at = operation.timeout_at
+        self._digest_at = operation.names.index("digest") if "digest" in operation.names else None
+
+    def params(self, duration_s: float, version: int) -> tuple[Any, ...]:
+        """The parameters for a node that reads ``version``, with ``duration_s`` as its timeout."""
+        at, params = self._timeout_at, self._params
+        if version < DIGESTS and self._digest_at is not None:
+            if len(params) > self._digest_at + 1:
+                raise NotYet(
+                    "a node runs an earlier release without locks, and nothing was attempted; install the same "
+                    "release on every node, and then run `raftcoord upgrade`"
+                )
+            params = params[: self._digest_at]
+        if version < CAUSES and self.operation is DECIDE:
+            params = params[: at + 1]
+        if at < 0:
+            return params
+        return (*params[:at], milliseconds(duration_s), *params[at + 1 :])
+
+    def read(self, result: Any) -> A:
+        """The decoded answer. Raises InDoubt if it cannot be decoded and the txid may have been decided."""
+        try:
+            return self.operation.answer.read(result)
+        except UnreadableAnswer as error:
+            if self.txid is None:
+                raise
+            raise InDoubt(self.txid, str(error)) from None
+
+
+def even_share(remaining: float, left: int) -> float:
+    """Seconds of ``remaining`` for one try if ``left`` nodes are left to try."""
+    return max(0.0, min(remaining, max(SHARE_S_MIN, remaining / left)))
+
+
+def share_of(call: Call[Any], remaining: float, left: int) -> float:
+    """Seconds that a node gets for ``call``. A submit gets all of them, because it is not retried."""
+    share = even_share(remaining, left) if call.operation.repeatable else max(0.0, remaining)
+    return min(share, _REQUEST_S_MAX)
+
+
+def said(failure: RpcError) -> str:
+    """The reason in ``failure`` without its advice, which may not apply after other tries."""
+    why = failure.detail.get("why")
+    return why if failure.code == codes.IN_DOUBT and isinstance(why, str) and why else failure.message
+
+
+class FateUnknown(RaftcoordError):
+    """A request that must not be repeated may have been carried out. ``link``: the node that received it."""
+
+    def __init__(self, link: Link, failure: RpcError) -> None:
+        super().__init__(said(failure))
+        self.failure = failure
+        self.link = link
+
+
+class Tries:
+    """Tries one call at all nodes in rounds until ``deadline``. ``last``: the node to try last."""
+
+    def __init__(
+        self, call: Call[Any], nodes: Nodes, deadline: float, grace: float = 0.0, last: Link | None = None
+    ) -> None:
+        self._call = call
+        self._links = nodes.in_order(last)
+        self._untouched_until = deadline
+        self._grace = grace
+        self._rng = nodes.rng
+        self._advice = nodes.cluster.advice
+        self._runtime = nodes.runtime
+        self._time = nodes.runtime.time
+        self._began = self._time()
+        self._why: dict[str, str] = {}
+        self._doubts: dict[str, str] = {}
+        """By node: why the result of a try there is not known, or why the node could not be reached."""
+        self._overloaded: set[str] = set()
+        self._future: set[str] = set()
+        self.fate_unknown = False
+        """Whether a node may have carried out one of the tries."""
+        self._overloads = 0
+        self._pause_s = PAUSE_S_MIN
+        self._tired = False
+
+    @property
+    def _deadline(self) -> float:
+        return self._untouched_until + (self._grace if self.fate_unknown else 0.0)
+
+    def touched(self, link: Link, why: str) -> None:
+        """The node at ``link`` may have carried out the request, so the call cannot end as Unavailable."""
+        self.fate_unknown = True
+        self._why[str(link)] = self._doubts[str(link)] = why
+
+    async def run(self) -> tuple[Link, Any]:
+        """The link that answered, and the result. Otherwise raises the error that is certain, or FateUnknown."""
+        for tried in itertools.count():
+            position = tried % len(self._links)
+            if self._tired or (tried and position == 0):
+                await self._rest()
+            link = self._links[position]
+            if link.closed or self._time() >= self._deadline:
+                break
+            reply = await self._try(link, len(self._links) - position)
+            if type(reply) is not RpcError:
+                return link, reply
+            self.judge(link, reply)
+        raise self._failure()
+
+    def judge(self, link: Link, failure: RpcError) -> None:
+        """Evaluate a failed try.
+
+        Returns if another try is allowed. Otherwise raises the error that is certain, or FateUnknown.
+        """
+        name = str(link)
+        self._why[name] = said(failure)
+        (self._overloaded.add if failure.code == codes.OVERLOADED else self._overloaded.discard)(name)
+        match failure.code:
+            case codes.UNAVAILABLE:
+                waited = self._time() - self._began
+                if codes.needs_action_first(failure) and waited >= FIRST_S and not self.fate_unknown:
+                    raise codes.to_error(failure)
+            case codes.OVERLOADED:
+                self._overloads += 1
+                self._tired = True
+                if self._overloads > limits.CLIENT_OVERLOAD_RETRIES_MAX and not self.fate_unknown:
+                    raise codes.to_error(failure)
+            case codes.BAD_REQUEST if codes.is_clock_error(failure):
+                self._future.add(name)
+                if len(self._future) * 2 > len(self._links):
+                    raise self._failure() if self.fate_unknown else codes.to_error(failure)
+            case codes.BAD_REQUEST if self.fate_unknown:
+                raise self._failure()
+            case codes.BAD_REQUEST | codes.TXID_USED | codes.WRONG_CLUSTER:
+                raise codes.to_error(failure)
+            case _:  # including codes of newer releases
+                self._unknown(link, failure)
+
+    def check_known(self, result: Any) -> None:
+        """Raise InDoubt if a decide that may have been carried out is answered with FORGOTTEN."""
+        if self._call.operation is DECIDE and type(result) is list and result[:1] == [State.FORGOTTEN]:
+            assert self._call.txid is not None
+            raise InDoubt(self._call.txid, "it may have been decided, and is older than what the cluster remembers")
+
+    async def _try(self, link: Link, left: int) -> Any:
+        """One try. ``left``: links left in this round, which share the remaining time."""
+        now = self._time()
+        opened_by = now + even_share(self._deadline - now, left)
+        conn = await link.open(opened_by, any_cluster=self._call.operation.any_cluster)
+        if conn is None:
+            self._doubts.setdefault(str(link), link.why)
+            return RpcError(codes.UNAVAILABLE, link.why)
+        now = self._time()
+        share = share_of(self._call, self._deadline - now, left)
+        if share == 0.0:
+            why = self._why.get(str(link), "the connection came too late")  # an earlier reason is more useful
+            return RpcError(codes.UNAVAILABLE, why)
+        call = self._call
+        return await link.put(
+            conn, call.method, call.params(share, link.version), now + share + PATIENCE_S, call.mute_s
+        )
+
+    def _unknown(self, link: Link, failure: RpcError) -> None:
+        if failure is SILENT:
+            link.suspect(self._time(), failure.message)
+        if not self._call.operation.repeatable:
+            raise FateUnknown(link, failure)
+        if codes.is_decision_lost(failure):  # no other node has more information
+            raise codes.to_error(failure)
+        if self._call.txid is not None:
+            self.touched(link, said(failure))
+
+    async def _rest(self) -> None:
+        """A growing pause with jitter, so that many clients do not retry at the same moment."""
+        self._tired = False
+        pause = self._pause_s * (0.5 + self._rng.random() / 2)
+        self._pause_s = min(self._pause_s * 2, PAUSE_S_MAX)
+        await self._runtime.rest(max(0.0, min(pause, self._deadline - self._time())))
+
+    def _failure(self) -> RaftcoordError:
+        each = _listed(self._why) or "the client is closed"
+        is_closed = any(link.closed for link in self._links)
+        if self.fate_unknown and self._call.txid is not None:
+            ended = "this client was closed before a node told it" if is_closed else "no node could tell it in time"
+            # Refusals are left out, because their "nothing was attempted" is not true of the transaction.
+            hint = "" if is_closed else f"; {self._advice() or '`raftcoord status` shows which nodes are down'}"
+            return InDoubt(self._call.txid, f"{ended} ({_listed(self._doubts)}){hint}")
+        # An operator's request may have been carried out, and so may an earlier request with this txid.
+        sure = "" if self._call.txid is None else ", and nothing was changed by this request"
+        if is_closed:
+            return Unavailable(f"this client was closed before a node answered{sure} ({each}); make a new one")
+        if self._overloaded:
+            return Overloaded(f"the nodes are overloaded{sure} ({each}); try again more slowly")
+        if advice := self._advice():
+            return Unavailable(f"no node could do it in time{sure} ({each}); {advice}")
+        return Unavailable(
+            f"no node could do it in time{sure} ({each}). `raftcoord status` shows which nodes are down: start them. If a "
+            "majority runs, try again with more time"
+        )
+
+
+def _listed(reasons: dict[str, str]) -> str:
+    return "; ".join(f"{link}: {briefly(why)}" for link, why in sorted(reasons.items()))

@@ -1,0 +1,150 @@
+"""Sends new requests to the leader, or to all nodes in turn while the leader is overloaded.
+
+The nodes report the leader (api/leader.py). The client switches to it a moment later, after it has answered a request. Until
+then, or if the client cannot reach the leader, another node serves it. One more node stays connected, to report the next leader
+if this one fails. Requests that were already sent stay where they are.
+
+The synchronous client reads these reports before it sends a request.
+"""
+
+from __future__ import annotations
+
+import threading
+from functools import partial
+from typing import Any, Final
+
+from raftcoord import limits
+from raftcoord._internal.signal_safe import holding
+from raftcoord.api.leader import Leader, read_hint
+from raftcoord.api.operations import NODE
+from raftcoord.client.transport.link import CONNECT_S_MAX, Link
+from raftcoord.client.transport.nodes import Nodes
+from raftcoord.client.transport.runtime import Planned
+from raftcoord.errors import LocalProtocolError
+
+LEADER: Final = "leader"
+ANY: Final = "any"
+
+
+def is_following(prefer: object) -> bool:
+    """Whether ``prefer`` is LEADER. Raises LocalProtocolError if it is neither LEADER nor ANY."""
+    if prefer not in (LEADER, ANY):
+        raise LocalProtocolError(f"prefer is {prefer!r:.60}; give {LEADER!r} or {ANY!r}")
+    return prefer == LEADER
+
+
+class Following:
+    """Follows the leader for one client. Any thread may call its methods."""
+
+    def __init__(self, nodes: Nodes) -> None:
+        self._nodes = nodes
+        self._changing = threading.RLock()
+        self._leader: Leader | None = None
+        self._within_ms = limits.FOLLOW_MS
+        self._due: Planned | None = None
+        self._is_going = False
+        self._closed = False
+        nodes.on_change = self.look
+
+    def heard(self, link: Link, said: object) -> None:
+        """The node at ``link`` has reported a leader. An invalid report is ignored."""
+        hint = read_hint(said)
+        if hint is None or hint.leader is None:
+            return
+        link.is_full = hint.is_full
+        holding(self._changing, partial(self._note, hint.leader, link))
+        self.look()
+
+    def _note(self, leader: Leader, link: Link) -> None:
+        if self._leader is None or leader.term > self._leader.term:
+            self._turn_to(leader, link)
+        if link.node == leader.name and (self._nodes.is_dealing or link is self._nodes.in_use):
+            self._take(link)
+
+    def look(self) -> None:
+        """Schedule a switch to the leader, if one is needed. The delay is shortest for a new leader."""
+        if self._closed:  # by a signal handler, for example, which must not wait for another thread
+            return
+        holding(self._changing, self._schedule)
+
+    def _schedule(self) -> None:
+        if self._due is None and not self._is_going and not self._is_there:
+            within_s = self._within_ms / 1000 * self._nodes.rng.random()
+            self._due = self._nodes.runtime.later(within_s, self._set_out)
+            self._within_ms = min(2 * self._within_ms, limits.FOLLOW_MS_MAX)
+
+    def close(self) -> None:
+        """Stop."""
+        self._closed = True
+        self._wait_no_more()
+
+    def _turn_to(self, leader: Leader, link: Link) -> None:
+        """There is a new leader. Use ``link`` until it is reached, because the previous leader may have failed."""
+        if self._leader is not None and link.ready is not None:
+            self._nodes.is_dealing, self._nodes.in_use = False, link
+        self._leader = leader
+        self._within_ms = limits.FOLLOW_MS
+        self._wait_no_more()
+
+    def _take(self, link: Link) -> None:
+        """The leader has just answered: send new requests there, or to all nodes in turn."""
+        self._nodes.is_dealing, self._nodes.in_use = link.is_full, link
+
+    @property
+    def _is_there(self) -> bool:
+        """Whether new requests go to the right node, and enough other nodes are connected."""
+        nodes = self._nodes
+        if self._leader is None:
+            return True
+        leading = nodes.named(self._leader.name)
+        if leading is None or (leading.ready is None if nodes.is_dealing else leading is not nodes.in_use):
+            return False
+        return not self._missing(leading)
+
+    def _missing(self, leading: Link) -> list[Link]:
+        """Other nodes to connect to: all if requests go to all nodes, otherwise any one, which would report a new leader."""
+        others = [link for link in self._nodes.links if link is not leading]
+        missing = [link for link in others if link.ready is None]
+        return missing if self._nodes.is_dealing or len(missing) == len(others) else []
+
+    def _wait_no_more(self) -> None:
+        due, self._due = self._due, None
+        if due is not None:
+            due.cancel()
+
+    def _mark_going(self) -> None:
+        self._due, self._is_going = None, True
+
+    async def _set_out(self) -> None:
+        holding(self._changing, self._mark_going)
+        try:
+            await self._go()
+        finally:
+            self._is_going = False
+            self.look()
+
+    async def _go(self) -> None:
+        """Switch to the leader if it answers, then connect to the other nodes that are needed."""
+        leader = self._leader
+        assert leader is not None
+        leading = await self._reach(leader)
+        if leading is None or leader != self._leader:
+            return
+        self._take(leading)
+        missing = self._missing(leading)
+        self._nodes.rng.shuffle(missing)
+        for link in missing:
+            if await self._open(link) is not None and not self._missing(leading):
+                break
+
+    async def _reach(self, leader: Leader) -> Link | None:
+        """The link to the leader. If only its address was given, its name is known after connecting."""
+        for link in self._nodes.links:
+            conn = await self._open(link) if link.node in (leader.name, "") else None
+            if conn is not None and link.node == leader.name:
+                reply = await link.put(conn, NODE.method, (), self._nodes.runtime.time() + CONNECT_S_MAX)
+                return link if isinstance(reply, dict) else None
+        return None
+
+    async def _open(self, link: Link) -> Any:
+        return await link.open(self._nodes.runtime.time() + CONNECT_S_MAX)

@@ -1,0 +1,283 @@
+"""The state that a client keeps for one node: its address, its connection, its clock, and its cluster.
+
+A link is ``ready`` only if the node belongs to the same cluster as all others. Otherwise a transaction that one cluster has
+committed could be resolved at another one, which would record an abort.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, Protocol
+
+from raftcoord import limits
+from raftcoord._internal.sanitize import shown
+from raftcoord.api import leader
+from raftcoord.api.operations import NODE
+from raftcoord.core.tables.version import NEWEST, OLDEST
+from raftcoord.errors import ConfigError
+from raftcoord.limits import ClockBounds
+from raftcoord.rpc import codes
+from raftcoord.rpc.codes import SILENT, RpcError
+from raftcoord.rpc.destination import destination
+from raftcoord.tls.keyring import Keyring
+from raftcoord.types import TxId
+
+NOT_TRIED: Final = "not tried"
+
+_OURS: Final = "ours"
+CONNECT_S_MAX = 1.0
+MUTE_S: Final = limits.CLIENT_MUTE_MS / 1000
+SUSPECT_S = 2.0
+"""How long a node that did not answer is tried after all others (s)."""
+
+
+class NodeAddress(NamedTuple):
+    """The address of a node's client port. ``node``: its name, or "" if only the hello will tell it."""
+
+    host: str
+    port: int
+    node: str = ""
+
+    def __str__(self) -> str:
+        address = f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return f"{self.node} ({address})" if self.node else address
+
+
+class ClusterIdentity:
+    """The cluster of this client: its name, if the caller has given it, and its id.
+
+    ``cluster_id``: the id in ``source``, the data of this machine. "": the id comes from the first node that answers.
+    ``advice``: returns the next step if no node can be reached, where the general advice does not apply; otherwise "".
+    """
+
+    def __init__(self, name: str, cluster_id: str = "", source: str = "") -> None:
+        self.name = name
+        self.advice: Callable[[], str] = lambda: ""
+        self._source = source
+        self._ids = {_OURS: cluster_id} if cluster_id else {}
+
+    @property
+    def id(self) -> str:
+        """16 hex digits; "": not known yet."""
+        return self._ids.get(_OURS, "")
+
+    def check(self, name: object, cluster_id: object) -> None:
+        """Raise ConfigError for a node of another cluster.
+
+        The first of several threads sets the id. It takes no lock, because a finalizer may run this method in the same thread.
+        """
+        if self.name and name != self.name:
+            raise ConfigError(f"it is a node of cluster {name!r}, not of {self.name!r}; check the addresses")
+        if not isinstance(cluster_id, str):
+            raise ConfigError("its hello has no cluster id; use the same raftcoord release on both ends")
+        if cluster_id and cluster_id != self._ids.setdefault(_OURS, cluster_id):
+            if self._source:
+                raise ConfigError(
+                    f"it is a node of another cluster of that name: its id is {cluster_id}, and the data in {self._source} is of "
+                    f"{self.id}; "
+                    "correct the addresses in cluster.yaml, or move that directory away"
+                )
+            raise ConfigError(
+                f"its cluster has the id {cluster_id}, and that of the other nodes {self.id}; check the addresses"
+            )
+
+
+class Follower(Protocol):
+    """Receives what the nodes report about the leader."""
+
+    def heard(self, link: Link, said: object) -> None:
+        """The node at ``link`` has reported a leader."""
+
+    def look(self) -> None:
+        """A connection was lost."""
+
+
+class Link(ABC):
+    """``conn``: the open connection. ``ready``: the same, once the node is known to belong to our cluster.
+
+    ``why``: the reason if there is no connection. ``closed``: the client is closed. A connection has ``closed`` and
+    ``close(reason)``.
+    """
+
+    def __init__(
+        self,
+        endpoint: NodeAddress,
+        cluster: ClusterIdentity,
+        clocks: ClockBounds,
+        follower: Follower | None,
+        keyring: Keyring | None,
+    ) -> None:
+        self.endpoint = endpoint
+        self.destination: Final = destination(endpoint.host, endpoint.port)
+        self._keyring = keyring
+        self.tls: Final = None if keyring is None else keyring.dialer(endpoint.node)
+        """Starts a TLS session with the node; None: plain text."""
+        self.node = endpoint.node
+        self.conn: Any = None
+        self.ready: Any = None
+        self.closed = False
+        self.why = NOT_TRIED
+        self.suspect_until = 0.0
+        self.silent = False
+        """Whether it did not answer the last request."""
+        self.is_full = False
+        """Whether its node leads and is overloaded."""
+        self.clocks = clocks
+        self._follower = follower
+        self._early: tuple[Any, list[Any]] | None = None
+        """A connection, and a notification that arrived before ``greeted``."""
+        self.lost_until_ms = 0
+        """Transactions with an older txid are refused, because the cluster was recovered (backup/). 0: it never was."""
+        self.version = OLDEST
+        """The newest cluster version that its node supports."""
+        self._clock: tuple[float, int, int] | None = None  # the time of its hello, and its clock and horizon in it (ms)
+        self._said_why = False  # whether ``why`` comes from a node that has no cluster yet
+        self._cluster = cluster
+
+    def __str__(self) -> str:
+        return str(self.endpoint)
+
+    def introduction(self, client_name: str) -> dict[str, Any]:
+        """The details in the hello of a client."""
+        said = {
+            "name": client_name,
+            "cluster": self._cluster.id,
+            leader.FOLLOWS: self._follower is not None,
+            "newest_version": NEWEST,
+        }
+        return said if self._keyring is None else said | self._keyring.introduction
+
+    def greeted(self, conn: Any, hello: dict[str, Any], now: float) -> None:
+        """The node has answered the hello on ``conn``. Raises ConfigError if it is another node than expected."""
+        node = hello.get("node")
+        if self.endpoint.node and node != self.endpoint.node:
+            raise ConfigError(
+                f"node {node!r} answers there, not {self.endpoint.node!r}; check the addresses in cluster.yaml"
+            )
+        self._cluster.check(hello.get("cluster_name"), hello.get("cluster"))
+        if conn.closed:
+            return
+        self.node = node if isinstance(node, str) else ""
+        self.conn = conn
+        self.learn_clock(hello, now)
+        newest = hello.get("newest_version")
+        self.version = newest if type(newest) is int else OLDEST
+        self._learn_lost(hello)
+        if hello["cluster"]:
+            self.ready = conn
+        if self._follower is not None:
+            self._follower.heard(self, hello.get(leader.LEADING))
+            early, self._early = self._early, None
+            if early is not None and early[0] is conn:
+                self._follower.heard(self, early[1])
+
+    def on_notify(self, conn: Any, method: str, params: list[Any]) -> None:
+        """A notification about the leader. No other is expected."""
+        if method != leader.LEADING or self._follower is None:
+            raise codes.unknown_method(method)
+        if conn is self.conn:
+            self._follower.heard(self, params)
+        elif self.conn is None:  # it arrived together with the answer to our hello, and is not repeated
+            self._early = conn, params
+
+    def ended(self, conn: Any, why: str) -> None:
+        """``conn`` is closed. The next request dials again."""
+        if conn is self.conn:
+            self.conn = self.ready = None
+            self.why = why
+            if self._follower is not None:
+                self._follower.look()
+
+    def _learn_lost(self, said: dict[str, Any]) -> None:
+        lost_until_ms = said.get("lost_until_ms")
+        self.lost_until_ms = lost_until_ms if type(lost_until_ms) is int else 0
+
+    def learn_clock(self, said: dict[str, Any], now: float) -> None:
+        """Remember the clock and the horizon that its node has just reported."""
+        match said:
+            case {"wall_ms": int(wall_ms), "horizon_ms": int(horizon_ms)}:
+                self._clock = now, wall_ms, horizon_ms
+            case _:  # an earlier release
+                self._clock = None
+
+    def finds_fit(self, txid: TxId, now: float) -> bool:
+        """Whether the node would accept the txid, by its clock and its horizon at the hello."""
+        if self._clock is None:
+            return False
+        at, wall_ms, horizon_ms = self._clock
+        passed_ms = int((now - at) * 1000)
+        earliest_ms = horizon_ms + passed_ms if horizon_ms else 0
+        return max(earliest_ms, self.lost_until_ms) <= txid.ms <= wall_ms + passed_ms + self.clocks.future_ms_max
+
+    def suspect(self, now: float, why: str) -> None:
+        """Remember that it did not answer."""
+        self.suspect_until = now + SUSPECT_S
+        self.why = why
+
+    @abstractmethod
+    async def put(self, conn: Any, method: str, params: tuple[Any, ...], until: float, mute_s: float = MUTE_S) -> Any:
+        """Send a request over ``conn``. Returns the result, or an RpcError.
+
+        Returns SILENT at ``until``, or earlier if the node does not even answer a ping for ``mute_s``.
+        """
+
+    @abstractmethod
+    async def dial(self, until: float) -> None:
+        """Connect by ``until``. Sets ``conn``, or ``why`` if that fails."""
+
+    async def open(self, until: float, *, any_cluster: bool = False) -> Any:
+        """The connection. Connects by ``until`` if there is none. Returns None if that fails, and sets ``why``.
+
+        ``any_cluster``: accept a node whose cluster has no id yet.
+        """
+        if self.conn is None:
+            await self.dial(until)
+            # the reason of an earlier try is more useful than that of an unfinished one
+            if self.conn is None and self.why == NOT_TRIED:
+                self.why = (
+                    "its host name has not been found yet; does the name server of this machine answer?"
+                    if self.destination.is_looking_up
+                    else "it did not take the connection in time"
+                )
+        conn = self.conn
+        if conn is not None and self.ready is None and not any_cluster:
+            self._learn_cluster(conn, await self.put(conn, NODE.method, (), until))
+            return self.ready
+        return conn
+
+    def _learn_cluster(self, conn: Any, reply: Any) -> None:
+        """Evaluate the answer to NODE, which was sent because the hello had no cluster id."""
+        if (
+            reply is SILENT and self._said_why
+        ):  # the reason of an earlier try is more useful than that of an unfinished one
+            return
+        if isinstance(reply, RpcError) or not isinstance(reply, dict):
+            self.why = reply.message if isinstance(reply, RpcError) else "it does not say which cluster it is of"
+            return
+        try:
+            self._cluster.check(reply.get("cluster_name"), reply.get("cluster"))
+        except ConfigError as error:
+            self.why = str(error)
+            conn.close(self.why)
+            return
+        if reply["cluster"] and self.conn is conn:
+            self._learn_lost(reply)  # the node had no ledger when it said hello, so its horizon was wrong, too
+            self._clock = None
+            self.ready = conn
+        else:
+            self.why, self._said_why = of_no_cluster(reply), True
+
+
+def of_no_cluster(said: dict[str, Any]) -> str:
+    """Why the node does not know the id of its cluster: it waits to be added, or the nodes have not all met yet."""
+    peers = said.get("peers")
+    links = (
+        {shown(name): link for name, link in peers.items() if isinstance(link, dict)} if isinstance(peers, dict) else {}
+    )
+    for link in links.values():
+        if link.get("expelled") is True:
+            return shown(link.get("why"))
+    if awaited := ", ".join(name for name, link in links.items() if link.get("awaited")):
+        return f"its cluster has not been founded yet: it has not met {awaited}, and all must have met each other once"
+    return "its cluster has not been founded yet: no leader has been elected; raftcoord status says who waits for whom"

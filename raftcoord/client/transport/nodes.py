@@ -1,0 +1,69 @@
+"""The nodes of one client: a link to each, and which of them is in use."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+
+from raftcoord.client.transport.link import ClusterIdentity, Link
+from raftcoord.client.transport.runtime import Runtime
+
+
+def _nobody_follows() -> None:
+    """The ``on_change`` of a client that does not follow the leader."""
+
+
+class Nodes:
+    """``links``: one for each address; none before ``begin``. ``in_use``: gets new requests.
+
+    ``failing``: whether the last request that was tried at several nodes found none. ``is_dealing``: whether each new request
+    goes to the next node. ``on_change``: called after a request was answered by another node than the one in use. ``runtime``:
+    the client's.
+    """
+
+    in_use: Link
+    runtime: Runtime
+
+    def __init__(self, cluster: ClusterIdentity, rng: random.Random) -> None:
+        self.cluster = cluster
+        self.links: Sequence[Link] = ()
+        self.failing = False
+        self.is_dealing = False
+        self.on_change: Callable[[], None] = _nobody_follows
+        self.rng = rng
+
+    def begin(self, links: Sequence[Link], runtime: Runtime) -> None:
+        """Start with a random one of ``links``."""
+        self.links = links
+        self.runtime = runtime
+        self.in_use = self.rng.choice(links)
+
+    def use(self, link: Link) -> None:
+        """``link`` has just answered: use it."""
+        self.failing = False
+        if link is not self.in_use:
+            self.in_use = link
+            self.on_change()
+
+    def deal(self, now: float) -> Link:
+        """Switch to the next node that is connected and answers, and return it."""
+        at = self.links.index(self.in_use) + 1
+        for link in (*self.links[at:], *self.links[:at]):
+            if link.ready is not None and link.suspect_until <= now:
+                self.in_use = link
+                break
+        return self.in_use
+
+    def named(self, node_name: str) -> Link | None:
+        """The link to the node of that name, which is learned from its hello."""
+        return next((link for link in self.links if link.node == node_name), None)
+
+    def in_order(self, last: Link | None) -> list[Link]:
+        """The links in the order of trying: the one in use first, the silent ones late, ``last`` at the end."""
+        now = self.runtime.time()
+        links = list(self.links)
+        self.rng.shuffle(links)
+        links.sort(
+            key=lambda link: (link is last, link.suspect_until > now, link is not self.in_use, link.ready is None)
+        )
+        return links

@@ -1,0 +1,115 @@
+"""Checks before the first branch of a transaction whether a node could decide it now.
+
+A refusal here comes before anything is changed or locked. If the connection in use is healthy, the check needs no round trip.
+Clocks are compared here, and not after a branch was prepared. The nodes may still fail a moment later.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from raftcoord.api.operations import NODE, STATUS, OfTxid
+from raftcoord.client.transport.link import Link
+from raftcoord.client.transport.nodes import Nodes
+from raftcoord.client.transport.runtime import Runtime
+from raftcoord.errors import ForgottenTxid, FutureTxid, RaftcoordError, Unavailable
+from raftcoord.rpc.codes import RpcError
+from raftcoord.types import State, TxId
+
+REACH_S: Final = 2.0
+"""How long to look for a node that can decide (s). An election takes less."""
+
+_PAUSE_S: Final = 0.1
+
+
+def admitted(nodes: Nodes, txid: TxId) -> str:
+    """The id of the cluster if the node in use seems healthy and would accept ``txid``; otherwise ""."""
+    if nodes.links and not nodes.failing:
+        link = nodes.in_use
+        if link.ready is not None and not link.silent and link.finds_fit(txid, nodes.runtime.time()):
+            return nodes.cluster.id
+    return ""
+
+
+async def admit(nodes: Nodes, txid: TxId, timeout: float) -> str:
+    """The id of the cluster. Raises Unavailable, FutureTxid or ForgottenTxid if ``txid`` could not be decided now."""
+    if known := admitted(nodes, txid):
+        return known
+    deadline = nodes.runtime.time() + min(timeout, REACH_S)
+    earlier: list[RaftcoordError] = []
+    while True:
+        refusals = await _look(nodes, txid, deadline)
+        if not refusals:
+            return nodes.cluster.id
+        wrong = next((each for each in refusals if not isinstance(each, Unavailable)), None)
+        if wrong is not None:
+            raise wrong
+        if any(link.closed for link in nodes.links):
+            raise Unavailable("this client was closed before the transaction had begun; make a new one")
+        if nodes.runtime.time() + _PAUSE_S >= deadline:
+            # The last round may have had no time for an answer.
+            raise _nobody(earlier or refusals, nodes.cluster.advice())
+        earlier = refusals
+        await nodes.runtime.rest(_PAUSE_S)
+
+
+async def _look(nodes: Nodes, txid: TxId, deadline: float) -> list[RaftcoordError]:
+    """Ask all nodes, and use the first one that serves. Returns the errors if none does, otherwise []."""
+    looks = [_look_at(link, txid, deadline, nodes.runtime) for link in nodes.links]
+    found = await nodes.runtime.together(looks, lambda each: isinstance(each, Link))
+    if isinstance(found[-1], Link):
+        nodes.use(found[-1])
+        return []
+    return [each for each in found if isinstance(each, RaftcoordError)]
+
+
+async def _look_at(link: Link, txid: TxId, deadline: float, runtime: Runtime) -> Link | RaftcoordError:
+    """The link if its node could have the transaction decided, otherwise the error."""
+    conn = await link.open(deadline)
+    if conn is None:
+        return Unavailable(f"{link}: {link.why}")
+    info = await link.put(conn, NODE.method, (), deadline)
+    if not isinstance(info, dict):
+        return Unavailable(f"{link}: {info.message if isinstance(info, RpcError) else 'it does not say how it is'}")
+    link.learn_clock(info, runtime.time())
+    if not info.get("leader"):
+        return Unavailable(f"{link}: it sees no leader")
+    wall_ms, horizon_ms = info.get("wall_ms"), info.get("horizon_ms")
+    if type(wall_ms) is int and txid.ms > wall_ms + link.clocks.future_ms_max:
+        return FutureTxid(
+            f"the clock of this machine is {(txid.ms - wall_ms) // 1000} s ahead of that of node {link}, and at most "
+            f"{link.clocks.future_ms_max // 1000} s are allowed; nothing was begun: correct the clock that is wrong (raftcoord "
+            "doctor)"
+        )
+    if type(horizon_ms) is int and txid.ms < horizon_ms and (await _is_forgotten(link, conn, txid, deadline)):
+        return ForgottenTxid(
+            f"the txid {txid} is older than the horizon of node {link}, so nothing can be decided under it; nothing was "
+            "begun: correct the clock that is wrong (raftcoord doctor)"
+        )
+    if txid.ms < link.lost_until_ms:
+        return _too_early(link, txid, wall_ms if type(wall_ms) is int else txid.ms)
+    return link
+
+
+def _too_early(link: Link, txid: TxId, wall_ms: int) -> RaftcoordError:
+    """Why nothing can begin under it in a cluster that was recovered."""
+    if wall_ms < link.lost_until_ms:
+        left_s = (link.lost_until_ms - wall_ms) // 1000 + 1
+        return Unavailable(f"{link}: the cluster was just recovered, and begins new transactions in {left_s} s")
+    return ForgottenTxid(
+        f"the txid {txid} is older than the recovery of the cluster, and the clock of this machine is "
+        f"{(wall_ms - txid.ms) // 1000} s behind that of node {link}; nothing was begun: correct the clock that is wrong "
+        "(raftcoord doctor)"
+    )
+
+
+async def _is_forgotten(link: Link, conn: Any, txid: TxId, deadline: float) -> bool:
+    """Whether the horizon has passed it: a node may lag, and show the horizon of before it was lowered."""
+    known = await link.put(conn, STATUS.method, STATUS.encode(OfTxid(txid)), deadline)
+    return type(known) is list and known[:1] == [State.FORGOTTEN]
+
+
+def _nobody(refusals: list[RaftcoordError], advice: str) -> Unavailable:
+    each = "; ".join(dict.fromkeys(map(str, refusals)))
+    advice = advice or "try again when a majority of the nodes runs: raftcoord doctor shows which do not"
+    return Unavailable(f"no node could decide a transaction now, and nothing was begun ({each}); {advice}")

@@ -1,0 +1,317 @@
+"""The requests of both clients: the node for each, the meaning of its answer, and the exception if there is none.
+
+The methods are documented at AsyncClient. Arguments are checked before the first await. A returned outcome is recorded in the
+ledger, and an exception says whether anything may have happened (errors.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+from raftcoord import limits
+from raftcoord._internal.abort_reasons import LOST_CODE, cause_of
+from raftcoord.api import fields, operations
+from raftcoord.api.operations import A, Operation, R
+from raftcoord.client.transport import failover, preflight
+from raftcoord.client.transport.failover import Call, FateUnknown, Tries, share_of
+from raftcoord.client.transport.link import Link
+from raftcoord.client.transport.nodes import Nodes
+from raftcoord.client.txn.locks import SubmittedLocks
+from raftcoord.errors import (
+    AbortCause,
+    DecisionLost,
+    ForgottenTxid,
+    InDoubt,
+    LocalProtocolError,
+    Overloaded,
+    TxidUsed,
+    Unavailable,
+    VoteMissing,
+)
+from raftcoord.rpc import codes
+from raftcoord.rpc.codes import RpcError
+from raftcoord.telemetry import tracing
+from raftcoord.types import Answer, Outcome, Payload, State, TxId, TxnStatus, Verdict
+
+_FOUNDED: Final = replace(operations.NODE, any_cluster=False)
+"""Repeated until a node knows the id of its cluster."""
+
+_ASK_S: Final = 1.0
+"""Extra time to read the outcome of a txid that was submitted before (s)."""
+_PAUSE_ASK_S: Final = 0.1
+"""How long to wait for the nodes if a reader needs a pause of the commits, which takes about as long (s)."""
+_OLDER: Final = "it is older than what the cluster remembers"
+
+
+RECOVERED: Final = (
+    "nothing was attempted: the cluster was just recovered, and begins new transactions a few minutes later; or the clock of "
+    "this machine is behind (raftcoord doctor). Try again"
+)
+
+
+class Rules:
+    """``mint``: creates a txid for a submit without one."""
+
+    def __init__(self, nodes: Nodes, mint: Callable[[], TxId]) -> None:
+        self._nodes = nodes
+        self._mint = mint
+
+    async def submit(
+        self,
+        payloads: Mapping[str, Payload],
+        timeout: float,
+        txid: TxId | str | None,
+        wait: str,
+        grace: float,
+        operation: Operation[Any, TxnStatus] = operations.SUBMIT,
+        locks: SubmittedLocks | None = None,
+    ) -> Outcome:
+        """``operation``: SUBMIT, or SAGA with its steps as ``payloads``."""
+        seconds = fields.seconds(timeout)
+        made = self._mint() if txid is None else fields.txid(txid)
+        request = operation.given(made, payloads, fields.milliseconds(seconds), wait)
+        if locks is not None:
+            request = request._replace(locks=locks.names, program=locks.program, flow=locks.flow)
+        if txid is not None:
+            request = operations.digested(request)
+        deadline = self._nodes.runtime.time() + seconds
+        with tracing.asking(operation.name, made):
+            try:
+                try:
+                    known = await self._answer(operation, request, deadline)
+                except TxidUsed:
+                    known = await self._submitted_before(operation, request, deadline + grace)
+            except FateUnknown as lost:
+                if txid is None and codes.is_decision_lost(
+                    lost.failure
+                ):  # it is new, so no decision for it can be lost
+                    raise Unavailable(RECOVERED) from None
+                return await self._settle(made, request.digest, lost, deadline + grace)
+            if known.state is State.FORGOTTEN:  # from a node of an earlier release: it may have been committed before
+                raise _unknown(made, known)
+            return _outcome(made, known)
+
+    async def _submitted_before(self, operation: Operation[Any, TxnStatus], request: Any, until: float) -> TxnStatus:
+        """The outcome of a txid that was submitted before, and may still be running. TxidUsed if the payloads differ."""
+        txid: TxId = request.txid
+        try:
+            left = max(until - self._nodes.runtime.time(), limits.TIMEOUT_MS_MIN / 1000)
+            answer = await self.outcome(txid, min(left, limits.TIMEOUT_MS_MAX / 1000))
+        except (Unavailable, Overloaded):
+            answer = None  # this request did nothing, and the earlier one may have
+        if answer is None or answer.state is State.UNDECIDED:
+            raise InDoubt(txid, "it was submitted before, and its outcome is not known yet")
+        return await self._if_same(operation, request, until + _ASK_S)
+
+    async def _if_same(self, operation: Operation[Any, TxnStatus], request: Any, until: float) -> TxnStatus:
+        """The recorded outcome. TxidUsed if the payloads differ.
+
+        The txid is decided, so a node answers this submit from its ledger and runs nothing.
+        """
+        try:
+            return await self._answer(operation, request, until)
+        except (Unavailable, Overloaded, FateUnknown):
+            why = "its txid has an outcome, and no node told in time whether that is of the same payloads"
+            raise InDoubt(request.txid, why) from None
+
+    async def status(self, txid: TxId | str, timeout: float) -> Answer:
+        made = fields.txid(txid)
+        return as_answer(made, await self.ask(operations.STATUS, (made,), timeout))
+
+    async def resolve(self, txid: TxId | str, branch: str | None, timeout: float) -> Answer:
+        made = fields.txid(txid)
+        if branch is None:
+            return as_answer(made, await self.ask(operations.RESOLVE, (made,), timeout))
+        return as_answer(made, await self.ask(operations.RESOLVE_BRANCH, (made, branch), timeout))
+
+    async def outcome(self, txid: TxId | str, timeout: float) -> Answer:
+        made, deadline = fields.txid(txid), self._nodes.runtime.time() + fields.seconds(timeout)
+        known: TxnStatus | None = None
+        while known is None or known.state is State.UNDECIDED:
+            left = deadline - self._nodes.runtime.time()
+            if known is not None and left <= 0:
+                break
+            try:
+                known = await self.ask(operations.AWAIT, (made,), max(left, limits.TIMEOUT_MS_MIN / 1000))
+            except (Unavailable, Overloaded):
+                if known is None:
+                    raise
+                break  # it was undecided in the last answer
+        return as_answer(made, known)
+
+    async def decide(
+        self,
+        txid: TxId | str,
+        verdict: Verdict,
+        branches: Iterable[str],
+        reason: str,
+        timeout: float,
+        grace: float,
+        cause: AbortCause | None = None,
+        branch: str | None = None,
+        code: str | None = None,
+    ) -> Outcome:
+        if verdict is Verdict.ABORT:
+            reason = "the caller decided so" if reason == "" else reason
+        elif reason and verdict is Verdict.COMMIT:
+            raise LocalProtocolError(f"a commit has no reason, and {str(reason)[:60]!r} was given; leave it out")
+        seconds = fields.seconds(timeout)
+        why = (cause, branch, code) if cause or branch or code else ()
+        request = operations.DECIDE.given(txid, verdict, branches, reason, fields.milliseconds(seconds), *why)
+        deadline = self._nodes.runtime.time() + seconds
+        with tracing.asking("decide", request.txid):
+            return _outcome(request.txid, await self._answer(operations.DECIDE, request, deadline, grace))
+
+    async def admit(self, txid: TxId, timeout: float) -> str:
+        try:
+            return await preflight.admit(self._nodes, txid, timeout)
+        except (Unavailable, ForgottenTxid) as error:
+            error.txid = txid
+            raise
+
+    async def pause_commits(self, reader: str, branches: tuple[str, ...]) -> None:
+        """Ask every connected node, because any of them may receive a decision. All readers ask in the same order.
+
+        The answers do not matter: the reader takes new snapshots and compares them. Earlier releases ignore this request.
+        """
+        request = operations.PAUSE_COMMITS.given(reader, branches)
+        until = self._nodes.runtime.time() + _PAUSE_ASK_S
+        reached = [(link, await self._reach(link, until)) for link in self._nodes.links]
+        for link, conn in sorted(reached, key=lambda each: each[0].node):
+            if conn is not None:
+                await link.put(conn, operations.PAUSE_COMMITS.method, operations.PAUSE_COMMITS.encode(request), until)
+
+    async def _reach(self, link: Link, until: float) -> Any:
+        """Its connection. After a failed attempt it is not dialed again for a while."""
+        now = self._nodes.runtime.time()
+        if link.ready is None and link.suspect_until <= now and await link.open(until) is None:
+            link.suspect(now, link.why)
+        return link.ready
+
+    async def cluster_id(self, timeout: float) -> str:
+        if not self._nodes.cluster.id:
+            await self.ask(_FOUNDED, (), timeout)
+        if not self._nodes.cluster.id:
+            raise Unavailable("no node has told the cluster's id; try again when a majority of the nodes runs")
+        return self._nodes.cluster.id
+
+    async def ask(self, operation: Operation[R, A], given: tuple[Any, ...], timeout: float) -> A:
+        """Send any operation to the nodes."""
+        seconds = fields.seconds(timeout)
+        at = operation.timeout_at
+        values = given if at < 0 else (*given[:at], fields.milliseconds(seconds), *given[at:])
+        request: Any = operation.given(*values)
+        try:
+            return await self._answer(operation, request, self._nodes.runtime.time() + seconds)
+        except FateUnknown as lost:
+            if lost.failure is codes.SILENT:  # the caller may repeat it, and should reach another node
+                self._nodes.deal(self._nodes.runtime.time())
+            if operation.settles:
+                raise _in_doubt(request, lost) from None
+            raise Unavailable(
+                f"whether it was done is not known: {lost.link} was asked ({lost}); look, and ask again only if it was not"
+            ) from None
+
+    async def ask_at(self, link: Link, deadline: float, operation: Operation[R, A], *given: Any) -> A:
+        """Send it to one node, without a retry."""
+        call = Call(operation, operation.given(*given))
+        conn = await link.open(deadline, any_cluster=operation.any_cluster)
+        if conn is None:
+            raise Unavailable(link.why)
+        reply = await link.put(conn, call.method, call.params(0.0, link.version), deadline)
+        if isinstance(reply, RpcError):
+            is_unknown = not operation.reads and reply.code in (codes.SILENT.code, codes.CONNECTION_LOST)
+            advice = "; it may have been done: check with `raftcoord status` before you repeat it" if is_unknown else ""
+            raise Unavailable(f"{link}: {reply.message}{advice}")
+        return operation.answer.read(reply)
+
+    async def _answer(self, operation: Operation[R, A], request: R, deadline: float, grace: float = 0.0) -> A:
+        """The answer to ``request``. Handles the common case itself: an open connection, and an answer at the first try."""
+        nodes = self._nodes
+        call = Call(operation, request)
+        now = nodes.runtime.time()
+        link = nodes.deal(now) if nodes.is_dealing else nodes.in_use
+        conn = link.ready
+        try:
+            if conn is None:
+                return call.read(await self._persist(Tries(call, nodes, deadline, grace)))
+            share = share_of(call, deadline - now, len(nodes.links))
+            reply = await link.put(
+                conn, operation.method, call.params(share, link.version), now + share + failover.PATIENCE_S, call.mute_s
+            )
+            if type(reply) is not RpcError:
+                return call.read(reply)
+            tries = Tries(call, nodes, deadline, grace, last=link)
+            tries.judge(link, reply)
+            return call.read(await self._persist(tries))
+        except (Unavailable, ForgottenTxid) as error:
+            error.txid = getattr(request, "txid", None)
+            raise
+
+    async def _persist(self, tries: Tries) -> Any:
+        try:
+            link, result = await tries.run()
+        except (Unavailable, InDoubt):
+            self._nodes.failing = True
+            raise
+        self._nodes.use(link)
+        if tries.fate_unknown:
+            tries.check_known(result)
+        return result
+
+    async def _settle(self, txid: TxId, digest: str, lost: FateUnknown, deadline: float) -> Outcome:
+        """Resolve a submit whose fate is unknown, at the other nodes first. TxidUsed if the payloads differ."""
+        call = Call(operations.RESOLVE, operations.ToResolve(txid, limits.TIMEOUT_MS_MAX, digest))
+        tries = Tries(call, self._nodes, deadline, last=lost.link)
+        tries.touched(lost.link, str(lost))
+        known = call.read(await self._persist(tries))
+        if known.state is State.FORGOTTEN:
+            raise _unknown(txid, known)
+        found = _outcome(txid, known)
+        if found.committed:
+            return found
+        why = f"resolved after {lost.link} was lost ({lost}): {found.reason}"
+        return replace(found, reason=why[: limits.REASON_LENGTH_MAX])
+
+
+def _in_doubt(request: Any, lost: FateUnknown) -> InDoubt:
+    """The error for a request that may have been carried out. VoteMissing: the node has answered a call, without a vote."""
+    reported = codes.to_error(lost.failure)
+    if not isinstance(reported, InDoubt):
+        return InDoubt(request.txid, str(lost))
+    if type(reported) is InDoubt and isinstance(request, operations.ToCall):  # an earlier release sends only the text
+        return VoteMissing(request.txid, reported.why, cause_of(reported.why, request.participant))
+    return reported
+
+
+def _unknown(txid: TxId, forgotten: TxnStatus) -> InDoubt:
+    return DecisionLost(txid, forgotten.reason) if forgotten.code == LOST_CODE else InDoubt(txid, _OLDER)
+
+
+def as_answer(txid: TxId, known: TxnStatus) -> Answer:
+    """The status of ``txid`` as a program gets it."""
+    return Answer(
+        txid, known.state, known.reason, known.term, known.index, known.branch or None, known.cause, known.code
+    )
+
+
+def _outcome(txid: TxId, known: TxnStatus) -> Outcome:
+    """The outcome of a settled transaction. Raises ForgottenTxid if it is neither COMMITTED nor ABORTED."""
+    if known.state is State.FORGOTTEN:
+        raise ForgottenTxid(
+            f"txid {txid} is older than what the cluster remembers: nothing was recorded, and an earlier outcome is no longer "
+            "known; use a new txid only if you know that it was not committed. If this txid is new, run raftcoord doctor",
+            txid,
+        )
+    return Outcome(
+        txid,
+        known.state is State.COMMITTED,
+        known.reason,
+        known.term,
+        known.index,
+        known.branch or None,
+        known.cause,
+        known.code,
+    )

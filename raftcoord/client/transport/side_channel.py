@@ -1,0 +1,126 @@
+"""Requests that a transaction block sends in the background, whatever its own thread or task is doing.
+
+Heartbeats. A block that has had prepared branches for a while reports to every node that it is alive, until it ends or reaches
+its timeout. The resolver and the participants then do not abort it. A quick block sends none.
+
+Releases. A block that is cancelled, or that cannot wait, still has to release its calls and locks.
+
+The requests have their own connections, which are opened on first use, and their own threads. So they are also sent while a large
+SQLite transaction blocks the event loop, and a cancellation does not reach them.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from raftcoord import limits
+from raftcoord.api.operations import ALIVE
+from raftcoord.client.transport.link import Link
+from raftcoord.client.transport.nodes import Nodes
+from raftcoord.client.transport.requests import Rules
+from raftcoord.errors import RaftcoordError
+from raftcoord.types import TxId
+
+_EVERY_S: Final = limits.HEARTBEAT_EVERY_MS / 1000
+_ANSWER_S: Final = limits.HEARTBEAT_VALID_MS / 1000
+_TICK_S: Final = _EVERY_S / 2
+_IDLE_TICKS: Final = 8
+"""The loop that sends heartbeats ends after this many ticks without a transaction."""
+
+
+class _Period(NamedTuple):
+    """The time in which a transaction gets heartbeats."""
+
+    start: float
+    end: float
+
+
+class SideChannel:
+    """The background requests of one client, to ``nodes``. Any thread may call its methods, and none of them blocks."""
+
+    def __init__(self, nodes: Nodes) -> None:
+        self._nodes = nodes
+        self._rules = Rules(nodes, TxId.new)
+        self._periods: dict[TxId, _Period] = {}
+        self._beating = threading.Lock()  # held by the loop that sends heartbeats
+        self._waiting_for: set[Link] = set()
+        self._requests: set[object] = set()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a request of ``send`` is unfinished."""
+        return bool(self._requests)
+
+    def start_heartbeats(self, txid: TxId, seconds: float) -> None:
+        """Report that the program of ``txid`` is alive, until ``stop_heartbeats`` or for ``seconds``."""
+        now = self._nodes.runtime.time()
+        self._periods.setdefault(txid, _Period(now + _EVERY_S, now + seconds))
+        if not self._beating.locked():
+            self._nodes.runtime.later(0, self._beat)
+
+    def stop_heartbeats(self, txid: TxId) -> None:
+        """The transaction has ended, or is left to the resolver."""
+        self._periods.pop(txid, None)
+
+    def send(self, request: Callable[[Rules], Coroutine[Any, Any, object]]) -> None:
+        """Run ``request`` in the background. If it fails, or too many are open, the reservations end at their timeout."""
+        if len(self._requests) >= limits.BACKGROUND_REQUESTS_MAX:
+            return
+
+        async def run() -> None:
+            try:
+                with suppress(RaftcoordError):
+                    await request(self._rules)
+            finally:
+                self._requests.discard(run)
+
+        self._requests.add(run)
+        self._nodes.runtime.later(0, run)
+
+    async def _beat(self) -> None:
+        # The periods are checked again after the release, because ``start_heartbeats`` may have found the lock held.
+        while self._periods and not self._is_closed and self._beating.acquire(blocking=False):
+            try:
+                await self._beat_until_idle()
+            finally:
+                self._beating.release()
+
+    async def _beat_until_idle(self) -> None:
+        runtime, idle_ticks, next_at = self._nodes.runtime, 0, 0.0
+        while idle_ticks < _IDLE_TICKS and not self._is_closed:
+            await runtime.rest(_TICK_S)
+            now = runtime.time()
+            idle_ticks = 0 if self._periods else idle_ticks + 1
+            if now >= next_at and (due := self._due(now)):
+                next_at = now + _EVERY_S - _TICK_S / 2
+                for link in self._nodes.links:
+                    if link not in self._waiting_for:  # a node that hangs must not delay the others
+                        self._waiting_for.add(link)
+                        runtime.later(0, partial(self._report, link, due))
+
+    def _due(self, now: float) -> list[TxId]:
+        """The transactions to report. Those that have reached their timeout are dropped."""
+        due = []
+        for txid, period in self._periods.copy().items():
+            if period.end <= now:
+                self.stop_heartbeats(txid)
+            elif period.start <= now:
+                due.append(txid)
+        return due
+
+    async def _report(self, link: Link, txids: list[TxId]) -> None:
+        try:
+            with suppress(RaftcoordError):  # the node is down, or runs a release without heartbeats
+                for at in range(0, len(txids), limits.HEARTBEAT_TXIDS_MAX):
+                    deadline = self._nodes.runtime.time() + _ANSWER_S
+                    await self._rules.ask_at(link, deadline, ALIVE, txids[at : at + limits.HEARTBEAT_TXIDS_MAX])
+        finally:
+            self._waiting_for.discard(link)
+
+    @property
+    def _is_closed(self) -> bool:
+        return self._nodes.links[0].closed

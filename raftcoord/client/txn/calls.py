@@ -1,0 +1,202 @@
+"""The participants that a program calls inside its own transaction (``tx.call``).
+
+A participant that has voted yes is prepared, and waits for the outcome. Every proposed outcome names the participants that may be
+prepared, and the nodes deliver it to them. If it is unknown whether a participant has prepared, the transaction can only be
+aborted.
+
+The nodes do not know the other participants that hold a reservation, so the program has these released:
+
+    a savepoint has taken the call back      at once, with ``take_back``. No COMMIT will name the participant
+    another ABORT was recorded first         at the end of the block, with ``finish``
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+from raftcoord import limits
+from raftcoord.api import operations
+from raftcoord.api.fields import milliseconds, seconds
+from raftcoord.client.transport.requests import Rules
+from raftcoord.client.txn.io import BlockIO, bounded
+from raftcoord.errors import (
+    AbortCause,
+    Aborted,
+    DecisionLost,
+    Declined,
+    InDoubt,
+    LocalProtocolError,
+    NotYet,
+    ParticipantUnavailable,
+    RaftcoordError,
+    TxidUsed,
+    VoteMissing,
+)
+from raftcoord.types import Payload, State, TxId, Vote, VoteKind, checked_name
+
+BACKGROUND_S: Final = limits.BACKGROUND_REQUEST_MS / 1000
+
+_DECLINED: Final = (AbortCause.VOTED_NO, AbortCause.PARTICIPANT_FAILED)
+_REPEAT_PAUSE_S: Final = 0.02
+
+
+class Calls:
+    """The calls of one transaction. ``prepared``: participants that have voted yes. ``unsure``: those that may be prepared."""
+
+    def __init__(self, io: BlockIO, txid: TxId) -> None:
+        self._io = io
+        self._txid = txid
+        self.called: set[str] = set()
+        self.prepared: list[str] = []
+        self.unsure: list[str] = []
+        self.is_closed = False
+        """The block has ended. A call can no longer be taken back, because a COMMIT may name it."""
+        self.are_named = False
+        """The recorded decision is the proposed one, so the nodes deliver it to ``names``."""
+        self._taken_back: list[str] = []
+        self._finished: set[str] = set()
+        self._failure: tuple[str, str | None, AbortCause, str | None] | None = None
+
+    def __bool__(self) -> bool:
+        """Whether a participant may be prepared."""
+        return bool(self.prepared or self.unsure)
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The participants that may be prepared, without those that were taken back."""
+        return (*self.prepared, *self.unsure)
+
+    def unfinished(self) -> tuple[str, ...]:
+        """The participants that may still hold a reservation."""
+        return tuple(name for name in dict.fromkeys((*self.names, *self._taken_back)) if name not in self._finished)
+
+    def unknown_to_nodes(self) -> tuple[str, ...]:
+        """Those of ``unfinished`` to which no node delivers an outcome by itself."""
+        return tuple(name for name in self.unfinished() if not self.are_named or name in self._taken_back)
+
+    def failure(self) -> Aborted | None:
+        """The reason if this transaction can only be aborted.
+
+        A new exception each time, because a raised one keeps its frames alive.
+        """
+        self._note_unfinished()
+        return None if self._failure is None else Aborted(self._txid, *self._failure)
+
+    def _note_unfinished(self) -> None:
+        """Note a call without a vote: it was interrupted, or another task still waits for it."""
+        if self.unsure and self._failure is None:
+            name = self.unsure[0]
+            reason = f"the call of participant {name!r} was interrupted or has not ended, and it may have prepared"
+            self._failure = reason, name, AbortCause.NO_ANSWER, None
+
+    # -- calling --------------------------------------------------------------------------------------------------
+
+    async def call(self, participant: str, payload: Payload, timeout: float | None, left: float) -> Payload:
+        """See Transaction.call. ``left``: seconds until the timeout of the transaction."""
+        name = checked_name(participant, "participant")
+        if name in self.called:
+            raise LocalProtocolError(
+                f"participant {name!r} was already called in this transaction; put all its work into one payload, or "
+                "begin a new transaction"
+            )
+        if left <= 0:
+            raise Aborted(self._txid, "its timeout had passed before the call", name, AbortCause.TIMEOUT)
+        patience_s = left if timeout is None else min(left, seconds(timeout))
+        self.called.add(name)
+        self.unsure.append(name)
+        try:
+            vote = await self._vote(name, payload, patience_s, left)
+        except InDoubt as error:
+            cause = error.cause if isinstance(error, VoteMissing) else AbortCause.CONNECTION_LOST
+            reason = f"{error.why}; it may have prepared, so this transaction can only be aborted"
+            self._failure = reason, name, cause, None
+            raise Aborted(self._txid, *self._failure) from None
+        except RaftcoordError as error:
+            self.unsure.remove(name)  # it was not asked
+            self.called.discard(name)
+            if isinstance(error, NotYet):  # which `run` would not repeat
+                raise ParticipantUnavailable(str(error), self._txid, name, AbortCause.NOT_CONNECTED) from None
+            if isinstance(error, TxidUsed):
+                raise await self._aborted_elsewhere(error) from None
+            raise
+        if vote.kind is VoteKind.YES:
+            self.prepared.append(name)  # before the next line: Ctrl-C may come between the two
+        self.unsure.remove(name)
+        if vote.kind is not VoteKind.NO:
+            return vote.result
+        if vote.cause in _DECLINED or not vote.cause.retryable:
+            raise Declined(name, vote.reason, self._txid, vote.cause, vote.code)
+        message = f"participant {name!r} did nothing: {vote.reason}"
+        raise ParticipantUnavailable(message, self._txid, name, vote.cause, vote.code)
+
+    async def _vote(self, name: str, payload: Payload, patience_s: float, left: float) -> Vote:
+        """The participant's vote. If the node is lost, another one asks again: a prepared participant repeats its yes."""
+        io, began = self._io, self._io.time()
+        lost: list[str] = []
+        while True:
+            used_s = io.time() - began if lost else 0.0
+            held_ms = milliseconds(bounded(left - used_s))
+            try:
+                vote = await io.ask(operations.CALL, self._txid, name, payload, held_ms, seconds=patience_s - used_s)
+            except (VoteMissing, DecisionLost):
+                raise
+            except InDoubt as error:
+                lost.append(error.why)
+                if len(lost) > limits.MEMBERS_MAX or io.time() + _REPEAT_PAUSE_S >= began + patience_s:
+                    raise
+                await io.rest(_REPEAT_PAUSE_S)
+            except RaftcoordError:
+                if lost:
+                    raise InDoubt(self._txid, lost[0]) from None
+                raise
+            else:
+                if lost and vote.kind is not VoteKind.YES:  # the first request may arrive late, and prepare
+                    self._release_later([name])
+                return vote
+
+    async def _aborted_elsewhere(self, used: TxidUsed) -> Aborted:
+        """The exception for a txid that has a decision. Only this block can propose COMMIT, so the decision is ABORT."""
+        self._failure = str(used), None, AbortCause.DECIDED_ELSEWHERE, None
+        try:
+            known = await self._io.ask(operations.STATUS, self._txid, seconds=limits.RELEASE_WAIT_MS / 1000)
+        except RaftcoordError:
+            pass
+        else:
+            if known.state is State.ABORTED and known.cause is not None:
+                self._failure = known.reason, known.branch or None, known.cause, known.code
+        return Aborted(self._txid, *self._failure)
+
+    # -- releasing ------------------------------------------------------------------------------------------------
+
+    def mark(self) -> Callable[[], None]:
+        """A function that undoes the calls made from here on. It does not block."""
+        kept = len(self.prepared)
+
+        def take_back() -> None:
+            if self.is_closed or self._io.is_child():
+                return
+            self._note_unfinished()  # otherwise a yes that arrives later would count, although the call was undone
+            undone = self.prepared[kept:]
+            del self.prepared[kept:]  # first: a participant must not be released while a COMMIT could name it
+            if undone:
+                self._release_later(undone)
+
+        return take_back
+
+    def _release_later(self, names: Sequence[str]) -> None:
+        self._taken_back += names
+        self._io.side_channel.send(partial(self._take_back, tuple(names)))
+
+    async def _take_back(self, names: tuple[str, ...], rules: Rules) -> None:
+        await rules.ask(operations.TAKE_BACK, (self._txid, names), BACKGROUND_S)
+        self._finished.update(names)
+
+    async def finish(self, names: tuple[str, ...], seconds: float) -> None:
+        """Wait until these participants have carried out the outcome. An undecided transaction is aborted.
+
+        Raises LocalProtocolError if the node runs a release without this request, and another RaftcoordError after ``seconds``.
+        """
+        await self._io.ask(operations.FINISH, self._txid, names, seconds=seconds)
+        self._finished.update(names)

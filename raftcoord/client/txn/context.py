@@ -1,0 +1,86 @@
+"""The common part of Transaction and AsyncTransaction, and a warning for calls inside a block that do not belong to it."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar, Token
+from typing import TYPE_CHECKING, Any, Final
+from weakref import ref
+
+from raftcoord.errors import LocalProtocolError
+from raftcoord.types import Branch, Outcome, TxId
+
+if TYPE_CHECKING:
+    from raftcoord.client.txn.coordinator import Committing
+
+_block: Final[ContextVar[ref[TransactionBlock] | None]] = ContextVar("raftcoord_open_block", default=None)
+"""The block that the current thread or task is in. A task that was started inside a block keeps it, even after its end."""
+
+
+class TransactionBlock:
+    """A ``with`` block around one transaction."""
+
+    def __init__(self, client: object, committing: Committing) -> None:
+        self._committing = committing
+        self._entered = False
+        self._owner = client
+        self._token: Token[ref[TransactionBlock] | None] | None = None
+
+    @property
+    def txid(self) -> TxId | None:
+        """The transaction's id. After you have read it, the nodes decide the transaction, even over one database, so that
+        ``client.resolve(txid)`` returns the outcome after any crash. None: a single database had already committed it.
+        """
+        return self._committing.txid
+
+    @property
+    def outcome(self) -> Outcome | None:
+        """The outcome that the ledger has recorded. None: it has recorded none, or the block has not ended."""
+        return self._committing.outcome
+
+    def mark_calls(self) -> Callable[[], None]:
+        """For integrations that undo their own savepoints: returns a function that takes back the calls made from here on."""
+        return self._committing.mark_calls()
+
+    def _enter(self) -> None:
+        if self._entered:
+            raise LocalProtocolError("a transaction is entered once; begin a new one")
+        self._entered = True
+
+    def _open(self) -> None:
+        """From here to ``_leave`` the current thread or task is inside the block."""
+        self._token = _block.set(ref(self))
+
+    def _leave(self) -> None:
+        token, self._token = self._token, None
+        if token is not None:
+            with suppress(ValueError):  # a framework leaves it in another context, where it was not set
+                _block.reset(token)
+
+    def _check_open(self) -> None:
+        """Raise LocalProtocolError outside of the block."""
+        if not self._entered or self._committing.is_over:
+            raise LocalProtocolError("this is only possible inside the block: with client.transaction() as tx: ...")
+
+    def _check_enlistment(self, connection: Any, branch: object) -> Branch:
+        """The checked name of the branch."""
+        if not self._entered:
+            raise LocalProtocolError(
+                "enlist connections inside the block: with client.transaction() as tx: tx.enlist(...)"
+            )
+        return self._committing.check_enlistment(connection, branch)
+
+
+def warn_inside(client: object, method: str) -> None:
+    """Warn if ``client.method`` is called inside a block of the same client."""
+    found = _block.get()
+    block = None if found is None else found()
+    if block is not None and block._owner is client and not block._committing.is_over:
+        warnings.warn(
+            f"{method}() inside a transaction() block is a separate transaction: it is committed even if the block is rolled "
+            "back. Call it after the block, if the block has succeeded",
+            RuntimeWarning,
+            stacklevel=3,
+        )

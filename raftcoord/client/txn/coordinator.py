@@ -1,0 +1,801 @@
+"""Atomic commit over the connections of a program: the steps, and the meaning of each failure.
+
+The program coordinates. If it stops, the databases still have the prepared branches, named by our gid, and the ledger has the
+decision:
+
+    before the first prepare        the databases roll back by themselves; nothing is in the ledger
+    prepared, COMMIT not proposed   only this program could propose COMMIT, so the resolver rolls the branches back
+    COMMIT proposed, no answer      in doubt: branches are not touched; their connections are closed, so the resolver can act
+    COMMIT is recorded              success, whatever happens next; the resolver commits the branches that are still prepared
+    ABORT is recorded               the transaction was resolved before: roll back and raise Aborted
+
+Participants that were called (calls.py) are branches too. They are prepared when the call returns, and the nodes send them the
+outcome. A transaction with calls is always decided by the nodes.
+
+A single branch whose txid was not read is committed by its own database, and the ledger has no record of it. The same goes for a
+single writer next to branches that have only read. Its txid is never shown, because ``resolve`` would return ABORTED for it.
+There are two exceptions. A txid that was read is decided by the nodes, even over one branch or none: the program may have stored
+it, and may ask for it after a crash. And MariaDB can lose a commit in one phase (``Dialect.commits_alone``), so its branches are
+always prepared.
+
+Branches that have only read are not prepared. They stay open, with their locks and their snapshot, until the others are
+committed.
+
+After Ctrl-C or a cancellation nothing more is sent to any database: the connections are closed. The exception gets a note that
+says whether the transaction is committed. Called participants and locks are then released in the background.
+
+From the first call or prepare until the end of the block, the nodes get heartbeats (client/transport/side_channel.py).
+So the resolver aborts the transaction only if the program is dead or paused, or its timeout has passed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import logging
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+from raftcoord import limits
+from raftcoord.api import fields, operations
+from raftcoord.api.payloads import payload_with_token
+from raftcoord.client.transport.requests import Rules
+from raftcoord.client.txn.abort_reason import AbortReason, explained
+from raftcoord.client.txn.branches import (
+    Enlisted,
+    Savepoints,
+    ask_all,
+    files_first,
+    known,
+    remember_readers,
+    result_of,
+    start_all,
+    worth_asking,
+)
+from raftcoord.client.txn.calls import BACKGROUND_S, Calls
+from raftcoord.client.txn.io import REFUSED, BlockIO
+from raftcoord.client.txn.locks import HeldLocks, TransactionLocks, names_of
+from raftcoord.databases.fences import moved, place_of, still_passed
+from raftcoord.databases.gid import Gid
+from raftcoord.databases.owners import Marks
+from raftcoord.databases.session import Base
+from raftcoord.databases.steps import (
+    BranchEnded,
+    ConnectionLost,
+    Effect,
+    NeverSent,
+    NotPossible,
+    NotSetUp,
+    Occupied,
+    SqlError,
+    Steps,
+    Unpreparable,
+)
+from raftcoord.errors import (
+    AbortCause,
+    Aborted,
+    ConfigError,
+    ForgottenTxid,
+    FutureTxid,
+    InDoubt,
+    LocalProtocolError,
+    LockLost,
+    Overloaded,
+    ParticipantUnavailable,
+    RaftcoordError,
+    Unavailable,
+)
+from raftcoord.telemetry.events import Acknowledged, Asking, Decided, Deciding, Delivering, Observers
+from raftcoord.types import Branch, Outcome, Payload, State, TxId, Verdict, checked_branch
+
+_GRACE_S: Final = limits.GRACE_MS_DEFAULT / 1000
+
+_LOOK_S_MIN: Final = 0.002
+_LOOK_S_MAX: Final = 0.05
+"""Pause before a branch begins again in a database that another transaction uses (s)."""
+
+REPORT_S: Final = 1.0
+"""How long a transaction with locks waits for the nodes to record that it is complete (s)."""
+
+RECORD_ABORT_S: Final = 1.0
+"""How long a transaction that is already rolled back waits for the nodes to record that (s)."""
+
+_RELEASE_S: Final = limits.RELEASE_WAIT_MS / 1000
+
+_INTERRUPTED: Final = AbortReason("rolled back by the application: its commit did not finish", AbortCause.OTHER)
+
+_log: Final = logging.getLogger("raftcoord.client")
+
+_TAKEN_BACK: Final = (
+    "its fence was taken back by a rollback inside the block, or was interrupted; pass it before any savepoint"
+)
+
+
+class CommitStage(enum.Enum):
+    """How far the commit has come, in the words of the note that an interrupting exception gets."""
+
+    OPEN = "it is not committed, and the resolver rolls back its prepared branches"
+    COMMITTING_ALONE = "only branch {branch!r} was to commit, and may or may not be committed; look there"
+    COMMITTED_ALONE = "it is committed"
+    PROPOSED = "whether it is committed is not known; resolve it, which tells"
+    ABORTED = "it is aborted, and the resolver rolls back its prepared branches"
+    COMMITTED = "it is committed, and the resolver finishes the other branches"
+
+
+class Committing:
+    """One transaction. ``timeout``: seconds from now.
+
+    ``resources``: the names that branches may have; none: any. ``grace``: seconds after ``timeout`` in which a decided
+    transaction is still finished. ``locks``: held until the transaction is complete. ``wait``: see Client.transaction.
+    """
+
+    def __init__(
+        self,
+        io: BlockIO,
+        txid: TxId,
+        timeout: float,
+        resources: frozenset[str],
+        grace: float = _GRACE_S,
+        events: Observers | None = None,
+        locks: TransactionLocks | None = None,
+        wait: str = fields.DECIDED,
+    ) -> None:
+        self._waits_for_all = fields.WAIT.give(wait) == fields.COMPLETED
+        self.outcome: Outcome | None = None
+        """The recorded outcome, once it is known."""
+        self.is_over = False
+        self.timeout = timeout
+        self.locks = locks
+        self._io = io
+        self._txid = txid
+        self._events = Observers(io.time) if events is None else events
+        self._resources = resources
+        self._deadline = io.time() + timeout
+        io.answer_by = self._deadline + grace
+        self._stage = CommitStage.OPEN
+        self._was_read = False
+        self._was_refused = False
+        """The program got an error with the txid. If it continues, that counts as reading the txid."""
+        self._is_local = False
+        """One database commits it by itself, without the nodes."""
+        self._cluster = ""
+        """The id of the cluster, once the nodes have admitted the transaction."""
+        self._branches: list[Enlisted] = []
+        self._readers: list[Enlisted] = []
+        """The branches that were found to have only read."""
+        self._calls = Calls(io, txid)
+        self._why = _INTERRUPTED
+        """The reason to record if it is aborted."""
+        self._left_to_resolver: tuple[str, ...] = ()
+        """The databases that this program could not commit after the decision."""
+        self.savepoints = Savepoints(io, self._branches, self._calls)
+        self._fences: dict[Enlisted, dict[str, int]] = {}
+        """The fences that it has passed or was about to pass: the token of each lock, by branch."""
+
+    @property
+    def txid(self) -> TxId | None:
+        """The txid. If it is read, the nodes decide the transaction. None: its database has committed it alone before.
+
+        Another thread may read it while ``commit`` begins. Each side sets its own flag before it reads the other's.
+        """
+        self._was_read = True
+        return None if self._is_local else self._txid
+
+    @property
+    def minted(self) -> TxId:
+        """The txid, without the effect of reading it."""
+        return self._txid
+
+    def aborted(self, reason: str, branch: str | None = None, cause: AbortCause = AbortCause.OTHER) -> Aborted:
+        """The exception for this transaction if nothing of it is committed."""
+        return Aborted(self._txid, reason, branch, cause)
+
+    def left(self) -> float:
+        """Seconds until the timeout."""
+        return self._deadline - self._io.time()
+
+    # -- inside the block ---------------------------------------------------------------------------------------------
+
+    async def take_locks(self) -> None:
+        """Before the first branch. Raises NotLocked or Deadlock, or Unavailable; nothing was begun then."""
+        if self.locks is None:
+            return
+        self._was_read = True  # the nodes release the locks when the outcome is recorded, so it has to be
+        self._cluster = await self._io.admit(self._txid, self.left())
+        try:
+            await self.locks.take(self._io, self._txid, self.left)
+        except GeneratorExit:
+            raise
+        except BaseException as error:
+            self.is_over = True
+            self._why = explained(error)
+            try:
+                await self._free_locks(self.locks)
+            finally:
+                self._release_later()
+            raise
+
+    async def _free_locks(self, locks: TransactionLocks) -> None:
+        """Record an abort, which releases the locks at once. Otherwise the nodes do that when the timeout has passed."""
+        try:
+            await self._propose_abort()
+        except GeneratorExit:
+            raise
+        except BaseException as error:
+            locks.forget()
+            if not isinstance(error, RaftcoordError):
+                raise
+
+    def check_enlistment(self, connection: Any, branch: object) -> Branch:
+        """The checked name of the branch.
+
+        Raises LocalProtocolError or ConfigError if ``connection`` cannot be enlisted as that.
+        """
+        name = checked_branch(branch)
+        if self._resources and name not in self._resources:
+            known = ", ".join(sorted(self._resources))
+            raise ConfigError(
+                f"cluster.yaml names no resource {name!r}, so no resolver would finish that branch after a crash; its resources "
+                f"are {known}"
+            )
+        if self.is_over:
+            raise LocalProtocolError("this transaction is over; begin a new one")
+        self._check_room()
+        if name in self._calls.called:
+            raise LocalProtocolError(f"{name!r} was called as a participant; give the connection another name")
+        for each in self._branches:
+            if connection in (each.session.connection, each.session.given):
+                raise LocalProtocolError(
+                    f"this connection is enlisted already, as branch {each.gid.branch!r}; enlist each connection once"
+                )
+            if each.gid.branch == name:
+                raise LocalProtocolError(f"a branch {name!r} is already enlisted; give each connection its own name")
+        return name
+
+    def _check_room(self) -> None:
+        if len(self._branches) + len(self._calls.called) >= limits.BRANCHES_MAX:
+            raise LocalProtocolError(f"at most {limits.BRANCHES_MAX} branches are allowed in one transaction")
+
+    async def enlist(self, session: Base) -> None:
+        """Begin a branch on the connection of ``session``, and verify that it leads to the database of that name."""
+        await self._io.check_fit(session)
+        if not self._cluster:
+            try:
+                self._cluster = await self._io.admit(self._txid, self.left())
+            except (Unavailable, ForgottenTxid):
+                self._was_refused = True
+                raise
+            self._was_read |= self._was_refused
+            if session.is_closed():  # it was lost while the nodes were asked
+                session.check_fit()
+        try:
+            try:
+                await self._enlist(session, self._cluster)
+            except REFUSED as error:
+                await (self._io.close if isinstance(error, ConnectionLost) else self._io.clean)(session)
+                raise refusal(error, f"branch {session.branch!r} was not enlisted") from None
+        except (GeneratorExit, RaftcoordError):
+            raise
+        except BaseException:  # Ctrl-C, for example: whether the last statement has arrived is not known
+            await self._io.close_all([session])
+            raise
+
+    async def _enlist(self, session: Base, cluster: str) -> None:
+        gid = Gid(cluster, self._txid, session.branch)
+        connection, leads_to = known(session), (cluster, session.branch)
+        place = connection.places.get(leads_to)
+        marks = await self._begin(session, gid, checked=place is not None)
+        if marks and place is None and session.database.joins and not session.joined:
+            # The queries that verified the database have fixed the isolation level. The program may want to choose it, so begin
+            # again.
+            await self._io.clean(session)
+            await self._begin(session, gid, checked=True)
+        if not marks:
+            raise NotSetUp(
+                "the database of this connection has no table of markers: connect to the right database, or create the "
+                f"table with: raftcoord resource init {session.branch}"
+            )
+        if place is None:
+            place = await self._io.run(session, session.dialect.place())
+            if marks is Marks.NAMED:
+                connection.places[leads_to] = place
+        await self.savepoints.catch_up(session)
+        self._branches.append(Enlisted(session, gid, place, connection))
+
+    async def _begin(self, session: Base, gid: Gid, *, checked: bool) -> Marks:
+        """Begin the branch, and wait if another transaction uses the file.
+
+        That is not left to SQLite: in an event loop, a statement that blocks would also stop the transaction that uses the file.
+        """
+        until, pause_s = self._io.time() + min(session.lock_wait_s, self.left()), _LOOK_S_MIN
+        has_entered = False
+        while True:
+            try:
+                if not has_entered:
+                    await self._io.enter(session)
+                has_entered = True
+                return await self._io.run(session, session.dialect.begin(gid, checked=checked))
+            except (Occupied, SqlError) as error:
+                if not isinstance(error, Occupied) and error.code not in session.database.transient:
+                    raise
+                if self._io.time() + pause_s > until:
+                    raise Occupied(str(error)) from None
+            await self._io.rest(pause_s)
+            pause_s = min(2 * pause_s, _LOOK_S_MAX)
+
+    async def name_again(self, session: Base) -> None:
+        """Set the name of a branch again, in a database where a branch may begin inside a transaction."""
+        (branch,) = [each for each in self._branches if each.session is session]
+        await self._io.run(session, session.dialect.begin(branch.gid, checked=True))
+
+    async def call(self, participant: str, payload: Payload, timeout: float | None) -> Payload:
+        """See Transaction.call."""
+        if self.is_over:
+            raise LocalProtocolError("this transaction is over; begin a new one")
+        if participant in self._resources or participant in [branch.gid.branch for branch in self._branches]:
+            raise LocalProtocolError(
+                f"{participant!r} is a database and no participant: enlist a connection to it, and work on that"
+            )
+        self._check_room()
+        self._was_read = True  # the participant asks the nodes for the outcome, so it has to be recorded
+        if self.locks is not None:
+            payload = payload_with_token(payload, self.locks.token)
+        self._io.side_channel.start_heartbeats(self._txid, self.left())
+        return await self._calls.call(participant, payload, timeout, self.left())
+
+    def mark_calls(self) -> Callable[[], None]:
+        """A function that takes back the calls made from here on, for the savepoints of an integration."""
+        return self._calls.mark()
+
+    # -- fences -------------------------------------------------------------------------------------------------------
+
+    async def fence(self, name: str, held: HeldLocks | None) -> None:
+        """See Transaction.fence."""
+        held = self.locks if held is None else held
+        if held is None:
+            raise LocalProtocolError("this transaction holds no locks; pass the lock as an argument")
+        names = names_of(held)
+        branch = next((each for each in self._branches if each.gid.branch == name and not self.is_over), None)
+        if branch is None:
+            raise LocalProtocolError(
+                f"no branch {str(name)[:60]!r} is enlisted here; enlist its connection before its fence"
+            )
+        try:
+            for lock in names:
+                await self._pass(branch, lock, held.token)
+        except LockLost as error:
+            self.savepoints.spoil(branch, NotPossible(str(error), AbortCause.LOCKED))
+            raise LockLost(f"{error}; nothing of this transaction is committed") from None
+        except REFUSED as error:
+            self.savepoints.spoil(branch, error)
+            raise self._reason(error, branch) from error.__cause__
+
+    async def _pass(self, branch: Enlisted, lock: str, token: int) -> None:
+        """Pass the fence of one lock, once per transaction: the commit checks that this was never undone."""
+        passed = self._fences.setdefault(branch, {})
+        if lock in passed:
+            if passed[lock] != token:
+                raise LockLost(f"the lock {lock!r} was given up or lost after this transaction had passed its fence")
+            return
+        passed[lock] = token
+        name, database = branch.gid.branch, branch.session.database
+        if branch.fences is None:
+            branch.fences = branch.place or await self._io.run(branch.session, place_of(database))
+        newest = await self._io.run(branch.session, moved(database, lock, token, self._mark, branch.fences))
+        if newest > token:
+            raise LockLost(
+                f"a later holder of the lock {lock!r} has worked in {name} (token {newest}, and this one has {token})"
+            )
+
+    @property
+    def _mark(self) -> int:
+        """The number that identifies this transaction in its fences: the random bits of the txid, which fit into a BIGINT."""
+        return int.from_bytes(self._txid[8:]) % (1 << 62)
+
+    async def _check_fences(self) -> None:
+        """A rollback to a savepoint, also a framework's, undoes the fences passed since, so a later holder may have passed."""
+        for branch, tokens in self._fences.items():
+            if branch.session.is_failed():
+                continue  # it cannot be committed, and its database gives the reason
+            database = branch.session.database
+            try:
+                stand = await self._io.run(
+                    branch.session, still_passed(database, tokens, self._mark, branch.fences or "")
+                )
+            except REFUSED as error:
+                await self._give_up(branch, error)
+            else:
+                if not stand:
+                    await self._give_up(branch, NotPossible(_TAKEN_BACK))
+
+    # -- the end of the block -----------------------------------------------------------------------------------------
+
+    async def commit(self) -> None:
+        """The block ended without an exception. Raises Aborted, InDoubt, or LocalProtocolError for a broken rule."""
+        await self._end(self._commit())
+
+    async def abandon(self, because: BaseException | None = None) -> None:
+        """The block ended with an exception: roll back."""
+        self._why = explained(because)
+        if because is not None and not isinstance(because, Exception):  # after Ctrl-C or a cancellation, do not wait
+            self._waits_for_all = False
+        await self._end(self._abandon(because))
+
+    async def _end(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run ``work``, then close the connections that are still open, and release the locks and the participants."""
+        self.is_over = self._calls.is_closed = True
+        try:
+            try:
+                try:
+                    await work
+                finally:
+                    self._io.side_channel.stop_heartbeats(self._txid)
+            except GeneratorExit:
+                raise
+            except BaseException as error:
+                await self._let_go()
+                if isinstance(error, RaftcoordError):
+                    await self._release()
+                raise
+            await self._let_go()
+            await self._release()
+        except (GeneratorExit, RaftcoordError):
+            raise
+        except BaseException as error:
+            self._io.side_channel.stop_heartbeats(self._txid)  # again, in case Ctrl-C has interrupted that
+            self._release_later()
+            branch = next((each.gid.branch for each in self._writers()), "")
+            error.add_note(f"{self._name()}: {self._stage.value.format(branch=branch)}")
+            raise
+
+    async def _let_go(self) -> None:
+        """Close the connections that are still open, and release the locks unless the transaction may be committed."""
+        try:
+            await self._io.close_all(branch.session for branch in self._branches if not branch.ended)
+        except GeneratorExit:  # a closed coroutine must not wait for the nodes
+            raise
+        except BaseException:
+            await self._release_locks()
+            raise
+        await self._release_locks()
+
+    async def _release_locks(self) -> None:
+        if self.locks is None or self.outcome is not None:
+            return
+        if self._stage is CommitStage.PROPOSED:
+            self.locks.forget()
+        else:
+            await self._free_locks(self.locks)
+
+    async def _commit(self) -> None:
+        self._is_local = _can_commit_alone(self._branches)
+        if self._was_read:
+            self._is_local = False
+        for branch in self._branches:
+            branch.session.taken_back()
+            try:
+                branch.session.check_held()
+            except BranchEnded as error:
+                await self._give_up(branch, error)
+        if failure := self.savepoints.failure():
+            await self._give_up(*failure)
+        if failed := self._calls.failure():
+            self._why = explained(failed)
+            await self._abandon()
+            raise failed
+        await self._check_fences()
+        await self._find_readers()
+        if not self._is_local:
+            await self._prepare_all()
+            await self._finish(await self._decide())
+        elif writers := self._writers():
+            await self._commit_alone(writers[0])
+        await self._end_readers()
+
+    async def _abandon(self, because: BaseException | None = None) -> None:
+        """Roll back.
+
+        The abort is recorded if a participant waits for it, or if the program has read the txid and may resolve it.
+        """
+        await self._roll_back_all()
+        if self._calls.unfinished() or (self._was_read and not _is_outage(because)):
+            await self._record_abort()
+
+    async def _record_abort(self) -> None:
+        """If this fails, the next one who resolves the transaction records the abort."""
+        with contextlib.suppress(RaftcoordError):
+            await self._propose_abort()
+
+    async def _propose_abort(self) -> None:
+        reason, cause, branch, code = self._why
+        outcome = self.outcome = await self._io.decide(
+            self._txid, Verdict.ABORT, self._calls.names, reason, RECORD_ABORT_S, cause=cause, branch=branch, code=code
+        )
+        self._calls.are_named = outcome.reason == reason  # otherwise another ABORT came first
+
+    def _writers(self) -> list[Enlisted]:
+        """The branches that take part in the decision."""
+        return [branch for branch in self._branches if branch not in self._readers]
+
+    async def _find_readers(self) -> None:
+        """Branches that have only read need not be prepared, and a single writer next to them needs no decision."""
+        if self._is_local:  # there is one branch at most
+            return
+        if asked := worth_asking(self._branches):
+            self._readers = await self._ask_all(asked, self._look)
+            remember_readers(asked, self._readers)
+            self._is_local = _can_commit_alone(self._writers())
+            if self._was_read:
+                self._is_local = False
+
+    def _look(self, branch: Enlisted) -> Steps[bool]:
+        branch.session.check_work()
+        return branch.session.dialect.has_only_read(branch.gid)
+
+    async def _end_readers(self) -> None:
+        """Nothing is lost if this fails."""
+        for branch in self._readers:
+            try:
+                await self._io.run(
+                    branch.session, branch.session.dialect.commit_one_phase(branch.gid, self._io.patience_s())
+                )
+            except REFUSED:
+                await self._close(branch)
+            else:
+                await self._clean(branch)
+
+    async def _commit_alone(self, branch: Enlisted) -> None:
+        session = branch.session
+        patience_s = self._io.patience_s()
+        try:
+            self._check_time()
+            self._stage = CommitStage.COMMITTING_ALONE
+            await self._io.run(session, session.dialect.commit_one_phase(branch.gid, patience_s))
+        except ConnectionLost as error:
+            await self._close(branch)
+            await self._roll_back_all()
+            if isinstance(error, NeverSent):
+                raise self._reason(error, branch) from None
+            raise ConnectionLost(
+                f"{error}. Branch {branch.gid.branch!r} was the only one to commit, and its database has received the COMMIT. "
+                f"Look there in {patience_s:.1f} s whether it has. (A transaction whose txid is read inside the block is decided "
+                "by the nodes, and can be resolved)"
+            ) from None
+        except REFUSED as error:
+            await self._roll_back_all()
+            raise self._reason(error, branch) from error.__cause__
+        self._stage = CommitStage.COMMITTED_ALONE
+        await self._clean(branch)
+
+    async def _prepare_all(self) -> None:
+        self._io.side_channel.start_heartbeats(self._txid, self.left())
+        for branch in self._writers():
+            branch.touched = True
+        await self._ask_all(self._writers(), self._prepare)
+
+    async def _ask_all(self, branches: list[Enlisted], protocol: Callable[[Enlisted], Steps[Any]]) -> list[Enlisted]:
+        """The branches that answered True. Raises if one refuses or is late; everything is rolled back then."""
+        answers = await ask_all(self._io, branches, protocol, self._check_time)
+        if answers.refused is not None:
+            await self._give_up(*answers.refused)
+        return answers.true
+
+    def _prepare(self, branch: Enlisted) -> Steps[None]:
+        branch.session.check_work()
+        if self._events.transactions_wanted:
+            self._events.tell(Asking(self._txid, branch.gid.branch))
+        return branch.session.dialect.prepare(branch.gid, marks=True, place=branch.place)
+
+    def _commit_prepared(self, branch: Enlisted) -> Steps[Effect]:
+        if self._events.transactions_wanted:
+            self._events.tell(Delivering(self._txid, branch.gid.branch, Verdict.COMMIT))
+        return branch.session.dialect.commit_prepared_here(branch.gid)
+
+    async def _decide(self) -> Outcome:
+        """Propose COMMIT. Raises InDoubt if no node has answered; the branches are not touched then."""
+        names = (*(branch.gid.branch for branch in self._writers()), *self._calls.names)
+        if self._events.transactions_wanted:
+            self._events.tell(Deciding(self._txid, Verdict.COMMIT, names))
+        try:
+            self._stage = CommitStage.PROPOSED
+            outcome = self.outcome = await self._io.decide(self._txid, Verdict.COMMIT, names, "", self.left())
+        except (Unavailable, Overloaded, FutureTxid, ForgottenTxid) as error:  # it was certainly not proposed
+            self._stage = CommitStage.OPEN
+            await self._roll_back_all()
+            why = f"no node took the decision, and it was rolled back: {error}"
+            self._why = AbortReason(why, AbortCause.UNAVAILABLE)
+            raise self.aborted(why, cause=AbortCause.UNAVAILABLE) from None
+        except InDoubt:
+            raise
+        except RaftcoordError as error:
+            raise InDoubt(self._txid, str(error)) from None
+        self._calls.are_named = outcome.committed
+        self._stage = CommitStage.COMMITTED if outcome.committed else CommitStage.ABORTED
+        if self._events.transactions_wanted:
+            self._events.tell(Decided(self._txid, State.COMMITTED if outcome.committed else State.ABORTED))
+        return outcome
+
+    async def _finish(self, outcome: Outcome) -> None:
+        if not outcome.committed:
+            await self._roll_back_all()
+            outcome.raise_if_aborted()
+        writers = self._writers()
+        await start_all(self._io, writers, self._commit_prepared)
+        done = tuple([branch.gid.branch for branch in files_first(writers) if await self._commit_one(branch)])
+        if len(done) < len(writers):
+            self._left_to_resolver = tuple(each.gid.branch for each in writers if each.gid.branch not in done)
+        if done:
+            await self._report(done)
+
+    async def _commit_one(self, branch: Enlisted) -> bool:
+        """Whether the branch has committed.
+
+        If that is not certain, the connection is closed, so that the resolver can finish it.
+        """
+        try:
+            effect = await result_of(self._io, branch, self._commit_prepared)
+        except REFUSED:
+            effect = Effect.UNKNOWN
+        if effect is not Effect.COMMITTED:
+            await self._close(branch)
+            return False
+        if self._events.transactions_wanted:
+            self._events.tell(Acknowledged(self._txid, branch.gid.branch))
+        await self._clean(branch)
+        return True
+
+    async def _report(self, done: tuple[str, ...]) -> None:
+        """Report the branches complete: in the background, or now if that releases locks."""
+        if self.locks is not None:
+            try:
+                await self._io.ask(operations.COMPLETE, self._txid, done, seconds=REPORT_S)
+            except RaftcoordError:
+                pass
+            else:
+                return
+        self._io.complete_later(self._txid, done)
+
+    # -- rolling back -------------------------------------------------------------------------------------------------
+
+    async def _give_up(self, failed: Enlisted | None, error: RaftcoordError) -> None:
+        """COMMIT was not proposed: roll back, record the abort if a branch may be prepared, and raise the reason."""
+        if failed is not None and isinstance(error, Unpreparable):
+            failed.known.always_ask = True
+        left_over = any(branch.prepared for branch in self._branches)
+        if failed is not None and isinstance(error, ConnectionLost):
+            await self._close(failed)
+        self._why = explained(self._reason(error, failed))
+        await self._roll_back_all()
+        if left_over or self._was_read:
+            await self._record_abort()
+        raise self._reason(error, failed) from error.__cause__
+
+    async def _roll_back_all(self) -> None:
+        for branch in self._branches:
+            if branch.ended:
+                continue
+            session = branch.session
+            try:
+                await self._io.run(session, session.dialect.rollback(branch.gid, touched=branch.touched))
+            except REFUSED:
+                await self._close(branch)
+            else:
+                await self._clean(branch)
+
+    async def _clean(self, branch: Enlisted) -> None:
+        await self._io.clean(branch.session)
+        branch.ended = True
+
+    async def _close(self, branch: Enlisted) -> None:
+        await self._io.close(branch.session)
+        branch.ended = True
+
+    # -- releasing participants and locks -----------------------------------------------------------------------------
+
+    async def _release(self) -> None:
+        """Have the participants released that no decision names. With ``wait="completed"``, wait for every branch."""
+        if not (self._calls.called or self.locks is not None or self._left_to_resolver):
+            return
+        if self.outcome is not None and self._waits_for_all:
+            await self._wait_until_complete()
+        elif self.outcome is not None and (names := self._calls.unknown_to_nodes()):
+            with contextlib.suppress(RaftcoordError):
+                await self._calls.finish(names, _RELEASE_S)
+        self._release_later()
+
+    async def _wait_until_complete(self) -> None:
+        with contextlib.suppress(RaftcoordError):
+            if names := self._calls.unfinished():
+                await self._calls.finish(names, max(self.left(), _RELEASE_S))
+        # The ledger shows the rest: databases that the resolver finishes, and all branches at a node of an earlier release.
+        waiting = {*self._left_to_resolver, *self._calls.unfinished()}
+        while waiting and self.left() > 0:
+            with contextlib.suppress(RaftcoordError):
+                row = await self._io.ask(operations.SHOW, self._txid, seconds=self.left())
+                if row is not None:
+                    waiting.intersection_update(row["outstanding"])
+            await self._io.rest(_LOOK_S_MAX if waiting else 0)
+        if waiting:
+            _log.warning(
+                "transaction %s is decided, but %s had not carried out the outcome at its timeout; see raftcoord txn why %s",
+                self._txid,
+                ", ".join(sorted(waiting)),
+                self._txid,
+            )
+
+    async def wait_until_released(self) -> bool:
+        """After an abort: whether the called participants release their reservations within the timeout."""
+        try:
+            if names := self._calls.unfinished():
+                await self._calls.finish(names, self.timeout)
+        except LocalProtocolError:  # a node of an earlier release cannot tell
+            pass
+        except RaftcoordError:
+            return False
+        return True
+
+    def _release_later(self) -> None:
+        """Release in the background what the end of the block could not. A COMMIT that was proposed before still wins."""
+        txid, names, (reason, cause, branch, code) = self._txid, self._calls.names, self._why
+        left = self._calls.unknown_to_nodes()
+        holds_locks = self.locks is not None and self._stage is not CommitStage.PROPOSED
+        must_abort = self.outcome is None and bool(left or holds_locks)
+
+        async def release(rules: Rules) -> None:
+            if must_abort:
+                with contextlib.suppress(ForgottenTxid):
+                    await rules.decide(txid, Verdict.ABORT, names, reason, BACKGROUND_S, 0.0, cause, branch, code)
+            if left:
+                await rules.ask(operations.FINISH, (txid, left), BACKGROUND_S)
+
+        if must_abort or left:
+            self._io.side_channel.send(release)
+
+    # -- texts --------------------------------------------------------------------------------------------------------
+
+    def _name(self) -> str:
+        """For messages. The txid of a transaction that is not recorded is left out."""
+        return "this transaction" if self._is_local else f"transaction {self._txid}"
+
+    def _check_time(self) -> None:
+        if self.left() <= 0:
+            raise NotPossible(f"the timeout of {self.timeout:g} s had passed before it was decided", AbortCause.TIMEOUT)
+
+    def _reason(self, error: RaftcoordError, branch: Enlisted | None) -> RaftcoordError:
+        """The exception for the program if COMMIT was not proposed because of ``error``."""
+        name = None if branch is None else branch.gid.branch
+        if isinstance(error, BranchEnded):
+            return LocalProtocolError(
+                f"branch {name!r} of {self._name()}: {error}. The other branches were rolled back; what the block "
+                "itself has committed stands"
+            )
+        if isinstance(error, ConnectionLost):
+            return self.aborted(
+                f"{error}. Nothing was committed; try the transaction again", name, AbortCause.NOT_CONNECTED
+            )
+        if isinstance(error, SqlError) and branch is not None:
+            return self.aborted(str(error), name, branch.session.dialect.cause_of(error))
+        return self.aborted(str(error), name, error.cause if isinstance(error, NotPossible) else AbortCause.OTHER)
+
+
+def _is_outage(error: BaseException | None) -> bool:
+    """Whether the nodes may be down, so that an attempt to record the abort would only cost time."""
+    return isinstance(error, Unavailable) and not isinstance(error, ParticipantUnavailable)
+
+
+def _can_commit_alone(writers: list[Enlisted]) -> bool:
+    """Whether one database can commit the transaction by itself, without a decision by the nodes."""
+    return len(writers) <= 1 and all(branch.session.dialect.commits_alone for branch in writers)
+
+
+def refusal(error: RaftcoordError, what: str) -> RaftcoordError:
+    """The exception for a connection that was not accepted, by who can fix it.
+
+    ``what``: has not happened because of ``error``.
+    """
+    text = f"{what}: {error}"
+    if isinstance(error, NotSetUp):
+        return ConfigError(text)
+    if isinstance(error, (Occupied, ConnectionLost)):
+        return Unavailable(text)
+    return LocalProtocolError(text)

@@ -1,0 +1,112 @@
+"""The locks of a transaction: ``client.transaction(locks=["order:4711"])`` and ``client.submit(..., locks=[...])``.
+
+They are held under the txid, and the ledger releases them when the transaction is complete (core/tables/locks.py). So the client
+neither renews nor releases them. If the transaction is not committed, the client records an abort, which releases them at once.
+If the program dies, the leader does that after the timeout of the transaction.
+
+A flow is a thread or task. If it does not know the outcome of its transaction, it continues under another number: otherwise it
+would seem to wait for itself when it wants the same locks again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from raftcoord import limits
+from raftcoord.api import operations
+from raftcoord.api.fields import milliseconds
+from raftcoord.api.locks import LockAnswer, lock_names
+from raftcoord.errors import Deadlock, InDoubt, LocalProtocolError, NotLocked, RaftcoordError
+from raftcoord.types import TicketState, TxId
+
+if TYPE_CHECKING:
+    from raftcoord.client.txn.io import BlockIO
+
+
+@dataclass
+class TaskFlow:
+    """A thread or task. The locks that it holds while it waits for another one can be part of a deadlock."""
+
+    number: int
+
+
+class HeldLocks(Protocol):
+    """A Lock, or the locks of a transaction: the argument of ``fence``."""
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of the locks with this token."""
+
+    @property
+    def token(self) -> int:
+        """The fencing token, larger than that of every earlier holder."""
+
+
+def names_of(held: HeldLocks) -> tuple[str, ...]:
+    """The names of the locks. Raises LocalProtocolError if ``held`` is not a lock."""
+    if not hasattr(held, "names"):
+        raise LocalProtocolError(
+            f"{repr(held)[:80]} is not a lock: give the one that `with client.lock(...) as lock` made"
+        )
+    return held.names
+
+
+class SubmittedLocks(NamedTuple):
+    """The part of a submit request about locks; see ToSubmit."""
+
+    names: tuple[str, ...]
+    program: str
+    flow: int
+
+
+class TransactionLocks:
+    """The locks ``names`` for one transaction of ``program``.
+
+    ``flow``: the thread or task of the transaction. ``new_number``: makes a number for a flow.
+    """
+
+    def __init__(self, names: Iterable[str], program: str, flow: TaskFlow, new_number: Callable[[], int]) -> None:
+        self.names: Final = lock_names(names)
+        self.token = 0
+        """See Lock.token; 0: they are not held yet."""
+        self._program = program
+        self._flow = flow
+        self._new_number = new_number
+
+    def forget(self) -> None:
+        """The transaction may still hold them, and this flow no longer waits for its end."""
+        self._flow.number = self._new_number()
+
+    @contextmanager
+    def submitted(self) -> Iterator[SubmittedLocks]:
+        """The locks for a submit request. If its outcome is unknown, forget them."""
+        try:
+            yield SubmittedLocks(self.names, self._program, self._flow.number)
+        except BaseException as error:
+            if isinstance(error, InDoubt) or not isinstance(error, RaftcoordError):
+                self.forget()
+            raise
+
+    async def take(self, io: BlockIO, txid: TxId, left: Callable[[], float]) -> None:
+        """Take them for a transaction that this program decides. Raises NotLocked if they are not free in the time ``left``."""
+        ttl_ms = min(milliseconds(max(left(), 0.0)) + limits.LOCK_TTL_MS_MIN, limits.LOCK_TTL_MS_MAX)
+        lease, flow, called = str(txid), self._flow.number, ", ".join(self.names)
+        given = (lease, self._new_number(), self.names, False, self._program, flow, ttl_ms, False, True)
+        while True:
+            answer: LockAnswer = await io.ask(operations.LOCK, *given, seconds=left())
+            match answer.state:
+                case TicketState.HELD:
+                    self.token = answer.token
+                    return
+                case TicketState.WAITING if left() > 0:
+                    continue
+                case TicketState.WAITING:
+                    raise NotLocked(f"the lock {called} was not free in time, and nothing was begun: {answer.why}")
+                case TicketState.DEADLOCK:
+                    raise Deadlock(
+                        f"deadlock over {called}: {answer.why}; nothing was begun; release your locks and try again"
+                    )
+            raise NotLocked(f"the lock {called} was not had, and nothing was begun: {answer.why}")

@@ -1,0 +1,352 @@
+"""``client.run(work)`` and ``@transactional``: run a function in a transaction, and again if nothing was committed.
+
+The end of the transaction decides whether the function is repeated:
+
+    aborted or declined                  repeat after a pause, if the cause is retryable
+    unavailable, overloaded              repeat after a pause
+    a transient error of a database      repeat after a pause; everything is rolled back by then (databases/failures.py)
+    in doubt                             resolve the transaction. Committed: return. Aborted: repeat. Unknown: raise InDoubt
+    the function took too long           raise: it would take as long again
+    any other exception                  raise
+
+The next attempt starts when the called participants have released the reservations of the last one. Otherwise it could be refused
+because of these. A wait that reaches the timeout counts as an attempt.
+
+Only an InDoubt of this transaction is resolved. The function may also raise one of another transaction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack, contextmanager
+from functools import partial, wraps
+from inspect import isasyncgen, isawaitable, isgenerator
+from time import sleep
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, overload
+
+from raftcoord._internal.user_code import await_result, call_blocking, check_signature, name_of
+from raftcoord.api.fields import DECIDED
+from raftcoord.client.transport.deadlines import ATTEMPTS, TIMEOUT_S
+from raftcoord.client.txn.coordinator import Committing
+from raftcoord.client.txn.transaction import AsyncTransaction, Transaction
+from raftcoord.databases.failures import transient_cause
+from raftcoord.errors import (
+    AbortCause,
+    Aborted,
+    Declined,
+    InDoubt,
+    LocalProtocolError,
+    NotYet,
+    Overloaded,
+    RaftcoordError,
+    Unavailable,
+)
+from raftcoord.types import Answer, State
+
+if TYPE_CHECKING:
+    from raftcoord.client.asynchronous import AsyncClient
+    from raftcoord.client.synchronous import Client
+
+log: Final = logging.getLogger("raftcoord.client")
+
+PAUSE_S_MIN: Final = 0.05
+PAUSE_S_MAX: Final = 2.0
+
+_T = TypeVar("_T")
+
+
+class Attempts:
+    """The attempts of one call, at most ``count``."""
+
+    def __init__(self, count: int, rng: random.Random) -> None:
+        if type(count) is not int or count < 1:
+            raise LocalProtocolError(f"attempts is {count!r:.60}; give a whole number from 1 on")
+        self._count = count
+        self._made = 0
+        self._longest_s = PAUSE_S_MIN
+        self._rng = rng
+
+    def pause_after(self, error: Exception) -> float | None:
+        """Seconds until the next attempt, after one that was not committed; None: do not repeat it."""
+        self._made += 1
+        if not _may_pass(error):
+            return None
+        if self._made == self._count:
+            error.add_note(f"given up after {self._count} attempts")
+            return None
+        longest_s, self._longest_s = self._longest_s, min(2 * self._longest_s, PAUSE_S_MAX)
+        return longest_s * (
+            0.5 + self._rng.random() / 2
+        )  # jitter, so that many programs do not retry at the same moment
+
+    async def pause_when_released(self, error: Exception, attempt: Committing) -> float | None:
+        """The same, after the participants of ``attempt`` have released their reservations."""
+        pause_s = self.pause_after(error)
+        while pause_s is not None and not await attempt.wait_until_released():
+            pause_s = self.pause_after(error)
+        return pause_s
+
+
+class TookTooLong(Aborted):
+    """The function returned after the timeout of its transaction."""
+
+
+def check_in_time(committing: Committing) -> None:
+    """Raise TookTooLong if the function has used up the time of its transaction."""
+    late_s = -committing.left()
+    if late_s >= 0:
+        took_s, timeout_s = committing.timeout + late_s, committing.timeout
+        why = f"the function took {took_s:.3g} s, and the timeout is {timeout_s:.3g} s; give it more with timeout=..."
+        raise TookTooLong(committing.minted, why, cause=AbortCause.TIMEOUT)
+
+
+def _may_pass(error: Exception) -> bool:
+    if isinstance(error, TookTooLong):
+        return False
+    if isinstance(error, (Aborted, Declined)):
+        return error.cause.retryable
+    if isinstance(error, RaftcoordError):
+        return isinstance(error, (Unavailable, Overloaded)) and not isinstance(error, NotYet)
+    return transient_cause(error) is not None
+
+
+def check_committed(doubt: InDoubt, answer: Answer) -> None:
+    """Return if the transaction is committed. Raises Aborted, or ``doubt`` if the outcome is still unknown."""
+    if answer.state is State.ABORTED:
+        raise Aborted(doubt.txid, answer.reason, answer.branch, answer.cause or AbortCause.OTHER, answer.code) from None
+    if answer.state is not State.COMMITTED:
+        raise doubt
+
+
+@contextmanager
+def giving_back(branch: str) -> Iterator[None]:
+    """Log an exception instead of raising it: the transaction has ended, and its result stands."""
+    try:
+        yield
+    except Exception as error:
+        log.warning("the connection of branch %s could not be given back: %r", branch, error)
+
+
+class Attempt(Transaction):
+    """The transaction that ``Client.run`` gives to the function: one attempt."""
+
+    def __init__(self, client: Client, timeout: float, wait: str = DECIDED) -> None:
+        super().__init__(client, timeout, client._complete_later, wait=wait)
+        self._resolve = partial(client.resolve, timeout=timeout)
+        self._borrowed = ExitStack()
+
+    def borrow(self, source: AbstractContextManager[_T], branch: str) -> _T:
+        """Take a connection from ``source``, such as ``pool.connection()``, and enlist it. It goes back when the transaction has
+        ended.
+        """
+        if not isinstance(source, AbstractContextManager):
+            raise LocalProtocolError(
+                f"{type(source).__name__} is not a context manager: pass pool.connection(), enlist a connection with "
+                "tx.enlist, or use AsyncClient for an asynchronous pool"
+            )
+        connection = source.__enter__()
+
+        def give_back(*error: Any) -> None:
+            if self._io.is_child():
+                return
+            with giving_back(branch):
+                source.__exit__(*error)
+
+        self._borrowed.push(give_back)
+        return self.enlist(connection, branch)
+
+    def carry_out(self, work: Callable[[Attempt], _T]) -> _T:
+        """Call ``work`` in the transaction, and return its result once the transaction is committed."""
+        has_returned = False
+        try:
+            with self._borrowed, self:
+                result = _carried_out(call_blocking(work, self, advice="use AsyncClient"))
+                check_in_time(self._committing)
+                has_returned = True
+        except InDoubt as doubt:
+            if not has_returned:
+                raise
+            check_committed(doubt, self._settled(doubt))
+        return result
+
+    def _settled(self, doubt: InDoubt) -> Answer:
+        """The recorded outcome. If no node answers, raise ``doubt``: Unavailable would mean that nothing has happened."""
+        try:
+            return self._resolve(doubt.txid)
+        except RaftcoordError:
+            raise doubt from None
+
+
+def _carried_out(result: _T) -> _T:
+    """``result``. Raises LocalProtocolError if it is a generator, because then the work has not run."""
+    if isgenerator(result) or isasyncgen(result):
+        raise LocalProtocolError(
+            "the function returns a generator, which would run after the transaction; return a list"
+        )
+    return result
+
+
+Work = Callable[[Attempt], _T]
+
+
+def run(client: Client, work: Work[_T], attempts: int, timeout: float, rng: random.Random, wait: str = DECIDED) -> _T:
+    """See AsyncClient.run."""
+    check_signature(work, ["tx"])
+    tried = Attempts(attempts, rng)
+    while True:
+        attempt = Attempt(client, timeout, wait)
+        try:
+            return attempt.carry_out(work)
+        except Exception as error:
+            if attempt._io.is_child():
+                raise
+            pause_s = attempt._io.drive(tried.pause_when_released(error, attempt._committing))
+            if pause_s is None:
+                raise
+        sleep(pause_s)
+
+
+# -- the asynchronous client ------------------------------------------------------------------------------------------
+
+
+class AsyncAttempt(AsyncTransaction):
+    """The transaction that ``AsyncClient.run`` gives to the function: one attempt."""
+
+    def __init__(self, client: AsyncClient, timeout: float, wait: str = DECIDED) -> None:
+        super().__init__(client, timeout, wait=wait)
+        self._resolve = partial(client.resolve, timeout=timeout)
+        self._borrowed = AsyncExitStack()
+
+    async def borrow(self, source: AbstractAsyncContextManager[_T], branch: str) -> _T:
+        """See Attempt.borrow. Here ``source`` is asynchronous, such as ``pool.acquire()``."""
+        if not isinstance(source, AbstractAsyncContextManager):
+            raise LocalProtocolError(
+                f"{type(source).__name__} is not an asynchronous context manager: pass pool.acquire() or pool.connection(), "
+                "enlist a connection with tx.enlist, or use Client for a synchronous pool"
+            )
+        connection = await source.__aenter__()
+
+        async def give_back(*error: Any) -> None:
+            if self._io.is_child():
+                return
+            with giving_back(branch):
+                await source.__aexit__(*error)
+
+        self._borrowed.push_async_exit(give_back)
+        return await self.enlist(connection, branch)
+
+    async def carry_out(self, work: Callable[[AsyncAttempt], Awaitable[_T]]) -> _T:
+        """See Attempt.carry_out."""
+        has_returned = False
+        try:
+            async with self._borrowed, self:
+                result: _T = _carried_out(await await_result(_started, work, self))
+                check_in_time(self._committing)
+                has_returned = True
+        except InDoubt as doubt:
+            if not has_returned:
+                raise
+            check_committed(doubt, await self._settled(doubt))
+        return result
+
+    async def _settled(self, doubt: InDoubt) -> Answer:
+        try:
+            return await self._resolve(doubt.txid)
+        except RaftcoordError:
+            raise doubt from None
+
+
+def _started(work: Callable[[AsyncAttempt], Awaitable[_T]], attempt: AsyncAttempt) -> Awaitable[_T]:
+    """The awaitable of ``work``. A plain function cannot have awaited ``tx.enlist`` or ``tx.call``, so it must not commit."""
+    result = _carried_out(work(attempt))
+    if not isawaitable(result):
+        raise LocalProtocolError(f"{name_of(work)} is not asynchronous; write it with `async def`, or use Client")
+    return result
+
+
+AsyncWork = Callable[[AsyncAttempt], Awaitable[_T]]
+
+
+async def run_async(
+    client: AsyncClient, work: AsyncWork[_T], attempts: int, timeout: float, rng: random.Random, wait: str = DECIDED
+) -> _T:
+    """See AsyncClient.run."""
+    check_signature(work, ["tx"])
+    tried = Attempts(attempts, rng)
+    while True:
+        attempt = AsyncAttempt(client, timeout, wait)
+        try:
+            return await attempt.carry_out(work)
+        except Exception as error:
+            pause_s = await tried.pause_when_released(error, attempt._committing)
+            if pause_s is None:
+                raise
+        await asyncio.sleep(pause_s)
+
+
+# -- the decorator ----------------------------------------------------------------------------------------------------
+
+_P = ParamSpec("_P")
+
+
+class Transactional(Protocol):
+    """The type of the decorator: a function of an Attempt becomes one of a Client, and the same for the asynchronous client."""
+
+    @overload
+    def __call__(
+        self, work: Callable[Concatenate[AsyncAttempt, _P], Awaitable[_T]], /
+    ) -> Callable[Concatenate[AsyncClient, _P], Awaitable[_T]]: ...
+
+    @overload
+    def __call__(self, work: Callable[Concatenate[Attempt, _P], _T], /) -> Callable[Concatenate[Client, _P], _T]: ...
+
+
+@overload
+def transactional(
+    work: Callable[Concatenate[AsyncAttempt, _P], Awaitable[_T]], /
+) -> Callable[Concatenate[AsyncClient, _P], Awaitable[_T]]: ...
+
+
+@overload
+def transactional(work: Callable[Concatenate[Attempt, _P], _T], /) -> Callable[Concatenate[Client, _P], _T]: ...
+
+
+@overload
+def transactional(*, attempts: int = ATTEMPTS, timeout: float = TIMEOUT_S, wait: str = DECIDED) -> Transactional: ...
+
+
+def transactional(
+    work: Callable[..., Any] | None = None,
+    /,
+    *,
+    attempts: int = ATTEMPTS,
+    timeout: float = TIMEOUT_S,
+    wait: str = DECIDED,
+) -> Any:
+    """Run a function in a transaction, and again if nothing was committed and another attempt can succeed.
+
+        @transactional
+        def buy(tx, item):
+            ...
+
+        buy(client, "tea")
+
+    The caller passes a Client, and the function receives the transaction in its place. A coroutine function takes an AsyncClient
+    and is awaited. With options: ``@transactional(attempts=3)``; they are those of AsyncClient.run.
+    """
+
+    def decorate(work: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(work)
+        def begin(client: Any, /, *args: Any, **kwargs: Any) -> Any:
+            def attempt(tx: Any) -> Any:
+                return work(tx, *args, **kwargs)
+
+            attempt.__qualname__ = name_of(work)  # for error messages
+            return client.run(attempt, attempts=attempts, timeout=timeout, wait=wait)
+
+        return begin
+
+    return decorate if work is None else decorate(work)

@@ -1,0 +1,293 @@
+"""``client.snapshot(ledger=..., orders=...)``: reads over several databases that see a transaction in all of them, or in none.
+
+Each database takes its snapshot at a different moment. If one of them shows a transaction T and another does not, T was
+committed in the first before that one's moment, and in the other after its own. T was decided before it was committed anywhere,
+and its last branch was acknowledged after it was committed everywhere. So if the nodes are asked before the first snapshot and
+after the last one, T is
+
+    open in the first answer              it was decided before, and a branch had not acknowledged
+    or recorded between the two answers   the second answer has all decisions that were made before the request
+
+These are few. Each branch leaves a mark in its own transaction, so a snapshot shows the mark if and only if it shows the branch.
+If the snapshots agree about these transactions, they agree about all. Otherwise new ones are taken.
+
+Transactions that a recovery of the cluster has lost (core/tables/lost_range.py) may never be decided. There the
+prepared branches are listed before the snapshots: a branch that is still prepared then is missing in them.
+
+Where a transaction is always in progress, the nodes are asked to pause the commits (node/commit_pauses.py). The
+comparison stays the same, so a pause that fails costs one more try, and no read depends on it. No locks are taken.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+
+from raftcoord.api import fields, operations
+from raftcoord.api.watches import WatchPage
+from raftcoord.client.txn.coordinator import refusal
+from raftcoord.client.txn.io import REFUSED, BlockIO, LoopIO, ThreadIO, bounded
+from raftcoord.databases import drivers
+from raftcoord.databases.gid import Gid
+from raftcoord.databases.session import Base
+from raftcoord.databases.steps import BranchEnded, Occupied, Steps
+from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable
+from raftcoord.types import Branch, State, TxId, checked_branch
+
+if TYPE_CHECKING:
+    from raftcoord.client.asynchronous import AsyncClient
+    from raftcoord.client.synchronous import Client
+
+_T = TypeVar("_T")
+
+_CHECK_S: Final = 5.0
+"""How long the databases have at the end to confirm that the snapshots were valid (s)."""
+_PAUSE_S_MIN: Final = 0.001
+_PAUSE_S_MAX: Final = 0.1
+"""Pause before the next try (s), if the same transaction was in the way twice.
+
+After a different one the next try follows at once.
+"""
+
+_TRIES_ALONE: Final = 8
+"""After this number of tries the nodes are asked to pause the commits.
+
+If every second try succeeds, one read in 256 needs that.
+"""
+
+
+class Seeing:
+    """The snapshots of ``sessions``. ``timeout``: seconds from now.
+
+    ``lost_until_ms``: the nodes may have lost decisions that were made before then.
+    """
+
+    def __init__(self, io: BlockIO, sessions: Sequence[Base], timeout: float, lost_until_ms: Callable[[], int]) -> None:
+        self._io = io
+        self._sessions = sessions
+        self._names = tuple(str(session.branch) for session in sessions)
+        self._cluster = ""
+        self._timeout = timeout
+        self._deadline = io.answer_by = io.time() + timeout
+        self._lost_until_ms = lost_until_ms
+
+    def left(self) -> float:
+        """Seconds until the timeout."""
+        return self._deadline - self._io.time()
+
+    async def begin(self, cluster: str) -> None:
+        """Take snapshots until they agree. Raises Unavailable if they do not within the timeout."""
+        self._cluster = cluster
+        for session in (
+            self._sessions
+        ):  # all, before any of them can be rolled back: the program may have a transaction open there
+            await self._io.check_fit(session)
+            session.taken_back()
+        await self._ending(self._agree())
+
+    async def end(self) -> None:
+        """The block ended without an exception.
+
+        Raises LocalProtocolError if the block has ended a snapshot itself, Unavailable if a later commit was visible in one.
+        """
+        self._io.answer_by = self._io.time() + _CHECK_S  # the reads may have taken all of the time
+        await self._ending(self._finish())
+
+    async def abandon(self) -> None:
+        """The block ended with an exception."""
+        await self._ending(self._clean())
+
+    async def _ending(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run ``work``. If it raises, every connection is clean or closed afterwards."""
+        try:
+            try:
+                await work
+            except Exception:
+                await self._clean()
+                raise
+        except (GeneratorExit, Exception):
+            raise
+        except BaseException:
+            await self._io.close_all(self._sessions)
+            raise
+
+    async def _agree(self) -> None:
+        torn_before, pause, reader = None, _PAUSE_S_MIN, str(TxId.new())
+        for tries in itertools.count(1):
+            torn, why = await self._take()
+            if not why:
+                if tries > _TRIES_ALONE:
+                    await self._io.pause_commits(reader, ())
+                return
+            await self._clean()
+            pause = min(2 * pause, _PAUSE_S_MAX) if torn == torn_before else _PAUSE_S_MIN
+            if self.left() <= pause:
+                raise Unavailable(
+                    f"{', '.join(self._names)} did not agree at any moment of {self._timeout:g} s, and nothing was read: "
+                    f"{why}. If it is always the same transaction, `raftcoord txn why` shows the reason. If not, there are "
+                    "too many commits at a time: try again with a longer timeout"
+                )
+            if torn == torn_before:
+                await self._io.rest(pause)
+            elif tries >= _TRIES_ALONE:  # while it is the same one, to hold others back is of no use
+                await self._io.pause_commits(reader, self._names)
+            torn_before = torn
+
+    async def _take(self) -> tuple[TxId | None, str]:
+        """Take a snapshot of each. Returns a transaction that only some of them show, and the reason to try again; "": none."""
+        open_before: WatchPage = await self._in_flight(None)
+        wanted = await self._lost() if self._lost_until_ms() else {}
+        for session in self._sessions:
+            await self._see(session)
+        since: WatchPage = await self._in_flight(open_before.upto)
+        if since.after != open_before.upto:
+            return None, "the nodes do not have all decisions of that time any more"
+        for outcome in (*open_before.outcomes, *since.outcomes):
+            names = self._names if outcome.state is State.FORGOTTEN else outcome.branches
+            wanted.setdefault(outcome.txid, set()).update(names)
+        return await self._compare(wanted) if wanted else (None, "")
+
+    async def _in_flight(self, after: int | None) -> WatchPage:
+        return await self._io.ask(operations.IN_FLIGHT, after, self._names, seconds=self.left())
+
+    async def _see(self, session: Base) -> None:
+        try:
+            await self._io.enter(session)
+        except REFUSED as error:
+            raise _no_snapshot(session, error) from None
+        await self._run(session, session.dialect.see(self._gid(TxId.new(), session)))
+
+    async def _run(self, session: Base, steps: Steps[_T]) -> _T:
+        try:
+            return await self._io.run(session, steps)
+        except REFUSED as error:
+            raise _no_snapshot(session, error) from None
+
+    async def _lost(self) -> dict[TxId, set[str]]:
+        """The prepared branches whose decisions may be lost, by transaction."""
+        found: dict[TxId, set[str]] = {}
+        for session in self._sessions:
+            await self._see(session)  # refused if a transaction is open there that the driver does not know of
+            await self._io.clean(session)
+            for each in await self._run(session, session.dialect.list_prepared(self._cluster)):
+                if each.here and each.gid.branch == session.branch and each.gid.txid.ms < self._lost_until_ms():
+                    found.setdefault(each.gid.txid, set()).add(session.branch)
+            await self._io.clean(session)
+        return found
+
+    async def _compare(self, wanted: Mapping[TxId, set[str]]) -> tuple[TxId | None, str]:
+        shown: dict[TxId, list[str]] = {txid: [] for txid in wanted}
+        for session in self._sessions:
+            gids = {str(gid): gid.txid for gid in (self._gid(txid, session) for txid in wanted)}
+            seen = session.dialect.seen([self._gid(txid, session) for txid in wanted])
+            for text in await self._run(session, seen):
+                shown[gids[text]].append(session.branch)
+        for txid, names in wanted.items():
+            missing = names.intersection(self._names).difference(shown[txid])
+            if shown[txid] and missing:
+                where, not_there = ", ".join(shown[txid]), ", ".join(sorted(missing))
+                return txid, f"transaction {txid} is committed in {where}, and not yet in {not_there}"
+        return None, ""
+
+    async def _finish(self) -> None:
+        ended: list[str] = []
+        torn: RaftcoordError | None = None
+        for session in self._sessions:
+            session.taken_back()
+            try:
+                await self._io.run(session, session.dialect.still_seen())
+            except BranchEnded:
+                ended.append(session.branch)
+            except Occupied as error:
+                torn = refusal(error, f"the snapshot of {session.branch!r} did not last")
+            except REFUSED as error:
+                torn = refusal(
+                    error, f"the snapshot of {session.branch!r} could not be checked at its end; read everything again"
+                )
+            await self._io.clean(session)
+        if ended:
+            raise LocalProtocolError(
+                f"the snapshot of {', '.join(ended)} was ended inside the block, by commit() or rollback(): what was read there "
+                "afterwards is of another moment. Leave that to the block"
+            )
+        if torn is not None:
+            raise torn
+
+    async def _clean(self) -> None:
+        for session in self._sessions:
+            await self._io.clean(session)
+
+    def _gid(self, txid: TxId, session: Base) -> Gid:
+        return Gid(self._cluster, txid, session.branch)
+
+
+def _no_snapshot(session: Base, error: RaftcoordError) -> RaftcoordError:
+    return refusal(error, f"no snapshot was taken of {session.branch!r}")
+
+
+def checked(connections: Mapping[str, Any], resources: frozenset[str]) -> dict[Branch, Any]:
+    """``connections`` by the names of resources. Raises LocalProtocolError or ConfigError for what cannot be compared."""
+    if len(connections) < 2:
+        raise LocalProtocolError(
+            "a snapshot needs two databases or more, each by the name of its resource: snapshot(ledger=..., orders=...). For "
+            "one database use a transaction with REPEATABLE READ"
+        )
+    if len({id(connection) for connection in connections.values()}) < len(connections):
+        raise LocalProtocolError("one connection was given under two names; give each resource its own")
+    for name in connections:
+        if resources and name not in resources:
+            known = ", ".join(sorted(resources))
+            raise ConfigError(f"cluster.yaml names no resource {name!r}; its resources are {known}")
+    return {checked_branch(name): connection for name, connection in connections.items()}
+
+
+class Snapshot:
+    """Reads several databases as of one moment. ``Client.snapshot()`` makes it; use it with ``with``, in one thread."""
+
+    def __init__(
+        self, client: Client, connections: Mapping[str, Any], timeout: float, lost_until_ms: Callable[[], int]
+    ) -> None:
+        found = checked(connections, client.resources)
+        sessions = [drivers.session(connection, name) for name, connection in found.items()]
+        self._client = client
+        self._io = ThreadIO(client, client._complete_later)
+        self._seeing = Seeing(self._io, sessions, fields.seconds(timeout), lost_until_ms)
+
+    def __enter__(self) -> Self:
+        cluster = self._client.cluster_id(timeout=bounded(self._seeing.left()))
+        self._io.drive(self._seeing.begin(cluster))
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is not None and self._io.is_child():
+            return
+        self._io.drive(self._seeing.end() if kind is None else self._seeing.abandon())
+
+
+class AsyncSnapshot:
+    """As Snapshot, with ``async with``, in one task. It accepts asynchronous connections and those of sqlite3."""
+
+    def __init__(
+        self, client: AsyncClient, connections: Mapping[str, Any], timeout: float, lost_until_ms: Callable[[], int]
+    ) -> None:
+        found = checked(connections, client.resources)
+        sessions = [drivers.async_session(connection, name) for name, connection in found.items()]
+        self._begin(client, sessions, fields.seconds(timeout), lost_until_ms)
+
+    def _begin(
+        self, client: AsyncClient, sessions: Sequence[Base], timeout: float, lost_until_ms: Callable[[], int]
+    ) -> None:
+        self._client = client
+        self._io = LoopIO(client)
+        self._seeing = Seeing(self._io, sessions, timeout, lost_until_ms)
+
+    async def __aenter__(self) -> Self:
+        cluster = await self._client.cluster_id(timeout=bounded(self._seeing.left()))
+        await self._io.drive(self._seeing.begin(cluster))
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is not None and self._io.is_child():
+            return
+        await self._io.drive(self._seeing.end() if kind is None else self._seeing.abandon())

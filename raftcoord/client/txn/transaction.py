@@ -1,0 +1,212 @@
+"""``client.transaction()``: atomic commit over connections that the caller already has.
+
+    with raftcoord.Client.from_config("cluster.yaml") as client, client.transaction(timeout=10) as tx:
+        ledger = tx.enlist(pg_connection, "ledger")
+        orders = tx.enlist(my_connection, "orders")
+        ledger.execute(...)
+        orders.cursor().execute(...)
+
+The rules are in coordinator.py. Between ``enlist`` and the end of the block, only the block's thread may use a connection.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from typing import TYPE_CHECKING, Self, TypeVar
+
+from raftcoord.api import fields
+from raftcoord.client.txn.context import TransactionBlock
+from raftcoord.client.txn.coordinator import Committing
+from raftcoord.client.txn.io import BlockClient, LoopIO, ThreadIO
+from raftcoord.client.txn.locks import TransactionLocks
+from raftcoord.databases import drivers
+from raftcoord.databases.session import AsyncDriverSession, DriverSession
+from raftcoord.errors import Aborted
+from raftcoord.types import Payload, TxId
+
+if TYPE_CHECKING:
+    from raftcoord.client.asynchronous import AsyncClient
+    from raftcoord.client.locks import AsyncLock, Lock
+
+_T = TypeVar("_T")
+
+
+class Transaction(TransactionBlock):
+    """One transaction over your database connections and services. ``Client.transaction()`` makes it.
+
+        with client.transaction() as tx:
+            tx.enlist(shop, "shop")
+            shop.execute("UPDATE stock SET amount = amount - 1 WHERE item = 'tea'")
+            parcel = tx.call("parcels", {"item": "tea", "to": "alice"})
+
+    Use it with ``with``, in one thread. When the block ends, everything is committed; otherwise ``with`` raises Aborted
+    (nothing is committed) or InDoubt (ask ``Client.resolve(tx.txid)``). If an exception leaves the block, everything is
+    rolled back and the exception is raised.
+
+    ``txid``: its id. ``outcome``: what the ledger has recorded; None if there was nothing to record, because no database or
+    only one took part.
+    """
+
+    def __init__(
+        self,
+        client: BlockClient,
+        timeout: float,
+        complete_later: Callable[[TxId, tuple[str, ...]], None],
+        locks: TransactionLocks | None = None,
+        wait: str = fields.DECIDED,
+    ) -> None:
+        self._io = ThreadIO(client, complete_later)
+        of_client = client.resources, client.grace, client.events
+        super().__init__(client, Committing(self._io, TxId.new(), fields.seconds(timeout), *of_client, locks, wait))
+
+    def __enter__(self) -> Self:
+        self._enter()
+        if self._committing.locks is not None:
+            self._io.drive(self._committing.take_locks())
+        self._open()
+        return self
+
+    def enlist(self, connection: _T, branch: str) -> _T:
+        """Let the database that ``connection`` leads to take part, and return the connection to work with.
+
+        ``branch``: the name of the database below ``resources`` in cluster.yaml. The connection must be open, not in
+        autocommit mode, and in no transaction. The block commits or rolls back; do not do it yourself. The connection that is
+        returned is the same one, except for sqlite3: use the returned one there.
+
+        If the database is not set up or cannot be reached, it raises LocalProtocolError, ConfigError or Unavailable, and
+        nothing was changed.
+        """
+        name = self._check_enlistment(connection, branch)
+        session = drivers.session(connection, name)
+        self._io.drive(self._committing.enlist(session))
+        given: _T = session.given
+        return given
+
+    def call(self, participant: str, payload: Payload, timeout: float | None = None) -> Payload:
+        """Let ``participant`` do ``payload`` as a part of this transaction; what it returns with its yes.
+
+        It has prepared by then, and gets the outcome of the block from the nodes, even if this program dies. Call each
+        participant once. ``timeout``: seconds for its answer; None: what the block has left.
+
+        Raises Declined if it votes no, and Unavailable or Overloaded if it was not asked. It holds nothing then, and the block
+        can continue. Raises Aborted if it may have prepared and gave no answer: the block can only be aborted then. If a
+        savepoint is rolled back, the calls made after it are aborted at once.
+        """
+        self._check_open()
+        return self._io.drive(self._committing.call(participant, payload, timeout))
+
+    @contextmanager
+    def savepoint(self) -> Iterator[None]:
+        """A block inside the transaction. If an exception leaves it, its work is undone in every database, and the exception
+        is raised.
+
+        A connection that was enlisted inside stays in the transaction. If one of the databases cannot undo the work, the
+        whole transaction is aborted.
+        """
+        self._check_open()
+        savepoints = self._committing.savepoints
+        name = self._io.drive(savepoints.set())
+        try:
+            yield
+        except BaseException:
+            if not self._io.is_child():
+                self._io.drive(savepoints.go_back(name))
+            raise
+        self._io.drive(savepoints.release(name))
+
+    def fence(self, branch: str, lock: Lock | None = None) -> None:
+        """Refuse this transaction if a later holder of ``lock`` has already written to the database ``branch``.
+
+        A lock does not stop a program that lost it without noticing. With a fence, the database remembers the newest
+        holder's number and raises LockLost for older ones. Nothing of the transaction is then committed.
+
+        ``lock``: an exclusive lock, not a shared one. None: all locks that this transaction holds. Call ``fence`` before
+        you read what you will change, and outside of savepoints. ``raftcoord lock init`` creates the table that it needs.
+        Transactions with the same fence run one after another.
+        """
+        self._io.drive(self._committing.fence(branch, lock))
+
+    def enlist_session(self, session: DriverSession) -> None:
+        """For integrations: let a session over a connection of your own kind take part. See ``enlist``."""
+        self._check_enlistment(session.connection, session.branch)
+        self._io.drive(self._committing.enlist(session))
+
+    def name_again(self, session: DriverSession) -> None:
+        """For integrations: set the name of a branch again, after a ROLLBACK TO a savepoint that is older than the branch."""
+        self._io.drive(self._committing.name_again(session))
+
+    def aborted(self, reason: str, branch: str) -> Aborted:
+        """For integrations: the exception to raise after the block was rolled back because of ``branch``."""
+        return self._committing.aborted(reason, branch)
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None = None, *_: object) -> None:
+        self._leave()
+        if kind is not None and self._io.is_child():
+            return
+        self._io.drive(self._committing.commit() if kind is None else self._committing.abandon(error))
+
+
+class AsyncTransaction(TransactionBlock):
+    """One transaction over asynchronous connections. ``AsyncClient.transaction()`` makes it; use it with ``async with``, in one
+    task.
+
+    It works as Transaction does, with ``await tx.enlist(...)``. A connection of sqlite3 may take part too; it blocks the
+    event loop while it works.
+    """
+
+    def __init__(
+        self, client: AsyncClient, timeout: float, locks: TransactionLocks | None = None, wait: str = fields.DECIDED
+    ) -> None:
+        self._io = LoopIO(client)
+        of_client = client.resources, client.grace, client.events
+        super().__init__(client, Committing(self._io, client._mint(), fields.seconds(timeout), *of_client, locks, wait))
+
+    async def __aenter__(self) -> Self:
+        self._enter()
+        if self._committing.locks is not None:
+            await self._io.drive(self._committing.take_locks())
+        self._open()
+        return self
+
+    async def enlist(self, connection: _T, branch: str) -> _T:
+        """See Transaction.enlist."""
+        name = self._check_enlistment(connection, branch)
+        session = drivers.async_session(connection, name)
+        await self._io.drive(self._committing.enlist(session))
+        given: _T = session.given
+        return given
+
+    async def call(self, participant: str, payload: Payload, timeout: float | None = None) -> Payload:
+        """See Transaction.call."""
+        self._check_open()
+        return await self._io.drive(self._committing.call(participant, payload, timeout))
+
+    @asynccontextmanager
+    async def savepoint(self) -> AsyncIterator[None]:
+        """See Transaction.savepoint."""
+        self._check_open()
+        savepoints = self._committing.savepoints
+        name = await self._io.drive(savepoints.set())
+        try:
+            yield
+        except BaseException:
+            if not self._io.is_child():
+                await self._io.drive(savepoints.go_back(name))
+            raise
+        await self._io.drive(savepoints.release(name))
+
+    async def fence(self, branch: str, lock: AsyncLock | None = None) -> None:
+        """See Transaction.fence."""
+        await self._io.drive(self._committing.fence(branch, lock))
+
+    async def enlist_session(self, session: AsyncDriverSession) -> None:
+        """See Transaction.enlist_session."""
+        self._check_enlistment(session.connection, session.branch)
+        await self._io.drive(self._committing.enlist(session))
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None = None, *_: object) -> None:
+        self._leave()
+        if kind is not None and self._io.is_child():
+            return
+        await self._io.drive(self._committing.commit() if kind is None else self._committing.abandon(error))

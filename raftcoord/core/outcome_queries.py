@@ -1,0 +1,397 @@
+"""Requests for the outcome of a transaction: the possible answers, and the steps that must come first.
+
+A request is a generator. It looks at the ledger as this node has applied it:
+
+    recorded                              final: any node answers at once
+    absent, and older than the horizon    FORGOTTEN after a read barrier, because the horizon may have been lowered
+    absent                                proves nothing before a read barrier (Confirm); then it looks again
+    absent, and the caller uses resolve   it proposes ABORT (Propose) and returns the ledger's answer
+    absent, and in the gap                no node gives an outcome until an operator has recorded one (tables/lost_range.py)
+
+The generator yields the next step and receives its result. It returns the answer or raises it as an error. node/handlers.py
+carries out the steps, and adds what depends on time, on other nodes and on callers:
+
+    Confirm    receives (term, index) of the barrier, or raises Unavailable
+    Propose    receives the Result, or raises NotKnown. If nothing was attempted, the request ends without resuming
+
+Rules: an outcome is what the ledger has recorded, with the term and index of its log entry, not what was proposed. A
+missing decision is not an ABORT. Read ``applied.ledger`` again after each yield, because the node may have installed a
+snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Generator
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
+
+from raftcoord import limits
+from raftcoord._internal.abort_reasons import LOST_CODE, LOST_REASON, cause_of, presumed_abort
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.tables.decision import Decision
+from raftcoord.core.tables.decisions import Complete, Decide, DecideResult
+from raftcoord.core.tables.lost_range import Fill
+from raftcoord.core.tables.table import Command
+from raftcoord.core.tables.version import DIGESTS
+from raftcoord.errors import (
+    AbortCause,
+    DecisionLost,
+    ForgottenTxid,
+    FutureTxid,
+    InDoubt,
+    LocalProtocolError,
+    NotKnown,
+    TxidUsed,
+    Unavailable,
+    cause_named,
+    code_of,
+)
+from raftcoord.limits import ClockBounds
+from raftcoord.types import State, TxId, TxnStatus, Verdict, maker
+
+RUNS_HERE: Final = "the node that was asked coordinates it, and decides it by its deadline"
+PROGRAM_ALIVE: Final = "its program is alive, and decides it by its timeout"
+FATE_UNKNOWN: Final = "the decision was proposed, but no majority confirmed it in time"
+FORGOTTEN_SINCE: Final = (
+    "it was proposed and may have been recorded, but it is now older than what the cluster remembers"
+)
+FORGOTTEN_REASON: Final = "older than the horizon: it was finished and forgotten, or was never committed"
+NOT_NAMED_REASON: Final = "the transaction was committed without this branch"
+DAMAGED_REASON: Final = (
+    "it was forgotten, and damage was recorded for this branch, so its outcome can no longer be inferred; compare it "
+    "with the other branches by hand (raftcoord txn ls --heuristic)"
+)
+
+
+class AppliedState(Protocol):
+    """The ledger as this node has applied it."""
+
+    @property
+    def ledger(self) -> Ledger:
+        """Read-only. A snapshot replaces the object."""
+
+    @property
+    def applied_term(self) -> int:
+        """The term of the entry at ``applied_index``."""
+
+    @property
+    def applied_index(self) -> int:
+        """The highest log index that was applied here."""
+
+
+_make_status: Final = maker(TxnStatus)
+
+
+class Confirm(NamedTuple):
+    """Read barrier: apply everything that was committed before now."""
+
+
+class Propose(NamedTuple):
+    """Propose ``command`` to the ledger, once."""
+
+    command: Command
+
+
+_T = TypeVar("_T")
+Question = Generator[Confirm | Propose, Any, _T]
+
+# -- what is known ------------------------------------------------------------------------------------------------
+
+
+def status_of_decision(decision: Decision) -> TxnStatus:
+    cause, code = (None, None) if decision.verdict else cause_and_code(decision)
+    return _make_status((decision.state, decision.reason, decision.branch, decision.term, decision.index, cause, code))
+
+
+def cause_and_code(abort: Decision) -> tuple[AbortCause, str | None]:
+    """Why the transaction was aborted. A decision from before version CAUSES has only a text."""
+    if abort.cause is None:
+        return cause_of(abort.reason, abort.branch), code_of(abort.reason)
+    return cause_named(abort.cause), abort.code
+
+
+def abort_command(applied: AppliedState, txid: TxId, reason: str, cause: AbortCause, now_ms: int) -> Decide:
+    """The ABORT that a node proposes for a transaction whose branches it does not know."""
+    return Decide(txid, Verdict.ABORT, (), reason, "", now_ms, None, cause.value).for_version(applied.ledger.version)
+
+
+def running(known: TxnStatus, reason: str = RUNS_HERE) -> TxnStatus:
+    """Add the reason to an UNDECIDED status. It has one only while a coordinator is expected to decide the transaction."""
+    return known._replace(reason=reason) if known.state is State.UNDECIDED else known
+
+
+def status_of_result(txid: TxId, result: DecideResult, applied: AppliedState) -> TxnStatus:
+    """The status after the ledger has answered a Decide or a Fill."""
+    return forgotten(txid, applied) if result.decision is None else status_of_decision(result.decision)
+
+
+def forgotten(txid: TxId, applied: AppliedState) -> TxnStatus:
+    """FORGOTTEN, as of the last entry that was applied here."""
+    reason, code = (LOST_REASON, LOST_CODE) if applied.ledger.in_gap(txid) else (FORGOTTEN_REASON, None)
+    return TxnStatus(State.FORGOTTEN, reason, "", applied.applied_term, applied.applied_index, None, code)
+
+
+def is_past(txid: TxId, applied: AppliedState) -> bool:
+    """Whether a txid without a decision can no longer get one, as far as this node has applied the log."""
+    return txid.ms < applied.ledger.horizon_ms or applied.ledger.in_gap(txid)
+
+
+def undecided(term: int, index: int) -> TxnStatus:
+    """UNDECIDED, as of a read barrier."""
+    return TxnStatus(State.UNDECIDED, "", "", term, index)
+
+
+def recorded(txid: TxId, applied: AppliedState) -> TxnStatus | None:
+    """The recorded outcome, which is final, or None if this node has applied none."""
+    decision = applied.ledger.decision(txid)
+    return None if decision is None else status_of_decision(decision)
+
+
+def final(txid: TxId, applied: AppliedState) -> TxnStatus | None:
+    """The final status: a recorded outcome or FORGOTTEN. None: undecided.
+
+    Call it only after a read barrier. A node that lags may still have the horizon from before an operator lowered it
+    (``repairs.lower_horizon``), and newer decisions lie below that.
+    """
+    return recorded(txid, applied) or (forgotten(txid, applied) if is_past(txid, applied) else None)
+
+
+def for_branch(known: TxnStatus, txid: TxId, branch: str, applied: AppliedState) -> TxnStatus:
+    """The status as a prepared branch must take it.
+
+    A COMMIT that does not name the branch means ABORTED for it. So does FORGOTTEN: a COMMIT is forgotten only after every
+    branch that it names has acknowledged it, and a branch that has acknowledged is no longer prepared
+    (core/tables/decisions.py).
+
+    Two cases break that argument, so FORGOTTEN stays FORGOTTEN, and the branch waits for an operator:
+
+    - Damage was recorded for this branch. An operator's word has then replaced the acknowledgement.
+    - The txid is in the gap, so its decision may be lost.
+
+    A COMMIT that an operator recorded in the gap names the branches that the operator knew. The lost decision named all
+    prepared branches, so each of them commits.
+    """
+    if known.state is State.FORGOTTEN:
+        if applied.ledger.in_gap(txid):
+            return known
+        if applied.ledger.damage(txid, branch) is not None:
+            return TxnStatus(State.FORGOTTEN, DAMAGED_REASON, "", known.term, known.index)
+        return TxnStatus(State.ABORTED, known.reason, "", known.term, known.index, AbortCause.OTHER)
+    if known.state is State.COMMITTED:
+        decision = applied.ledger.decision(txid)
+        if decision is None or not (branch in decision.branches or recorded_by_operator(decision, applied)):
+            return TxnStatus(State.ABORTED, NOT_NAMED_REASON, "", known.term, known.index, AbortCause.OTHER)
+    return known
+
+
+def recorded_by_operator(decision: Decision, applied: AppliedState) -> bool:
+    """Whether an operator recorded this COMMIT in the gap (Fill). Only such a COMMIT has a reason."""
+    return bool(decision.verdict and decision.reason) and applied.ledger.in_gap(decision.txid)
+
+
+def as_seen_by(branch: str | None, known: TxnStatus, txid: TxId, applied: AppliedState) -> TxnStatus:
+    """``known`` as ``branch`` must take it; unchanged if ``branch`` is None."""
+    return known if branch is None else for_branch(known, txid, branch, applied)
+
+
+NOT_THE_LATEST: Final = (
+    "this node could not confirm in time that it has the latest decisions; retry, or ask another node"
+)
+
+# -- questions ----------------------------------------------------------------------------------------------------
+
+
+def confirmed(otherwise: str) -> Question[tuple[int, int]]:
+    """Pass a read barrier and return its (term, index). Raises Unavailable with the text ``otherwise``."""
+    try:
+        reached: tuple[int, int] = yield Confirm()
+    except Unavailable:
+        raise Unavailable(otherwise) from None
+    return reached
+
+
+def status(applied: AppliedState, txid: TxId, branch: str | None = None) -> Question[TxnStatus]:
+    """The status of ``txid``. Changes nothing. ``branch``: as this branch must take it."""
+    known = recorded(txid, applied)
+    if known is None:
+        term, index = yield from confirmed(NOT_THE_LATEST)
+        known = final(txid, applied) or undecided(term, index)
+    return as_seen_by(branch, known, txid, applied)
+
+
+def resolve(
+    applied: AppliedState, txid: TxId, now_ms: int, branch: str | None = None, who: str = "", digest: str = ""
+) -> Question[TxnStatus]:
+    """The outcome of ``txid``. If it is undecided, this proposes ABORT.
+
+    ``who``: the operator who asked; the recorded reason names them. "": a program asked. ``digest``: of the transaction
+    that the caller means; "": any. Raises TxidUsed if another transaction was recorded under this txid. Clusters below
+    version DIGESTS cannot tell.
+    """
+    known = recorded(txid, applied)
+    if known is None and is_past(txid, applied):
+        yield from confirmed(NOT_THE_LATEST)
+        known = final(txid, applied)
+    if known is None:
+        check_decidable(txid, now_ms)
+        reason = presumed_abort(who or (f"branch {branch!r}" if branch else ""))
+        try:
+            result: DecideResult = yield Propose(
+                abort_command(applied, txid, reason, AbortCause.DECIDED_ELSEWHERE, now_ms)
+            )
+        except NotKnown:
+            raise InDoubt(txid, FATE_UNKNOWN) from None
+        known = status_of_result(txid, result, applied)
+    decision = applied.ledger.decision(txid) if digest and applied.ledger.version >= DIGESTS else None
+    if decision is not None and not is_same(decision, digest, applied):
+        raise used(txid, decision, digest)
+    return as_seen_by(branch, known, txid, applied)
+
+
+def record(
+    applied: AppliedState, txid: TxId, verdict: Verdict, branches: tuple[str, ...], who: str, why: str, now_ms: int
+) -> Question[TxnStatus]:
+    """Record the outcome of a transaction in the gap, which operator ``who`` has found out. Returns the recorded outcome.
+
+    That is another one if an outcome was recorded before.
+    """
+    yield from confirmed(
+        "nothing was recorded: this node could not confirm the latest decisions in time; record it again"
+    )
+    known = recorded(txid, applied)
+    if known is None:
+        if not applied.ledger.in_gap(txid):
+            raise LocalProtocolError(
+                f"no decision of transaction {txid} was lost, so there is none to record; get its outcome with `raftcoord txn "
+                f"resolve {txid}`"
+            )
+        if txid.ms < applied.ledger.horizon_ms:
+            raise LocalProtocolError(
+                f"transaction {txid} is older than the retention, so its outcome can no longer be recorded; finish its "
+                "branches by hand"
+            )
+        try:
+            result: DecideResult = yield Propose(Fill(txid, verdict, branches, who, why, now_ms))
+        except NotKnown:
+            raise InDoubt(txid, FATE_UNKNOWN) from None
+        known = status_of_result(txid, result, applied)
+    return known
+
+
+def complete(applied: AppliedState, txid: TxId, branches: tuple[str, ...] | None) -> Question[None]:
+    """Record that ``branches`` (None: all) have carried out the outcome. Does nothing if the decision was forgotten."""
+    if applied.ledger.decision(txid) is None:
+        yield from confirmed("nothing was completed: this node could not confirm the decision in time; retry")
+    decision = applied.ledger.decision(txid)
+    if decision is None:
+        if txid.ms >= applied.ledger.horizon_ms:
+            why = f": {LOST_REASON}" if applied.ledger.in_gap(txid) else "; decide it first"
+            raise LocalProtocolError(f"transaction {txid} is not decided, so nothing can be complete{why}")
+        return
+    for branch in sorted(branches or ()):
+        if not recorded_by_operator(decision, applied):
+            check_has_branch(decision, branch)
+    left = decision.outstanding
+    acknowledged = left if branches is None else tuple(branch for branch in left if branch in branches)
+    if acknowledged:
+        try:
+            yield Propose(Complete(((txid, acknowledged),)))
+        except NotKnown:
+            why = "it is decided, but no majority has confirmed its completion in time; complete it again, that is safe"
+            raise InDoubt(txid, why) from None
+
+
+# -- what is refused ----------------------------------------------------------------------------------------------
+
+
+def check_new(
+    applied: AppliedState, txid: TxId, running: Container[TxId], now_ms: int, clocks: ClockBounds, digest: str = ""
+) -> None:
+    """Raise an error unless a transaction may begin under ``txid``. ``running``: those that this node runs. ``digest``: see
+    ``used``.
+
+    If ``txid`` is older than the horizon of this node, pass a read barrier first.
+    """
+    decision = applied.ledger.decision(txid)
+    if decision is not None:
+        raise used(txid, decision, digest)
+    if txid in running:
+        raise TxidUsed(
+            f"txid {txid} is used by a transaction that this node is running; get its outcome (await, or submit the "
+            "same again later); use a new txid only for another transaction",
+            txid,
+        )
+    if applied.ledger.in_gap(txid):
+        raise DecisionLost(txid, LOST_REASON)
+    if txid.ms < applied.ledger.horizon_ms:
+        raise ForgottenTxid(
+            f"txid {txid} is older than the horizon, before which finished transactions are forgotten, so it may have run "
+            "before: use a new txid only if you know that it has not",
+            txid,
+        )
+    if txid.ms > now_ms + clocks.future_ms_max:
+        raise FutureTxid(
+            f"txid {txid} is {(txid.ms - now_ms) // 1000} s ahead of this node's clock; at most "
+            f"{clocks.future_ms_max // 1000} s are allowed: correct the clock of the machine that made it, or of this node "
+            "(raftcoord doctor compares them)"
+        )
+
+
+def check_decidable(txid: TxId, now_ms: int) -> None:
+    """Raise FutureTxid if ``txid`` is so far in the future that its decision would be kept for too long.
+
+    This limit is wider than that of ``check_new``, because branches may be prepared already.
+    """
+    if txid.ms > now_ms + limits.DECIDE_FUTURE_MS_MAX:
+        raise FutureTxid(
+            f"txid {txid} is more than {limits.DECIDE_FUTURE_MS_MAX // 86_400_000} days ahead of this node's clock, so its "
+            "decision would be kept too long; correct the clock of the machine that made it, or of this node"
+        )
+
+
+def check_has_branch(decision: Decision, branch: str) -> None:
+    """Raise LocalProtocolError unless ``decision`` names ``branch``."""
+    if branch not in decision.branches:
+        raise LocalProtocolError(
+            f"transaction {decision.txid} has no branch {branch!r}; its branches: {', '.join(decision.branches) or 'none'}"
+        )
+
+
+def is_same(decision: Decision, digest: str, applied: AppliedState) -> bool:
+    """Whether ``decision`` answers a transaction with this digest, which the client submits again. False if ``digest`` is
+    "".
+
+    Two kinds of decisions have no digest and answer any transaction:
+
+    - an ABORT that another node or program proposed: nothing ever happens under that txid
+    - an outcome that an operator recorded in the gap: the original digest is lost
+    """
+    if decision.digest is not None:
+        return decision.digest == digest
+    return bool(digest) and (decision.verdict is Verdict.ABORT or recorded_by_operator(decision, applied))
+
+
+def used(txid: TxId, decision: Decision, digest: str = "") -> TxidUsed:
+    """The error for a txid under which another transaction was recorded, or one that may be the same.
+
+    The second is a COMMIT without a digest on one of the two sides: an earlier release or an operator recorded it, or a
+    client of an earlier release submits again. If the client retried under a new txid, it could pay twice. ``digest``: of
+    the new transaction.
+    """
+    names = ", ".join(decision.branches) or "no branches"
+    recorded = f"{decision.state.name}, with {names}, in entry {decision.index} of term {decision.term}"
+    if decision.digest is not None and digest:
+        text = f"txid {txid} was used before, by another transaction: {recorded}. Give this one a new txid"
+    elif decision.verdict is Verdict.ABORT:
+        text = f"txid {txid} was used before: {recorded}. A retry needs a new txid"
+    else:
+        text = (
+            f"txid {txid} was used before: {recorded}. If that was this very transaction, it is done, so do not run it under "
+            "another txid; another one needs a new txid"
+        )
+    return TxidUsed(text, txid, status_of_decision(decision))
+
+
+def is_other(decision: Decision, branches: tuple[str, ...], applied: AppliedState) -> bool:
+    """Whether ``decision`` is a COMMIT of another transaction than the one with these ``branches``."""
+    is_same = decision.branches == branches or set(decision.branches) == set(branches)
+    return bool(decision.verdict) and not is_same and not recorded_by_operator(decision, applied)

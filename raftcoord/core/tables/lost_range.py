@@ -1,0 +1,125 @@
+"""The gap: the range of txids whose decisions may have been lost with the disks that held them.
+
+A cluster that has lost a majority of its nodes, or was restored from a backup, lacks the latest decisions. A transaction
+without a decision may have been committed, and to abort it now could contradict a database. So the ledger decides nothing
+for a txid in the gap. A branch that asks gets no outcome, and stays prepared until an operator has found out the outcome
+and recorded it (Fill).
+
+The gap begins at the horizon of the lost cluster and ends at the time of the recovery. It is written into the copy of the
+ledger from which the new cluster is founded (raftcoord/admin/backup). No command changes it, and further recoveries only extend
+it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, ClassVar, NamedTuple, Self
+
+from raftcoord import limits
+from raftcoord.core.tables.decisions import Decide, DecideResult, Decisions
+from raftcoord.core.tables.table import (
+    CommandKind,
+    Part,
+    Table,
+    TableChange,
+    TableField,
+    Tables,
+    are_strings,
+    out_of_bounds,
+    txid_of,
+)
+from raftcoord.errors import check
+from raftcoord.types import VERDICTS, TxId, Verdict, first_txid_of
+
+
+class Fill(NamedTuple):
+    """Record the outcome of a transaction in the gap, which operator ``who`` has found out. ``why``: how it is known.
+
+    ``branches``: those that must still be told a COMMIT. The first outcome for a txid wins. Outside the gap this does
+    nothing.
+    """
+
+    txid: TxId
+    verdict: Verdict
+    branches: tuple[str, ...]
+    who: str
+    why: str
+    at_ms: int
+
+    def bounds_error(self, horizon_ms_max: int) -> str:
+        if not 0 < len(self.who) <= limits.WHO_LENGTH_MAX:
+            return f"an outcome of {self.txid} without the name of its operator"
+        if len(self.why) > limits.REASON_LENGTH_MAX:
+            return out_of_bounds(self)
+        return self.decision.bounds_error(horizon_ms_max)
+
+    @property
+    def decision(self) -> Decide:
+        """This outcome as a Decide."""
+        reason = f"recorded by {self.who}: {self.why}"[: limits.REASON_LENGTH_MAX]
+        return Decide(self.txid, self.verdict, self.branches, reason, "", self.at_ms)
+
+    @classmethod
+    def read(cls, row: tuple[Any, ...]) -> Self | None:
+        match row:
+            case (_, bytes(txid), int(verdict), branches, str(who), str(why), int(at_ms)) if (
+                type(verdict) is int and verdict in VERDICTS and are_strings(branches) and type(at_ms) is int
+            ):
+                return cls(txid_of(txid), VERDICTS[verdict], branches, who, why, at_ms)
+        return None
+
+
+class LostSpan(NamedTuple):
+    """The txids that were made from ``since_ms`` until before ``until_ms`` (Unix time).
+
+    ``number``: of the recovery; later ones have higher numbers.
+    """
+
+    number: int
+    since_ms: int
+    until_ms: int
+
+
+def widened(gap: LostSpan | None, since_ms: int, until_ms: int, now_ms: int = 0) -> LostSpan:
+    """The gap after another recovery, at ``now_ms``.
+
+    Nodes of the lost cluster are recognised by the number (consensus/peers.py). It is the time, because the same backup may
+    be restored twice. Earlier releases compare the ends of the gap, so these grow as well.
+    """
+    if gap is None:
+        return LostSpan(max(1, now_ms), since_ms, until_ms)
+    return LostSpan(max(gap.number + 1, now_ms), min(gap.since_ms, since_ms), max(gap.until_ms + 1, until_ms))
+
+
+def _read(value: Any) -> LostSpan | None:
+    match value:
+        case None:
+            return None
+        case [int(number), int(since_ms), int(until_ms)] if number > 0 and 0 <= since_ms <= until_ms < 1 << 48:
+            return LostSpan(number, since_ms, until_ms)
+    raise ValueError("not a gap")
+
+
+class Gap(Table):
+    """``extent`` None: no decision was ever lost."""
+
+    name = "gap"
+    fields: ClassVar[dict[str, TableField]] = {
+        "gap": TableField(None, epoch=lambda gap: gap.number, write=lambda gap: gap and list(gap), read=_read)
+    }
+
+    def __init__(self, ledger: Tables, stored: Part) -> None:
+        super().__init__(ledger, stored)
+        self.extent: LostSpan | None = stored.fields.get("gap")
+        if self.extent is not None:
+            ledger[Decisions].gap = (first_txid_of(self.extent.since_ms), first_txid_of(self.extent.until_ms))
+
+    def _fill(self, command: Fill, term: int, index: int) -> DecideResult:
+        return self.ledger[Decisions].fill(command.decision, term, index)
+
+    @classmethod
+    def check_change(cls, before: Mapping[str, Any], change: TableChange) -> None:
+        """No command changes the gap."""
+        check(not change.fields, "the gap would be changed while the cluster runs")
+
+    commands: ClassVar[dict[int, CommandKind]] = {13: CommandKind(Fill, _fill, since=4)}

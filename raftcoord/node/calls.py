@@ -1,0 +1,217 @@
+"""Calls to participants inside a transaction that the program itself decides.
+
+The program gets the participant's vote. After Unavailable, Overloaded or a "no" the participant holds nothing; after InDoubt it
+may be prepared. The node neither decides nor records the call. The program names every branch when it proposes the outcome, and
+a participant that receives no outcome in time asks for it.
+
+``take_back`` and ``finish`` deliver an outcome to called participants that no decision may name, and wait for their
+acknowledgements. The node stores nothing for them: if it fails, the program repeats the request at another node.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from raftcoord import limits
+from raftcoord._internal.abort_reasons import no_vote, not_connected, too_late
+from raftcoord._internal.env import Env
+from raftcoord.api import operations
+from raftcoord.api.operations import ToCall, ToFinish, ToTakeBack
+from raftcoord.api.payloads import checked_result
+from raftcoord.core import outcome_queries
+from raftcoord.errors import (
+    AbortCause,
+    ForgottenTxid,
+    LocalProtocolError,
+    NotYet,
+    Overloaded,
+    RaftcoordError,
+    Unavailable,
+    VoteMissing,
+)
+from raftcoord.node.callers import Caller, OnAnswer, own_words
+from raftcoord.node.handlers import NOT_ATTEMPTED, RequestHandlers
+from raftcoord.node.replication import Agreement, ask
+from raftcoord.node.sessions import NoVote, Sessions
+from raftcoord.node.timers import Alarms
+from raftcoord.node.transactions import Transactions
+from raftcoord.rpc import codes
+from raftcoord.rpc.codes import RpcError
+from raftcoord.telemetry import events
+from raftcoord.types import State, TxId, TxnStatus, Verdict, Vote, VoteKind
+
+_LOOK_MS: Final = 50
+"""How often to check whether a missing participant has connected (ms)."""
+
+
+class ParticipantCalls:
+    """Handles ``call``, ``take_back`` and ``finish`` for one node."""
+
+    def __init__(
+        self,
+        agreement: Agreement,
+        sessions: Sessions,
+        transactions: Transactions,
+        handlers: RequestHandlers,
+        alarms: Alarms,
+        env: Env,
+    ) -> None:
+        self._agreement = agreement
+        self._sessions = sessions
+        self._transactions = transactions
+        self._alarms = alarms
+        self._env = env
+        self._handlers = handlers
+        self.is_stopping = False
+        """The node closes its connections. A vote that is lost then is not the participant's fault."""
+        handlers.add(operations.CALL, self._call)
+        handlers.add(operations.TAKE_BACK, self._take_back)
+        handlers.add(operations.FINISH, self._finish)
+
+    def _call(self, request: ToCall, caller: Caller, answer: OnAnswer) -> None:
+        begin = partial(self._begin, request, answer)
+        if request.txid.ms >= self._agreement.ledger.horizon_ms:
+            begin()
+        else:
+            self._handlers.after_read_barrier(NOT_ATTEMPTED, begin, answer, request.timeout_ms)
+
+    def _begin(self, request: ToCall, answer: OnAnswer) -> None:
+        outcome_queries.check_new(
+            self._agreement, request.txid, self._transactions.running, self._env.wall_ms(), self._env.clocks
+        )
+        self._sessions.check_participant(request.participant)
+        now = self._alarms.time()
+        waits_until = now + min(limits.CONNECT_WAIT_MS, request.timeout_ms // 2) / 1000
+        self._ask(request, waits_until, now + request.timeout_ms / 1000, answer)
+
+    def _ask(self, request: ToCall, waits_until: float, until: float, answer: OnAnswer) -> None:
+        name, now = request.participant, self._alarms.time()
+        session = self._sessions.pick(name)
+        if session is None:
+            if now >= waits_until:
+                # After this error the client tries other nodes for a moment, not for the whole timeout.
+                answer(NotYet(not_connected(name)))
+            else:
+                self._alarms.after(_LOOK_MS, partial(self._ask, request, waits_until, until, answer))
+            return
+        if session.endpoint.busy:
+            answer(
+                Overloaded(
+                    f"participant {name!r} has {session.endpoint.waiting} open requests, and nothing was "
+                    "attempted; try again in a moment"
+                )
+            )
+            return
+        told = self._agreement.events
+        pending = _Pending(request, until, self._alarms, told, answer)
+        if told.transactions_wanted:
+            told.tell(events.Asking(request.txid, name))
+        self._transactions.note_call(request.txid, request.held_ms)
+        try:
+            session.endpoint.prepare(
+                request.txid, request.payload, request.held_ms, partial(self._voted, pending), is_call=True
+            )
+        except LocalProtocolError as error:  # not sent
+            pending.end(error)
+
+    def _voted(self, pending: _Pending, vote: Vote | NoVote) -> None:
+        if self.is_stopping and isinstance(vote, NoVote):
+            pending.end(RpcError(codes.NOT_KNOWN, "the node stopped before the participant had voted"))
+        else:
+            pending.voted(vote)
+
+    # -- releasing ------------------------------------------------------------------------------------------------
+
+    def _take_back(self, request: ToTakeBack, caller: Caller, answer: OnAnswer) -> None:
+        txid, names, timeout_ms = request
+        decision = self._agreement.ledger.decision(txid)
+        if decision is not None and decision.verdict is Verdict.COMMIT and not set(names).isdisjoint(decision.branches):
+            raise LocalProtocolError(f"transaction {txid} was committed with that participant; nothing was changed")
+        self._deliver(txid, dict.fromkeys(names, Verdict.ABORT), self._alarms.time() + timeout_ms / 1000, answer)
+
+    def _finish(self, request: ToFinish, caller: Caller, answer: OnAnswer) -> None:
+        txid, names, timeout_ms = request
+        agreement, until = self._agreement, self._alarms.time() + timeout_ms / 1000
+
+        def resolved(result: TxnStatus | Exception) -> None:
+            if isinstance(result, Exception):
+                answer(result)
+                return
+            decision = agreement.ledger.decision(txid)
+            done = () if decision is None else set(decision.branches) - set(decision.outstanding)
+            states = {
+                name: outcome_queries.for_branch(result, txid, name, agreement).state
+                for name in names
+                if name not in done
+            }
+            if State.FORGOTTEN in states.values():
+                answer(ForgottenTxid(f"transaction {txid} has no outcome to deliver: {result.reason}", txid))
+            else:
+                self._deliver(txid, {name: Verdict(state) for name, state in states.items()}, until, answer)
+
+        ask(outcome_queries.resolve(agreement, txid, self._env.wall_ms()), agreement, until, resolved)
+
+    def _deliver(self, txid: TxId, verdicts: dict[str, Verdict], until: float, answer: OnAnswer) -> None:
+        """Deliver each verdict to its participant, and answer when all have acknowledged or at ``until``."""
+        waiting = {name for name in verdicts if self._sessions.pick(name) is not None}
+        absent = next((name for name in verdicts if name not in waiting), None)
+        result = None if absent is None else Unavailable(not_connected(absent))
+        if not waiting:
+            answer(result)
+            return
+
+        def acknowledged(name: str) -> None:
+            if name in waiting:
+                waiting.remove(name)
+                if not waiting:
+                    self._alarms.cancel(alarm)
+                    answer(result)
+
+        def late() -> None:
+            names = ", ".join(sorted(waiting))
+            waiting.clear()
+            answer(Unavailable(f"{names} has not carried out the outcome yet; see raftcoord txn why {txid}"))
+
+        alarm = self._alarms.at(until, late)
+        for name in sorted(waiting):
+            self._transactions.delivery.deliver(txid, verdicts[name], name, partial(acknowledged, name))
+
+
+class _Pending:
+    """One open call. It ends when the participant votes or its time is over."""
+
+    __slots__ = ("_alarm", "_alarms", "_answer", "_events", "_request")
+
+    def __init__(self, request: ToCall, until: float, alarms: Alarms, told: events.Observers, answer: OnAnswer) -> None:
+        self._request = request
+        self._alarms = alarms
+        self._events = told
+        self._answer: OnAnswer | None = answer
+        self._alarm = alarms.at(until, self._is_late)
+
+    def voted(self, vote: Vote | NoVote) -> None:
+        txid, name, *_ = self._request
+        if self._events.transactions_wanted:
+            self._events.tell(events.Voted(txid, name, vote.why if isinstance(vote, NoVote) else vote))
+        if isinstance(vote, NoVote):
+            self.end(VoteMissing(txid, no_vote(name, own_words(f"participant {name}", vote.why)), vote.cause))
+        elif vote.kind is VoteKind.NO:
+            self.end(vote._replace(reason=own_words(f"participant {name}", vote.reason)))
+        else:
+            try:
+                checked_result(vote.result, name)
+            except LocalProtocolError as error:  # the participant is prepared, but its result cannot be returned
+                self.end(VoteMissing(txid, str(error), AbortCause.PARTICIPANT_FAILED))
+            else:
+                self.end(vote)
+
+    def _is_late(self) -> None:
+        txid, name, _, _, timeout_ms = self._request
+        self.end(VoteMissing(txid, too_late(name, timeout_ms), AbortCause.NO_ANSWER))
+
+    def end(self, result: Vote | RaftcoordError) -> None:
+        answer, self._answer = self._answer, None
+        if answer is not None:
+            self._alarms.cancel(self._alarm)
+            answer(result)

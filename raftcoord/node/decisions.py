@@ -1,0 +1,232 @@
+"""``decide``: a program proposes the outcome of a transaction, and gets the one that the ledger recorded.
+
+Nearly all such requests ask for a decision about a new transaction, and many arrive together. ``decide_together`` checks them a
+column at a time, proposes them with one call, and answers them with one write. ``decide`` takes one request at a time. It serves
+all the others: a request that arrives alone, a repeated or an old txid, a reason, a malformed request, or a time in which commits
+are paused. ``Client`` gives every ABORT a reason, so its ABORTs, and the requests that arrive with one, go through ``decide``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from itertools import repeat
+from operator import itemgetter
+from typing import Any, Final
+
+from raftcoord import limits
+from raftcoord._internal.abort_reasons import LOST_REASON
+from raftcoord._internal.env import Env
+from raftcoord.api import fields, operations
+from raftcoord.core import outcome_queries
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.tables.decision import Decision
+from raftcoord.core.tables.decisions import Decide, DecideResult, Decisions, Result, make_decide
+from raftcoord.core.tables.version import CAUSES
+from raftcoord.errors import (
+    AbortCause,
+    DecisionLost,
+    InDoubt,
+    LocalProtocolError,
+    Overloaded,
+    RaftcoordError,
+    Unavailable,
+)
+from raftcoord.node import callers
+from raftcoord.node.callers import Caller, OnAnswer
+from raftcoord.node.commit_pauses import CommitPauses
+from raftcoord.node.delivery import Delivery
+from raftcoord.node.handlers import NOT_ATTEMPTED, RequestHandlers
+from raftcoord.node.replication import Agreement
+from raftcoord.node.sessions import Sessions
+from raftcoord.node.transactions import abort_event
+from raftcoord.rpc import frames
+from raftcoord.telemetry.events import Decided
+from raftcoord.types import VERDICTS, State, TxId, TxnStatus, Verdict, first_txid_of, txids_of
+
+_TIMEOUTS_DIFFER_MAX: Final = 0.05
+"""Requests are proposed together if their timeouts differ by no more than this part. The shortest one counts for all."""
+
+_params: Final = itemgetter(3)
+
+
+class DecideRequests:
+    """Answers ``decide``, one request at a time or many together."""
+
+    def __init__(
+        self,
+        agreement: Agreement,
+        sessions: Sessions,
+        delivery: Delivery,
+        pauses: CommitPauses,
+        handlers: RequestHandlers,
+        env: Env,
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._agreement = agreement
+        self._events = agreement.events
+        self._sessions = sessions
+        self._delivery = delivery
+        self._pauses = pauses
+        self._handlers = handlers
+        self._env = env
+        handlers.add(operations.DECIDE, self.decide)
+
+    # -- many requests --------------------------------------------------------------------------------------------
+
+    def decide_together(
+        self,
+        requests: Sequence[frames.Message],
+        reply: Callable[[Sequence[int], Any], None],
+        answer: Callable[[int, Any], None],
+    ) -> bool:
+        """Propose the decisions that ``requests`` ask for. False, and nothing was done: they need a closer look.
+
+        ``reply(ids, result)`` answers several of them with the same result, ``answer(id, result)`` answers one.
+        """
+        now_ms = self._env.wall_ms()
+        asked = None if self._pauses.are_on else _new_decisions(requests, now_ms)
+        if asked is None:
+            return False
+        commands, timeout_ms = asked
+        if not self._agreement.ledger[Decisions].are_new([command.txid for command in commands]):
+            return False
+
+        def done(results: Sequence[DecideResult] | RaftcoordError) -> None:
+            if isinstance(results, RaftcoordError):
+                for request, command in zip(requests, commands, strict=True):
+                    answer(request[1], _not_decided(command.txid, results))
+                return
+            alike: dict[State, list[int]] = {State.ABORTED: [], State.COMMITTED: []}
+            for request, command, result in zip(requests, commands, results, strict=True):
+                if result.first:
+                    alike[result.state].append(request[1])
+                    self._tell_participants(result.decision)
+                else:
+                    answer(request[1], self._answer_to(command.txid, command.verdict, command.branches, result))
+            for state, ids in alike.items():
+                if ids:
+                    reply(
+                        ids,
+                        (
+                            state,
+                            "",
+                            "",
+                            self._agreement.applied_term,
+                            self._agreement.applied_index,
+                        ),  # as answers.SETTLED
+                    )
+            if self._events.decisions_wanted:
+                for command, result in zip(commands, results, strict=True):
+                    self._events.tell(Decided(command.txid, result.state, result.first))
+
+        try:
+            self._agreement.propose_together(commands, self._loop.time() + timeout_ms / 1000, done)
+        except (Overloaded, Unavailable):
+            return False
+        return True
+
+    # -- one request ----------------------------------------------------------------------------------------------
+
+    def decide(self, request: operations.ToDecide, caller: Caller, answer: OnAnswer) -> None:
+        """Decide one transaction.
+
+        FORGOTTEN is an answer only before anything is proposed. Afterwards the ledger may have recorded the proposal.
+
+        A COMMIT with a reason is refused. It would look like one that an operator recorded after a recovery, and every
+        prepared branch follows such a COMMIT.
+        """
+        if request.verdict is Verdict.COMMIT and (request.reason or any(request[5:])):
+            raise LocalProtocolError("a commit cannot have a reason; nothing was decided; leave it out")
+        if request.reason:
+            request = request._replace(reason=callers.reason_given(caller, request.reason))
+        txid, agreement = request.txid, self._agreement
+        ledger = agreement.ledger
+        if not ledger.is_old(txid) or ledger.decision(txid) is not None:
+            self._propose(request, ledger, answer)
+            return
+
+        def propose() -> None:
+            if agreement.ledger.state(txid) is State.FORGOTTEN and not agreement.ledger.in_gap(txid):
+                answer(outcome_queries.forgotten(txid, agreement))
+            else:
+                self._propose(request, agreement.ledger, answer)
+
+        self._handlers.after_read_barrier(NOT_ATTEMPTED, propose, answer, request.timeout_ms)
+
+    def _propose(self, request: operations.ToDecide, ledger: Ledger, answer: OnAnswer) -> None:
+        txid, verdict, branches, reason, timeout_ms, cause, branch, code = request
+
+        def done(result: Result | RaftcoordError) -> None:
+            answer(self._answer_to(txid, verdict, branches, result))
+            if type(result) is DecideResult:
+                if result.first:
+                    self._tell_participants(result.decision)
+                if self._events.decisions_wanted:
+                    self._events.tell(Decided(txid, result.state, result.first))
+                if self._events.transactions_wanted and (abort := abort_event(result)):
+                    self._events.tell(abort)
+
+        known = ledger.decision(txid)
+        if known is not None:
+            done(DecideResult(known.state, known, False))
+            return
+        now_ms = self._env.wall_ms()
+        outcome_queries.check_decidable(txid, now_ms)
+        deadline = self._loop.time() + timeout_ms / 1000
+        command = make_decide((txid, verdict, branches, reason, "", now_ms, None, None, None))
+        # Without its cause, a branch would make every abort look like a no vote (abort_reasons.cause_of).
+        if (cause or branch or code) and ledger.version >= CAUSES:
+            command = command._replace(branch=branch or "", cause=(cause or AbortCause.OTHER).value, code=code)
+        self._pauses.propose(command, deadline, done)
+
+    def _answer_to(
+        self, txid: TxId, verdict: Verdict, branches: tuple[str, ...], result: Result | RaftcoordError
+    ) -> TxnStatus | RaftcoordError:
+        """The answer for a program that proposed ``verdict`` and got ``result`` from the ledger."""
+        if not isinstance(result, DecideResult):
+            return _not_decided(txid, result)
+        decision = result.decision
+        if decision is None:
+            in_gap = self._agreement.ledger.in_gap(txid)
+            return DecisionLost(txid, LOST_REASON) if in_gap else InDoubt(txid, outcome_queries.FORGOTTEN_SINCE)
+        if verdict and not result.first and outcome_queries.is_other(decision, branches, self._agreement):
+            return outcome_queries.used(txid, decision)
+        return outcome_queries.status_of_decision(decision)
+
+    def _tell_participants(self, decision: Decision | None) -> None:
+        """Deliver the outcome to participants connected here. The leader delivers it to the others a little later."""
+        if decision is None:
+            return
+        for branch in decision.outstanding:
+            if self._sessions.is_connected(branch):
+                self._delivery.deliver(decision.txid, decision.verdict, branch)
+
+
+def _not_decided(txid: TxId, result: object) -> RaftcoordError:
+    """The error for a proposal without a result from the ledger."""
+    return result if isinstance(result, (Unavailable, Overloaded)) else InDoubt(txid, outcome_queries.FATE_UNKNOWN)
+
+
+def _new_decisions(requests: Sequence[frames.Message], now_ms: int) -> tuple[list[Decide], int] | None:
+    """The commands for ``requests``, and their timeout (ms). None unless all are valid (api/fields.py) and have no reason."""
+    try:
+        raw, verdicts, names, reasons, timeouts = zip(*map(_params, requests), strict=True)
+        if set(map(type, verdicts + timeouts)) != {int} or not set(verdicts) <= VERDICTS.keys() or set(reasons) != {""}:
+            return None
+        if set(map(type, names)) != {list}:
+            return None
+        shortest, longest = min(timeouts), max(timeouts)
+        if not limits.TIMEOUT_MS_MIN <= shortest <= longest <= limits.TIMEOUT_MS_MAX:
+            return None
+        branches = list(map(fields.BRANCHES.read, names)) if any(names) else repeat(())
+    except (TypeError, ValueError, LocalProtocolError):
+        return None
+    txids = txids_of(raw)
+    if txids is None or longest - shortest > longest * _TIMEOUTS_DIFFER_MAX:
+        return None
+    if max(txids) >= first_txid_of(now_ms + limits.DECIDE_FUTURE_MS_MAX):
+        return None
+    known, none = map(VERDICTS.__getitem__, verdicts), repeat(None)
+    rows = zip(txids, known, branches, repeat(""), repeat(""), repeat(now_ms), none, none, none)
+    return list(map(make_decide, rows)), shortest

@@ -1,0 +1,181 @@
+"""The interface between a node and consensus.
+
+``consensus.consensus.Consensus`` implements it. Tests use a stand-in that lets them choose the order of events.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Protocol
+
+from raftcoord.consensus.consensus import Position
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.outcome_queries import Confirm, Question
+from raftcoord.core.releases import NodeRelease
+from raftcoord.core.tables.decisions import Decide, DecideResult, Result
+from raftcoord.core.tables.members import Members
+from raftcoord.core.tables.table import Command
+from raftcoord.errors import NotKnown, Overloaded, RaftcoordError, Unavailable
+from raftcoord.node.callers import OnAnswer
+from raftcoord.telemetry.events import Observers
+from raftcoord.types import NodeName
+
+
+class Agreement(Protocol):
+    """The replicated ledger as one node sees it. All times are loop times in seconds."""
+
+    @property
+    def ledger(self) -> Ledger:
+        """The ledger as applied by this node. Read only. Do not keep it: a snapshot may replace the object."""
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this node considers itself the leader."""
+
+    @property
+    def leader(self) -> NodeName | None:
+        """The leader that would receive a proposal now, or None."""
+
+    @property
+    def term(self) -> int:
+        """The current term."""
+
+    @property
+    def applied_index(self) -> int:
+        """The highest log index that this node has applied."""
+
+    @property
+    def applied_term(self) -> int:
+        """The term of the entry at ``applied_index``."""
+
+    @property
+    def proposals_open(self) -> int:
+        """The number of open proposals and read barriers of this node."""
+
+    def position(self) -> Position:
+        """The position of this node in its group. All fields are from the same moment."""
+
+    def applied_entry(self, index: int) -> tuple[int, Sequence[Command]] | None:
+        """The term and the commands of an applied entry, or None if the log no longer has it."""
+
+    @property
+    def on_leader_change(self) -> list[Callable[[], None]]:
+        """Called after this node has seen another leader, or the same leader in a new term."""
+
+    @property
+    def on_bound(self) -> list[Callable[[], None]]:
+        """Called after the ledger bound a participant's name to another state, or removed the binding."""
+
+    @property
+    def events(self) -> Observers:
+        """The observers of this node. The other modules of the node report their events here too."""
+
+    async def start(self) -> None:
+        """Join the cluster. Raises ConfigError if the peer port cannot be opened."""
+
+    async def leave(self, patience_s: float) -> None:
+        """Hand leadership to another node and wait for open proposals, for at most ``patience_s``."""
+
+    async def stop(self) -> None:
+        """Leave the cluster. Every open proposal gets an answer."""
+
+    @property
+    def members(self) -> Members | None:
+        """The newest members known here, or None before the cluster is founded."""
+
+    def change_members(
+        self, step: str, name: NodeName, deadline: float, done: Callable[[Members | RaftcoordError], None]
+    ) -> None:
+        """Add, remove or replace node ``name``, at the leader. ``step`` is "add", "remove" or "replace".
+
+        ``done`` is called once: with the new members when they are committed, with LocalProtocolError or Unavailable if nothing
+        was attempted, or with NotKnown.
+        """
+
+    def peers_status(self) -> Mapping[NodeName, dict[str, Any]]:
+        """The status of each peer.
+
+        ``up``, and ``why`` if it is not; ``match``: the last log index that it shares with the leader, known at the leader;
+        ``voter``: whether it counts for a majority; ``awaited``: this node must meet it before it takes part; ``expelled``: it
+        refuses this node, which is not a member; ``refused``: the identity last refused under this name, or "".
+        """
+
+    def releases(self) -> Mapping[NodeName, NodeRelease | None]:
+        """The release that each other member last reported, or None if it has not reported one since this node started."""
+
+    def clock_offsets(self) -> Mapping[NodeName, int | None]:
+        """How far each peer's clock is ahead (ms), measured within the last election timeout. None if unknown."""
+
+    def propose(self, command: Command, deadline: float, done: Callable[[Result | RaftcoordError], None]) -> None:
+        """Propose ``command``. Raises Overloaded or Unavailable if nothing was attempted.
+
+        Otherwise ``done`` is called once: with the result from the ledger, with Unavailable if the proposal never reached a
+        leader, or with NotKnown if it may still be applied. ``done`` must not raise.
+        """
+
+    def propose_together(
+        self,
+        commands: Sequence[Decide],
+        deadline: float,
+        done: Callable[[Sequence[DecideResult] | RaftcoordError], None],
+    ) -> None:
+        """Propose several decisions without a digest. ``done`` gets the results in order, or one error for all."""
+
+    def barrier(self, deadline: float, done: Callable[[tuple[int, int] | RaftcoordError], None]) -> None:
+        """Read barrier: call ``done((term, index))`` when everything committed before this call is applied here.
+
+        Errors are reported as in ``propose``.
+        """
+
+
+def try_propose(
+    agreement: Agreement, command: Command, deadline: float, done: Callable[[Result | RaftcoordError], None]
+) -> bool:
+    """Propose ``command``. Returns False if this node cannot take it now; then nothing was attempted."""
+    try:
+        agreement.propose(command, deadline, done)
+    except (Overloaded, Unavailable):
+        return False
+    return True
+
+
+def ask(question: Question[Any], agreement: Agreement, deadline: float, answer: OnAnswer) -> None:
+    """Carry out ``question`` (core/outcome_queries.py). ``answer`` is called once, with the result or the error."""
+    _Asking(question, agreement, deadline, answer).resume(None)
+
+
+class _Asking:
+    __slots__ = ("_agreement", "_answer", "_deadline", "_question")
+
+    def __init__(self, question: Question[Any], agreement: Agreement, deadline: float, answer: OnAnswer) -> None:
+        self._question = question
+        self._agreement = agreement
+        self._deadline = deadline
+        self._answer = answer
+
+    def resume(self, result: Any, failed: RaftcoordError | None = None) -> None:
+        """Give the question the result of its last step. Never raises, because consensus calls it."""
+        try:
+            step = self._question.send(result) if failed is None else self._question.throw(failed)
+            if isinstance(step, Confirm):
+                self._agreement.barrier(self._deadline, self._confirmed)
+            else:
+                self._agreement.propose(step.command, self._deadline, self._proposed)
+        except StopIteration as end:
+            self._answer(end.value)
+        except Exception as error:  # raised by the question, or by a proposal that was not attempted
+            self._answer(error)
+
+    def _confirmed(self, result: tuple[int, int] | RaftcoordError) -> None:
+        if isinstance(result, RaftcoordError):
+            self.resume(None, Unavailable(str(result)))
+        else:
+            self.resume(result)
+
+    def _proposed(self, result: Result | RaftcoordError) -> None:
+        if not isinstance(result, RaftcoordError):
+            self.resume(result)
+        elif isinstance(result, (Unavailable, Overloaded)):
+            self._answer(result)  # nothing was attempted
+        else:
+            self.resume(None, NotKnown())

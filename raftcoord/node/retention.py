@@ -1,0 +1,161 @@
+"""Proposals that the leader makes by itself: the cluster's id and version once, and the horizon every minute.
+
+Transactions older than the horizon are forgotten, and one wrong clock must not cause that. So the leader moves the horizon only
+while its clock agrees with a majority of the clocks, its own included, within ``spread_ms_max`` (ClockBounds). A peer's clock
+that was not measured within an election timeout does not agree. The horizon stays one retention behind the time that a majority
+of the clocks has reached, and moves by at most ``retire_step_ms_max`` (NodeBounds) per minute. A delayed heartbeat reports a
+clock as it was, so a wrong clock still counts until its last such heartbeat is an election timeout old.
+
+All nodes delete forgotten decisions at the same moment, and neither send nor answer anything while they do. So the horizon
+moves in small steps that forget few decisions each.
+
+After a recovery, the horizon does not move until one retention has passed. During that time, an operator can record the
+outcomes that were lost (core/tables/lost_range.py).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from raftcoord._internal.env import Env
+from raftcoord.core.releases import read_by_all
+from raftcoord.core.tables.cluster_id import Found
+from raftcoord.core.tables.decisions import Result
+from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.table import Command
+from raftcoord.core.tables.version import Raise
+from raftcoord.errors import RaftcoordError
+from raftcoord.limits import NodeBounds
+from raftcoord.node.listings import StoredDecisions
+from raftcoord.node.replication import Agreement, try_propose
+from raftcoord.node.timers import Alarm, Alarms
+from raftcoord.types import first_txid_of
+
+log: Final = logging.getLogger("raftcoord.node")
+
+_FOUND_RETRY_MS: Final = 500
+_DEADLINE_MS: Final = 5_000
+
+
+OnDone = Callable[[bool], None]
+
+
+def _propose(agreement: Agreement, alarms: Alarms, command: Command, on_done: OnDone) -> bool:
+    """Propose ``command``. Returns whether it was accepted. If so, ``on_done`` gets whether it was applied."""
+
+    def done(result: Result | RaftcoordError) -> None:
+        on_done(not isinstance(result, RaftcoordError))
+
+    return try_propose(agreement, command, alarms.time() + _DEADLINE_MS / 1000, done)
+
+
+class Founder:
+    """Gives the cluster its id, 16 hex digits chosen by the first leader. The ledger ignores a second proposal.
+
+    It also proposes the newest version that all members can read, because a new cluster has no earlier release to return to.
+    """
+
+    def __init__(self, agreement: Agreement, alarms: Alarms, env: Env) -> None:
+        self._agreement = agreement
+        self._alarms = alarms
+        self._env = env
+        self._proposing = False
+        agreement.on_leader_change.append(self._propose)
+
+    def _propose(self) -> None:
+        if self._agreement.ledger.cluster or not self._agreement.is_leader or self._proposing:
+            return
+        cluster = f"{self._env.rng.getrandbits(64):016x}"
+        newest = read_by_all(self._agreement.releases().values())
+        if newest > self._agreement.ledger.version:
+            # This is in the same log entry as the id, so a cluster that has an id also has its version.
+            _propose(self._agreement, self._alarms, Raise(newest), lambda ok: None)
+        self._proposing = _propose(self._agreement, self._alarms, Found(cluster), self._done)
+        if not self._proposing:
+            self._alarms.after(_FOUND_RETRY_MS, self._propose)
+
+    def _done(self, ok: bool) -> None:
+        self._proposing = False
+        if ok:
+            log.info("this is cluster %s", self._agreement.ledger.cluster)
+        else:
+            self._alarms.after(_FOUND_RETRY_MS, self._propose)
+
+
+class Retirement:
+    """Keeps the horizon ``retention_ms`` behind the clock, while this node leads."""
+
+    def __init__(
+        self,
+        agreement: Agreement,
+        alarms: Alarms,
+        env: Env,
+        retention_ms: int,
+        stored: StoredDecisions,
+        bounds: NodeBounds,
+    ) -> None:
+        self._agreement = agreement
+        self._alarms = alarms
+        self._env = env
+        self._retention_ms = retention_ms
+        self._stored = stored
+        self._goal_ms = 0
+        """Where the horizon should be by the next minute."""
+        self._next_move: Alarm | None = None
+        self._bounds: Final = bounds
+        alarms.after(bounds.retire_every_ms, self._periodic)
+
+    def _periodic(self) -> None:
+        self._alarms.after(self._bounds.retire_every_ms, self._periodic)
+        if not self._agreement.is_leader:
+            return
+        if not self.clock_agrees():
+            log.warning(
+                "no majority of the clocks is within %d s of this node's, so nothing is forgotten; check the "
+                "clocks of the nodes",
+                self._env.clocks.spread_ms_max // 1000,
+            )
+            return
+        self._goal_ms = self._next_ms()
+        self._move()
+
+    def _move(self) -> None:
+        """Move the horizon towards the goal, past at most ``retire_rows_max`` decisions.
+
+        Decisions of the same millisecond are always forgotten together.
+        """
+        self._alarms.cancel(self._next_move)
+        horizon_ms, before_ms = self._agreement.ledger.horizon_ms, self._goal_ms
+        if before_ms <= horizon_ms or not self._agreement.is_leader:
+            return
+        left = self._stored.txid_after(first_txid_of(horizon_ms), self._bounds.retire_rows_max)
+        if left is not None:
+            before_ms = min(before_ms, max(int.from_bytes(left[:6]), horizon_ms + 1))
+        _propose(self._agreement, self._alarms, Retire(before_ms), lambda ok: None)
+        if before_ms < self._goal_ms:
+            self._next_move = self._alarms.after(self._bounds.retire_pause_ms, self._move)
+
+    def _next_ms(self) -> int:
+        """Where the horizon may move now.
+
+        After a recovery it does not move until one retention has passed. An operator must be able to record the lost outcomes,
+        which is impossible behind the horizon. Their branches would stay prepared permanently.
+        """
+        offsets = sorted((offset for offset in self._offsets() if offset is not None), reverse=True)
+        reached_ms = self._env.wall_ms() + min(0, offsets[len(self._offsets()) // 2])
+        ledger, before_ms = self._agreement.ledger, reached_ms - self._retention_ms
+        if before_ms < ledger.lost_until_ms:
+            return ledger.horizon_ms
+        return min(before_ms, ledger.horizon_ms + self._bounds.retire_step_ms_max) if ledger.horizon_ms else before_ms
+
+    def _offsets(self) -> list[int | None]:
+        """How far the clock of each node is ahead of this one's (ms). This node is included, with 0."""
+        return [0, *self._agreement.clock_offsets().values()]
+
+    def clock_agrees(self) -> bool:
+        """Whether a majority of the clocks, this node's included, agree within ``ClockBounds.spread_ms_max``."""
+        offsets = self._offsets()
+        agreeing = sum(offset is not None and abs(offset) <= self._env.clocks.spread_ms_max for offset in offsets)
+        return agreeing * 2 > len(offsets)

@@ -1,0 +1,313 @@
+"""Requests that wait for outcomes: of one transaction (``await``), or of all (``watch``).
+
+The log is the queue, and each watcher says how far it has read (api/watches.py). So a node stores nothing for a watcher except
+its waiting request. After entries were applied, the node checks all waiting requests, and then rests before it checks them
+again.
+
+A log entry has proposals. The ledger shows which of them became outcomes: such a decision has the index of the entry. A watcher
+gets all outcomes after its index, in order. If the log no longer has all of them, the answer says where it begins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from raftcoord.api import operations
+from raftcoord.api.watches import WatchedOutcome, WatchPage
+from raftcoord.core import outcome_queries
+from raftcoord.core.tables.decision import Decision
+from raftcoord.core.tables.decisions import Decide
+from raftcoord.core.tables.lost_range import Fill
+from raftcoord.core.tables.table import Command
+from raftcoord.errors import LocalProtocolError, Overloaded
+from raftcoord.limits import NodeBounds
+from raftcoord.node.callers import Caller, OnAnswer
+from raftcoord.node.handlers import RequestHandlers
+from raftcoord.node.listings import Pages
+from raftcoord.node.replication import Agreement, ask
+from raftcoord.node.timers import Alarm, Alarms
+from raftcoord.rpc import frames
+from raftcoord.telemetry.events import Applied, LedgerCopied
+from raftcoord.types import State, TxId, TxnStatus
+
+_ROWS_MAX: Final = 1_000
+"""The most outcomes in one answer, unless a single entry has more."""
+
+
+_EMPTY_UPTO: Final = 1
+"""The first entry of a new log is empty, so a watcher that begins before it misses nothing."""
+
+
+class _Waiter(NamedTuple):
+    """A waiting request. ``resume()`` is called once, when ``is_ready()`` is true or ``late`` rings."""
+
+    caller: Caller
+    is_ready: Callable[[], bool]
+    resume: Callable[[], None]
+    late: Alarm
+
+
+class OutcomeWatchers:
+    """Handles ``await``, ``watch`` and ``in_flight``."""
+
+    def __init__(self, agreement: Agreement, handlers: RequestHandlers, alarms: Alarms, bounds: NodeBounds) -> None:
+        self._agreement = agreement
+        self._listings = handlers.listings
+        self._alarms = alarms
+        self._bounds: Final = bounds
+        self._waiting: dict[int, _Waiter] = {}
+        self._count = 0  # of all waiters so far; the key of the next one
+        self._due: Alarm | None = None
+        self._rests_until = 0.0
+        handlers.add(operations.AWAIT, self._await)
+        handlers.add(operations.WATCH, self._watch)
+        handlers.add(operations.IN_FLIGHT, self._in_flight)
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    # -- one transaction ------------------------------------------------------------------------------------------
+
+    def _await(self, request: operations.ToAwait, caller: Caller, answer: OnAnswer) -> None:
+        txid, agreement, deadline = request.txid, self._agreement, self._deadline(request.timeout_ms)
+
+        def found() -> None:
+            undecided = outcome_queries.undecided(agreement.applied_term, agreement.applied_index)
+            answer(outcome_queries.final(txid, agreement) or undecided)
+
+        def asked(told: Any) -> None:
+            if isinstance(told, TxnStatus) and told.state is State.UNDECIDED:
+                self._wait(
+                    caller, deadline, lambda: outcome_queries.recorded(txid, agreement) is not None, found, answer
+                )
+            else:
+                answer(told)
+
+        self._ask(outcome_queries.status(agreement, txid), asked)
+
+    # -- all transactions -----------------------------------------------------------------------------------------
+
+    def _watch(self, request: operations.ToWatch, caller: Caller, answer: OnAnswer) -> None:
+        after, prefix, timeout_ms = request
+        agreement, deadline = self._agreement, self._deadline(timeout_ms)
+        if after is None:
+            answer(WatchPage(agreement.applied_index, agreement.applied_index, []))
+            return
+        follow = partial(self._follow, caller, prefix, deadline, answer, after, after)
+        if after <= agreement.applied_index:
+            follow()
+            return
+
+        def confirmed(told: Any) -> None:
+            if isinstance(told, Exception):
+                answer(told)
+            elif after > agreement.applied_index:
+                answer(
+                    LocalProtocolError(
+                        f"log index {after} is beyond the end of this cluster's log, {agreement.applied_index}, so "
+                        "it is from another cluster; start without an index"
+                    )
+                )
+            else:
+                follow()
+
+        self._ask(outcome_queries.confirmed(outcome_queries.NOT_THE_LATEST), confirmed)
+
+    def _follow(
+        self, caller: Caller, prefix: str, deadline: float, answer: OnAnswer, asked_after: int, after: int
+    ) -> None:
+        """Answer with the outcomes after index ``after``. If there are none yet, wait.
+
+        ``asked_after``: the index in the request. There are no outcomes between the two.
+        """
+
+        def read(page: Any) -> None:
+            if not isinstance(page, WatchPage) or page.after > after:
+                answer(page)
+            elif page.outcomes or self._alarms.time() >= deadline:
+                answer(page._replace(after=asked_after))
+            else:
+                again = partial(self._follow, caller, prefix, deadline, answer, asked_after, page.upto)
+                self._wait(caller, deadline, lambda: self._agreement.applied_index > page.upto, again, answer)
+
+        try:
+            self._listings.ask(caller, self._pages(after, prefix), read)
+        except Overloaded as error:
+            answer(error)
+
+    def _pages(self, after: int, prefix: str) -> Pages:
+        """The outcomes after index ``after``, as many as fit into one answer."""
+        agreement, bounds = self._agreement, self._bounds
+        begin = upto = max(after, agreement.position().log_first)
+        found: list[WatchedOutcome] = []
+        size = looked_at = 0
+        while upto < agreement.applied_index and len(found) < _ROWS_MAX:
+            entry = agreement.applied_entry(upto + 1)
+            if entry is None:  # dropped from the log; the answer to the next request says so
+                break
+            made = [each for each in self._outcomes(upto + 1, *entry) if str(each.txid).startswith(prefix)]
+            size += len(frames.packer()(made)) if made else 0
+            if found and size > bounds.listing_bytes_max:
+                break
+            found += made
+            upto += 1
+            looked_at += 1 + len(entry[1])
+            if looked_at >= bounds.listing_page_rows:
+                looked_at = 0
+                yield
+        return WatchPage(after if begin <= _EMPTY_UPTO else begin, upto, found)
+
+    def _outcomes(self, index: int, term: int, commands: Sequence[Command]) -> list[WatchedOutcome]:
+        """The outcomes that the log entry at ``index`` made."""
+        found: dict[TxId, WatchedOutcome] = {}
+        ledger = self._agreement.ledger
+        for command in commands:
+            if not isinstance(command, (Decide, Fill)) or command.txid in found:
+                continue
+            txid = command.txid
+            decision = ledger.decision(txid)
+            if decision is None and not ledger.is_old(txid):
+                continue  # refused, because an earlier decision may have been lost
+            if decision is None:
+                found[txid] = WatchedOutcome(
+                    txid, State.FORGOTTEN, (), outcome_queries.FORGOTTEN_REASON, "", command.at_ms, term, index
+                )
+            elif decision.index == index:
+                found[txid] = _outcome_of(decision)
+        return list(found.values())
+
+    # -- transactions in flight -----------------------------------------------------------------------------------
+
+    def _in_flight(self, request: operations.ToListInFlight, caller: Caller, answer: OnAnswer) -> None:
+        after, names = request.after, frozenset(request.branches)
+        if after is None:
+            self._read(caller, self._open_among(names), answer)
+            return
+
+        def confirmed(told: Any) -> None:
+            if isinstance(told, Exception):
+                answer(told)
+            else:
+                self._read(caller, self._made_since(after, names), answer)
+
+        self._ask(outcome_queries.confirmed(outcome_queries.NOT_THE_LATEST), confirmed)
+
+    def _read(self, caller: Caller, pages: Pages, answer: OnAnswer) -> None:
+        """Read the first page now. Usually there is no other."""
+        try:
+            next(pages)
+        except StopIteration as end:
+            answer(end.value)
+        except Overloaded as error:
+            answer(error)
+        else:
+            try:
+                self._listings.ask(caller, pages, answer)
+            except Overloaded as error:
+                answer(error)
+
+    def _open_among(self, names: frozenset[str]) -> Pages:
+        """The open decisions that may differ between the databases ``names``, as of the start of the listing."""
+        upto, found = self._agreement.applied_index, list[WatchedOutcome]()
+        for number, decision in enumerate(self._agreement.ledger.open_decisions(), 1):
+            if not names.isdisjoint(decision.outstanding) and _may_differ(decision, names):
+                found.append(_outcome_of(decision))
+            if len(found) > _ROWS_MAX:
+                raise Overloaded(
+                    f"more than {_ROWS_MAX} transactions over {', '.join(sorted(names))} are committed but not "
+                    "carried out everywhere; check that the resolver is running (raftcoord doctor), and try again"
+                )
+            if number % self._bounds.listing_page_rows == 0:
+                yield
+        return WatchPage(upto, upto, found)
+
+    def _made_since(self, after: int, names: frozenset[str]) -> Pages:
+        """The same for all decisions after log index ``after``, up to the start of the listing.
+
+        If the log no longer has all of them, ``after`` in the answer is different.
+        """
+        upto, found, looked_at = self._agreement.applied_index, list[WatchedOutcome](), 0
+        for index in range(after + 1, upto + 1):
+            entry = self._agreement.applied_entry(index)
+            if entry is None or len(found) > _ROWS_MAX:
+                return WatchPage(upto, upto, [])
+            found += [each for each in self._outcomes(index, *entry) if _may_differ(each, names)]
+            looked_at += 1 + len(entry[1])
+            if looked_at >= self._bounds.listing_page_rows:
+                looked_at = 0
+                yield
+        return WatchPage(after, upto, found)
+
+    # -- waiting --------------------------------------------------------------------------------------------------
+
+    def _deadline(self, timeout_ms: int) -> float:
+        return self._alarms.time() + min(timeout_ms, self._bounds.watch_ms_max) / 1000
+
+    def _ask(self, question: outcome_queries.Question[Any], answer: OnAnswer) -> None:
+        deadline = self._alarms.time() + self._bounds.question_ms / 1000
+        ask(question, self._agreement, deadline, answer)
+
+    def _wait(
+        self,
+        caller: Caller,
+        deadline: float,
+        is_ready: Callable[[], bool],
+        resume: Callable[[], None],
+        refuse: OnAnswer,
+    ) -> None:
+        """Call ``resume`` once: when entries were applied and ``is_ready()`` is true, or at the deadline."""
+        if len(self._waiting) >= self._bounds.watchers_max:
+            refuse(
+                Overloaded(
+                    f"{len(self._waiting)} callers are waiting for outcomes at this node, which is the "
+                    "limit; ask another one"
+                )
+            )
+            return
+        if not self._waiting:
+            self._agreement.events.attach(self._observe, holds=True, decisions=False)
+        self._count += 1
+        late = self._alarms.at(deadline, partial(self._stop_waiting, self._count))
+        self._waiting[self._count] = _Waiter(caller, is_ready, resume, late)
+
+    def _stop_waiting(self, number: int) -> None:
+        """End the wait, and continue with the request."""
+        waiter = self._waiting.pop(number)
+        self._alarms.cancel(waiter.late)
+        if not self._waiting:
+            self._agreement.events.detach(self._observe)
+        if not waiter.caller.gone:
+            waiter.resume()
+
+    def _observe(self, event: Any) -> None:
+        """Consensus calls this, so it only schedules the check."""
+        if self._due is None and type(event) in (Applied, LedgerCopied):
+            self._due = self._alarms.at(max(self._alarms.time(), self._rests_until), self._look)
+
+    def _look(self) -> None:
+        self._due = None
+        began = self._alarms.time()
+        for number, waiter in tuple(self._waiting.items()):
+            if waiter.caller.gone or waiter.is_ready():
+                self._stop_waiting(number)
+        now = self._alarms.time()
+        self._rests_until = now + max((now - began) * self._bounds.watch_rest, self._bounds.watch_pause_ms / 1000)
+
+
+def _outcome_of(made: Decision) -> WatchedOutcome:
+    return WatchedOutcome(
+        made.txid, made.state, made.branches, made.reason, made.branch, made.at_ms, made.term, made.index
+    )
+
+
+def _may_differ(outcome: Decision | WatchedOutcome, names: frozenset[str]) -> bool:
+    """Whether one of ``names`` may have carried out the outcome while another has not.
+
+    A COMMIT with a reason was recorded by an operator. It names only the branches that had not carried it out yet. The branches
+    of a forgotten transaction are unknown.
+    """
+    if outcome.state is State.COMMITTED:
+        return bool(outcome.reason) or len(names.intersection(outcome.branches)) > 1
+    return outcome.state is State.FORGOTTEN

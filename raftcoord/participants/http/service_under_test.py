@@ -1,0 +1,208 @@
+"""A service under test: its process, which is killed and restarted, and the requests that it must answer.
+
+``kill`` ends only the process group of the command that was started here. Nothing of it keeps running after the check.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import shlex
+import signal
+import subprocess
+import tempfile
+import time
+import urllib.error
+import urllib.request
+from types import TracebackType
+from typing import Final, Self
+
+from raftcoord._internal.sanitize import shown
+from raftcoord.errors import ConfigError
+from raftcoord.participants.http.protocol import (
+    ServiceState,
+    join_service,
+    list_prepared,
+    request_vote,
+    send_outcome,
+)
+from raftcoord.participants.http.service import ANSWER_BYTES_MAX, CALL_S, Service, ServiceFailed
+from raftcoord.participants.participant_under_test import CLUSTER
+from raftcoord.types import Payload, TxId, Vote, VoteKind
+
+START_S: Final = 30.0
+"""How long to wait for the service to answer (s). It may have to be compiled first."""
+_POLL_S: Final = 0.05
+_NUMBER: Final = "{n}"
+_OUTPUT_MAX: Final = 500
+_DIRECT: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+"""Fetches pages without a proxy, like the calls to the service."""
+
+
+class ObligationBroken(Exception):
+    """The service has broken a rule; the message says how."""
+
+
+def must(condition: bool, what: str) -> None:
+    """Raise ObligationBroken with ``what`` unless the condition holds."""
+    if not condition:
+        raise ObligationBroken(what)
+
+
+class ServiceUnderCheck:
+    """``payload``: JSON that the service votes yes to; each "{n}" in it becomes a new number each time.
+
+    ``command`` starts the service. If it is "", the service is already running, and is never killed. ``watch``: the URL of a page
+    that shows only committed data, or "". Raises ConfigError.
+    """
+
+    def __init__(self, service: Service, payload: str, command: str = "", watch: str = "") -> None:
+        self.service = service
+        self.watch = watch
+        self._payload = payload
+        # The service may still have the numbers of an earlier run.
+        self._numbers = itertools.count(int(time.time()) % 10**7 * 1000)
+        self._process: subprocess.Popen[bytes] | None = None
+        self._output = tempfile.TemporaryFile()  # noqa: SIM115 - closed with the rest
+        try:
+            self._command = shlex.split(command)
+        except ValueError as error:
+            raise ConfigError(f"--run cannot be read ({error}): write it as in a shell") from None
+        try:
+            self.payload()
+        except ValueError as error:
+            raise ConfigError(
+                f"--payload is not JSON ({error}): put it in single quotes, with double quotes inside, such as '{{\"seat\": 7}}'"
+            ) from None
+
+    def __enter__(self) -> Self:
+        try:
+            self.start()
+        except BaseException:
+            self.__exit__(None, None, None)
+            raise
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.kill()
+        self.service.close()
+        self._output.close()
+
+    @property
+    def can_restart(self) -> bool:
+        """Whether there is a command."""
+        return bool(self._command)
+
+    # -- the process ----------------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Start the command, if there is one, and wait until the service answers. Raises ConfigError if it does not."""
+        if self._command:
+            try:
+                self._process = subprocess.Popen(
+                    self._command,
+                    stdin=subprocess.DEVNULL,
+                    stdout=self._output,
+                    stderr=subprocess.STDOUT,
+                    start_new_session=True,  # its own process group, because npm and go start other processes
+                )
+            except OSError as error:
+                raise ConfigError(f"--run {self._command[0]!r} cannot be started: {error.strerror}") from None
+        until = time.monotonic() + START_S
+        while True:
+            try:
+                reply = join_service(self.service, {"identity": os.urandom(16).hex()}, CALL_S)
+                break
+            except ServiceFailed as error:
+                if self._process is not None and self._process.poll() is not None:
+                    raise ConfigError(
+                        f"the service has ended with exit code {self._process.returncode}: {self._last_output()}"
+                    ) from None
+                if self._process is None or time.monotonic() > until:
+                    raise ConfigError(f"the service does not answer: {error}") from None
+                time.sleep(_POLL_S)
+        if reply.cluster not in ("", CLUSTER):
+            raise ConfigError(
+                f"the service takes part in cluster {shown(reply.cluster)}, and is left alone: start it with a new state"
+            )
+
+    def restart(self) -> str:
+        """Kill the service and start it again. Returns " (after kill -9)" for messages, or "" if there is no command."""
+        if not self._command:
+            return ""
+        self.kill()
+        self.start()
+        return " (after kill -9)"
+
+    def kill(self) -> None:
+        """Send SIGKILL to the service's process group."""
+        if self._process is not None:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+            self._process.wait()
+            self._process = None
+
+    def _last_output(self) -> str:
+        size = self._output.seek(0, os.SEEK_END)
+        self._output.seek(max(0, size - _OUTPUT_MAX))
+        return shown(self._output.read().decode("utf-8", "replace").strip()) or "it printed nothing"
+
+    # -- requests -------------------------------------------------------------------------------------------------
+
+    def payload(self) -> Payload:
+        """The payload with the next number."""
+        return json.loads(self._payload.replace(_NUMBER, str(next(self._numbers))))
+
+    def prepare(self, txid: TxId, payload: Payload) -> Vote:
+        """Send POST prepare, and return the vote."""
+        return request_vote(self.service, txid, payload, CALL_S)
+
+    def check_payload(self) -> None:
+        """Raise ConfigError unless the service votes yes to --payload."""
+        txid = TxId.new()
+        vote = self.prepare(txid, self.payload())
+        if vote.kind is not VoteKind.YES:
+            raise ConfigError(
+                f"the service answers --payload with {vote.kind.name} ({vote.reason or 'without a reason'}): give one that it "
+                "says yes to, with {n} for each value that must be new"
+            )
+        self.abort(txid)
+
+    def prepare_new(self) -> TxId:
+        """Prepare a new branch, which must get a yes."""
+        txid = TxId.new()
+        vote = self.prepare(txid, self.payload())
+        must(
+            vote.kind is VoteKind.YES,
+            f"--payload got a yes before, and now {vote.kind.name} ({vote.reason or 'without a reason'}): undo aborted branches, "
+            "and let there be enough for a few hundred",
+        )
+        return txid
+
+    def commit(self, txid: TxId) -> ServiceState:
+        """Send POST commit, and return the state of the branch."""
+        return send_outcome(self.service, "commit", txid, CALL_S)
+
+    def abort(self, txid: TxId) -> ServiceState:
+        """Send POST abort, and return the state of the branch."""
+        return send_outcome(self.service, "abort", txid, CALL_S)
+
+    def prepared(self) -> frozenset[TxId]:
+        """The txids that GET prepared lists."""
+        return list_prepared(self.service, CALL_S).txids
+
+    def page(self) -> bytes:
+        """The page at --watch, or b"" if there is none. Raises ConfigError."""
+        if not self.watch:
+            return b""
+        try:
+            with _DIRECT.open(self.watch, timeout=CALL_S) as page:
+                return bytes(page.read(ANSWER_BYTES_MAX))
+        except (OSError, ValueError, urllib.error.URLError) as error:
+            raise ConfigError(
+                f"--watch {shown(self.watch)} cannot be read ({error}): name a page of the service"
+            ) from None

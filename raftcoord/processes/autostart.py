@@ -1,0 +1,224 @@
+"""A cluster of one node for the programs of one machine. The first program starts it.
+
+Its directory has a cluster.yaml, and the data and logs of the node and the resolver. Each program locks the directory, starts
+the processes that do not run, and releases the lock, so there is only one node however many programs start at the same time.
+The processes are those of ``raftcoord up -d``: every command works with them, and they continue after the program. If one dies,
+supervisor.py restarts it.
+
+In a cluster.yaml that was edited by hand, programs only add their resources, and ``raftcoord node add --here`` a node.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import shlex
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+from raftcoord._internal import permissions, strict_yaml
+from raftcoord.config import Config
+from raftcoord.databases import drivers, registry
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.databases.urls import ServerPlace
+from raftcoord.errors import ConfigError, LocalProtocolError
+from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from raftcoord.processes.ports import free_ports
+from raftcoord.types import Branch
+
+FILE: Final = "cluster.yaml"
+_LIST: Final = r"^{}:.*?(?=(?:^(?:#[^\n]*)?\n)*(?:^[^\s#-]|\Z))"
+"""Matches up to the next key and the comments before it. The items may start in the first column, with comments between them."""
+_RESOURCES: Final = re.compile(_LIST.format("resources"), re.M | re.S)
+_NODES: Final = re.compile(_LIST.format("nodes"), re.M | re.S)
+_ITEM: Final = re.compile(r"(?:[ ]*(?:#[^\n]*)?\n)*([ ]*)- ")
+_PLACE_OPTIONS: Final = frozenset({"dbname", "host", "hostaddr", "port", "service", "unix_socket"})
+"""The options of a URL that select a server or a database."""
+
+_held: Final[set[int]] = set()
+"""The descriptors of the directories that this process locks."""
+
+
+def started(directory: str | Path, resources: Mapping[str, str]) -> Config:
+    """Start the cluster in ``directory``, if it does not run. ``resources``: the URLs of databases, by name.
+
+    Raises ConfigError if the directory cannot be used or a known name has another database, and RaftcoordError with the
+    message of the node if it does not start.
+    """
+    where = Path(directory).absolute()
+    if not isinstance(resources, Mapping):
+        raise LocalProtocolError('give the resources as a mapping of names to URLs: {"orders": "postgresql://..."}')
+    if where.exists() and not where.is_dir():
+        raise ConfigError(f"{where} is a file; give a directory for raftcoord's data")
+    try:
+        permissions.make_directory(where)
+        permissions.check_access(where)
+        with locked_directory(where):
+            config = _written(where, resources)
+            cluster = LocalCluster(config)
+            cluster.start_all()
+            cluster.start_resolver()
+    except OSError as error:
+        raise ConfigError(
+            f"the directory {where} cannot be used for raftcoord's data: {error.strerror}; give one that this user can write to"
+        ) from None
+    return config
+
+
+def start_another_node(config: Config, name: str) -> Config:
+    """Write the new node ``name`` into cluster.yaml, with free ports of this machine, and start it. It is not a member yet.
+
+    Raises ConfigError, and leaves the file as it was, if that is not possible.
+    """
+    path = config.path
+    assert path is not None
+    if any(each.name == name for each in config.nodes):
+        raise ConfigError(f"{path} has the node {name!r} already: leave out --here, or give another name")
+    if not all(node.peer.loopback for node in config.nodes):
+        raise ConfigError(
+            f"the nodes of {path} are on several machines: write the new one into the file, with an address that they can reach"
+        )
+    before = path.read_text(encoding="utf-8")
+    peer, client, http = free_ports(3)
+    page = f", http: '127.0.0.1:{http}'" if any(node.http for node in config.nodes) else ""
+    line = f"- {{name: {_quoted(name)}, peer: '127.0.0.1:{peer}', client: '127.0.0.1:{client}'{page}}}\n"
+    nodes = _NODES.search(before)
+    margin = nodes and _ITEM.match(nodes[0].partition("\n")[2])
+    if not nodes or not margin:  # the list is written in one line
+        raise ConfigError(f"add this line to the nodes in {path}, start the node, and leave out --here: {line.strip()}")
+    text = f"{before[: nodes.end()].rstrip()}\n{margin[1]}{line}{before[nodes.end() :]}"
+    grown = Config.parse(text, path)
+    permissions.replace_file(path, text)
+    try:
+        LocalCluster(grown).start(name)
+    except BaseException:
+        permissions.replace_file(path, before)
+        raise
+    return grown
+
+
+@contextmanager
+def locked_directory(directory: Path, *, wait: bool = True) -> Iterator[bool]:
+    """Lock the directory against other programs that start processes. Without ``wait``, yields False if one has the lock."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        _held.add(descriptor)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+            is_locked = True
+        except BlockingIOError:
+            is_locked = False
+        yield is_locked
+    finally:
+        if descriptor in _held:
+            fcntl.flock(descriptor, fcntl.LOCK_UN)  # some servers fork without running Python's hooks
+            _held.discard(descriptor)
+            os.close(descriptor)
+
+
+def _close_inherited() -> None:
+    """A forked child must not keep the lock if its parent is killed."""
+    while _held:
+        os.close(_held.pop())
+
+
+os.register_at_fork(after_in_child=_close_inherited)
+
+
+def _written(directory: Path, resources: Mapping[str, str]) -> Config:
+    """The cluster.yaml in ``directory``, after adding ``resources`` to it."""
+    path = directory / FILE
+    if not path.exists():
+        name = re.sub("[^a-z0-9]+", "-", directory.name.lower()).strip("-")[:32].strip("-")
+        write_local_config(directory, 1, name or "local")
+    config = Config.load(path)
+    known = {str(each.name): each for each in config.resources}
+    urls = {name: _absolute(name, url) for name, url in resources.items()}
+    for name, url in urls.items():
+        _check_options(ResourceConfig(Branch(name), strict_yaml.escape(url), directory=directory))
+    changed = {name: strict_yaml.escape(url) for name, url in urls.items() if not _leads_to(known.get(name), url)}
+    for name in sorted(changed.keys() & known.keys()):
+        _check_same_database(known[name], ResourceConfig(Branch(name), changed[name]), path)
+    if changed:
+        written = {name: each.written for name, each in known.items()} | changed
+        lines = [f"  - {{name: {_quoted(name)}, url: {_quoted(url)}}}\n" for name, url in written.items()]
+        text = _RESOURCES.sub("", path.read_text(encoding="utf-8").rstrip("\n") + "\n").rstrip("\n")
+        text = f"{text}\nresources:\n{''.join(lines)}"
+        Config.parse(text, path)  # before it is written
+        permissions.replace_file(path, text)  # it may contain passwords
+        config = Config.load(path)
+    return config
+
+
+def _check_options(resource: ResourceConfig) -> None:
+    """Report the options of the URL to the program. The resolver would only log them, and could not finish its branches."""
+    url = resource.url()
+    if any(driver.installed and not driver.asynchronous for driver in resource.database().drivers):
+        try:
+            drivers.Connector(url)
+        except ConfigError as error:
+            raise ConfigError(f"resource {resource.name!r}: {error}") from None
+
+
+def _leads_to(known: ResourceConfig | None, url: str) -> bool:
+    """Whether cluster.yaml has this URL. Its password may be in an environment variable, which must not be replaced by the
+    password."""
+    try:
+        return known is not None and known.url() == url
+    except ConfigError:  # a variable is not set here
+        return False
+
+
+def _check_same_database(known: ResourceConfig, given: ResourceConfig, path: Path) -> None:
+    """Raise ConfigError unless both lead to one database. The login and the options of the connection may differ."""
+    # The comparison does not need the login, whose variables may not be set in this program.
+    login = dict.fromkeys(strict_yaml.variables(known.written.rpartition("@")[0]), "unset")
+    environ = login | {name: value for name, value in os.environ.items() if value}
+    if _locations(known, environ).isdisjoint(_locations(given, environ)):
+        directory = shlex.quote(str(path.parent))
+        raise ConfigError(
+            f"the resource '{known.name}' is {known.shown(environ)} in {path}, and this program gives {given.shown()}. "
+            "Nothing was changed, because the resolver would no longer finish transactions in the first database. For a "
+            "second database, such as one for tests, use another name or directory. If the database has moved, stop the "
+            f"programs, wait until `raftcoord resource ls -c {directory}` lists no prepared branch, and change the url in "
+            "that file"
+        )
+
+
+def _locations(resource: ResourceConfig, environ: Mapping[str, str]) -> set[object]:
+    """One value for each server of the URL, or for its file. Different spellings of a location have equal values."""
+    url = resource.url(environ)
+    kind = registry.of_url(url)
+    assert kind is not None
+    if not isinstance(kind.place, ServerPlace):
+        return {os.path.realpath(kind.place.file(url) or url)}
+    read = urlsplit(url)
+    options = frozenset(option for option in parse_qsl(read.query) if option[0] in _PLACE_OPTIONS)
+    servers = [urlsplit(f"//{server}") for server in read.netloc.rpartition("@")[2].split(",")]
+    return {
+        (
+            read.scheme,
+            "127.0.0.1" if server.hostname == "localhost" else server.hostname,
+            server.port or kind.place.port,
+            unquote(read.path),
+            options,
+        )
+        for server in servers
+    }
+
+
+def _absolute(name: str, url: object) -> str:
+    """The URL with an absolute path: that of an SQLite file is relative to the working directory of the program."""
+    if not isinstance(url, str):
+        raise LocalProtocolError(f"the resource {name!r} is a {type(url).__name__}: give the URL of its database")
+    resource = ResourceConfig(Branch(name), strict_yaml.escape(url), directory=Path.cwd())
+    resource.check()
+    return resource.url()
+
+
+def _quoted(text: str) -> str:
+    return "'" + text.replace("'", "''") + "'"

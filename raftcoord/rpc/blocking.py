@@ -1,0 +1,399 @@
+"""One connection that many threads share, at the dialing end. It has no event loop and no thread.
+
+``put`` adds a request to the output, and ``wait`` sends the output, so requests of several threads can share a packet. One of the
+waiting threads reads for all and delivers the replies. When it has its own reply, it wakes another thread, which continues to
+read. While no thread waits, nothing is read: ``notice`` reads what has arrived since, before the next request.
+
+Ctrl-C can interrupt a thread between any two bytecode instructions. The other threads must still get their replies:
+
+    the reader       is a Waiting object, marked as over when its thread leaves, for whatever reason
+    send and recv    run in one C call with ``list.extend``, so that no bytes are transferred without being recorded
+    received bytes   are kept until all their messages are delivered; the next reader may deliver some of them again
+    waiting threads  check every _LOOK_S whether they should read, in case they were not woken
+    locks            are taken with ``holding``, which always releases them
+    loops            are ``while True``: CPython 3.12 and 3.13 do not run a ``finally`` if Ctrl-C comes as another loop turns back
+
+Each request gets one reply: from the other end; ``connection_lost``, if it may have been carried out; or ``unavailable`` or
+``overloaded``, if it was not sent completely. A malformed frame ends the connection, and is logged.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import socket
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+from raftcoord import limits
+from raftcoord._internal.env import monotonic
+from raftcoord._internal.sanitize import RateLimitedLogger
+from raftcoord._internal.signal_safe import holding
+from raftcoord.errors import NotTrusted, RaftcoordError, RemoteProtocolError
+from raftcoord.limits import ConnectionBounds
+from raftcoord.rpc import codes, frames, hello
+from raftcoord.rpc.codes import SILENT, RpcError
+from raftcoord.rpc.connection import PING, log
+from raftcoord.rpc.destination import destination, open_socket
+from raftcoord.rpc.dial import not_trusted, refusal
+from raftcoord.rpc.keepalive import QUIET_S, Keepalive
+from raftcoord.rpc.sockets import is_ready, keep_alive, written
+from raftcoord.rpc.tls_socket import AnySocket, TlsSocket, secured
+from raftcoord.tls.session import MakeSession
+
+_READ_BYTES: Final = 64 << 10
+_REST_BYTES: Final = 1 << 20
+"""Bytes to read at a time. More for the rest of a long frame, which is parsed from its beginning each time."""
+
+_LOOK_S: Final = 0.2
+_NOTHING: Final = object()
+
+OnNotify: TypeAlias = "Callable[[SharedConnection, str, list[Any]], None]"
+
+
+class Waiting:
+    """A request, and the thread that waits for its reply, if there is one."""
+
+    __slots__ = ("frame", "is_over", "reply", "woken")
+
+    def __init__(self, frame: bytes = b"") -> None:
+        self.frame = frame
+        self.reply: Any = _NOTHING
+        self.is_over = False
+        self.woken: threading.Lock | None = None
+        """A lock that the thread waits for. It is released to wake the thread. None: the thread reads, or does not wait yet."""
+
+    @property
+    def is_answered(self) -> bool:
+        return self.reply is not _NOTHING
+
+    def answer(self, reply: Any) -> None:
+        """Set the reply, unless there is one, and wake the thread."""
+        if self.reply is _NOTHING:
+            self.reply = reply
+        self.wake()
+
+    def wake(self) -> None:
+        """Wake its thread."""
+        if self.woken is not None:
+            try:
+                self.woken.release()
+            except RuntimeError:  # another thread has just released it
+                return
+
+
+def knows_no_notification(_conn: SharedConnection, method: str, _params: list[Any]) -> None:
+    """The ``on_notify`` of a caller that expects no notifications."""
+    raise codes.unknown_method(method)
+
+
+class SharedConnection:
+    """``put`` a request and ``wait`` for it, in any thread. ``dial`` makes one.
+
+    ``on_end(conn, reason)``: called once when it closes, in the thread that notices. ``on_notify(conn, method, params)``: called
+    in the thread that reads, and after Ctrl-C perhaps twice for one notification. A RemoteProtocolError in it ends the
+    connection.
+    """
+
+    def __init__(
+        self,
+        sock: AnySocket,
+        bounds: ConnectionBounds,
+        *,
+        max_frame_bytes: int,
+        label: str,
+        on_notify: OnNotify = knows_no_notification,
+    ) -> None:
+        self._sock = sock
+        self.closed = False
+        self.why = ""
+        self.peername = written(sock.getpeername())
+        self.on_end: Callable[[SharedConnection, str], None] | None = None
+        self._on_notify = on_notify
+        self._bounds = bounds
+        self._label = label
+        self._max_frame_bytes = max_frame_bytes
+        self._heard_bytes_max = min(max_frame_bytes, limits.HELLO_FRAME_BYTES_MAX)
+        self._log = RateLimitedLogger(log, monotonic)
+        self._ids = itertools.count()
+        self._open: dict[int, Waiting] = {}
+        self._out: list[bytes] = []
+        self._heard = [b""]  # an incomplete frame, and the bytes read after it that are not delivered yet
+        self._sending = threading.Lock()
+        self._roles = threading.Lock()
+        self._reader = Waiting()
+        self._reader.is_over = True
+        self._followers: dict[Waiting, None] = {}
+        self._ping_at = 0.0
+        self._pulse = Keepalive()
+        self._heard_at = monotonic()
+        sock.setblocking(False)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        keep_alive(sock, bounds.silent_ms_max)
+
+    def __del__(self) -> None:
+        """Here and not in ``close``: while a thread uses the socket, no other connection may get its number."""
+        self._sock.close()
+
+    def introduced(self) -> None:
+        """The hello is done, and frames may have their full length."""
+        self._heard_bytes_max = self._max_frame_bytes
+
+    def put(self, method: str, params: Any) -> Waiting:
+        """Add a request, which the next ``wait`` of any thread sends.
+
+        LocalProtocolError if it cannot be written or is too long.
+        """
+        request_id = next(self._ids) % frames.ID_MAX + 1
+        made = Waiting(
+            frames.encode((frames.REQUEST, request_id, method, params), frames.packer(), self._max_frame_bytes)
+        )
+        if self.closed:
+            made.reply = self._not_sent()
+        elif len(self._open) >= self._bounds.requests_max:
+            busy = f"{len(self._open)} requests wait for {self.peername}; try later"
+            made.reply = RpcError(codes.OVERLOADED, busy)
+        else:
+            self._open[request_id] = made
+            self._out.append(made.frame)
+        return made
+
+    def wait(self, mine: Waiting, until: float, mute_s: float = math.inf) -> Any:
+        """The result of the request, or an RpcError. Call it once for each request.
+
+        Returns SILENT at ``until`` (time.monotonic()), or earlier if the other end answers no ping for ``mute_s`` (keepalive.py).
+        """
+        began = now = monotonic()
+        self._ping_at = now + self._bounds.ping_ms / 1000
+        try:
+            while True:
+                if mine.reply is not _NOTHING:
+                    break
+                if self._out:
+                    self._flush()
+                if now >= until or (now - began >= QUIET_S and self._is_mute(began, mute_s)):
+                    mine.frame = b""  # the request stays open, and its late reply is dropped
+                    return SILENT
+                self._wait_a_while(mine, min(until - now, _LOOK_S))
+                now = monotonic()
+        finally:
+            mine.is_over = True  # first, because Ctrl-C may prevent the next line
+            self._leave(mine)
+        reply = mine.reply
+        is_lost = type(reply) is RpcError and reply.code == codes.CONNECTION_LOST
+        return self._not_sent() if is_lost and self._is_unsent(mine) else reply
+
+    def notice(self) -> None:
+        """Read what has arrived while no thread waited: late replies, notifications, or the end of the connection."""
+        while not self.closed and self._reader.is_over and is_ready(self._sock, 0):
+            self.listen(0)
+
+    def listen(self, seconds: float) -> None:
+        """Deliver what arrives within ``seconds``. If another thread reads, wait until it has finished, or for a moment."""
+        mine = Waiting()
+        try:
+            self._wait_a_while(mine, min(seconds, _LOOK_S))
+        finally:
+            mine.is_over = True
+            self._leave(mine)
+
+    def close(self, reason: str) -> None:
+        """Close it. Takes no lock, so a signal handler may call it. It may be called again."""
+        is_first, self.closed = not self.closed, True
+        if is_first:
+            self.why = reason
+        with suppress(OSError):  # the other end has already closed it
+            self._sock.shutdown(socket.SHUT_RDWR)  # this also wakes the reader
+        lost = RpcError(codes.CONNECTION_LOST, f"the connection to {self.peername} was lost: {self.why}")
+        for waiting in list(self._open.values()):
+            waiting.answer(lost)
+        if is_first and self.on_end is not None:
+            self.on_end(self, reason)
+
+    def _is_mute(self, began: float, mute_s: float) -> bool:
+        """Whether the other end answers no pings. Checks the socket too, because the reader may not have had time to read it."""
+        if mute_s == math.inf:  # during the hello
+            return False
+        now, heard_at = monotonic(), self._heard_at
+        if self._pulse.is_quiet(now, began, heard_at) and not self.put(PING, ()).is_answered:
+            self._pulse.asked_at = now
+        return self._pulse.is_mute(now, began, heard_at, mute_s) and not is_ready(self._sock, 0)
+
+    # -- who reads ------------------------------------------------------------------------------------------------
+
+    def _wait_a_while(self, mine: Waiting, seconds: float) -> None:
+        """Read for all threads, or wait while another thread reads."""
+        if self.closed:  # perhaps before this request was added
+            self.close(self.why)
+        elif self._reads(mine):
+            if len(self._heard) > 1 or is_ready(self._sock, seconds, to_write=bool(self._out)):
+                self._hear()
+            elif monotonic() >= self._ping_at:
+                self._ping()
+        elif self._out:
+            is_ready(self._sock, seconds, to_read=False, to_write=True)
+        elif mine.reply is _NOTHING and mine.woken is not None:
+            mine.woken.acquire(timeout=seconds)
+
+    def _reads(self, mine: Waiting) -> bool:
+        """Whether ``mine`` is the reader. It becomes the reader if there is none."""
+        return holding(self._roles, partial(self._choose_reader, mine))
+
+    def _choose_reader(self, mine: Waiting) -> bool:
+        if self._reader.is_over:
+            self._reader = mine
+        elif self._reader is not mine and mine.woken is None:
+            mine.woken = threading.Lock()
+            mine.woken.acquire()
+            self._followers[mine] = None
+        return self._reader is mine
+
+    def _leave(self, mine: Waiting) -> None:
+        """If no thread reads now, wake one that waits."""
+        holding(self._roles, partial(self._wake_next, mine))
+
+    def _wake_next(self, mine: Waiting) -> None:
+        self._followers.pop(mine, None)
+        if self._reader.is_over:
+            next_one = next((each for each in self._followers if each.reply is _NOTHING), None)
+            if next_one is not None:
+                next_one.wake()
+
+    # -- bytes ----------------------------------------------------------------------------------------------------
+
+    def _flush(self) -> None:
+        """Send the requests of all threads, as much as the kernel accepts."""
+        holding(self._sending, self._send)
+
+    def _send(self) -> None:
+        out = self._out
+        while count := len(out):
+            frames_ = out[0] if count == 1 else b"".join(out[:count])
+            length = len(frames_)
+            sent: list[int] = []
+            try:
+                sent.extend(map(self._sock.send, (frames_,)))  # one C call, see the module
+            except BlockingIOError:
+                if sum(map(len, out)) > self._bounds.write_buffer_bytes_max:
+                    self._fault("it does not read, and too much output is waiting")
+                return
+            except OSError as error:
+                self.close(str(error))
+                return
+            finally:  # no call in here, because Ctrl-C can only interrupt after one
+                if sent:
+                    if sent[0] == length:
+                        del out[:count]
+                    else:
+                        out[:count] = (frames_[sent[0] :],)
+
+    def _is_unsent(self, mine: Waiting) -> bool:
+        """Whether a request was not sent completely before the connection was closed."""
+        return holding(self._sending, partial(self._waits_whole, mine.frame))
+
+    def _waits_whole(self, wanted: bytes) -> bool:
+        begun = self._sock.begun_bytes if isinstance(self._sock, TlsSocket) else 0
+        starts = itertools.accumulate(map(len, self._out), initial=0)
+        return any(frame is wanted and start >= begun for frame, start in zip(self._out, starts, strict=False))
+
+    def _not_sent(self) -> RpcError:
+        return RpcError(codes.UNAVAILABLE, f"the connection to {self.peername} is closed: {self.why}")
+
+    def _ping(self) -> None:
+        """Tell the other end that this one still waits."""
+        self._ping_at = monotonic() + self._bounds.ping_ms / 1000
+        self._out.append(frames.encode((frames.NOTIFICATION, PING, ()), frames.packer(), self._max_frame_bytes))
+
+    def _hear(self) -> None:
+        """Read, and deliver all complete messages."""
+        heard = self._heard
+        if len(heard) == 1:
+            size = _REST_BYTES if heard[0] else _READ_BYTES
+            try:
+                heard.extend(map(self._sock.recv, (size,)))  # one C call, see the module
+            except BlockingIOError:
+                return
+            except OSError as error:
+                self.close(str(error))
+                return
+        self._heard_at = monotonic()
+        reader = frames.FrameReader(self._heard_bytes_max, limits.ANSWER_ITEMS_MAX)
+        reader.feed(b"".join(heard))
+        answered: list[int] = []
+        try:
+            while (message := reader.next()) is not None:
+                if message[0] == frames.NOTIFICATION:
+                    self._on_notify(self, message[1], message[2])
+                else:
+                    answered.append(self._hand_out(message))
+        except RemoteProtocolError as error:
+            reader.fault = str(error)
+        if reader.fault:
+            self._fault(reader.fault)
+        elif not heard[-1]:
+            if reader.held_bytes:
+                self._fault(f"cut off inside a frame, after {reader.held_bytes} bytes of it")
+            self.close("the other end closed it")
+        self._heard = [reader.rest]
+        for request_id in answered:
+            self._open.pop(request_id, None)
+
+    def _hand_out(self, message: frames.Message) -> int:
+        kind, request_id = message[0], message[1]
+        if kind != frames.RESPONSE:
+            raise codes.unknown_method(message[-2])
+        waiting = self._open.get(request_id)
+        if waiting is None:
+            raise RemoteProtocolError(f"an answer to request {request_id}, which is not open")
+        error = message[2]
+        waiting.answer(message[3] if error is None else codes.received(*error))
+        return int(request_id)
+
+    def _fault(self, reason: str) -> None:
+        """The other end has violated the protocol."""
+        self._log.warning("%s: closed the connection of %s: %s", self._label, self.peername, reason)
+        self.close(reason)
+
+
+def dial(
+    host: str,
+    port: int,
+    *,
+    role: str,
+    details: dict[str, Any],
+    max_frame_bytes: int,
+    label: str,
+    timeout: float,
+    on_notify: OnNotify = knows_no_notification,
+    tls: MakeSession | None = None,
+) -> tuple[SharedConnection, dict[str, Any]]:
+    """As ``rpc.dial.connect``, in the calling thread."""
+    there = destination(host, port)
+    try:
+        opened = open_socket(there.find(), timeout)
+        timeout = opened.patience_s(timeout)
+        until = monotonic() + timeout
+        sock = opened.connection if tls is None else secured(opened.connection, tls(), until)
+        conn = SharedConnection(
+            sock, ConnectionBounds(), max_frame_bytes=max_frame_bytes, label=label, on_notify=on_notify
+        )
+    except OSError as error:
+        raise refusal(host, port, timeout, error) from None
+    except NotTrusted as error:
+        raise not_trusted(host, port, error) from None
+    try:
+        reply = conn.wait(conn.put(hello.METHOD, (hello.PROTOCOL_VERSION, role, details)), until)
+        if isinstance(reply, RpcError):
+            if isinstance(sock, TlsSocket) and sock.fault is not None:
+                raise not_trusted(host, port, sock.fault)
+            raise refusal(host, port, timeout, TimeoutError() if reply is SILENT else reply)
+        said = hello.read_answer(reply, conn.peername)
+    except RaftcoordError as error:
+        conn.close(str(error))
+        raise
+    there.worked(opened.address)
+    conn.introduced()
+    return conn, said

@@ -1,0 +1,216 @@
+"""Recent events of a node on disk, so that ``txn why`` can use them after a restart. No decision depends on them.
+
+past.db is a SQLite database in the data directory, which one thread of one process uses. Each row holds all events of one
+period. If a row does not start where the previous one ended, the events in between are missing, because the node was killed
+or the disk was full. The oldest rows are deleted to make room. Nothing is synced: the data survives the process, but
+perhaps not a power failure.
+
+A write is a single statement, and the table has no index on the keys, because a thread that often waits for the interpreter
+lock would slow down the event loop more than the write itself. A search therefore scans the whole table inside SQLite,
+which needs no interpreter lock.
+
+The file uses at most ``bytes_max``, and leaves room on the disk for the log. Every row that is returned has passed its
+checksum. A damaged file is replaced by an empty one, with a line in the log. Callers get no errors.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import sqlite3
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+from zlib import crc32
+
+import msgpack
+
+from raftcoord import limits
+from raftcoord._internal import permissions
+from raftcoord.errors import StorageError
+from raftcoord.storage.directory import check_room
+from raftcoord.storage.errors import primary_code
+from raftcoord.storage.schema import PAGE_BYTES, connect
+
+log: Final = logging.getLogger("raftcoord.storage")
+
+PAST_FILE: Final = "past.db"
+KEY_BYTES: Final = 16
+
+_FORMAT: Final = 1
+_PAUSE_S: Final = 60.0
+"""After an error, nothing is tried for this time (s): trying does not help against a full disk."""
+
+_WAL_BYTES: Final = limits.PAST_MIB_MIN << 19
+"""Room for the write-ahead log. SQLite empties it at 4 MiB, and one write may add as much again."""
+
+_LOOK_EVERY: Final = 16
+"""Writes between two checks of the free space."""
+
+_FORGETS_MAX: Final = 4
+"""How often one write deletes old rows. If that is not enough, the disk itself is full."""
+
+_SCHEMA: Final = (
+    "CREATE TABLE seen(id INTEGER PRIMARY KEY, before_ms INTEGER NOT NULL, from_ms INTEGER NOT NULL, until_ms INTEGER NOT NULL, "
+    "crc INTEGER NOT NULL, keys BLOB NOT NULL, steps BLOB NOT NULL)",
+    "CREATE INDEX unseen ON seen(id) WHERE before_ms < from_ms",
+    f"PRAGMA user_version={_FORMAT}",
+)
+"""``before_ms``: the end of the previous row."""
+
+_INSERT: Final = "INSERT INTO seen(before_ms, from_ms, until_ms, crc, keys, steps) VALUES(?, ?, ?, ?, ?, ?)"
+_FORGET: Final = "DELETE FROM seen WHERE id <= (SELECT min(id) + (max(id) - min(id)) / 32 FROM seen)"
+_LAST: Final = "SELECT until_ms FROM seen ORDER BY id DESC LIMIT 1"
+_FIRST: Final = "SELECT from_ms FROM seen ORDER BY id LIMIT 1"
+_FIND: Final = "SELECT crc, steps FROM seen WHERE instr(keys, ?) ORDER BY id DESC LIMIT ?"
+_UNSEEN: Final = "SELECT before_ms, from_ms FROM seen WHERE before_ms < from_ms ORDER BY id DESC LIMIT ?"
+_DAMAGED: Final = {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR}
+
+
+class UnseenSpan(NamedTuple):
+    """A period (Unix time, ms) whose events are missing."""
+
+    from_ms: int
+    until_ms: int
+
+
+class SeenSteps(NamedTuple):
+    """``steps``: the events, in order; ``since_ms``: older events may have been deleted; ``unseen``: the newest missing
+    periods.
+    """
+
+    steps: list[Any]
+    since_ms: int
+    unseen: list[UnseenSpan]
+
+
+class PastDb:
+    """The past.db in ``directory``. ``now_ms``: when the process started (Unix time, ms). Each call may wait for the disk."""
+
+    def __init__(self, directory: Path, bytes_max: int, now_ms: int) -> None:
+        self._path = directory / PAST_FILE
+        self._pages_max: Final = (bytes_max - _WAL_BYTES) // PAGE_BYTES
+        self._connection: sqlite3.Connection | None = None
+        self._from_ms = now_ms
+        """Events up to this time are written or lost."""
+        self._before_ms = now_ms
+        """The end of the last row."""
+        self._writes = 0
+        self._paused_until = 0.0
+
+    def write(self, steps: Mapping[bytes, Sequence[Any]], until_ms: int) -> None:
+        """Store ``steps``, all events since the last write. Keys have KEY_BYTES; values are any that msgpack can encode."""
+        packed = msgpack.packb(steps)
+        self._do(lambda connection: self._store(connection, until_ms, crc32(packed), b"".join(steps), packed))
+        self.lose(until_ms)
+
+    def lose(self, until_ms: int) -> None:
+        """Skip the events since the last write."""
+        self._from_ms = until_ms
+
+    def find(self, key: bytes) -> SeenSteps | None:
+        """The events under ``key``, from the newest limits.PAST_ROWS_MAX rows that have it; None: the file cannot be read."""
+        found: list[SeenSteps] = []
+        self._do(lambda connection: found.append(_read(connection, key, self._before_ms)))
+        return found[0] if found else None
+
+    def close(self) -> None:
+        if self._connection is not None:
+            with contextlib.suppress(sqlite3.Error):
+                self._connection.close()
+            self._connection = None
+
+    def _do(self, work: Callable[[sqlite3.Connection], object]) -> None:
+        if time.monotonic() < self._paused_until:
+            return
+        try:
+            if self._connection is None:
+                self._connection = _opened(self._path, self._pages_max)
+                self._before_ms = _number(self._connection, _LAST, self._from_ms)
+            work(self._connection)
+        except _DamagedPast as error:
+            self._replace_file(str(error))
+        except sqlite3.Error as error:
+            if primary_code(error) in _DAMAGED:
+                self._replace_file(str(error))
+            else:
+                self._pause(error)
+        except (StorageError, OSError) as error:
+            self._pause(error)
+
+    def _replace_file(self, why: str) -> None:
+        log.warning("%s is damaged (%s) and is replaced by an empty one: txn why loses its history", self._path, why)
+        self.close()
+        try:
+            for side in ("-wal", "-shm", "-journal", ""):
+                self._path.with_name(f"{PAST_FILE}{side}").unlink(missing_ok=True)
+        except OSError as error:
+            self._pause(error)
+
+    def _pause(self, error: Exception) -> None:
+        log.warning("the history for txn why is not written for %d s: %s: %s", _PAUSE_S, self._path, error)
+        self.close()
+        self._paused_until = time.monotonic() + _PAUSE_S
+
+    def _store(self, connection: sqlite3.Connection, until_ms: int, *said: object) -> None:
+        if self._writes % _LOOK_EVERY == 0:
+            check_room(self._path.parent, 0, PAST_FILE)
+        self._writes += 1
+        row = (self._before_ms, self._from_ms, until_ms, *said)
+        for _ in range(_FORGETS_MAX):
+            try:
+                connection.execute(_INSERT, row)
+                break
+            except sqlite3.OperationalError as error:
+                if primary_code(error) != sqlite3.SQLITE_FULL:
+                    raise
+                connection.execute(_FORGET)  # most likely the file has reached its maximum size
+        else:
+            connection.execute(_INSERT, row)
+        self._before_ms = until_ms
+
+
+class _DamagedPast(Exception):
+    """The file does not hold what was written."""
+
+
+def _opened(path: Path, pages_max: int) -> sqlite3.Connection:
+    """A connection to the file, which is created if it is missing."""
+    permissions.make_file(path)
+    connection = connect(path, "mode=rw", wait_s=0)
+    try:
+        # With exclusive locking SQLite uses no shared memory, which another program could lock.
+        alone = ("locking_mode=EXCLUSIVE", f"page_size={PAGE_BYTES}", "journal_mode=WAL", "synchronous=OFF")
+        for pragma in (*alone, f"max_page_count={pages_max}", "secure_delete=OFF"):
+            connection.execute(f"PRAGMA {pragma}").fetchall()
+        form = _number(connection, "PRAGMA user_version")
+        if form == 0 and not _number(connection, "SELECT count(*) FROM sqlite_schema"):
+            with connection:
+                connection.execute("BEGIN")
+                for statement in _SCHEMA:
+                    connection.execute(statement)
+        elif form != _FORMAT:
+            raise _DamagedPast(f"its format is {form} instead of {_FORMAT}")
+        if (found := connection.execute("PRAGMA quick_check(1)").fetchone()) != (b"ok",):
+            raise _DamagedPast(str(found))
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+def _read(connection: sqlite3.Connection, key: bytes, began_ms: int) -> SeenSteps:
+    """``began_ms``: the start of the record if the file has no rows."""
+    steps: list[Any] = []
+    for crc, packed in reversed(connection.execute(_FIND, (key, limits.PAST_ROWS_MAX)).fetchall()):
+        if crc32(packed) != crc:
+            raise _DamagedPast("a checksum is wrong")
+        steps += msgpack.unpackb(packed).get(key, ())
+    unseen = [UnseenSpan(*span) for span in connection.execute(_UNSEEN, (limits.UNSEEN_MAX,))]
+    return SeenSteps(steps, _number(connection, _FIRST, began_ms), unseen[::-1])
+
+
+def _number(connection: sqlite3.Connection, sql: str, default: int = 0) -> int:
+    found = connection.execute(sql).fetchone()
+    return default if found is None else int(found[0])

@@ -1,0 +1,88 @@
+"""The mark: a small file that records how much node.db and the journal must contain.
+
+After a crash, SQLite replays its write-ahead log up to the first frame with a wrong checksum, and ignores the rest. It
+cannot tell a commit that the crash interrupted from a flipped byte, a truncated or deleted node.db-wal, or an old copy of
+node.db. In the same way, a truncated journal looks like a shorter one. Each of these would make a node lose a vote or a
+decision that it has acknowledged. So after each sync the mark records the number of synced commits of node.db, and the
+number of the journal's last batch. At a start both files may be ahead of the mark, but not behind it.
+
+The mark itself is not synced with every write, which would double the cost. It survives the end of the process. After a
+power failure it may be about 30 seconds old, because that is when the kernel writes it. Damage that hides only writes
+younger than that, and coincides with a power failure, is not detected.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import struct
+from pathlib import Path
+from typing import Final, NamedTuple
+from zlib import crc32
+
+from raftcoord._internal import permissions
+from raftcoord.storage.schema import sync_file
+
+MARK_FILE: Final = "node.mark"
+UNFINISHED_MARK: Final = "node.mark.new"
+
+_REACH: Final = struct.Struct(">QQ")
+_SEALED: Final = struct.Struct(">QQI")
+
+
+class Reach(NamedTuple):
+    """The number of synced commits of node.db, and the number of the journal's last batch."""
+
+    writes: int
+    last: int
+
+
+NOTHING: Final = Reach(0, 0)
+"""The reach of a node that has acknowledged nothing."""
+
+
+def read_mark(directory: Path) -> Reach | None:
+    """The content of the mark, or None if there is no mark. Raises ValueError if it is malformed."""
+    try:
+        raw = (directory / MARK_FILE).read_bytes()
+    except FileNotFoundError:
+        return None
+    if len(raw) != _SEALED.size:
+        raise ValueError(f"{len(raw)} bytes instead of {_SEALED.size}")
+    writes, last, crc = _SEALED.unpack(raw)
+    if crc32(raw[: _REACH.size]) != crc:
+        raise ValueError("a wrong checksum")
+    return Reach(writes, last)
+
+
+def _sealed(reach: Reach) -> bytes:
+    return _SEALED.pack(*reach, crc32(_REACH.pack(*reach)))
+
+
+def create_mark(directory: Path) -> None:
+    """Create the mark of a new node, complete before it gets its name. The caller syncs the directory."""
+    unfinished = directory / UNFINISHED_MARK
+    permissions.make_file(unfinished)
+    unfinished.write_bytes(_sealed(NOTHING))
+    sync_file(unfinished)
+    unfinished.rename(directory / MARK_FILE)
+
+
+class Mark:
+    """The mark, open for writing. It fits into one sector and is written in place, so it is never half written."""
+
+    def __init__(self, directory: Path) -> None:
+        """Open the existing file."""
+        self._descriptor = os.open(directory / MARK_FILE, os.O_RDWR | os.O_CLOEXEC)
+
+    def set(self, reach: Reach) -> None:
+        """Record that everything up to ``reach`` is synced."""
+        if os.pwrite(self._descriptor, _sealed(reach), 0) != _SEALED.size:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), MARK_FILE)
+
+    def sync(self) -> None:
+        """Sync the mark, so that it survives a power failure."""
+        os.fsync(self._descriptor)
+
+    def close(self) -> None:
+        os.close(self._descriptor)

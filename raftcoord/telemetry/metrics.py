@@ -1,0 +1,160 @@
+"""Prometheus metrics of participants and of the resolver, on a port of their process.
+
+    with served("127.0.0.1:9464", [worker.tally]): ...      a port that answers every path
+    registry.register(BranchMetrics([worker.tally]))        for a program that already exports metrics
+
+One thread answers one request at a time, within two seconds, so slow scrapers do not disturb the process. No label has a value
+that a transaction chooses.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from threading import Thread, Timer
+from typing import Any, Final
+from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
+
+from raftcoord.config import Address
+from raftcoord.errors import ConfigError
+from raftcoord.rpc.sockets import to_bind
+from raftcoord.telemetry.counters import BranchTally
+from raftcoord.types import Verdict, VoteKind
+
+__all__ = ["BranchMetrics"]
+
+try:
+    from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector, make_wsgi_app
+    from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+    from prometheus_client.registry import Collector
+except ImportError:
+    raise ConfigError("metrics need another package: pip install 'raftcoord[http]'") from None
+
+log: Final = logging.getLogger("raftcoord.metrics")
+
+_AGES_S: Final = (0, 10, 60, 600, 3600)
+"""Prepared branches are counted by these minimum ages (s)."""
+
+_REQUEST_S_MAX: Final = 2.0
+_POLL_S: Final = 0.1
+"""How often the server checks whether it must stop (s)."""
+
+
+class BranchMetrics(Collector):
+    """Reads ``tallies`` at each scrape."""
+
+    def __init__(self, tallies: Sequence[BranchTally]) -> None:
+        self._tallies = tallies
+
+    def collect(self) -> Iterator[Metric]:
+        """See Collector. Metrics without samples are left out: a resource, for example, does not vote."""
+        for metrics in (self._prepared(), self._done(), self._reached()):
+            yield from (each for each in metrics if each.samples)
+
+    def _prepared(self) -> Iterator[Metric]:
+        prepared = _gauge(
+            "raftcoord_prepared_branches", "Prepared branches that are at least this many seconds old", "older_than"
+        )
+        oldest = _gauge("raftcoord_prepared_oldest_age_seconds", "How long ago the oldest prepared transaction began")
+        for tally in self._tallies:
+            ages_s = tally.ages_s()
+            for least_s in _AGES_S:
+                prepared.add_metric([tally.branch, str(least_s)], sum(age_s >= least_s for age_s in ages_s))
+            oldest.add_metric([tally.branch], max(ages_s, default=0.0))
+        yield prepared
+        yield oldest
+
+    def _done(self) -> Iterator[Metric]:
+        votes = CounterMetricFamily("raftcoord_votes", "Votes that were given", labels=["branch", "vote"])
+        outcomes = CounterMetricFamily(
+            "raftcoord_branch_outcomes",
+            "Branches that this process has committed or aborted",
+            labels=["branch", "outcome"],
+        )
+        retries = CounterMetricFamily(
+            "raftcoord_branch_retries",
+            "Outcomes that a branch could not carry out yet; each is tried again",
+            labels=["branch"],
+        )
+        failed = _gauge(
+            "raftcoord_last_failure_timestamp_seconds", "When each kind of failure happened last (Unix time)", "kind"
+        )
+        for tally in self._tallies:
+            for vote in VoteKind if tally.nodes is not None else ():
+                votes.add_metric([tally.branch, vote.name], tally.votes[vote])
+            for verdict in Verdict:
+                outcomes.add_metric([tally.branch, verdict.name], tally.outcomes[verdict])
+            retries.add_metric([tally.branch], tally.retries)
+            for kind, at_ms in tuple(tally.failed_at.items()):
+                failed.add_metric([tally.branch, kind], at_ms / 1000)
+        yield from (votes, outcomes, retries, failed)
+
+    def _reached(self) -> Iterator[Metric]:
+        nodes = _gauge("raftcoord_connected_nodes", "Nodes to which the participant is connected")
+        reachable = _gauge("raftcoord_resource_reachable", "1 if the resolver reached the resource at its last attempt")
+        left = _gauge("raftcoord_left_alone_branches", "Prepared branches that the resolver cannot account for")
+        for tally in self._tallies:
+            if tally.nodes is not None:
+                nodes.add_metric([tally.branch], tally.nodes())
+            if tally.reachable is not None:
+                reachable.add_metric([tally.branch], tally.reachable)
+                left.add_metric([tally.branch], tally.left_alone)
+        yield from (nodes, reachable, left)
+
+
+def _gauge(name: str, about: str, *labels: str) -> GaugeMetricFamily:
+    return GaugeMetricFamily(name, about, labels=["branch", *labels])
+
+
+@contextmanager
+def served(address: Address, tallies: Sequence[BranchTally]) -> Iterator[int]:
+    """Serve the metrics at ``address`` and yield the port. Raises ConfigError if the port cannot be opened."""
+    registry = CollectorRegistry()
+    for collector in (ProcessCollector, PlatformCollector, GCCollector):
+        collector(registry=registry)
+    registry.register(BranchMetrics(tallies))
+    try:
+        server = _Server(address, make_wsgi_app(registry))
+    except OSError as error:
+        why = error.strerror or error
+        raise ConfigError(f"the port {address} for metrics cannot be opened: {why}; free it, or give another") from None
+    thread = Thread(target=server.serve_forever, args=(_POLL_S,), name="raftcoord-metrics", daemon=True)
+    thread.start()
+    log.info("metrics: http://%s/metrics", Address(address.host, server.server_port))
+    try:
+        yield server.server_port
+    finally:
+        server.shutdown()
+        server.server_close()
+
+
+class _Server(WSGIServer):
+    def __init__(self, address: Address, app: Any) -> None:
+        self.address_family, place = to_bind(address.host, address.port)
+        super().__init__(place[:2], _Handler)
+        self.set_app(app)
+
+    def process_request(self, request: Any, client_address: Any) -> None:
+        """Answer the request. A timer closes connections that take too long to send or read."""
+        ending = Timer(_REQUEST_S_MAX, _hang_up, [request])
+        ending.start()
+        try:
+            super().process_request(request, client_address)
+        finally:
+            ending.cancel()
+
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        """The client has disconnected, or was too slow."""
+        log.debug("a request for metrics was not answered", exc_info=True)
+
+
+class _Handler(WSGIRequestHandler):
+    def log_message(self, format: str, *args: Any) -> None:
+        """Scrapes are not logged."""
+
+
+def _hang_up(request: socket.socket) -> None:
+    with suppress(OSError):  # it has already ended
+        request.shutdown(socket.SHUT_RDWR)

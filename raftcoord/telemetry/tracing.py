@@ -1,0 +1,139 @@
+"""OpenTelemetry traces of transactions, in processes that have set up OpenTelemetry.
+
+The id of a trace has 16 bytes, like a txid. So the txid is the id of the transaction's trace, and everyone who takes part
+knows it: the node that runs the transaction, the leader that delivers its outcome after a crash, and participants in any
+language. The protocol carries nothing else for tracing.
+
+    in the program    submit, decide        in the program's own trace, with a link to the transaction's trace
+    at a node         submit > prepare (one for each branch), decide
+                      deliver (one for each time that a branch gets the outcome)
+
+This module does not import OpenTelemetry. A program that has set a tracer provider has already imported it.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, Final
+
+from raftcoord.errors import ConfigError
+from raftcoord.telemetry import events
+from raftcoord.telemetry.events import Observers
+from raftcoord.types import TxId, Vote, VoteKind
+
+_OPEN_MAX: Final = 16_384
+"""Open spans at a node. Some spans never get an end here; above this limit the oldest is ended."""
+
+_NO_MORE: Final[Mapping[str, Any]] = {}
+
+
+def context_of(txid: TxId) -> Any:
+    """The trace of a transaction as an OpenTelemetry context, for participants that create spans: pass it to ``start_span``.
+
+    ConfigError if OpenTelemetry is not installed.
+    """
+    try:
+        from opentelemetry import trace
+        from opentelemetry.context import Context
+    except ImportError:
+        raise ConfigError("OpenTelemetry is not installed: pip install 'raftcoord[otel]'") from None
+
+    return trace.set_span_in_context(trace.NonRecordingSpan(_span_context(txid)), Context())
+
+
+def _span_context(txid: TxId) -> Any:
+    from opentelemetry import trace
+
+    sampled = trace.TraceFlags(trace.TraceFlags.SAMPLED)
+    ids = int.from_bytes(txid, "big"), int.from_bytes(txid[8:], "big")
+    return trace.SpanContext(*ids, is_remote=True, trace_flags=sampled)
+
+
+def _tracer() -> Any:
+    """The tracer, or None if this process has not set a tracer provider."""
+    trace = sys.modules.get("opentelemetry.trace")
+    if trace is None or isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
+        return None
+    return trace.get_tracer("raftcoord")
+
+
+def asking(name: str, txid: TxId) -> AbstractContextManager[Any]:
+    """A span around a request of a program. ``name``: submit or decide."""
+    tracer = _tracer()
+    if tracer is None:
+        return nullcontext()
+    from opentelemetry.trace import Link, SpanKind
+
+    return tracer.start_as_current_span(  # type: ignore[no-any-return]
+        f"raftcoord {name}",
+        kind=SpanKind.CLIENT,
+        attributes={"raftcoord.txid": str(txid)},
+        links=[Link(_span_context(txid))],
+    )
+
+
+def observe(observed: Observers, node: str) -> None:
+    """Create spans from the events of ``node``, if OpenTelemetry is set up."""
+    tracer = _tracer()
+    if tracer is not None:
+        observed.attach(_NodeSpans(tracer, node).take, decisions=False, consensus=False)
+
+
+class _NodeSpans:
+    """Creates the spans of one node from its events."""
+
+    def __init__(self, tracer: Any, node: str) -> None:
+        self._tracer = tracer
+        self._node = node
+        self._open: dict[tuple[str, TxId, str], Any] = {}
+        self._last_vote_ns: dict[TxId, int] = {}
+
+    def take(self, event: Any) -> None:
+        match event:
+            case events.Submitting(txid, branches):
+                self._begin("submit", txid, "", {"raftcoord.participants": branches})
+            case events.Asking(txid, branch):
+                self._begin("prepare", txid, branch)
+            case events.Voted(txid, branch, vote):
+                answer = (VoteKind(vote.kind).name, vote.reason) if isinstance(vote, Vote) else ("none", vote)
+                self._end("prepare", txid, branch, {"raftcoord.vote": answer[0], "raftcoord.reason": answer[1]})
+                if ("submit", txid, "") in self._open:
+                    self._last_vote_ns[txid] = time.time_ns()
+            case events.Decided(txid, state):
+                since_ns = self._last_vote_ns.pop(txid, None)
+                if ("submit", txid, "") in self._open:
+                    self._begin("decide", txid, "", start_ns=since_ns)
+                    self._end("decide", txid, "")
+                    self._end("submit", txid, "", {"raftcoord.outcome": state.name})
+            case events.Delivering(txid, branch, verdict):
+                self._end("deliver", txid, branch)  # the previous delivery got no answer
+                self._begin("deliver", txid, branch, {"raftcoord.verdict": verdict.name})
+            case events.Acknowledged(txid, branch):
+                self._end("deliver", txid, branch)
+            case events.Postponed(txid, branch, why) | events.Damaged(txid, branch, why):
+                self._end("deliver", txid, branch, {"raftcoord.reason": why})
+
+    def _begin(
+        self, name: str, txid: TxId, branch: str, attributes: Mapping[str, Any] = _NO_MORE, start_ns: int | None = None
+    ) -> None:
+        if len(self._open) >= _OPEN_MAX:
+            self._end(*next(iter(self._open)), {"raftcoord.unfinished": True})
+        about = {"raftcoord.txid": str(txid), "raftcoord.node": self._node, **attributes}
+        if branch:
+            about["raftcoord.branch"] = branch
+        parent = self._open.get(("submit", txid, ""))
+        context = context_of(txid) if parent is None else sys.modules["opentelemetry.trace"].set_span_in_context(parent)
+        self._open[name, txid, branch] = self._tracer.start_span(
+            f"raftcoord {name}", context, attributes=about, start_time=start_ns
+        )
+
+    def _end(self, name: str, txid: TxId, branch: str, attributes: Mapping[str, Any] = _NO_MORE) -> None:
+        if name == "submit":
+            self._last_vote_ns.pop(txid, None)
+        span = self._open.pop((name, txid, branch), None)
+        if span is not None:
+            span.set_attributes(attributes)
+            span.end()

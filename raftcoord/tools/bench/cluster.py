@@ -1,0 +1,295 @@
+"""Decisions, transfers, locks and failovers, measured from a client process over loopback.
+
+Decisions and transfers use bare connections of the wire protocol, so that the result is the speed of the cluster and not of a
+client library. Locks use the asynchronous client, as programs do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from statistics import median
+from typing import Any, Final
+
+from raftcoord._internal.loops import wait_until
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.client.transport.leader import LEADER
+from raftcoord.config import Config
+from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
+from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord.rpc import codes
+from raftcoord.rpc.codes import RpcError
+from raftcoord.tools.bench.measurement import (
+    BenchOptions,
+    BenchReport,
+    Done,
+    Measured,
+    Operation,
+    check_delay,
+    coroutine,
+    measure,
+    measured_on,
+)
+from raftcoord.tools.bench.usage import CpuMeter
+from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster, spread_banks
+from raftcoord.tools.drills.faults.nodes import kill_leader
+from raftcoord.tools.drills.node_link import NodeLink, leader_among, links_to
+from raftcoord.tools.drills.orders import Generated
+from raftcoord.tools.drills.report import DrillReport, OnEvent
+from raftcoord.tools.drills.runner import run
+from raftcoord.tools.drills.trial import Trial, run_trial
+from raftcoord.types import State, TxId, Verdict
+
+KILLS_MAX: Final = 10_000
+CALL_TIMEOUT_MS: Final = 10_000
+_ACCOUNTS: Final = 10_000
+_FOLLOWER_S: Final = 3.0
+"""How long to wait for the connection to a follower (s), which may be further away than the leader."""
+_FAILOVER_RATE_PER_S: Final = 200.0
+_FAILOVER_REST_S: Final = (0.3, 0.8)
+_FAILOVER_HOLD_S: Final = (0.8, 1.2)
+
+_CLUSTERS: Final = (1, 2, 4)
+_TURNS: Final = 5
+"""How often each number of clusters is measured."""
+
+Request = tuple[str, list[Any]]
+OnResult = Callable[[Measured], None]
+
+
+def requests_to(links: Sequence[NodeLink], request: Callable[[], Request]) -> Operation:
+    """The operation that sends ``request()`` to one of ``links`` in turn. The answer must be COMMITTED."""
+    turn = itertools.cycle(links)
+
+    def begin(done: Done) -> None:
+        link = next(turn)
+        if link.connection is None:
+            done(Unavailable(f"node {link.name} cannot be reached; start it"))
+            return
+
+        def answered(error: RpcError | None, result: Any) -> None:
+            if error is not None:
+                lost = error.code == codes.CONNECTION_LOST
+                again = f"{error.message}; look at `raftcoord status`, and run it again"
+                done(Unavailable(again) if lost else codes.to_error(error))
+            elif result[0] != State.COMMITTED:
+                done(RaftcoordError(f"not committed but {State(result[0])}: {result[1]}; run it again"))
+            else:
+                done(None)
+
+        link.connection.call(*request(), answered)
+
+    return begin
+
+
+def decision() -> Request:
+    """A COMMIT without branches, for a new txid."""
+    return "decide", [TxId.new(), int(Verdict.COMMIT), [], "", CALL_TIMEOUT_MS]
+
+
+def decide(
+    options: BenchOptions, config: Config | None = None, on_result: OnResult = lambda measured: None
+) -> BenchReport:
+    """Decisions without branches, on the running cluster of ``config`` or on a throwaway one; blocks.
+
+    They go through the leader; with one in flight, also through a follower. Unavailable if the cluster has no leader.
+    """
+
+    async def measure_on(links: Sequence[NodeLink], cluster: LocalCluster) -> BenchReport:
+        leader_name = (await leader_among(links)).name
+        leader = next(link for link in links if link.name == leader_name)
+        others = [link for link in links if link is not leader]
+        follower = await wait_until(
+            lambda: next((link for link in others if link.connection), None), _FOLLOWER_S if others else 0
+        )
+        meter = CpuMeter.of_cluster(cluster, leader_name)
+        results = []
+        for number in options.in_flight:
+            for link, role in ((leader, "leader"), (follower, "follower")):
+                if link is None or (role == "follower" and number > 1):
+                    continue
+                what, operation = f"decide through the {role}", requests_to([link], decision)
+                results.append(await measure(what, link.name, operation, number, options.seconds, meter))
+                on_result(results[-1])
+        return BenchReport("decide", len(links), tuple(results))
+
+    async def on_running(config: Config) -> BenchReport:
+        links = tuple(links_to(config, options.seed).values())
+        for link in links:
+            link.start()
+        try:
+            return await measure_on(links, LocalCluster(config))
+        finally:
+            for link in links:
+                await link.stop()
+
+    if config is not None:
+        return run(on_running(config), fast=True)
+    plan = ClusterPlan(options.nodes, options.seed, clients=0, tls=options.tls, delay_s=options.delay_ms / 1000)
+    return measured_on(plan, lambda cluster: measure_on(tuple(cluster.links.values()), cluster.local))
+
+
+def clusters(options: BenchOptions, on_result: OnResult = lambda measured: None) -> BenchReport:
+    """Transactions on 1, 2 and 4 throwaway clusters side by side; blocks.
+
+    Each cluster gets ``options.rate_per_s`` transactions. If that is 0, the number in flight in total is the same in each case.
+
+    Each transaction is the part of the clusters in one over two databases: its decision, and the report that both branches are
+    complete. All clusters run all the time, and the cases alternate, so that other programs disturb all of them alike.
+    """
+    plan = ClusterPlan(options.nodes, options.seed, clients=1, prefer=LEADER, tls=options.tls)
+
+    async def work(first: DrillCluster) -> BenchReport:
+        async with AsyncExitStack() as stack:
+            running = [first]
+            for number in range(2, max(_CLUSTERS) + 1):
+                directory = first.directory / f"cluster-{number}"
+                directory.mkdir()
+                running.append(DrillCluster(directory, plan))
+                stack.callback(running[-1].end)
+                await stack.enter_async_context(running[-1].running())
+            nodes = [(cluster.local, (await cluster.leader()).name) for cluster in running]
+            results = []
+            for in_flight in (0,) if options.rate_per_s else options.in_flight:
+                turns: dict[int, list[Measured]] = {count: [] for count in _CLUSTERS}
+                for count in _CLUSTERS * _TURNS:
+                    operation = coroutine(_committing([cluster.clients[0] for cluster in running[:count]]))
+                    meter, seconds = CpuMeter.of_clusters(nodes[:count]), options.seconds / _TURNS
+                    what = f"{count} cluster{'s' * (count > 1)}"
+                    rate_per_s = count * options.rate_per_s
+                    turns[count].append(
+                        await measure(what, "the leaders", operation, in_flight, seconds, meter, rate_per_s=rate_per_s)
+                    )
+                for each in turns.values():
+                    results.append(_together(each))
+                    on_result(results[-1])
+            return BenchReport("clusters", options.nodes, tuple(results))
+
+    return measured_on(plan, work)
+
+
+def _committing(clients: Sequence[AsyncClient]) -> Callable[[], Coroutine[Any, Any, None]]:
+    """A function that commits a transaction of two branches through the next of ``clients``."""
+    turn, branches = itertools.cycle(clients), ("orders", "stock")
+
+    async def commit() -> None:
+        client, txid = next(turn), TxId.new()
+        outcome = await client.decide(txid, Verdict.COMMIT, branches, timeout=CALL_TIMEOUT_MS / 1000)
+        if not outcome:
+            raise RaftcoordError(f"not committed: {outcome.reason}; run it again")
+        client._complete_later(txid, branches)
+
+    return commit
+
+
+def _together(turns: Sequence[Measured]) -> Measured:
+    """Several measurements of the same as one. The percentiles are the medians of the turns."""
+    answers, seconds = sum(each.answers for each in turns), sum(each.seconds for each in turns)
+    used_us = {
+        role: sum(each.cpu_us_per_operation[role] * each.answers for each in turns) / answers
+        for role in turns[0].cpu_us_per_operation
+        if all(role in each.cpu_us_per_operation for each in turns)
+    }
+    return replace(
+        turns[0],
+        seconds=seconds,
+        answers=answers,
+        rate_per_s=answers / seconds,
+        latency_ms_p50=median(each.latency_ms_p50 for each in turns),
+        latency_ms_p99=median(each.latency_ms_p99 for each in turns),
+        latency_ms_max=max(each.latency_ms_max for each in turns),
+        cpu_us_per_operation=used_us,
+    )
+
+
+def transfer(options: BenchOptions, on_result: OnResult = lambda measured: None) -> BenchReport:
+    """Transactions over two SQLite participants on a throwaway cluster; blocks.
+
+    They go through the leader, like those of clients that follow it; if ``options.prefer`` is "any", through all nodes in turn.
+    """
+    source = Generated(options.seed, banks=1, accounts=_ACCOUNTS)
+    opening, orders = source.opening(), source.orders()
+    plan = ClusterPlan(options.nodes, options.seed, opening, spread_banks(opening, 1), clients=0, tls=options.tls)
+
+    def request() -> Request:
+        return "submit", [TxId.new(), next(orders).payloads(), CALL_TIMEOUT_MS, "decided"]
+
+    async def work(cluster: DrillCluster) -> BenchReport:
+        leader = (await cluster.leader()).name
+        links = [link for link in cluster.links.values() if options.prefer != LEADER or link.name == leader]
+        meter = CpuMeter.of_cluster(cluster.local, leader, [process.pid for process in cluster.participants.values()])
+        through = ", ".join(link.name for link in links)
+        return await _measured("transfer", "transfer", through, requests_to(links, request), options, meter, on_result)
+
+    return measured_on(plan, work)
+
+
+def locks(options: BenchOptions, on_result: OnResult = lambda measured: None) -> BenchReport:
+    """Free locks, taken and released on a throwaway cluster; blocks. Each needs two proposals."""
+    numbers = itertools.count()
+
+    async def work(cluster: DrillCluster) -> BenchReport:
+        meter = CpuMeter.of_cluster(cluster.local, (await cluster.leader()).name)
+        async with AsyncClient.from_config(cluster.config) as client:
+
+            async def lock() -> None:
+                async with client.lock(f"lock {next(numbers)}"):
+                    pass
+
+            return await _measured("locks", "lock and unlock", "the client", coroutine(lock), options, meter, on_result)
+
+    return measured_on(ClusterPlan(options.nodes, options.seed, clients=0, tls=options.tls), work)
+
+
+async def _measured(
+    benchmark: str,
+    what: str,
+    through: str,
+    operation: Operation,
+    options: BenchOptions,
+    meter: CpuMeter,
+    on_result: OnResult,
+) -> BenchReport:
+    """One measurement for each number in flight."""
+    results = []
+    for number in options.in_flight:
+        results.append(await measure(what, through, operation, number, options.seconds, meter))
+        on_result(results[-1])
+    return BenchReport(benchmark, options.nodes, tuple(results))
+
+
+def failover(
+    kills: int = 20,
+    nodes: int = 3,
+    seed: int = 1,
+    on_event: OnEvent = lambda event: None,
+    delay_ms: float = 0.0,
+) -> DrillReport:
+    """kill -9 of the leader ``kills`` times (1 to KILLS_MAX) under load; blocks. See ``failover_s_*`` in the figures.
+
+    ``delay_ms``: see BenchOptions.
+    """
+    check_delay(delay_ms)
+    if not 1 <= kills <= KILLS_MAX:
+        raise ConfigError(f"{kills} kills of the leader is out of range; give 1 to {KILLS_MAX}")
+    if nodes not in (3, 5, 7):
+        raise ConfigError(f"a failover needs 3, 5 or 7 nodes, not {nodes}")
+    source = Generated(seed, banks=1)
+    opening = source.opening()
+    rng = random.Random(seed)
+
+    async def work(trial: Trial) -> DrillReport:
+        async with asyncio.TaskGroup() as group, trial.showing_progress():
+            group.create_task(trial.load.at_rate(source.orders(), _FAILOVER_RATE_PER_S, in_flight_max=256))
+            while len(trial.faults) < kills and not trial.broken:
+                await asyncio.sleep(rng.uniform(*_FAILOVER_REST_S))
+                await trial.strike(kill_leader, rng.uniform(*_FAILOVER_HOLD_S))
+            trial.load.stop()
+        return await trial.finish("bench failover")
+
+    plan = ClusterPlan(nodes, seed, opening, spread_banks(opening, 1), prefer=LEADER, delay_s=delay_ms / 1000)
+    return run_trial(plan, on_event, work)

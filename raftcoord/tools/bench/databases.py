@@ -1,0 +1,276 @@
+"""The cost of the coordinator: transfers between two real databases with it and without it, in one run.
+
+Both kinds use the same processes, threads, connections and statements (transfer_process.py). They alternate (plain, coordinated,
+coordinated, plain), so that changes of the machine's speed affect both. Afterwards the balances, payments and prepared
+transactions must agree with the number of transfers. Each database has its own server with durable writes, and the nodes are
+processes of a throwaway cluster. The warm-up does not count.
+
+All processes share the cores of this machine, including the nodes. So there are two ratios: of the rates, and of the CPU time
+of clients and databases.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import subprocess
+import threading
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field
+from time import perf_counter
+from typing import Final
+
+from raftcoord.databases.database import NotHere
+from raftcoord.errors import ConfigError, RaftcoordError
+from raftcoord.processes.commands import python
+from raftcoord.resolver.listing import cluster_of
+from raftcoord.tools.bench import transfer_process
+from raftcoord.tools.bench.measurement import BenchOptions, BenchReport, measured_on
+from raftcoord.tools.bench.transfer_process import ACCOUNTS, BRANCHES, COORDINATED, PLAIN
+from raftcoord.tools.bench.usage import CLIENTS, DATABASES, NODES, CpuMeter, node_pids, per_operation_us, used_between
+from raftcoord.tools.database_servers import DatabaseServer
+from raftcoord.tools.drills.client_history import percentile
+from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
+from raftcoord.tools.drills.database_banks import make_banks
+from raftcoord.tools.drills.runner import in_thread
+from raftcoord.types import Branch
+
+KINDS: Final = {
+    "postgresql": ("postgresql", "postgresql"),
+    "mariadb": ("mariadb", "mariadb"),
+    "mixed": ("postgresql", "mariadb"),
+}
+WARM_UP_S: Final = 0.5
+_ROUND_S: Final = 1.0
+"""About how long one kind runs until the other one continues (seconds)."""
+
+_ROUND: Final = (PLAIN, COORDINATED, COORDINATED, PLAIN)
+_CENTS: Final = 10**9
+
+
+@dataclass(frozen=True, slots=True)
+class Rate:
+    """All transfers of one kind, with their latencies (ms).
+
+    ``cpu_us_per_operation``: CPU time of a transfer by role (usage.py); {} if it is not known.
+    """
+
+    transfers: int
+    seconds: float
+    rate_per_s: float
+    latency_ms_p50: float
+    latency_ms_p99: float
+    cpu_us_per_operation: Mapping[str, float] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Compared:
+    """Both kinds over one pair of databases, with one number of workers.
+
+    ``ratio``: coordinated to plain transfers per second; ``ratio_min``, ``ratio_max``: of single turns.
+
+    ``ratio_without_nodes``: plain to coordinated CPU time of clients and databases for a transfer. With the nodes on other
+    machines and enough workers, ``ratio`` would be about the same. NaN if it is not known.
+    """
+
+    pair: str
+    workers: int
+    processes: int
+    plain: Rate
+    coordinated: Rate
+    ratio: float
+    ratio_min: float
+    ratio_max: float
+    ratio_without_nodes: float = math.nan
+
+
+def databases(options: BenchOptions, on_result: Callable[[Compared], None] = lambda compared: None) -> BenchReport:
+    """Compare them; blocks. Raises ConfigError if a server or a driver is not installed."""
+
+    def compare_all(cluster: DrillCluster, stop: threading.Event) -> BenchReport:
+        results = []
+        for pair in options.pairs:
+            with ExitStack() as stack:
+                banks = [
+                    stack.enter_context(closing(Bank(kind, branch)))
+                    for kind, branch in zip(KINDS[pair], BRANCHES, strict=True)
+                ]
+                for bank in banks:  # as `raftcoord resource init` does; otherwise each transfer would look up the owner
+                    bank.banks.belong_to(cluster_of(cluster.config))
+                for workers in options.workers:
+                    results.append(_compare(cluster, options, pair, workers, banks, stop))
+                    on_result(results[-1])
+        return BenchReport("databases", options.nodes, tuple(results))
+
+    return measured_on(
+        ClusterPlan(options.nodes, seed=1, clients=0),
+        lambda cluster: in_thread(lambda stop: compare_all(cluster, stop)),
+    )
+
+
+class Bank:
+    """A bank in a database on its own server."""
+
+    def __init__(self, kind: str, branch: str) -> None:
+        try:
+            self._server = DatabaseServer(kind, durable=True)
+        except NotHere as error:
+            raise ConfigError(f"{error}; or choose other pairs with --pairs") from None
+        try:
+            self._server.start()
+            self.banks = make_banks(self._server, branch)
+            self.banks.open({Branch(branch): {str(account): _CENTS for account in range(ACCOUNTS)}})
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        self._server.stop()
+
+    @property
+    def pid(self) -> int | None:
+        """The server, whose connections may be child processes."""
+        return self._server.pid
+
+    def count(self) -> tuple[int, int]:
+        """The number of payments, and the cents that they moved. Raises RaftcoordError if the accounts do not agree."""
+        ((payments, moved),) = self.banks.rows("SELECT count(*), coalesce(sum(cents), 0) FROM payments")
+        gained, prepared = self.banks.cents() - ACCOUNTS * _CENTS, self.banks.prepared()
+        if moved != gained or prepared:
+            raise RaftcoordError(
+                f"the payments moved {moved} cents, the accounts {gained}, and {len(prepared)} branches are prepared: a bug in "
+                "raftcoord; please report it"
+            )
+        return int(payments), int(moved)
+
+
+@dataclass(frozen=True, slots=True)
+class Turn:
+    """A turn of one kind: the latency of each transfer (ms), its length (s), and the CPU time by role (s)."""
+
+    took_ms: Sequence[float]
+    seconds: float
+    used_s: Mapping[str, float]
+
+    @property
+    def rate_per_s(self) -> float:
+        return len(self.took_ms) / self.seconds
+
+
+class _Workers:
+    """The processes that transfer. ``threads``: of each."""
+
+    def __init__(self, cluster: DrillCluster, threads: Sequence[int], name: str, banks: Sequence[Bank]) -> None:
+        urls, self._processes = [bank.banks.url for bank in banks], list[subprocess.Popen[str]]()
+        for number, count in enumerate(threads):
+            command = python(transfer_process.__name__, str(cluster.config_path), str(count), f"{name}-{number}", *urls)
+            pipe = subprocess.PIPE
+            self._processes.append(
+                subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True, start_new_session=True)
+            )
+        pids: dict[str, Collection[int | None]] = {
+            CLIENTS: [process.pid for process in self._processes],
+            DATABASES: [bank.pid for bank in banks],
+            NODES: list(node_pids(cluster.local).values()),
+        }
+        self._meter = CpuMeter(pids, forking=(DATABASES,))
+
+    def measure(self, kind: str, seconds: float) -> Turn:
+        """Transfer in all processes at once. Raises RaftcoordError if one of them fails."""
+
+        def ask(process: subprocess.Popen[str]) -> list[float]:
+            assert process.stdin is not None
+            assert process.stdout is not None
+            with suppress(BrokenPipeError):  # it has ended, and its stderr says why
+                process.stdin.write(f"{kind} {seconds}\n")
+                process.stdin.flush()
+            if answer := process.stdout.readline():
+                took: list[float] = json.loads(answer)
+                return took
+            assert process.stderr is not None
+            raise RaftcoordError(f"a transfer failed: {process.stderr.read().strip()}")
+
+        cpu_before_s, began_s = self._meter.read(), perf_counter()
+        with ThreadPoolExecutor(len(self._processes)) as pool:
+            told = list(pool.map(ask, self._processes))
+        ran_s, used_s = perf_counter() - began_s, used_between(cpu_before_s, self._meter.read())
+        if kind == PLAIN:
+            used_s.pop(NODES, None)  # plain transfers do not use them
+        return Turn([each for took in told for each in took], ran_s, used_s)
+
+    def close(self) -> None:
+        """Kill them."""
+        for process in self._processes:
+            process.kill()
+            process.communicate()
+
+
+def _compare(
+    cluster: DrillCluster,
+    options: BenchOptions,
+    pair: str,
+    workers: int,
+    banks: Sequence[Bank],
+    stop: threading.Event,
+) -> Compared:
+    processes = min(workers, options.processes or os.cpu_count() or 1)
+    threads = [workers // processes + (number < workers % processes) for number in range(processes)]
+    before = _counted(banks)
+    measured: dict[str, list[Turn]] = {PLAIN: [], COORDINATED: []}
+    ratios = []
+    with closing(_Workers(cluster, threads, f"{pair}-{workers}", banks)) as at_work:
+        counted = sum(len(at_work.measure(kind, WARM_UP_S).took_ms) for kind in measured)
+        rounds = max(1, round(options.seconds / _ROUND_S / 2))
+        for _ in range(rounds):
+            turns: dict[str, list[Turn]] = {PLAIN: [], COORDINATED: []}
+            for kind in _ROUND:
+                if stop.is_set():
+                    raise RaftcoordError("the benchmark was interrupted")
+                turns[kind].append(at_work.measure(kind, options.seconds / rounds / 2))
+            for plain_turn, coordinated_turn in zip(turns[PLAIN], turns[COORDINATED], strict=True):
+                ratios.append(_ratio(coordinated_turn.rate_per_s, plain_turn.rate_per_s))
+            for kind, found in turns.items():
+                measured[kind] += found
+    plain, coordinated = rate_of(measured[PLAIN]), rate_of(measured[COORDINATED])
+    if _counted(banks) - before != counted + plain.transfers + coordinated.transfers:
+        raise RaftcoordError(
+            "the databases have other payments than were counted: a bug in raftcoord; please report it"
+        )
+    ratio, without_nodes = _ratio(coordinated.rate_per_s, plain.rate_per_s), ratio_without_nodes(plain, coordinated)
+    return Compared(pair, workers, processes, plain, coordinated, ratio, min(ratios), max(ratios), without_nodes)
+
+
+def rate_of(turns: Sequence[Turn]) -> Rate:
+    """All turns of one kind together. The CPU time is known if it is known for each turn."""
+    took_ms = [each for turn in turns for each in turn.took_ms]
+    seconds = sum(turn.seconds for turn in turns)
+    roles = turns[0].used_s if all(turn.used_s for turn in turns) else ()
+    used_s = {role: sum(turn.used_s[role] for turn in turns) for role in roles}
+    p50, p99 = percentile(took_ms, 50), percentile(took_ms, 99)
+    return Rate(len(took_ms), seconds, len(took_ms) / seconds, p50, p99, per_operation_us(used_s, len(took_ms)))
+
+
+def _counted(banks: Sequence[Bank]) -> int:
+    """The number of transfers that both banks have. Raises RaftcoordError if they differ."""
+    (paid, moved), (received, gained) = (bank.count() for bank in banks)
+    if paid != received or moved + gained:
+        raise RaftcoordError(
+            f"one database has {paid} payments of {moved} cents in all, the other {received} of {gained}: that is a bug in "
+            "raftcoord; please report it"
+        )
+    return paid
+
+
+def ratio_without_nodes(plain: Rate, coordinated: Rate) -> float:
+    """See Compared."""
+    plain_us, coordinated_us = (
+        sum(us for role, us in rate.cpu_us_per_operation.items() if role != NODES) for rate in (plain, coordinated)
+    )
+    return plain_us / coordinated_us if plain_us and coordinated_us else math.nan
+
+
+def _ratio(coordinated: float, plain: float) -> float:
+    return coordinated / plain if plain else math.nan

@@ -1,0 +1,167 @@
+"""Where the time of one decision goes: from the client to the leader, to a follower and back, hop by hop.
+
+The nodes note the times while decisions are made one at a time. All processes of a machine share the clock. The notes cost some
+microseconds for each decision, so the sum is slightly higher than the latency that ``bench decide`` measures.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from time import perf_counter
+from typing import Final, NamedTuple
+
+from raftcoord.config import Config
+from raftcoord.errors import ConfigError, Unavailable
+from raftcoord.node.main import Overrides, main
+from raftcoord.telemetry.events import Applied, MessageReceived, Proposed, Sending, Synced, Syncing
+from raftcoord.tools.bench.cluster import decision, requests_to
+from raftcoord.tools.bench.measurement import BenchReport, measure, measured_on
+from raftcoord.tools.drills.client_history import percentile
+from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
+from raftcoord.types import NodeName
+
+SECONDS_MAX: Final = 60.0
+
+
+class HopEnd(NamedTuple):
+    """``event``: the event that ends the hop. ``at_leader``: at the leader; otherwise at the follower."""
+
+    what: str
+    event: str
+    at_leader: bool
+
+
+STEPS: Final = (
+    HopEnd("client to leader: the request is read and checked", "Proposed", True),
+    HopEnd("the leader sends the entry to a follower", "Sending", True),
+    HopEnd("leader to follower: the entry is read and checked", "MessageReceived", False),
+    HopEnd("the follower begins to write it", "Syncing", False),
+    HopEnd("it is in the follower's journal, synced", "Synced", False),
+    HopEnd("the follower acknowledges it", "Sending", False),
+    HopEnd("follower to leader: the acknowledgement is read", "MessageReceived", True),
+    HopEnd("the leader commits and applies it", "Applied", True),
+)
+_SYNCED: Final = 5
+"""The place of that moment in the list of a decision, which begins with the call."""
+
+ANSWERED: Final = "leader to client: the answer is read"
+
+
+@dataclass(frozen=True, slots=True)
+class Hop:
+    """Half of the decisions took at most ``us_p50`` microseconds for it, and 9 of 10 at most ``us_p90``."""
+
+    what: str
+    us_p50: float
+    us_p90: float
+
+
+def hops(seconds: float = 5.0, nodes: int = 3) -> BenchReport:
+    """Follow single decisions through a throwaway cluster for ``seconds`` (0.1 to SECONDS_MAX); blocks."""
+    if not 0.1 <= seconds <= SECONDS_MAX:
+        raise ConfigError(f"{seconds:g} s is out of range; give 0.1 to {SECONDS_MAX:g}")
+    if nodes not in (3, 5, 7):
+        raise ConfigError(f"a decision goes from node to node: give 3, 5 or 7 nodes, not {nodes}")
+
+    async def work(cluster: DrillCluster) -> BenchReport:
+        leader = NodeName((await cluster.leader()).name)
+        calls: list[tuple[float, float]] = []
+        operation = requests_to([cluster.links[leader]], decision)
+        await measure("decide", leader, operation, 1, seconds, calls=calls)
+        await asyncio.to_thread(cluster.local.stop_nodes, cluster.nodes)
+        directory = cluster.config.data_dir
+        notes = {
+            name: [(at, what) for at, what in json.loads(notes_of(directory, name).read_text())]
+            for name in cluster.nodes
+        }
+        return BenchReport("hops", nodes, tuple(followed(calls, notes.pop(leader), tuple(notes.values()))))
+
+    return measured_on(ClusterPlan(nodes, seed=1, clients=0, node_module=__name__), work)
+
+
+def followed(calls: Iterable[tuple[float, float]], leader: Notes, followers: Sequence[Notes]) -> Iterable[Hop]:
+    """The time that the decisions made in ``calls`` (from, until) spent on each hop. Unavailable if none can be followed."""
+    at_leader, at_followers = _by_event(leader), [_by_event(notes) for notes in followers]
+    ways = []
+    for called, answered in calls:
+        found = (_way(called, answered, at_leader, follower) for follower in at_followers)
+        if known := [way for way in found if way is not None]:
+            ways.append(min(known, key=lambda way: way[_SYNCED]))  # the first follower that had it on its disk
+    if not ways:
+        raise Unavailable("no decision could be followed from node to node; run it again on a quieter machine")
+    names = (*(step.what for step in STEPS), ANSWERED)
+    for name, spent in zip(names, zip(*map(_spans, ways), strict=True), strict=True):
+        yield Hop(name, percentile(spent, 50), percentile(spent, 90))
+
+
+def _by_event(notes: Notes) -> Mapping[str, list[float]]:
+    times: dict[str, list[float]] = {step.event: [] for step in STEPS}
+    for at, what in notes:
+        times[what].append(at)
+    return times
+
+
+def _way(
+    called: float, answered: float, leader: Mapping[str, list[float]], follower: Mapping[str, list[float]]
+) -> list[float] | None:
+    """The time of the call, of each hop and of the answer; None if the decision did not go through this follower."""
+    way = [called]
+    for step in STEPS:
+        times = (leader if step.at_leader else follower)[step.event]
+        place = bisect_left(times, way[-1])
+        if place == len(times) or times[place] > answered:
+            return None
+        way.append(times[place])
+    return [*way, answered]
+
+
+def _spans(way: Sequence[float]) -> list[float]:
+    return [(until - since) * 1e6 for since, until in pairwise(way)]
+
+
+# -- the nodes: ``python -m raftcoord.tools.bench.hops CLUSTER_YAML NAME`` ---------------------------------------------------
+
+
+NOTED: Final[dict[type, str]] = {
+    event: event.__name__ for event in (Proposed, Sending, MessageReceived, Syncing, Synced, Applied)
+}
+
+_NOTES_MAX: Final = 2_000_000
+"""A minute of single decisions. The newest are kept."""
+
+Notes = list[tuple[float, str]]
+"""(time, name of the event), in order. The clock is perf_counter, which all processes of a machine share."""
+
+
+def notes_of(directory: Path, name: str) -> Path:
+    """The file for the notes of node ``name``; ``directory``: the data_dir of the cluster."""
+    return directory / f"{name}.hops.json"
+
+
+def run(arguments: list[str]) -> int:
+    """Run a node that notes the time of each event of a decision, and writes its notes next to its log when it stops."""
+    notes: deque[tuple[float, str]] = deque(maxlen=_NOTES_MAX)
+
+    def note(event: object) -> None:
+        if (name := NOTED.get(type(event))) is not None:
+            notes.append((perf_counter(), name))
+
+    code = main(arguments, Overrides(observer=note, observes_all=True))
+    try:
+        path = notes_of(Config.load(arguments[0]).data_dir, arguments[1])
+    except (ConfigError, IndexError):  # the node has reported it
+        return code
+    path.write_text(json.dumps(list(notes)), encoding="utf-8")
+    return code
+
+
+if __name__ == "__main__":
+    sys.exit(run(sys.argv[1:]))

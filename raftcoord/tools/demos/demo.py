@@ -1,0 +1,275 @@
+"""The demo: payment orders flow through a throwaway cluster while its leader and a bank are killed; then the audit.
+
+In the demo on databases, orders flow from PostgreSQL to MariaDB while everything that takes part is killed once: the leader, a
+program between its decision and its commits, the resolver together with another such program, and a database server. No lock may
+be left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+from raftcoord._internal.loops import wait_until
+from raftcoord.client.transport.leader import LEADER
+from raftcoord.errors import ConfigError, check
+from raftcoord.tools.drills import orders as order_files
+from raftcoord.tools.drills.cluster import ClusterPlan, spread_banks
+from raftcoord.tools.drills.faults.databases import (
+    LEDGER,
+    ORDERS,
+    PayingProgram,
+    PayingPrograms,
+    kill_in_mid_commit,
+    kill_resolver_in_mid_commit,
+    kill_server,
+    lack_of_databases,
+    two_databases,
+)
+from raftcoord.tools.drills.faults.nodes import kill, kill_leader
+from raftcoord.tools.drills.faults.record import Act
+from raftcoord.tools.drills.orders import HOME_BANK, ORDERS_MAX, Generated, Order, opening_for, text_of
+from raftcoord.tools.drills.report import DrillReport, OnEvent
+from raftcoord.tools.drills.trial import Trial, run_trial
+
+NODES_ALLOWED: Final = (1, 3, 5, 7)
+COUNT: Final = 1_500
+IN_FLIGHT: Final = 64
+GIVE_UP_S: Final = 60.0
+"""How long one order is tried (seconds): longer than the loss of the leader and of a bank."""
+
+STRIKE_AT: Final = 0.4
+"""The leader is killed when this share of the first half of the orders is paid, the home bank in the second half."""
+
+_LEADER_HOLD_S: Final = 2.0
+_BANK_HOLD_S: Final = 0.5
+_BANKS: Final = 4
+_OTHER_PROCESSES: Final = 2
+
+
+@dataclass(frozen=True, slots=True)
+class DemoOptions:
+    """``orders``: a file of payment orders; without one, ``count`` orders are generated from ``seed``.
+
+    ``nodes``: one of NODES_ALLOWED. ``in_flight``: orders at a time, 1 to 1024; with ``databases`` the number of programs, 2 to
+    16. ``keep``: keep the files. ``tls``: encrypted connections, with a certificate for each process. None: the default of the
+    demo. Raises ConfigError for anything else.
+    """
+
+    orders: Path | None = None
+    nodes: int = 3
+    seed: int = 1
+    count: int | None = None
+    in_flight: int | None = None
+    keep: bool = False
+    databases: bool = False
+    tls: bool = False
+
+    def __post_init__(self) -> None:
+        if self.nodes not in NODES_ALLOWED:
+            raise ConfigError(f"a demo cannot run on {self.nodes} nodes; give 1, 3, 5 or 7")
+        if self.count is not None and not 1 <= self.count <= ORDERS_MAX:
+            raise ConfigError(f"{self.count} orders cannot be generated; give 1 to {ORDERS_MAX}")
+        least, most, what = (
+            (2, 16, "programs: two of them are killed") if self.databases else (1, 1_024, "orders at a time")
+        )
+        if self.in_flight is not None and not least <= self.in_flight <= most:
+            raise ConfigError(f"{self.in_flight} is out of range for {what}; give {least} to {most}")
+
+
+def run_demo(options: DemoOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
+    """Run the demo; blocks. ``on_event`` is called while it runs.
+
+    Raises ConfigError for a file of orders that cannot be read. All processes are stopped, even on KeyboardInterrupt.
+    """
+    orders = orders_for(options, COUNT)
+    opening = opening_for(orders)
+    processes = spread_banks(opening, _OTHER_PROCESSES)
+    plan = ClusterPlan(options.nodes, options.seed, opening, processes, prefer=LEADER, tls=options.tls)
+    in_flight = options.in_flight or IN_FLIGHT
+
+    async def demo(trial: Trial) -> DrillReport:
+        trial.event(
+            "start", f"{options.nodes} nodes, {len(opening)} banks, {len(orders)} orders, {in_flight} at a time"
+        )
+        half = len(orders) // 2
+        async with trial.showing_progress():
+            unpaid = await _pay(trial, orders[:half], in_flight, kill_leader, _LEADER_HOLD_S)
+            kill_home_bank = partial(kill, name=HOME_BANK)
+            unpaid += await _pay(trial, orders[half:], in_flight, kill_home_bank, _BANK_HOLD_S)
+
+        def did(figures: Mapping[str, int | float]) -> Sequence[str]:
+            return (
+                f"started {options.nodes} nodes and {len(opening)} banks, and opened {figures['accounts']:,} accounts",
+                *faults_of(trial),
+                paid(figures),
+                f"the longest pause without a commit was {figures['longest_pause_s']:.2f} s",
+                audited(options, figures),
+            )
+
+        next_steps = (
+            f"raftcoord demo --nodes {5 if options.nodes != 5 else 3}",
+            "raftcoord drill run kill-all",
+            "raftcoord up -d; raftcoord status",
+        )
+        return await finished(trial, "demo", orders, unpaid, options, did, next_steps)
+
+    return run_trial(plan, on_event, demo)
+
+
+def orders_for(options: DemoOptions, count: int) -> tuple[Order, ...]:
+    """The orders of the file, or generated ones. Raises ConfigError that says what is wrong with the file."""
+    if options.orders is not None:
+        return order_files.load(options.orders)
+    return tuple(islice(Generated(options.seed, banks=_BANKS).orders(), options.count or count))
+
+
+async def _pay(trial: Trial, orders: Sequence[Order], in_flight: int, act: Act, hold_s: float) -> list[Order]:
+    """Pay ``orders``, with a fault on the way. Returns those that could not be paid."""
+    load = trial.load
+    strike_at = load.paid + STRIKE_AT * len(orders)
+    async with asyncio.TaskGroup() as group:
+        paying = group.create_task(load.pay_all(orders, in_flight, GIVE_UP_S))
+        await wait_until(lambda: paying.done() or load.paid >= strike_at, math.inf)
+        await trial.strike(act, hold_s, until=lambda: load.exhausted)
+    return paying.result()
+
+
+async def finished(
+    trial: Trial,
+    name: str,
+    orders: Sequence[Order],
+    unpaid: Sequence[Order],
+    options: DemoOptions,
+    did: Callable[[Mapping[str, int | float]], Sequence[str]],
+    next_steps: Sequence[str],
+) -> DrillReport:
+    """The end of a demo, as soon as nothing more is paid. ``did``: a line for each thing that was done, if every promise held."""
+    paid_in_s = trial.now_s()
+    if unpaid:
+        what = f"{len(unpaid)} orders were not paid in {paid_in_s:.0f} s, the first is order {unpaid[0].order_id}"
+        trial.violated("unpaid", what)
+    report = await trial.finish(name, keep=options.keep)
+    figures = {
+        "orders": len(orders),
+        "orders_paid": trial.load.paid,
+        "orders_cents": sum(order.cents for order in orders),
+        "orders_per_s": trial.load.paid / paid_in_s,
+        **report.figures,
+    }
+    if trial.cluster.locks_held_s:
+        figures["locks_held_s_max"] = max(trial.cluster.locks_held_s)
+    more = {"did": list(did(figures)) if report.held else [], "next_steps": list(next_steps)}
+    return replace(report, figures=figures, more=more)
+
+
+def faults_of(trial: Trial) -> list[str]:
+    """A line for each fault."""
+    return [f"{fault.at_s:.1f} s: {fault.what}; {fault.healed}" for fault in trial.faults]
+
+
+def audited(options: DemoOptions, figures: Mapping[str, int | float]) -> str:
+    """What the audit compared."""
+    return (
+        f"asked each of the {options.nodes} nodes for every outcome, compared both banks of every order with it, and counted the "
+        f"money: {text_of(int(figures.get('opening_cents', 0)))} before and after"
+    )
+
+
+def paid(figures: Mapping[str, int | float]) -> str:
+    """What was paid, and how many attempts had to be repeated."""
+    check(figures["committed"] == figures["orders_paid"], "each order is paid by one committed transaction")
+    again = int(figures["transactions"] - figures["orders_paid"])
+    kinds = {"aborted": "aborted", "never_attempted": "refused before anything was attempted"}
+    named = ", ".join(f"{figures[name]} {words}" for name, words in kinds.items() if figures[name])
+    repeated = f"; attempts that came to nothing and were repeated: {again} ({named})" if again else ""
+    return f"paid {figures['orders_paid']:,} orders, {text_of(int(figures['moved_cents']))} in all, each exactly once{repeated}"
+
+
+# -- the demo on databases ---------------------------------------------------------------------------------------------
+
+
+DATABASE_COUNT: Final = 1_000
+PROGRAMS: Final = 4
+SPAN_S: Final = 20.0
+"""The orders fall due over this time (seconds), so that each fault strikes while there is work."""
+
+_CLIENTS: Final = 2
+_SAFETY_NET: Final = "`raftcoord demo` needs no database, and no driver"
+_NEXT_STEPS: Final = (
+    "raftcoord demo --databases --seed 2     # other orders, and the PostgreSQL server is killed",
+    "raftcoord resource init --help          # your own databases",
+    "raftcoord drill run kill-all",
+)
+
+
+def check_possible() -> None:
+    """Raise ConfigError with what to install, if a server or a driver is missing."""
+    if lack := lack_of_databases():
+        raise ConfigError(f"the demo on databases is not possible here: {lack}. {_SAFETY_NET}")
+
+
+def strikes(programs: Sequence[PayingProgram], seed: int) -> tuple[tuple[float, Act, float], ...]:
+    """For each fault: the share of the orders that is paid when it strikes, the act, and how long it lasts (seconds).
+
+    An odd ``seed`` kills MariaDB, an even one PostgreSQL.
+    """
+    return (
+        (0.08, kill_leader, _LEADER_HOLD_S),
+        (0.3, partial(kill_in_mid_commit, programs[0]), 0.0),
+        (0.5, partial(kill_resolver_in_mid_commit, programs[1]), _BANK_HOLD_S),
+        (0.72, partial(kill_server, ("postgresql", "mariadb")[seed % 2]), _BANK_HOLD_S),
+    )
+
+
+def run_databases_demo(options: DemoOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
+    """Run the demo; blocks. ``on_event`` is called while it runs.
+
+    Raises ConfigError for a file of orders that cannot be read, or if a server or a driver is missing. All processes are
+    stopped and their files removed, even on KeyboardInterrupt.
+    """
+    orders = orders_for(options, DATABASE_COUNT)
+    check_possible()
+    opening = opening_for(orders)
+    databases = two_databases(opening)
+    plan = ClusterPlan(options.nodes, options.seed, databases=databases, clients=_CLIENTS, tls=options.tls)
+    nodes, count = options.nodes, options.in_flight or PROGRAMS
+
+    async def demo(trial: Trial) -> DrillReport:
+        trial.event(
+            "start",
+            f"{nodes} nodes, a resolver, PostgreSQL with the home bank, MariaDB with {len(opening) - 1} others; "
+            f"{count} programs pay {len(orders)} orders",
+        )
+        rate_per_s = len(orders) / SPAN_S
+        programs = PayingPrograms(trial.cluster, trial.load, orders, count, (LEDGER, ORDERS), rate_per_s=rate_per_s)
+        async with programs.at_work(), trial.showing_progress():
+            for share, act, hold_s in strikes(programs.all, options.seed):
+                await programs.have_paid(share * len(orders), GIVE_UP_S)
+                await trial.strike(act, hold_s)
+            await programs.have_paid(len(orders), GIVE_UP_S)
+            for failed in programs.failed():
+                trial.violated("program fell", failed)
+
+        def did(figures: Mapping[str, int | float]) -> Sequence[str]:
+            return (
+                f"started {nodes} nodes, a resolver, a PostgreSQL and a MariaDB in temporary directories, and opened "
+                f"{figures['accounts']:,} accounts",
+                f"{count} programs {paid(figures)}",
+                *faults_of(trial),
+                f"the longest pause without a commit was {figures['longest_pause_s']:.2f} s; the longest time that a lock was "
+                "held after the process that could free it was running again was "
+                f"{max(trial.cluster.locks_held_s, default=math.nan):.2f} s",
+                f"{audited(options, figures)}; nothing is prepared in either database",
+            )
+
+        report = await finished(trial, "demo --databases", orders, programs.unpaid(), options, did, _NEXT_STEPS)
+        return report.adding({"programs": count})
+
+    return run_trial(plan, on_event, demo)

@@ -1,0 +1,161 @@
+"""The demo that keeps running: a throwaway cluster with little load, which a user breaks on its dashboard until Ctrl-C.
+
+The audit at the end and the clean-up are those of the other demos. The length of a pause is never a violation here, because the
+user may have killed every node and left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
+from functools import partial
+from itertools import islice
+from typing import Final, NamedTuple
+
+from raftcoord.client.transport.leader import LEADER
+from raftcoord.errors import ConfigError, LocalProtocolError
+from raftcoord.node.http.cluster import ClusterNodes, nodes_of
+from raftcoord.tls.keyring import keyring_for
+from raftcoord.tools.demos.demo import DemoOptions, audited, faults_of
+from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster, spread_banks
+from raftcoord.tools.drills.faults.nodes import kill, pause
+from raftcoord.tools.drills.faults.record import FaultStep, FaultSteps
+from raftcoord.tools.drills.orders import ORDERS_MAX, Generated
+from raftcoord.tools.drills.report import DrillReport, OnEvent
+from raftcoord.tools.drills.trial import ActiveFault, Trial, run_trial
+
+RATE_PER_S: Final = 20.0
+IN_FLIGHT_MAX: Final = 64
+_BANKS: Final = 2
+_ACCOUNTS: Final = 200
+_EMPTY_EVERY: Final = 20
+"""Some orders are refused, so that the dashboard also shows aborts."""
+
+_CLIENTS: Final = 2
+
+
+class HeldDemo(NamedTuple):
+    """The address of the dashboard, and the cluster.yaml for commands in another terminal."""
+
+    dashboard: str
+    config: str
+
+
+OnReady = Callable[[HeldDemo], None]
+
+
+def hold_demo(options: DemoOptions, on_ready: OnReady, on_event: OnEvent = lambda event: None) -> DrillReport:
+    """Run it until Ctrl-C; blocks. ``on_ready`` is called when the dashboard is served. Of ``options``: nodes, seed, keep, tls.
+
+    Raises ConfigError if the packages for the dashboard are not installed.
+    """
+    try:
+        from raftcoord.tools.demos.interactive_page import served
+    except ImportError as error:
+        raise ConfigError(f"the dashboard needs {error.name}: pip install 'raftcoord[http]'") from None
+    orders = Generated(options.seed, banks=_BANKS, accounts=_ACCOUNTS, empty_every=_EMPTY_EVERY)
+    opening = orders.opening()
+    plan = ClusterPlan(
+        options.nodes,
+        options.seed,
+        opening,
+        spread_banks(opening, _BANKS),
+        clients=_CLIENTS,
+        prefer=LEADER,
+        breakable_links=True,
+        tls=options.tls,
+    )
+
+    async def hold(trial: Trial) -> DrillReport:
+        load, controls, config = trial.load, Controls(trial), trial.cluster.config
+        nodes = nodes_of(config, keyring_for(config.tls))
+        serve: Callable[[ClusterNodes, Controls], AbstractAsyncContextManager[str]] = served
+        with trial.interruptible():
+            async with asyncio.TaskGroup() as group, serve(nodes, controls) as address, trial.showing_progress():
+                paying = group.create_task(load.at_rate(islice(orders.orders(), ORDERS_MAX), RATE_PER_S, IN_FLIGHT_MAX))
+                on_ready(HeldDemo(address, str(trial.cluster.config_path)))
+                await trial.rest(math.inf)
+                load.stop()
+                await controls.repair()
+                await paying
+            report = await trial.finish("demo --hold", keep=options.keep)
+        did = [
+            f"kept {options.nodes} nodes and {len(trial.cluster.participants)} banks at work for {trial.now_s():.0f} s",
+            *faults_of(trial),
+            audited(options, report.figures),
+        ]
+        more = {"did": did if report.held else [], "next_steps": ["raftcoord init --http; raftcoord up -d"]}
+        return replace(report, interrupted=False, more=more)  # Ctrl-C is its usual end
+
+    return run_trial(plan, on_event, hold)
+
+
+_REPAIRS: Final = {"restart": "kill", "resume": "pause", "reconnect": "cut off"}
+"""The action that each of these undoes."""
+
+
+class Controls:
+    """The actions that the dashboard offers for the nodes and banks, one at a time. Use it in the event loop of the trial."""
+
+    def __init__(self, trial: Trial) -> None:
+        self._trial = trial
+        self._cluster = trial.cluster
+        self._broken = {name: dict[str, ActiveFault]() for name in (*trial.cluster.nodes, *trial.cluster.participants)}
+        """What each of them suffers from now, by the action that caused it."""
+        self._lock = asyncio.Lock()
+
+    def offers(self) -> dict[str, list[str]]:
+        """The actions that are possible now, by node or bank."""
+        return {name: list(self._offered(name)) for name in self._broken}
+
+    def _offered(self, name: str) -> Iterator[str]:
+        broken, is_node = self._broken[name], name in self._cluster.nodes
+        if "kill" in broken:
+            yield "restart"
+        elif "pause" in broken:
+            yield from ("resume", "kill")
+        else:
+            yield from ("kill", "pause") if is_node else ("kill",)
+        if "cut off" in broken:
+            yield "reconnect"
+        elif is_node and not broken:
+            yield "cut off"
+
+    async def act(self, what: str, name: str) -> None:
+        """Carry out an action. Raises LocalProtocolError if it is not possible now."""
+        async with self._lock:
+            offers = self.offers()
+            if what not in offers.get(name, ()):
+                offered = "; ".join(f"{each}: {', '.join(acts)}" for each, acts in offers.items())
+                raise LocalProtocolError(f"{what!r} of {name!r} cannot be done now; these can: {offered}")
+            if self._trial.interrupted:
+                raise LocalProtocolError("the demo is ending")
+            if what in _REPAIRS:
+                await self._heal(name, _REPAIRS[what])
+                return
+            if "pause" in self._broken[name]:
+                await self._heal(name, "pause")
+            act = {"kill": kill, "pause": pause, "cut off": self._cut_off}[what]
+            self._broken[name][what] = await self._trial.inject(partial(act, name=name))
+
+    async def repair(self) -> None:
+        """Undo everything that is still broken."""
+        async with self._lock:
+            for name, broken in self._broken.items():
+                for what in tuple(broken):
+                    await self._heal(name, what)
+
+    async def _heal(self, name: str, what: str) -> None:
+        await self._trial.heal(self._broken[name].pop(what))
+
+    async def _cut_off(self, cluster: DrillCluster, name: str) -> FaultSteps:
+        """Several nodes can be cut off at a time. A link is repaired when neither of its ends is."""
+        cluster.network.divide([name], [other for other in cluster.nodes if other != name])
+        yield FaultStep(f"{name} cut off from the other nodes")
+        for pair, line in cluster.network.lines.items():
+            if name in pair and not any("cut off" in self._broken[each] for each in pair):
+                line.heal()
+        yield FaultStep(f"{name} reaches the other nodes again")

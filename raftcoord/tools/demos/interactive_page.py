@@ -1,0 +1,91 @@
+"""The dashboard of ``demo --hold``, with buttons that break the cluster.
+
+The process of the demo serves it, on loopback only, so it works even when every node is down. It has the same guard against
+requests from other web pages as a node's port (node/http/guard.py). No node serves ``act``, so a node's own dashboard has no
+such buttons.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import AsyncIterator, Mapping
+from typing import Annotated, Any, Final, NamedTuple
+
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import JSONResponse
+from starlette.routing import Route
+
+from raftcoord.api import answers, fields, operations
+from raftcoord.api.operations import Operation
+from raftcoord.node.http import dashboard
+from raftcoord.node.http.app import ERRORS, given_in
+from raftcoord.node.http.as_json import of_answer, request_of
+from raftcoord.node.http.cluster import CLUSTER, QUESTIONS, ClusterHandlers, ClusterNodes
+from raftcoord.node.http.port import bounded_server
+from raftcoord.tls.principals import Role
+from raftcoord.tools.demos.interactive import Controls
+
+
+class ToAct(NamedTuple):
+    """An action on a node or a participant of the demo."""
+
+    what: Annotated[str, fields.WHAT]
+    name: Annotated[str, fields.PARTICIPANT]
+
+
+ACT: Final = Operation("act", ToAct, answers.RECORD, {Role.OPERATOR: "act"}, repeatable=False)
+_PASSED_ON: Final = (operations.DAMAGES, operations.ACKNOWLEDGE, operations.PARTICIPANTS)
+_SERVED: Final[Mapping[str, Operation[Any, Any]]] = {each.name: each for each in (*QUESTIONS, *_PASSED_ON, ACT)}
+
+
+class _DashboardHandler:
+    """``loop``: the event loop of the demo, which ``controls`` needs. The web server has its own."""
+
+    def __init__(self, nodes: ClusterNodes, controls: Controls, loop: asyncio.AbstractEventLoop) -> None:
+        self._nodes = nodes
+        self._controls = controls
+        self._loop = loop
+        self._cluster: ClusterHandlers
+
+    @contextlib.asynccontextmanager
+    async def open(self, app: Starlette) -> AsyncIterator[None]:
+        self._cluster = ClusterHandlers(self._nodes)
+        try:
+            yield
+        finally:
+            await self._cluster.close()
+
+    async def operate(self, request: Request) -> JSONResponse:
+        operation, given = await given_in(request, _SERVED)
+        asked = request_of(operation, given)
+        if operation is ACT:
+            acting = asyncio.run_coroutine_threadsafe(self._controls.act(*asked), self._loop)
+            await asyncio.wrap_future(acting)
+            answer: Any = {"done": True}
+        elif operation in QUESTIONS:
+            answer = await self._cluster.served[operation](asked)
+        else:
+            is_bare = asked == tuple(operation.request._field_defaults.values())
+            answer = await self._cluster.client.ask(operation, *(() if is_bare else asked))
+        if operation is CLUSTER:
+            answer["acts"] = self._controls.offers()
+        return JSONResponse(of_answer(operation, asked, answer))
+
+
+@contextlib.asynccontextmanager
+async def served(nodes: ClusterNodes, controls: Controls) -> AsyncIterator[str]:
+    """Serve the dashboard inside; its address."""
+    handler = _DashboardHandler(nodes, controls, asyncio.get_running_loop())
+    routes = [*dashboard.routes(), Route("/v1/{name}", handler.operate, methods=["GET", "POST"])]
+    app = Starlette(routes=routes, exception_handlers=ERRORS, lifespan=handler.open)
+    server = bounded_server(app, lifespan="auto")
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        serving = asyncio.create_task(asyncio.to_thread(server.run, [listening]))  # a thread gets no signals
+        try:
+            yield f"http://127.0.0.1:{listening.getsockname()[1]}/"
+        finally:
+            server.should_exit = True
+            await serving

@@ -1,0 +1,140 @@
+"""The SQLite banks of a drill: the process that runs several of them, and their books, read from outside.
+
+    python -m raftcoord.tools.drills.banks --config cluster.yaml --name banks-1 bank-aa=aa.db bank-bb=bb.db
+
+A process for each of many banks would keep a small machine busy with switching between them. Each bank is a separate
+participant, with its own worker, thread and database; kill -9 of the process kills them all. The process prints ``raftcoord
+participant NAME ready`` when a node has admitted every bank, and ends on SIGTERM or SIGINT. Exit codes: 0 stopped, 1 failed
+with one sentence on stderr, 2 usage.
+
+The audit reads the books with its own SQL, and not through the participant under audit.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import logging
+import signal
+import sqlite3
+import sys
+from collections.abc import Mapping
+from contextlib import closing
+from pathlib import Path
+
+from raftcoord._internal import loops
+from raftcoord._internal.env import Env
+from raftcoord.config import Config
+from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError
+from raftcoord.participants.sqlite import SqliteParticipant
+from raftcoord.participants.worker import Worker
+from raftcoord.processes import daemon
+from raftcoord.tls.keyring import keyring_for
+from raftcoord.tls.principals import Principal, Role
+from raftcoord.tools.drills.audit import Books
+from raftcoord.tools.drills.orders import Opening
+from raftcoord.types import Branch, State, TxId
+
+
+def open_banks(directory: Path, opening: Opening) -> dict[Branch, Path]:
+    """Create a database with its accounts for each bank. Returns the paths."""
+    paths = {bank: directory / f"{bank}.db" for bank in opening}
+    for bank, path in paths.items():
+        with closing(SqliteParticipant(path)) as participant:
+            participant.open_accounts(opening[bank])
+    return paths
+
+
+def read_books(path: Path) -> Books:
+    """The current content of a bank's database, from one snapshot. Raises CorruptionError if it cannot be read."""
+    try:
+        with closing(_connect(path)) as db:
+            db.execute("BEGIN")
+            balances = dict(db.execute("SELECT key, amount FROM accounts"))
+            finished = {
+                TxId(txid): State(verdict) for txid, verdict in db.execute("SELECT txid, verdict FROM finished")
+            }
+            prepared = tuple(TxId(txid) for (txid,) in db.execute("SELECT txid FROM prepared"))
+    except sqlite3.Error as error:
+        raise CorruptionError(f"the bank's database {path} cannot be read ({error}); keep it and report it") from None
+    return Books(balances, finished, prepared)
+
+
+def prepared_in(paths: Mapping[Branch, Path]) -> list[TxId]:
+    """The transactions of all prepared branches in these databases."""
+    found = []
+    for path in paths.values():
+        with closing(_connect(path)) as db:
+            found += [TxId(txid) for (txid,) in db.execute("SELECT txid FROM prepared")]
+    return found
+
+
+def _connect(path: Path) -> sqlite3.Connection:
+    return sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None, timeout=5.0)
+
+
+# -- the process ------------------------------------------------------------------------------------------------------
+
+
+def main(arguments: list[str] | None = None) -> int:
+    """Run the banks until they are stopped; the exit code."""
+    parser = argparse.ArgumentParser(
+        prog="python -m raftcoord.tools.drills.banks", description="Several banks in one process."
+    )
+    parser.add_argument("--config", type=Path, required=True)
+    parser.add_argument("--name", required=True, help="their name in the ready line")
+    parser.add_argument("banks", nargs="+", metavar="BANK=DB", help="a bank and its SQLite file")
+    options = parser.parse_args(arguments)
+    daemon.exit_with_parent()
+    logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    try:
+        banks = {}
+        for text in options.banks:
+            name, equals, path = text.partition("=")
+            if not (name and equals and path):
+                raise ConfigError(f"{text!r} is not a bank; write BANK=DB, such as bank-aa=bank-aa.db")
+            banks[name] = Path(path)
+        loops.run(_serve(Config.load(options.config), options.name, banks))
+    except RaftcoordError as error:
+        print(f"raftcoord participant {options.name}: {error}", file=sys.stderr)
+        return 1
+    return 0
+
+
+async def _serve(config: Config, name: str, banks: Mapping[str, Path]) -> None:
+    """Run a worker for each bank, until all are stopped or one fails, whose error is raised."""
+    addresses = [node.client for node in config.nodes]
+    loop = asyncio.get_running_loop()
+    with contextlib.ExitStack() as stack:
+        workers = []
+        for bank, path in banks.items():
+            keyring = keyring_for(config.tls, principal=Principal(Role.PARTICIPANT, bank))
+            participant = stack.enter_context(closing(SqliteParticipant(path)))
+            workers.append(Worker(participant, bank, addresses, Env.real(), keyring=keyring))
+
+        def stop() -> None:
+            for worker in workers:
+                worker.stop()
+
+        async def announce() -> None:
+            for worker in workers:
+                await worker.ready.wait()
+            print(f"raftcoord participant {name} ready", flush=True)
+
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, stop)
+        serving = [asyncio.create_task(worker.run()) for worker in workers]
+        announcing = asyncio.create_task(announce())
+        try:
+            done, _ = await asyncio.wait(serving, return_when=asyncio.FIRST_EXCEPTION)
+            for task in done:
+                task.result()
+        finally:
+            announcing.cancel()
+            stop()
+            await asyncio.wait(serving)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,510 @@
+"""The cluster of a drill, a demo or a benchmark: nodes, banks, databases with a resolver, and clients.
+
+It is a throwaway cluster of processes on this machine, or the running cluster of a user (user_nodes.py). A fault breaks it by
+name: ``kill``, ``start``, ``pause`` and ``resume`` take the name of a node, of a participant's process, of a program, of a kind
+of database server, or RESOLVER. Processes and directories that it did not create are never touched, except by the commands that
+the user gave.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import itertools
+import random
+import shutil
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final, Self
+
+from raftcoord._internal.loops import wait_until
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.client.transport.leader import ANY
+from raftcoord.config import Config
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.databases.steps import ConnectionLost
+from raftcoord.errors import InDoubt, RaftcoordError, Unavailable
+from raftcoord.processes.certificates import prepare, with_tls
+from raftcoord.processes.commands import NODE, python
+from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from raftcoord.processes.local_process import LocalProcess
+from raftcoord.rpc.codes import RpcError
+from raftcoord.tools.drills.audit import Books, LedgerRow
+from raftcoord.tools.drills.banks import open_banks, prepared_in, read_books
+from raftcoord.tools.drills.database_banks import DrillDatabases, PlannedDatabase
+from raftcoord.tools.drills.failpoints import NodePoint
+from raftcoord.tools.drills.faults.record import Leader
+from raftcoord.tools.drills.network import BreakableNetwork
+from raftcoord.tools.drills.node_link import is_taking_part, leader_among, links_to, shown_by
+from raftcoord.tools.drills.orders import Opening, Order
+from raftcoord.tools.drills.user_nodes import UserNodes
+from raftcoord.types import Branch, NodeName, State, TxId, Verdict
+
+RESOLVER: Final = "resolver"
+
+READY_TIMEOUT_S: Final = 30.0
+"""How long the cluster may take until it has a leader and every bank is connected to every node (seconds)."""
+
+DECIDE_TIMEOUT_S: Final = 0.4
+"""How long a node has to acknowledge a decision when a fault checks whether it can (seconds): much longer than one takes."""
+
+REFUSED_TIMEOUT_S: Final = 10.0
+"""How long it may take until a node that lost its data is refused (seconds): the others dial it at least every second."""
+
+LEDGER_TIMEOUT_S: Final = 60.0
+"""How long all nodes together may take to return their ledgers (seconds)."""
+
+LOCKS_TIMEOUT_S: Final = 30.0
+"""How long a branch may stay prepared after the process that can finish it is running again (seconds); longer is a violation."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterPlan:
+    """``opening``: the accounts of the SQLite participants; ``participants``: process name -> the banks that run in it.
+
+    ``databases``: by the name of the resource; with any of them there is a resolver as well. ``clients``: enough for each node
+    to have some. ``prefer``: "any" spreads the clients over the nodes, so that all of them coordinate; "leader" as clients do
+    by default. ``node_module``: the module that a node process runs. ``breakable_links``: the nodes are connected through
+    network.py. ``delay_s``: how long a message between two nodes takes, in addition. ``user_nodes``: use these running nodes
+    instead of starting some.
+    """
+
+    nodes: int
+    seed: int
+    opening: Opening = field(default_factory=dict)
+    participants: Mapping[str, tuple[Branch, ...]] = field(default_factory=dict)
+    databases: Mapping[Branch, PlannedDatabase] = field(default_factory=dict)
+    clients: int = 12
+    prefer: str = ANY
+    node_module: str = NODE
+    breakable_links: bool = False
+    delay_s: float = 0.0
+    tls: bool = False
+    user_nodes: UserNodes | None = None
+
+    @property
+    def accounts(self) -> Opening:
+        """The accounts of all participants and databases."""
+        in_databases = (database.opening for database in self.databases.values())
+        return {bank: accounts for opening in (self.opening, *in_databases) for bank, accounts in opening.items()}
+
+
+def spread_banks(opening: Opening, processes: int) -> dict[str, tuple[Branch, ...]]:
+    """The first bank, which is the home bank, in its own process; the others spread over up to ``processes`` more."""
+    home, *others = opening
+    groups: dict[str, tuple[Branch, ...]] = {str(home): (home,)}
+    for number in range(min(processes, len(others))):
+        dealt = tuple(others[number::processes])
+        groups[str(dealt[0]) if len(dealt) == 1 else f"banks-{number + 1}"] = dealt
+    return groups
+
+
+class DrillCluster:
+    """All processes of a drill, and the actions on them.
+
+    The constructor only writes files. ``running`` starts the processes, and the caller must call ``end`` afterwards.
+
+    ``locks_held_s``: after each kill around databases, how long it took until its locks were free (seconds).
+    """
+
+    def __init__(self, directory: Path, plan: ClusterPlan) -> None:
+        self.directory = directory
+        self.plan = plan
+        self.rng = random.Random(plan.seed)
+        self.files = open_banks(directory, plan.opening)
+        self.databases = DrillDatabases(plan.databases, directory)
+        self.clients: list[AsyncClient] = []
+        self.programs: dict[str, LocalProcess] = {}
+        """Started by faults and benchmarks. ``end`` kills those that still run."""
+        self.locks_held_s: list[float] = []
+        self.points_hit: Counter[NodePoint] = Counter()
+        self.on_attempt: Callable[[TxId, Order], None] = lambda txid, order: None
+        """Called with each transaction that a program of a fault has begun, for the audit."""
+        self._certificates: list[Path] = []
+        """Written to a directory of the user."""
+        self._network: BreakableNetwork | None = None
+        self._processes: LocalCluster | UserNodes
+        if plan.user_nodes is not None:
+            self._processes = plan.user_nodes
+            if plan.user_nodes.config.tls is not None:
+                self._certificates = prepare(plan.user_nodes.config, plan.opening)
+        else:
+            config = write_local_config(directory, plan.nodes)
+            if plan.tls:
+                config = with_tls(config)
+                prepare(config, plan.opening)
+            if plan.breakable_links or plan.delay_s:
+                self._network = BreakableNetwork(config, random.Random(plan.seed))
+            self._processes = self._local_cluster(config)
+        self.nodes: Sequence[str] = tuple(node.name for node in self.config.nodes)
+        self.links = links_to(self.config, plan.seed)
+        self.participants = {name: self._bank_process(name, banks) for name, banks in plan.participants.items()}
+        """The processes of the SQLite participants."""
+        self._running: set[str] = set()
+        self._paused: set[str] = set()
+
+    @property
+    def config(self) -> Config:
+        return self._processes.config
+
+    @property
+    def config_path(self) -> Path:
+        assert self.config.path is not None
+        return self.config.path
+
+    @property
+    def local(self) -> LocalCluster:
+        """The node processes of a throwaway cluster."""
+        assert isinstance(self._processes, LocalCluster)
+        return self._processes
+
+    @property
+    def network(self) -> BreakableNetwork:
+        """The links between the nodes, if the plan makes them breakable."""
+        assert self._network is not None
+        return self._network
+
+    def _local_cluster(self, config: Config) -> LocalCluster:
+        files: dict[str, Path] = {}
+        if self._network is not None:
+            for node in config.nodes:
+                files[node.name] = self.directory / f"cluster-{node.name}.yaml"
+                files[node.name].write_text(self._network.config_of(node.name).to_yaml(), encoding="utf-8")
+        return LocalCluster(config, throwaway=True, node_module=self.plan.node_module, files=files)
+
+    def _bank_process(self, name: str, banks: Iterable[Branch]) -> LocalProcess:
+        files = (f"{bank}={self.files[bank]}" for bank in banks)
+        command = python("raftcoord.tools.drills.banks", "--config", str(self.config_path), "--name", name, *files)
+        return self._process(f"participant {name}", name, command)
+
+    def program(self, name: str, command: Sequence[str] = ()) -> LocalProcess:
+        """Add a program to ``programs``. It is not started yet."""
+        self.programs[name] = self._process(name, name, command)
+        return self.programs[name]
+
+    def _other(self, name: str) -> LocalProcess:
+        """A participant's process, or a program."""
+        return self.participants.get(name) or self.programs[name]
+
+    def _process(self, what: str, name: str, command: Sequence[str]) -> LocalProcess:
+        log, pid = (self.directory / f"{name}.{ending}" for ending in ("log", "pid"))
+        return LocalProcess(what, command, log, pid, throwaway=True)
+
+    # -- starting and ending ----------------------------------------------------------------------------------------
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[Self]:
+        """Start everything and connect it; on the way out, close the connections and stop the database servers."""
+        async with contextlib.AsyncExitStack() as stack:
+            if self.plan.databases:
+                # In a thread of the running loop: a server ends with the thread that started it.
+                stack.push_async_callback(asyncio.to_thread, self.databases.stop)
+                await asyncio.to_thread(self._start_databases)
+            if self._network is not None:
+                await self._network.start()
+                stack.push_async_callback(self._network.stop)
+                for one, other in itertools.combinations(self.nodes, 2):
+                    self._network.slow(one, other, self.plan.delay_s)
+            await asyncio.gather(asyncio.to_thread(self._processes.start_all), *map(self.start, self.participants))
+            self._running.update(self.nodes)
+            for link in self.links.values():
+                link.start()
+                stack.push_async_callback(link.stop)
+            await self._everything_connected()
+            for _ in range(self.plan.clients):
+                client = AsyncClient.from_config(str(self.config_path), prefer=self.plan.prefer)
+                self.clients.append(await stack.enter_async_context(client))
+            await self.start(RESOLVER)
+            yield self
+
+    def _start_databases(self) -> None:
+        """Start the servers, and write the resources into cluster.yaml."""
+        self.databases.start()
+        resources = tuple(ResourceConfig(Branch(name), bank.url) for name, bank in self.databases.banks.items())
+        path = self.config_path
+        path.write_text(dataclasses.replace(self.config, resources=resources).to_yaml(), encoding="utf-8")
+        config = Config.load(path)
+        if config.tls is not None:
+            prepare(config)
+        self._processes = self._local_cluster(config)
+
+    async def _everything_connected(self) -> None:
+        banks = set(self.plan.opening)
+
+        async def connected() -> bool:
+            shown = await self.shown()
+            return len(shown) == len(self.nodes) and all(
+                node["leader"] is not None and banks <= set(node["participants"]) for node in shown.values()
+            )
+
+        if not await wait_until(connected, READY_TIMEOUT_S):
+            raise RaftcoordError(
+                f"the cluster was not ready within {READY_TIMEOUT_S:g} s; look at the logs in {self.directory}"
+            )
+
+    def end(self) -> None:
+        """Kill all processes that still run, or return the user's nodes to their earlier state. Blocks."""
+        for path in self._certificates:
+            path.unlink(missing_ok=True)
+        with contextlib.ExitStack() as stack:
+            stack.callback(self.databases.stop)
+            if isinstance(self._processes, LocalCluster):
+                for name in self.nodes:
+                    stack.callback(self._processes.kill, name)
+                stack.callback(self._processes.resolver.kill)
+            else:
+                stack.callback(self._processes.give_back)
+            for process in (*self.participants.values(), *self.programs.values()):
+                stack.callback(process.kill)
+
+    # -- breaking and repairing -------------------------------------------------------------------------------------
+
+    async def kill(self, name: str) -> None:
+        """kill -9."""
+        self._running.discard(name)
+        if name in self.nodes:
+            await asyncio.to_thread(self._processes.kill, name)
+        elif name in self.databases.servers:
+            await asyncio.to_thread(self.databases.servers[name].kill)
+        else:
+            await asyncio.to_thread((self.local.resolver if name == RESOLVER else self._other(name)).kill)
+
+    async def start(self, name: str, *, wait_ready: bool = True) -> None:
+        """Start a killed process on its own data; it is ready when this returns, unless ``wait_ready`` is False."""
+
+        def start() -> None:
+            if name in self.nodes:
+                self._processes.start(name, wait_ready=wait_ready)
+            elif name in self.databases.servers:
+                self.databases.start_server(name)
+            elif name == RESOLVER:
+                self._processes.start_resolver()
+            else:
+                self._other(name).start()
+                if wait_ready:
+                    self._other(name).wait_ready()
+
+        await asyncio.to_thread(start)
+        if name in self.nodes:
+            self._running.add(name)
+
+    async def stop(self, name: str) -> float:
+        """SIGTERM of a node; how long it took until the node had ended (seconds)."""
+        began_s = asyncio.get_running_loop().time()
+        self._running.discard(name)
+        await asyncio.to_thread(self._processes.stop, name)
+        return asyncio.get_running_loop().time() - began_s
+
+    async def pause(self, name: str) -> None:
+        """SIGSTOP of a node, a participant's process or a program."""
+        if name in self.nodes:
+            self._paused.add(name)
+            await asyncio.to_thread(self._processes.pause, name)
+        else:
+            await asyncio.to_thread(self._other(name).pause)
+
+    async def resume(self, name: str) -> None:
+        """SIGCONT."""
+        if name in self.nodes:
+            await asyncio.to_thread(self._processes.resume, name)
+            self._paused.discard(name)
+        else:
+            await asyncio.to_thread(self._other(name).resume)
+
+    async def refuses_to_start(self, name: str, because: str) -> bool:
+        """Start a killed node. True if it refuses with a message that contains ``because``; another refusal is raised."""
+        try:
+            await self.start(name)
+        except RaftcoordError as error:
+            if because in str(error):
+                return True
+            raise
+        return False
+
+    def data_dir(self, name: str) -> Path:
+        """The directory of a node."""
+        return self.config.node(name).data_dir
+
+    async def wipe(self, name: str) -> None:
+        """Delete the data directory of a killed node."""
+        await asyncio.to_thread(shutil.rmtree, self.data_dir(name))
+
+    def swap_data(self, one: str, other: str) -> None:
+        """Exchange the data directories of two killed nodes."""
+        aside = self.directory / "swapped"
+        self.data_dir(one).rename(aside)
+        self.data_dir(other).rename(self.data_dir(one))
+        aside.rename(self.data_dir(other))
+
+    async def change_members(self, step: str, name: str) -> bool:
+        """``step``: add, remove or replace node ``name``. Whether a leader confirmed it within READY_TIMEOUT_S."""
+
+        async def changed() -> bool:
+            for node, link in self.links.items():
+                # It does not lead, or is not connected to the new node yet.
+                with contextlib.suppress(RaftcoordError, RpcError):
+                    if node != name or step == "remove":  # the node itself may lead, and is then the one that can do it
+                        await link.ask("change_members", [step, name], timeout_s=REFUSED_TIMEOUT_S)
+                        return True
+            return False
+
+        return await wait_until(changed, READY_TIMEOUT_S)
+
+    # -- observing --------------------------------------------------------------------------------------------------
+
+    def choose(self, names: Sequence[str]) -> str:
+        """One of ``names``, by the seed."""
+        return self.rng.choice(names)
+
+    @property
+    def up(self) -> Sequence[str]:
+        """The nodes that no fault has killed or paused."""
+        return [name for name in self.nodes if name in self._running - self._paused]
+
+    def pid(self, name: str) -> int | None:
+        """The process of a node, while it runs."""
+        return self._processes.pid(name)
+
+    def crashed(self) -> list[str]:
+        """Nodes that ended although no fault killed them."""
+        return sorted(name for name in self._running if self.pid(name) is None)
+
+    async def ends(self, name: str, seconds: float) -> bool:
+        """Whether a node ends by itself within ``seconds``, as the caller expects."""
+        self._running.discard(name)
+        if await wait_until(lambda: self.pid(name) is None, seconds):
+            return True
+        self._running.add(name)
+        return False
+
+    async def shown(self) -> dict[str, dict[str, Any]]:
+        """The status of each node that answers."""
+        return await shown_by(self.links.values())
+
+    async def leader(self) -> Leader:
+        """The node that leads the latest term. Unavailable if there is none for a while."""
+        return await leader_among(self.links.values())
+
+    async def busiest_node(self) -> str:
+        """The node that coordinates the most transactions now."""
+        shown = await self.shown()
+        return max(self.nodes, key=lambda name: shown[name]["running"] if name in shown else -1)
+
+    async def takes_part(self, name: str) -> bool:
+        """Whether node ``name`` follows a leader or leads, within READY_TIMEOUT_S."""
+
+        async def is_member() -> bool:
+            return is_taking_part((await self.shown()).get(name))
+
+        return await wait_until(is_member, READY_TIMEOUT_S)
+
+    async def refused_by(self, name: str) -> str:
+        """A node that refuses node ``name`` as wiped or replaced; "" if ``name`` takes part, or after REFUSED_TIMEOUT_S."""
+
+        async def refusing() -> list[str]:
+            shown = await self.shown()
+            others = [other for other in shown if other != name and shown[other]["peers"][name]["refused"]]
+            return others or ([""] if is_taking_part(shown.get(name)) else [])
+
+        return next(iter(await wait_until(refusing, REFUSED_TIMEOUT_S)), "")
+
+    async def decides(self, name: str) -> bool:
+        """Whether node ``name`` acknowledges a new COMMIT without branches within DECIDE_TIMEOUT_S."""
+        question = [TxId.new(), int(Verdict.COMMIT), [], "", round(1000 * DECIDE_TIMEOUT_S)]
+        try:
+            await self.links[NodeName(name)].ask("decide", question, timeout_s=2 * DECIDE_TIMEOUT_S)
+        except RaftcoordError:
+            return False
+        return True
+
+    async def decides_again(self, names: Sequence[str]) -> bool:
+        """Whether one of the nodes ``names`` does so within READY_TIMEOUT_S."""
+
+        async def one_does() -> bool:
+            return any(await asyncio.gather(*map(self.decides, names)))
+
+        return await wait_until(one_does, READY_TIMEOUT_S)
+
+    async def outcome(self, txid: TxId) -> State:
+        """The outcome of ``txid`` from any node. Unavailable if no node returns one for a while."""
+
+        async def known() -> State | None:
+            for name in self.up:
+                with contextlib.suppress(Unavailable, InDoubt):
+                    question = [txid, round(1000 * DECIDE_TIMEOUT_S)]
+                    state, *_ = await self.links[NodeName(name)].ask(
+                        "resolve", question, timeout_s=2 * DECIDE_TIMEOUT_S
+                    )
+                    return State(state)
+            return None
+
+        if (found := await wait_until(known, READY_TIMEOUT_S)) is None:
+            raise Unavailable(f"no node says what became of transaction {txid}")
+        return found
+
+    async def in_doubt(self) -> int | None:
+        """How many branches are prepared now; None if a database does not answer."""
+        try:
+            return len(prepared_in(self.files)) + len(await asyncio.to_thread(self.databases.prepared))
+        except ConnectionLost:
+            return None
+
+    async def unlocked(self, txids: Iterable[TxId], since_s: float) -> float:
+        """Wait until none of ``txids`` is prepared in a database; the seconds since ``since_s`` (``loop.time()``)."""
+        waiting = set(txids)
+
+        async def is_free() -> bool:
+            try:
+                return not waiting.intersection(await asyncio.to_thread(self.databases.prepared))
+            except ConnectionLost:
+                return False
+
+        if not await wait_until(is_free, LOCKS_TIMEOUT_S):
+            raise RaftcoordError(f"{len(waiting)} transactions are still prepared after {LOCKS_TIMEOUT_S:g} s")
+        held_s = asyncio.get_running_loop().time() - since_s
+        self.locks_held_s.append(held_s)
+        return held_s
+
+    async def settled(self, seconds: float) -> str:
+        """Wait until nothing is running, outstanding or prepared. Returns what is left after ``seconds``; "" if nothing is."""
+        left = ["the nodes were not asked"]
+
+        async def is_settled() -> bool:
+            left[:] = await self._unsettled()
+            return not left
+
+        await wait_until(is_settled, seconds)
+        return "; ".join(left)
+
+    async def _unsettled(self) -> list[str]:
+        shown = await self.shown()
+        left = [f"node {name} does not answer" for name in self.nodes if name not in shown]
+        if self.plan.user_nodes is not None:  # transactions of other programs do not count
+            banks = set(self.plan.opening)
+            for node, link in self.links.items():
+                with contextlib.suppress(Unavailable):
+                    if any(not banks.isdisjoint(row["outstanding"]) for row in await link.open_rows()):
+                        left.append(f"open transactions at node {node}")
+        else:
+            for name, said in shown.items():
+                left += [f"{said[what]} {what} at node {name}" for what in ("running", "open") if said[what]]
+            if len({node["applied_index"] for node in shown.values()}) > 1:
+                left.append("the nodes have not applied the same entries")
+        prepared = await self.in_doubt()
+        if prepared is None:
+            return [*left, "a database does not answer"]
+        return [*left, f"{prepared} branches prepared"] if prepared else left
+
+    async def ledgers(self, txids: Iterable[TxId]) -> dict[str, dict[TxId, LedgerRow]]:
+        """Each node's ledger rows of ``txids``. Unavailable if one does not return them."""
+        asked = tuple(txids)
+        until_s = asyncio.get_running_loop().time() + LEDGER_TIMEOUT_S
+        rows = await asyncio.gather(*(link.rows(asked, until_s) for link in self.links.values()))
+        return dict(zip(self.links, rows, strict=True))
+
+    def books(self) -> dict[str, Books]:
+        """The current books of every bank, in files and in databases."""
+        return {bank: read_books(path) for bank, path in self.files.items()} | self.databases.books()

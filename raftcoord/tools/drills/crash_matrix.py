@@ -1,0 +1,375 @@
+"""kill -9 of a program, or of a database server, at every point of a transaction over two databases.
+
+For each pair of drivers, each point and each victim, a program pays through ``client.transaction()`` until it reaches the
+point. Then the victim is killed, and the resolver finishes the transaction. These must hold:
+
+- Both databases have applied the outcome in the ledger: both paid, or neither did.
+- A program that survived got the outcome in the ledger.
+- After a kill behind the decision the outcome is COMMITTED; after an earlier kill it is not.
+- Nothing is prepared, and another connection can update the same rows. The time until then is measured, from the kill of the
+  program, or from when the killed server answers again. It is a figure, and only a violation after FREE_TIMEOUT_S.
+- At the end no decision is open, and no damage was recorded.
+
+A matrix in which nothing was run is broken.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import itertools
+import math
+import queue
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from typing import Any, Final, NamedTuple, TypeVar
+
+from raftcoord.client.synchronous import Client
+from raftcoord.databases.registry import DATABASES, named
+from raftcoord.errors import RaftcoordError
+from raftcoord.tools import database_servers as servers
+from raftcoord.tools.drills import crash_program, programs
+from raftcoord.tools.drills.audit import AuditViolation
+from raftcoord.tools.drills.client_history import Told, percentile
+from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
+from raftcoord.tools.drills.crash_program import ACCOUNT, CENTS, DRIVERS, CrashJob, DriverPair, chosen, covering
+from raftcoord.tools.drills.database_banks import AccountWatch, PlannedDatabase
+from raftcoord.tools.drills.options import PROGRAM, SERVER, DrillOptions
+from raftcoord.tools.drills.programs import HeldAtPoint, JournalReader, Point
+from raftcoord.tools.drills.report import DrillReport, Event, OnEvent, rounded
+from raftcoord.tools.drills.runner import in_thread
+from raftcoord.tools.drills.trial import report_on
+from raftcoord.types import Branch, State, TxId
+
+NAME: Final = "databases-crash-matrix"
+TAKES: Final = frozenset(("pairs", "drivers", "few", "victims", "lanes"))
+LANES: Final = 3
+OPENING_CENTS: Final = 1_000_000
+FOUNDED_S: Final = 30.0
+AIM_S: Final = 2.0
+"""99 of 100 locks should be free within this time (s)."""
+
+FREE_TIMEOUT_S: Final = 30.0
+"""It is a violation if a lock is held for longer (s)."""
+
+PROGRAM_TIMEOUT_S: Final = 60.0
+"""How long a program may take to reach its point, or to end (s). The machine may be busy."""
+
+_LOOK_EVERY_S: Final = 0.01
+_SHOWN_MAX: Final = 5
+_Entry = TypeVar("_Entry", HeldAtPoint, Told)
+
+
+class ProgramOutcome(enum.StrEnum):
+    """The result of a transaction, as the program got it."""
+
+    COMMITTED = "committed"
+    ABORTED = "aborted"
+    IN_DOUBT = "in doubt"
+    KILLED = "killed"
+
+
+class CrashCase(NamedTuple):
+    """``victim``: PROGRAM, or the kind of server that is killed."""
+
+    drivers: DriverPair
+    point: Point
+    victim: str
+
+    def __str__(self) -> str:
+        return f"{self.drivers.kinds} ({self.drivers}), {self.victim} killed {self.point}"
+
+
+class CaseResult(NamedTuple):
+    """``outcome``: in the ledger; ``told``: to the program; ``free_s``: until both rows were free; ``wrong``: violations."""
+
+    case: CrashCase
+    outcome: str
+    told: ProgramOutcome
+    free_s: float
+    wrong: tuple[str, ...]
+
+    def to_json(self) -> dict[str, Any]:
+        drivers, point, victim = self.case
+        return {
+            "pair": drivers.kinds,
+            "drivers": [drivers.first.name, drivers.second.name],
+            "point": str(point),
+            "killed": victim,
+            "outcome": self.outcome,
+            "told": str(self.told),
+            "locks_free_s": rounded(self.free_s),
+            "held": not self.wrong,
+            "wrong": list(self.wrong),
+        }
+
+
+def run(options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
+    """Run the matrix; blocks. Databases and drivers that are not installed are listed as not tested."""
+    began_s = time.monotonic()
+    wanted = chosen(options.pairs, options.drivers)
+    installed = [pair for pair in wanted if pair.first.installed and pair.second.installed]
+    absent = servers.missing()
+    missing = {each.name: absent[each.title] for each in DATABASES if each.title in absent}
+    here = [pair for pair in installed if not {pair.first.kind, pair.second.kind} & missing.keys()]
+    picked = covering(here) if options.few else here
+    not_installed = {driver.name for pair in wanted for driver in pair if not driver.installed}
+    not_tested = [f"driver {name}: it is not installed" for name in DRIVERS if name in not_installed]
+    not_tested += [f"{kind}: {why}" for kind, why in missing.items() if kind in _kinds(installed)]
+    if not picked:
+        return report_of([], not_tested, [], options)
+    lanes = options.lanes or LANES
+
+    def tell(text: str) -> None:
+        on_event(Event(time.monotonic() - began_s, "progress", text))
+
+    async def kill_everywhere(cluster: DrillCluster) -> DrillReport:
+        results, left = await in_thread(lambda stop: _Matrix(cluster, picked, tell, stop).run(options, lanes))
+        report = report_of(results, not_tested, left, options)
+        return replace(report, directory=cluster.directory if options.keep or not report.held else None)
+
+    # Two databases on each server. SQLite locks the whole file, so each lane needs two files.
+    databases = {
+        name: PlannedDatabase(kind, {Branch(_bank(lane)): {ACCOUNT: OPENING_CENTS} for lane in range(lanes)})
+        for kind in _kinds(picked)
+        for its_lane in range(1 if named(kind).server else lanes)
+        for name in _databases(kind, its_lane)
+    }
+    return report_on(ClusterPlan(options.nodes, options.seed, databases=databases, clients=0), kill_everywhere)
+
+
+def report_of(
+    results: Sequence[CaseResult], not_tested: list[str], left: list[str], options: DrillOptions
+) -> DrillReport:
+    """``left``: what was still open, prepared or damaged at the end."""
+    violations = [
+        AuditViolation("contradiction", None, f"{result.case}: {each}") for result in results for each in result.wrong
+    ]
+    violations += [AuditViolation("left over", None, each) for each in left]
+    if not results:
+        violations.append(AuditViolation("nothing was run", None, "; ".join(not_tested)))
+    outcomes = Counter(result.outcome for result in results)
+    committed, aborted = outcomes[str(State.COMMITTED)], outcomes[str(State.ABORTED)]
+    figures: dict[str, int | float] = {
+        "kills": len(results),
+        "committed": committed,
+        "aborted": aborted,
+        "no_outcome": len(results) - committed - aborted,
+    }
+    groups = {
+        "locks_free_s": results,
+        "locks_free_s_program_killed": [result for result in results if result.case.victim == PROGRAM],
+        "locks_free_s_server_killed": [result for result in results if result.case.victim != PROGRAM],
+    }
+    for name, group in groups.items():
+        if times := [result.free_s for result in group]:
+            figures |= {f"{name}_p{p}": percentile(times, p) for p in (50, 99)} | {f"{name}_max": max(times)}
+    held = (
+        f"{len(results)} kills, both sides equal after each, nothing prepared is left; locks free after "
+        f"{figures.get('locks_free_s_p99', math.nan):.2f} s (p99; the aim is {AIM_S:g} s)"
+    )
+    wrong = [each.what for each in violations]
+    more = {"not_tested": not_tested, "wrong": wrong, "rows": [result.to_json() for result in results]}
+    pairs = {str(result.case.drivers) for result in results}
+    setting = f"{options.nodes} nodes, a resolver, {len(results)} kills in programs with {len(pairs)} pairs of drivers"
+    return DrillReport(NAME, violations, figures, options.seed, if_held=held, more=more, setting=setting)
+
+
+def _kinds(pairs: Sequence[DriverPair]) -> list[str]:
+    return list(dict.fromkeys(driver.kind for pair in pairs for driver in pair))
+
+
+def _bank(lane: int) -> str:
+    return f"lane-{lane + 1}"
+
+
+def _databases(kind: str, lane: int) -> tuple[Branch, Branch]:
+    """The names of the two databases of that kind that a lane uses."""
+    head = kind if named(kind).server else f"{kind}-{lane + 1}"
+    return Branch(f"{head}-a"), Branch(f"{head}-b")
+
+
+def _cases(pairs: Sequence[DriverPair], options: DrillOptions) -> Iterator[CrashCase]:
+    """Programs first, because they run in parallel; then the servers, which all programs need."""
+    victims = options.victims or (PROGRAM, SERVER)
+    if PROGRAM in victims:
+        yield from (CrashCase(pair, point, PROGRAM) for pair in pairs for point in Point)
+    if SERVER in victims:
+        on_servers = {pair: [kind for kind in _kinds([pair]) if named(kind).server is not None] for pair in pairs}
+        served = [pair for pair in pairs if on_servers[pair]]
+        for pair in served[:1] if options.few else served:
+            yield from (CrashCase(pair, point, kind) for kind in on_servers[pair] for point in Point)
+
+
+class _Lane(NamedTuple):
+    """Two accounts in each kind of database. Programs in different lanes do not disturb each other."""
+
+    bank: str
+    accounts: dict[str, tuple[AccountWatch, AccountWatch]]
+
+    def close(self) -> None:
+        for account in (account for two in self.accounts.values() for account in two):
+            account.close()
+
+
+class _Program:
+    """A program that runs ``job``, in its own process."""
+
+    def __init__(self, cluster: DrillCluster, job: CrashJob) -> None:
+        self.process = cluster.program(job.name, programs.command(crash_program.run, job))
+        self._journal = JournalReader(job.journal)
+        self.process.start()
+
+    def held(self) -> TxId:
+        """Wait until it has reached its point. Returns its transaction."""
+        return self._next(HeldAtPoint).txid
+
+    def told(self) -> ProgramOutcome:
+        """Wait for the result of its transaction."""
+        state = self._next(Told).state
+        return ProgramOutcome.IN_DOUBT if state is None else ProgramOutcome(str(state).lower())
+
+    def _next(self, kind: type[_Entry]) -> _Entry:
+        deadline = time.monotonic() + PROGRAM_TIMEOUT_S
+        while True:
+            has_ended, _ = self.process.ended()  # checked first, so that the journal has its last entry
+            for entry in self._journal.new():
+                if isinstance(entry, kind):
+                    return entry
+            if has_ended or time.monotonic() > deadline:
+                last = "".join(self.process.log_path.read_text(errors="replace").splitlines()[-1:])
+                raise RaftcoordError(f"a program of the drill failed: {last or 'it does not answer'}")
+            time.sleep(_LOOK_EVERY_S)
+
+
+class _Matrix:
+    """The run. All methods block; they return soon after ``stop`` is set."""
+
+    def __init__(
+        self, cluster: DrillCluster, pairs: list[DriverPair], tell: Callable[[str], None], stop: threading.Event
+    ) -> None:
+        self._cluster = cluster
+        self._pairs = pairs
+        self._tell = tell
+        self._stop = stop
+        self._cluster_id = ""
+        self._numbers = itertools.count(1)
+        self._client: Client
+
+    def run(self, options: DrillOptions, lanes: int) -> tuple[list[CaseResult], list[str]]:
+        """The results, and what is left over at the end."""
+        with contextlib.ExitStack() as stack:
+            self._client = stack.enter_context(Client.from_config(self._cluster.config))
+            self._cluster_id = self._client.cluster_id(timeout=FOUNDED_S)
+            all_lanes = [self._lane(number, stack) for number in range(lanes)]
+            results = self._run_all(list(_cases(self._pairs, options)), all_lanes)
+            accounts = [account for lane in all_lanes for two in lane.accounts.values() for account in two]
+            return results, self._left_over(accounts)
+
+    def _lane(self, number: int, stack: contextlib.ExitStack) -> _Lane:
+        accounts = {}
+        for kind in _kinds(self._pairs):
+            first, second = (
+                AccountWatch(self._cluster.databases.banks[name], _bank(number), ACCOUNT)
+                for name in _databases(kind, number)
+            )
+            accounts[kind] = (first, second)
+        lane = _Lane(_bank(number), accounts)
+        stack.callback(lane.close)
+        return lane
+
+    def _run_all(self, cases: list[CrashCase], lanes: list[_Lane]) -> list[CaseResult]:
+        results: list[CaseResult] = []
+        waiting: queue.SimpleQueue[CrashCase] = queue.SimpleQueue()
+        for case in cases:
+            if case.victim == PROGRAM:
+                waiting.put(case)
+
+        def run(case: CrashCase, lane: _Lane) -> None:
+            result = self._run(case, lane)
+            results.append(result)
+            self._tell(f"{len(results)} of {len(cases)}: {case}: {result.outcome}, free after {result.free_s:.2f} s")
+
+        def serve(lane: _Lane) -> None:
+            with contextlib.closing(lane), contextlib.suppress(queue.Empty):
+                while not self._stop.is_set():
+                    run(waiting.get_nowait(), lane)
+
+        with ThreadPoolExecutor(len(lanes)) as pool:
+            try:
+                for each in [pool.submit(serve, lane) for lane in lanes]:
+                    each.result()
+            except BaseException:
+                self._stop.set()
+                raise
+        for case in cases:
+            if case.victim != PROGRAM and not self._stop.is_set():
+                run(case, lanes[0])
+        return sorted(results, key=lambda result: cases.index(result.case))
+
+    def _run(self, case: CrashCase, lane: _Lane) -> CaseResult:
+        """Kill the victim, and wait until both rows are free."""
+        drivers = case.drivers
+        accounts = lane.accounts[drivers.first.kind][0], lane.accounts[drivers.second.kind][1]
+        before = [account.cents() for account in accounts]
+        first, second = (account.banks for account in accounts)
+        job = CrashJob(
+            f"program-{next(self._numbers)}",
+            str(self._cluster.directory),
+            str(self._cluster.config_path),
+            (case.drivers.first.name, case.drivers.second.name),
+            (first.url, second.url),
+            (first.name, second.name),
+            lane.bank,
+            case.point,
+        )
+        program = _Program(self._cluster, job)
+        txid = program.held()
+        if case.victim == PROGRAM:
+            since = time.monotonic()
+            program.process.kill()
+            told = ProgramOutcome.KILLED
+        else:
+            self._cluster.databases.servers[case.victim].kill()
+            program.process.hang_up()
+            self._cluster.databases.start_server(case.victim)
+            since = time.monotonic()
+            told = program.told()
+        while not all(account.is_free(self._cluster_id, txid) for account in accounts):
+            if time.monotonic() - since > FREE_TIMEOUT_S or self._stop.is_set():
+                still = f"{txid}: still locked after {FREE_TIMEOUT_S:g} s"
+                return CaseResult(case, "", told, FREE_TIMEOUT_S, (still,))
+            time.sleep(_LOOK_EVERY_S)
+        free_s = time.monotonic() - since
+        state = self._client.status(txid).state
+        moved = tuple(account.cents() - cents for account, cents in zip(accounts, before, strict=True))
+        wrong = tuple(f"{txid}: {what}" for what in _contradictions(case, state, told, moved))
+        return CaseResult(case, str(state), told, free_s, wrong)
+
+    def _left_over(self, accounts: list[AccountWatch]) -> list[str]:
+        """Open decisions, prepared branches and damage, after the resolver has had its time."""
+        deadline = time.monotonic() + FREE_TIMEOUT_S
+        while True:
+            waiting = self._client.transactions("open", limit=_SHOWN_MAX)
+            left = [f"{row['txid']}: the ledger still waits for {', '.join(row['outstanding'])}" for row in waiting]
+            found = ((each.banks.name, txid) for each in accounts for txid in each.prepared(self._cluster_id))
+            left += dict.fromkeys(f"{txid}: still prepared in {name}" for name, txid in found)
+            if not left or time.monotonic() > deadline or self._stop.is_set():
+                break
+            time.sleep(_LOOK_EVERY_S)
+        damages = self._client.damages()
+        return left + ([f"damage was recorded: {damages.shown[0]}"] if damages.total else [])
+
+
+def _contradictions(case: CrashCase, state: State, told: ProgramOutcome, moved: tuple[int, ...]) -> Iterator[str]:
+    is_committed = state is State.COMMITTED
+    if moved != ((-CENTS, CENTS) if is_committed else (0, 0)):
+        yield f"the ledger says {state}, and {moved[0]:+} and {moved[1]:+} cents were moved"
+    if (told is ProgramOutcome.COMMITTED and not is_committed) or (told is ProgramOutcome.ABORTED and is_committed):
+        yield f"the program was told {told}, and the ledger says {state}"
+    if told is ProgramOutcome.KILLED and is_committed is not case.point.decided:
+        yield f"the program was killed {case.point}, and the ledger says {state}"

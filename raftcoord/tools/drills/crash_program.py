@@ -1,0 +1,187 @@
+"""A program that pays from one database to another, and waits at one point of the transaction to be killed.
+
+It writes an entry to its journal when it has reached the point. SIGHUP lets it continue, and then the journal gets the result of
+the transaction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import signal
+from collections.abc import Iterator
+from itertools import combinations, product
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.client.synchronous import Client
+from raftcoord.databases.database import Driver
+from raftcoord.databases.registry import DATABASES
+from raftcoord.errors import Aborted, ConfigError, InDoubt
+from raftcoord.tools.drills.client_history import Told
+from raftcoord.tools.drills.programs import HeldAtPoint, Journal, Point, PointReporter
+from raftcoord.types import State, TxId
+
+CENTS: Final = 10
+ACCOUNT: Final = "1"
+
+
+class CrashJob(NamedTuple):
+    """``drivers``, ``urls``, ``branches``: of the paying branch, and of the other. ``bank``: in both. ``stop``: a Point."""
+
+    name: str
+    directory: str
+    config: str
+    drivers: tuple[str, str]
+    urls: tuple[str, str]
+    branches: tuple[str, str]
+    bank: str
+    stop: str
+
+    @property
+    def journal(self) -> Path:
+        return Path(self.directory) / f"{self.name}.journal"
+
+
+def run(job: CrashJob) -> None:
+    """Pay, and write the result to the journal."""
+    journal, txids = Journal(job.journal), list[TxId]()
+
+    def reached(point: Point, txid: TxId) -> None:
+        if point == job.stop:
+            txids.append(txid)
+            journal.write(HeldAtPoint(txid))
+            signal.sigwait({signal.SIGHUP})
+
+    reporter = PointReporter(reached)
+    state: State | None = State.COMMITTED
+    try:
+        if any(DRIVERS[name].asynchronous for name in job.drivers):
+            asyncio.run(_pay_async(job, reporter))
+        else:
+            _pay(job, reporter)
+    except Aborted:
+        state = State.ABORTED
+    except InDoubt:
+        state = None
+    journal.write(Told(txids[0], 0, "submit", 0.0, 0.0, "known" if state else "unknown", state))
+
+
+def _payment(bank: str, cents: int) -> str:
+    return f"UPDATE accounts SET cents = cents + ({cents}) WHERE bank = '{bank}' AND account = '{ACCOUNT}'"
+
+
+def _pay(job: CrashJob, reporter: PointReporter) -> None:
+    with Client.from_config(job.config) as client:
+        connections = [DRIVERS[name].connect(url) for name, url in zip(job.drivers, job.urls, strict=True)]
+        client.events.attach(reporter, holds=True)
+        with client.transaction(timeout=10.0) as tx:
+            assert tx.txid is not None  # the nodes decide a transaction whose txid was read
+            for connection, branch, cents in zip(connections, job.branches, (-CENTS, CENTS), strict=True):
+                execute(tx.enlist(connection, branch), _payment(job.bank, cents))
+
+
+async def _pay_async(job: CrashJob, reporter: PointReporter) -> None:
+    async with AsyncClient.from_config(job.config) as client:
+        connections = [
+            await finished(DRIVERS[name].connect(url)) for name, url in zip(job.drivers, job.urls, strict=True)
+        ]
+        client.events.attach(reporter, holds=True)
+        async with client.transaction(timeout=10.0) as tx:
+            assert tx.txid is not None
+            for connection, branch, cents in zip(connections, job.branches, (-CENTS, CENTS), strict=True):
+                await execute_async(await tx.enlist(connection, branch), _payment(job.bank, cents))
+
+
+# -- the drivers -------------------------------------------------------------------------------------------------------
+
+
+KINDS: Final = [database.name for database in DATABASES]
+DRIVERS: Final = {driver.name: driver for database in DATABASES for driver in database.drivers}
+PAIRS: Final = (*combinations(KINDS, 2), *zip(KINDS, KINDS, strict=True))
+
+
+class DriverPair(NamedTuple):
+    """The drivers of one program: for the branch that is prepared first, and for the other."""
+
+    first: Driver
+    second: Driver
+
+    @property
+    def kinds(self) -> str:
+        return f"{self.first.kind}-{self.second.kind}"
+
+    @property
+    def asynchronous(self) -> bool:
+        """Whether the program uses AsyncClient. sqlite3 works with both clients."""
+        return self.first.asynchronous or self.second.asynchronous
+
+    def __str__(self) -> str:
+        return f"{self.first.name} + {self.second.name}"
+
+
+def driver_pairs() -> Iterator[DriverPair]:
+    """Two kinds of databases with every combination of their drivers, and one kind with each driver twice."""
+    for first_kind, second_kind in PAIRS:
+        for asynchronous in (False, True):
+            drivers = [each for each in DRIVERS.values() if each.asynchronous is asynchronous or each.everywhere]
+            firsts, seconds = ([each for each in drivers if each.kind == kind] for kind in (first_kind, second_kind))
+            for pair in map(DriverPair._make, product(firsts, seconds)):
+                if pair.asynchronous is asynchronous and (first_kind != second_kind or pair.first == pair.second):
+                    yield pair
+
+
+def covering(pairs: list[DriverPair]) -> list[DriverPair]:
+    """A few of them that include all kinds and all drivers."""
+    chosen: list[DriverPair] = []
+    missing = {word for pair in pairs for word in _words(pair)}
+    while missing:
+        best = max(pairs, key=lambda pair: len(_words(pair) & missing))
+        chosen.append(best)
+        missing -= _words(best)
+    return chosen
+
+
+def chosen(pairs: tuple[str, ...], drivers: tuple[str, ...]) -> list[DriverPair]:
+    """The pairs of these kinds that only use these drivers; empty: any. Raises ConfigError for an unknown name."""
+    known_pairs = ["-".join(pair) for pair in PAIRS]
+    for given, known in ((pairs, known_pairs), (drivers, list(DRIVERS))):
+        if unknown := set(given) - set(known):
+            raise ConfigError(f"{min(unknown)!r} is not known here; choose from {', '.join(known)}")
+    found = [
+        pair
+        for pair in driver_pairs()
+        if (not pairs or pair.kinds in pairs) and (not drivers or {pair.first.name, pair.second.name} <= {*drivers})
+    ]
+    if not found:
+        raise ConfigError(
+            "no pair is left: name a driver for each of its two databases, all synchronous or all asynchronous"
+        )
+    return found
+
+
+def execute(connection: Any, sql: str) -> None:
+    """Execute ``sql`` on a synchronous connection."""
+    cursor = connection.cursor()
+    cursor.execute(sql)
+    cursor.close()
+
+
+async def execute_async(connection: Any, sql: str) -> None:
+    """Execute ``sql`` on an asynchronous connection, or on one of sqlite3."""
+    if hasattr(connection, "fetchrow"):  # asyncpg has no such cursors
+        await connection.execute(sql)
+        return
+    cursor = await finished(connection.cursor())
+    await finished(cursor.execute(sql))
+    await finished(cursor.close())
+
+
+async def finished(result: Any) -> Any:
+    """``result``, awaited if necessary."""
+    return await result if inspect.isawaitable(result) else result
+
+
+def _words(pair: DriverPair) -> set[str]:
+    return {pair.kinds, pair.first.name, pair.second.name}

@@ -1,0 +1,293 @@
+"""Banks in PostgreSQL, MariaDB or SQLite: their accounts, and a row for each payment.
+
+    home = make_banks(DatabaseServer("postgresql"), "bank-home")
+    home.open({Branch("bank-home"): {"1": 10_000}})
+    with client.transaction() as tx:
+        pay(order, tx.txid, tx.enlist(home_connection, home.name), tx.enlist(other_connection, other.name))
+    home.books(), home.prepared()
+
+``books`` and ``prepared`` read the databases through connections of their own, and not through the code under audit. Only the
+paying program commits orders.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import sqlite3
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from typing import Any, Final, NamedTuple, TypeVar
+
+from raftcoord.databases import drivers
+from raftcoord.databases.database import NotHere
+from raftcoord.databases.owners import Owner
+from raftcoord.databases.registry import named
+from raftcoord.databases.session import DriverSession
+from raftcoord.databases.steps import ConnectionLost, SqlError, Statement
+from raftcoord.errors import ConfigError, RaftcoordError
+from raftcoord.tools.database_servers import DatabaseServer
+from raftcoord.tools.drills.audit import Books, Payment
+from raftcoord.tools.drills.orders import HOME_BANK, Opening, Order
+from raftcoord.types import Branch, State, TxId
+
+LOCK_WAIT_S: Final = 5
+"""How long an order waits for a row that another order has locked (seconds)."""
+
+_TABLES: Final = (
+    "CREATE TABLE accounts (bank VARCHAR(40) NOT NULL, account VARCHAR(20) NOT NULL, cents BIGINT NOT NULL, "
+    "PRIMARY KEY (bank, account))",
+    "CREATE TABLE payments (order_id BIGINT NOT NULL, txid CHAR(32) NOT NULL, bank VARCHAR(40) NOT NULL, "
+    "account VARCHAR(20) NOT NULL, cents BIGINT NOT NULL, PRIMARY KEY (order_id, txid))",
+)
+_ROWS_AT_ONCE: Final = 500
+_WATCH_LOCK_WAIT_MS: Final = 1
+
+_T = TypeVar("_T")
+
+
+class OrderRefused(RaftcoordError):
+    """The account does not exist, or would be overdrawn. The statement changed nothing."""
+
+
+@dataclass(frozen=True, slots=True)
+class DatabaseBanks:
+    """The banks of one database. ``name``: the resource, and so its branches; ``url``: as in cluster.yaml."""
+
+    name: str
+    url: str
+
+    def connect(self) -> Any:
+        """A connection for a program, with autocommit off."""
+        session = drivers.connect(self.url)
+        connection = session.connection
+        cursor = connection.cursor()
+        cursor.execute(session.database.statements.lock_wait(LOCK_WAIT_S * 1000))
+        cursor.close()
+        if callable(connection.autocommit):
+            connection.autocommit(False)
+        else:
+            connection.autocommit = False
+        return connection
+
+    def open(self, opening: Opening) -> None:
+        """Create the tables, the accounts of ``opening`` with their balances, and the marks."""
+        rows = (
+            f"('{bank}', '{account}', {cents})"
+            for bank, accounts in opening.items()
+            for account, cents in accounts.items()
+        )
+        with self.outside() as session:
+            for table in _TABLES:
+                session.execute(Statement(table, outside=True))
+            session.run(session.dialect.create_marks())
+            while some := list(islice(rows, _ROWS_AT_ONCE)):
+                session.execute(Statement(f"INSERT INTO accounts VALUES {', '.join(some)}", outside=True))
+
+    def belong_to(self, cluster: str) -> None:
+        """Register the marks that ``open`` created as those of this resource of ``cluster``."""
+        with self.outside() as session:
+            session.run(session.dialect.add_owner(Owner(cluster, self.name)))
+
+    def books(self) -> dict[Branch, Books]:
+        """Balances and payments of each bank. Call it when no program pays: several statements read them.
+
+        A prepared branch does not say which bank it concerns, so all of them stand in the books of the first bank.
+        """
+        balances: dict[str, dict[str, int]] = defaultdict(dict)
+        finished: dict[str, dict[TxId, State]] = defaultdict(dict)
+        for bank, account, cents in self.rows("SELECT bank, account, cents FROM accounts"):
+            balances[bank][account] = int(cents)
+        payments: dict[str, list[Payment]] = defaultdict(list)
+        for bank, txid, account, cents in self.rows("SELECT bank, txid, account, cents FROM payments"):
+            finished[bank][TxId.parse(txid)] = State.COMMITTED
+            payments[bank].append(Payment(TxId.parse(txid), account, int(cents)))
+        banks = [Branch(bank) for bank in {**balances, **finished}]
+        prepared = {bank: tuple(self.prepared()) for bank in banks[:1]}
+        return {bank: Books(balances[bank], finished[bank], prepared.get(bank, ()), payments[bank]) for bank in banks}
+
+    def prepared(self) -> list[TxId]:
+        """The transactions of any cluster that have a prepared branch on this server."""
+        with self.outside() as session:
+            return [each.gid.txid for each in session.run(session.dialect.list_prepared(None))]
+
+    def cents(self) -> int:
+        ((cents,),) = self.rows("SELECT coalesce(sum(cents), 0) FROM accounts")
+        return int(cents)
+
+    def rows(self, sql: str) -> list[tuple[Any, ...]]:
+        """The rows that ``sql`` returns on a separate connection."""
+        with self.outside() as session:
+            return session.execute(Statement(sql, reads=True)).rows
+
+    @contextlib.contextmanager
+    def outside(self) -> Iterator[DriverSession]:
+        """A separate connection with autocommit. Raises ConnectionLost if the server is down."""
+        session = drivers.connect(self.url)
+        try:
+            yield session
+        finally:
+            session.close()
+
+
+def make_banks(server: DatabaseServer | None, name: str, directory: Path | None = None) -> DatabaseBanks:
+    """An empty database for the resource ``name`` on the running ``server``; without one, an SQLite file in ``directory``."""
+    if server is None:
+        assert directory is not None
+        path = directory / f"{name}.db"
+        with contextlib.closing(sqlite3.connect(path)) as made:
+            made.execute("PRAGMA journal_mode = WAL")
+        return DatabaseBanks(name, f"sqlite:///{path}")
+    return DatabaseBanks(name, server.make(name.replace("-", "_")))
+
+
+class PlannedDatabase(NamedTuple):
+    """A database with the accounts of ``opening``; {}: an empty one. Databases of one ``kind`` are on one server."""
+
+    kind: str
+    opening: Opening
+
+
+class DrillDatabases:
+    """The databases of a drill, and a server of each kind. All methods block. There are no databases before ``start``."""
+
+    def __init__(self, planned: Mapping[Branch, PlannedDatabase], directory: Path) -> None:
+        self.banks: dict[str, DatabaseBanks] = {}
+        self.servers: dict[str, DatabaseServer] = {}
+        self._planned = planned
+        self._directory = directory
+        self._lock = threading.Lock()
+        """``stop`` may be called while ``start`` still runs in another thread."""
+
+    def start(self) -> None:
+        """Start the servers, and open the accounts."""
+        with self._lock:
+            for kind in dict.fromkeys(database.kind for database in self._planned.values()):
+                try:
+                    if (server := named(kind).server) is not None:
+                        self.servers[kind] = DatabaseServer(kind, durable=True, settings=server.with_replicas)
+                        self.start_server(kind)
+                except NotHere as error:
+                    raise ConfigError(str(error)) from error
+            for name, (kind, opening) in self._planned.items():
+                self.banks[name] = make_banks(self.servers.get(kind), name, self._directory)
+                if opening:
+                    self.banks[name].open(opening)
+
+    def start_server(self, kind: str) -> None:
+        """Start a server for the first time, or after a kill; it answers when this returns.
+
+        A server may crash by itself while it recovers. It is then started once more, as a service manager does.
+        """
+        for is_last in (False, True):
+            try:
+                self.servers[kind].start()
+                return
+            except RuntimeError as error:
+                if is_last:
+                    raise RaftcoordError(f"{named(kind).title} did not start: {error}") from None
+
+    def stop(self) -> None:
+        """Stop the servers and delete their data. Their logs are copied to the directory of the drill."""
+        with self._lock:
+            for kind, server in self.servers.items():
+                with contextlib.suppress(OSError):
+                    shutil.copyfile(server.log, self._directory / f"{named(kind).title}.log")
+                server.stop()
+            self.servers.clear()
+
+    def prepared(self, kind: str = "") -> list[TxId]:
+        """The prepared transactions in all databases, or in those of ``kind``."""
+        chosen = [name for name, database in self._planned.items() if kind in ("", database.kind)]
+        return [txid for name in chosen for txid in self.banks[name].prepared()]
+
+    def books(self) -> dict[str, Books]:
+        """The books of every bank. A bank in a database where it was not opened counts as another bank."""
+        return {
+            bank if bank in self._planned[Branch(name)].opening else f"{bank} in {name}": books
+            for name, banks in self.banks.items()
+            for bank, books in banks.books().items()
+        }
+
+
+class AccountWatch:
+    """Repeated looks at one account of ``banks``, without waiting for locks.
+
+    Close it in the thread that used it; another thread may use it afterwards.
+    """
+
+    def __init__(self, banks: DatabaseBanks, bank: str, account: str) -> None:
+        self.banks = banks
+        self._where = f"WHERE bank = '{bank}' AND account = '{account}'"
+        self._session: DriverSession | None = None
+
+    def cents(self) -> int:
+        ((cents,),) = self._sql(f"SELECT cents FROM accounts {self._where}")
+        return int(cents)
+
+    def prepared(self, cluster: str) -> list[TxId]:
+        """The transactions that ``cluster`` has prepared for this branch."""
+        listed = self._do(lambda session: session.run(session.dialect.list_prepared(cluster)))
+        return [each.gid.txid for each in listed if each.gid.branch == self.banks.name]
+
+    def is_free(self, cluster: str, txid: TxId) -> bool:
+        """True if ``txid`` is not prepared, and an update of the account from this connection succeeds."""
+        if txid in self.prepared(cluster):
+            return False
+        try:
+            self._sql(f"UPDATE accounts SET cents = cents {self._where}")
+        except SqlError as error:
+            if self._session is not None and error.code in self._session.database.statements.locked:
+                return False
+            raise
+        return True
+
+    def close(self) -> None:
+        session, self._session = self._session, None
+        if session is not None:
+            session.close()
+
+    def _sql(self, text: str) -> list[tuple[Any, ...]]:
+        return self._do(lambda session: session.execute(Statement(text, reads=True, outside=True)).rows)
+
+    def _do(self, work: Callable[[DriverSession], _T]) -> _T:
+        """Call ``work`` with a connection; open another one if the server was killed in between."""
+        if self._session is not None:
+            with contextlib.suppress(ConnectionLost):
+                return work(self._session)
+            self.close()
+        self._session = drivers.connect(self.banks.url)
+        self._session.execute(Statement(self._session.database.statements.lock_wait(_WATCH_LOCK_WAIT_MS), outside=True))
+        return work(self._session)
+
+
+def pay(order: Order, txid: TxId, home: Any, other: Any) -> None:
+    """Pay ``order`` on two enlisted connections: to the home bank's database, and to the others'. Raises OrderRefused.
+
+    The home bank's side always comes first, even when the other bank pays. All programs take locks in the same order, so there
+    is no deadlock across databases.
+    """
+    for bank, account, cents in sorted(order.sides, key=lambda side: side[0] != HOME_BANK):
+        pay_side(home if bank == HOME_BANK else other, order.order_id, txid, bank, account, cents)
+
+
+def pay_side(connection: Any, order_id: int, txid: TxId, bank: str, account: str, cents: int) -> None:
+    """Write one side of an order: the new balance of the account, and a row for the payment. Raises OrderRefused."""
+    cursor = connection.cursor()
+    try:
+        cursor.execute(
+            "UPDATE accounts SET cents = cents + %s WHERE bank = %s AND account = %s AND cents + %s >= 0",
+            (cents, bank, account, cents),
+        )
+        if cursor.rowcount != 1:
+            raise OrderRefused(f"order {order_id}: account {account} of {bank} does not exist, or would be overdrawn")
+        cursor.execute(
+            "INSERT INTO payments (order_id, txid, bank, account, cents) VALUES (%s, %s, %s, %s, %s)",
+            (order_id, str(txid), bank, account, cents),
+        )
+    finally:
+        cursor.close()

@@ -1,0 +1,275 @@
+"""A drill as data, whether it comes from the catalog or from a file of the user."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Literal, NamedTuple, cast, get_args
+
+from raftcoord._internal import strict_yaml
+from raftcoord._internal.strict_yaml import Value
+from raftcoord._internal.text_files import decoded
+from raftcoord.client.transport.leader import ANY
+from raftcoord.errors import ConfigError, LocalProtocolError, did_you_mean
+from raftcoord.tools.drills import user_nodes
+from raftcoord.tools.drills.faults.record import DrillFault
+from raftcoord.tools.drills.faults.table import FAULTS
+from raftcoord.tools.drills.options import FLAGS, NODES, RATE_MAX, DrillOptions
+from raftcoord.tools.drills.report import DrillReport, OnEvent
+from raftcoord.types import checked_name
+
+DURATION_S: Final = 15.0
+RATE_PER_S: Final = 200.0
+UNDER_LOAD: Final = frozenset(("duration_s", "rounds", "rate", "cluster", "hooks"))
+"""The options of a drill with faults under load."""
+
+ALL: Final = "all"
+"""Heals all faults."""
+
+StepKind = Literal["load", "fault", "wait", "heal", "expect"]
+
+EXPECTATIONS: Final = {
+    "commit_within_s": "a new transaction commits within {:g} s",
+    "no_commit_for_s": "no new transaction commits for {:g} s",
+    "longest_pause_s": "so far the longest pause without a commit is at most {:g} s",
+}
+"""The expectations that a step can have, in words."""
+
+
+class DrillStep(NamedTuple):
+    """``place``: file and line. ``name``: of the fault or of the expectation; ``number``: orders per second, or seconds."""
+
+    place: str
+    kind: StepKind
+    name: str = ""
+    number: float = 0.0
+
+    def __str__(self) -> str:
+        match self.kind:
+            case "load":
+                return f"load: {self.number:g} orders/s from here on"
+            case "wait":
+                return f"wait: {self.number:g} s"
+            case "fault":
+                return f"fault: {self.name}: {FAULTS[self.name].what}"
+            case "heal":
+                return f"heal: {'all faults' if self.name == ALL else self.name}"
+            case "expect":
+                return f"expect: {EXPECTATIONS[self.name].format(self.number)}"
+
+
+@dataclass(frozen=True, slots=True)
+class Drill:
+    """What a drill breaks and when, and the promise that it checks.
+
+    ``claim``: that promise, in one sentence.
+
+    ``faults``: names in FAULTS. They are injected in turn, each healed before the next: ``rest_s`` (shortest and longest time,
+    chosen by the seed) before each, which lasts ``hold_s``. ``rounds``: how many faults; None: as many as fit into the
+    duration. ``prefer``: see ClusterPlan. ``only_by_name``: why `drill run all` leaves it out; "": it does not.
+
+    ``steps``, ``nodes``, ``file``: of a drill file, whose steps run once, in their order.
+
+    ``run``: for a drill that is not a series of faults under load. It must stop every process that it started, even on
+    KeyboardInterrupt, and remove its files unless a promise was broken or ``options.keep``. ``lacks``: returns what is not
+    installed for it, or "". ``takes``: the options that it uses.
+    """
+
+    name: str
+    summary: str
+    claim: str = ""
+    faults: tuple[str, ...] = ()
+    rest_s: tuple[float, float] = (1.0, 2.5)
+    hold_s: tuple[float, float] = (0.8, 2.0)
+    rounds: int | None = None
+    prefer: str = ANY
+    only_by_name: str = ""
+    steps: tuple[DrillStep, ...] = ()
+    nodes: int | None = None
+    file: str = ""
+    run: Callable[[DrillOptions, OnEvent], DrillReport] | None = None
+    lacks: Callable[[], str] = lambda: ""
+    takes: frozenset[str] = UNDER_LOAD
+    nodes_min: int = 3
+
+    @property
+    def all_faults(self) -> tuple[DrillFault, ...]:
+        """The faults that it injects."""
+        names = self.faults or (step.name for step in self.steps if step.kind == "fault")
+        return tuple(FAULTS[name] for name in names)
+
+    @property
+    def argument(self) -> str:
+        """Its name on the command line."""
+        return self.file or self.name
+
+    def lack(self, options: DrillOptions) -> str:
+        """Why it cannot run on this machine, or on the cluster of ``options``; "" if it can."""
+        if lacks := self.lacks() or next(filter(None, (fault.lacks() for fault in self.all_faults)), ""):
+            return lacks
+        return "" if options.cluster is None else user_nodes.refusal(self.all_faults, options)
+
+    def check(self, options: DrillOptions) -> None:
+        """Raise ConfigError for options that it does not take."""
+        has_nodes = options.nodes != DrillOptions().nodes
+        if options.cluster is not None:
+            if has_nodes:
+                raise ConfigError("the cluster runs already: leave out --nodes")
+            if why := user_nodes.refusal(self.all_faults, options):
+                raise ConfigError(f"drill {self.name} cannot run on a cluster that runs already: {why}")
+        if self.nodes is not None and has_nodes:
+            raise ConfigError(f"the file of drill {self.name} says that it has {self.nodes} nodes; leave out --nodes")
+        if options.nodes < self.nodes_min:
+            raise ConfigError(
+                f"drill {self.name} cannot run on {options.nodes} nodes; give 3, 5 or 7, so that one may be lost"
+            )
+        if unknown := sorted(options.given() - self.takes):
+            known = ", ".join(FLAGS[name] for name in FLAGS if name in self.takes)
+            instead = f"give some of {known}" if known else "leave it out"
+            raise ConfigError(f"drill {self.name} does not take {FLAGS[unknown[0]]}; {instead}")
+
+    def described(self, options: DrillOptions) -> tuple[str, ...]:
+        """Its steps with these options, in words."""
+        if not self.faults:
+            return tuple(map(str, self.steps))
+        rest, hold = (f"{least:g} to {most:g} s" for least, most in (self.rest_s, self.hold_s))
+        rounds = options.rounds or self.rounds
+        until = f"{rounds} times" if rounds else f"until {options.duration_s or DURATION_S:g} s have passed"
+        return (
+            f"load: {options.rate or RATE_PER_S:g} orders/s",
+            f"wait: {rest}",
+            f"fault: {self.summary}",
+            f"heal: after {hold}, then wait for the next commit",
+            f"again from the second step on, {until}",
+        )
+
+
+# -- drills in YAML files of users -------------------------------------------------------------------------------------
+
+
+WAIT_S_MAX: Final = 3600.0
+STEPS_MAX: Final = 1_000
+BYTES_MAX: Final = 1 << 20
+KINDS: Final[tuple[StepKind, ...]] = get_args(StepKind)
+
+_EXAMPLES: Final = {
+    "name": "'name: my-drill'",
+    "steps": "'steps:' and below it one step per line, such as '- load: 200'",
+}
+
+
+def load(path: Path) -> Drill:
+    """The drill in the file ``path``. A ConfigError names the line and a correct example.
+
+    name: lost-majority
+    claim: Without a majority nothing is decided, and no earlier decision is lost.
+    nodes: 3
+    steps:
+      - load: 100
+      - fault: kill-all
+      - heal: all
+    """
+    try:
+        with path.open("rb") as file:
+            raw = file.read(BYTES_MAX + 1)
+    except OSError as error:
+        raise ConfigError(f"the drill {path} cannot be read: {error.strerror}; give the path of a YAML file") from None
+    if len(raw) > BYTES_MAX:
+        raise ConfigError(f"{path} has more than {BYTES_MAX} bytes; a drill has a few hundred")
+    return parse(decoded(raw, path), path)
+
+
+def parse(text: str, path: Path) -> Drill:
+    """The drill in ``text``. ``path``: for errors, and for the command that repeats the drill. Raises ConfigError."""
+    if not text.strip():
+        raise ConfigError(f"{path}:1: the file is empty; write {_EXAMPLES['name']} and {_EXAMPLES['steps']}")
+    keys = strict_yaml.read(text, str(path), _EXAMPLES).mapping(["name", "steps"], ["claim", "nodes"])
+    items = keys["steps"].sequence("step")
+    if not 1 <= len(items) <= STEPS_MAX:
+        raise keys["steps"].error(f"{len(items)} steps; write 1 to {STEPS_MAX}")
+    steps = tuple(map(_step, items))
+    if steps[0].kind != "load":
+        raise items[0].error("the first step must be a load, such as '- load: 200': without one a drill proves nothing")
+    nodes = keys["nodes"].integer(min(NODES), max(NODES), "nodes") if "nodes" in keys else 3
+    if nodes not in NODES:
+        raise keys["nodes"].error(f"a drill cannot run on {nodes} nodes; write 1, 3, 5 or 7")
+    _check_faults(items, steps, nodes)
+    return Drill(
+        _name(keys["name"]),
+        f"{nodes} nodes, {len(steps)} steps of {path}",
+        keys["claim"].text() if "claim" in keys else "",
+        steps=steps,
+        nodes=nodes,
+        nodes_min=1,
+        file=f"--file {shlex.quote(str(path))}",
+        takes=frozenset(("cluster", "hooks")),
+    )
+
+
+def _name(value: Value) -> str:
+    try:
+        return checked_name(value.text(), "drill")
+    except LocalProtocolError as error:
+        raise value.error(str(error)) from None
+
+
+def _step(item: Value) -> DrillStep:
+    keys = item.mapping([], KINDS)
+    if len(keys) != 1:
+        raise item.error(
+            f"a step is one of {', '.join(KINDS)}, and this one has {len(keys)}; write each after its own '- '"
+        )
+    ((key, value),) = keys.items()
+    kind = cast("StepKind", key)
+    match kind:
+        case "load":
+            return DrillStep(value.place, kind, number=value.number(0.1, RATE_MAX, "orders per second"))
+        case "wait":
+            return DrillStep(value.place, kind, number=value.number(0, WAIT_S_MAX, "seconds"))
+        case "expect":
+            expected = value.mapping([], EXPECTATIONS)
+            if len(expected) != 1:
+                raise value.error(
+                    f"expect one thing in a step, such as 'commit_within_s: 5'; there are {', '.join(EXPECTATIONS)}"
+                )
+            ((name, seconds),) = expected.items()
+            return DrillStep(value.place, kind, name, seconds.number(0, WAIT_S_MAX, "seconds"))
+        case "fault" | "heal":
+            name, known = value.text(), (*FAULTS, *([ALL] if kind == "heal" else []))
+            if name not in known:
+                raise value.error(
+                    f"there is no fault {name!r}; there are {', '.join(known)}{did_you_mean(name, known)}"
+                )
+            return DrillStep(value.place, kind, name)
+
+
+def _check_faults(items: list[Value], steps: tuple[DrillStep, ...], nodes: int) -> None:
+    """A heal needs an active fault. A fault needs enough nodes, and must not disturb another active one."""
+    active: list[str] = []
+    for item, step in zip(items, steps, strict=True):
+        if step.kind == "heal":
+            if step.name != ALL and step.name not in active:
+                raise item.error(f"{step.name} is not active here; begin it in a step before, or remove this one")
+            active = [name for name in active if step.name not in (ALL, name)]
+        if step.kind == "fault":
+            fault = FAULTS[step.name]
+            if nodes == 1 and (fault.needs_peers or fault.breaks_links):
+                raise item.error(f"{step.name} needs more than one node; write 'nodes: 3', or choose another fault")
+            for other in active:
+                if why := _conflict(step.name, other):
+                    raise item.error(f"{step.name} cannot begin here: {why}; write '- heal: {other}' before it")
+            active.append(step.name)
+
+
+def _conflict(name: str, other: str) -> str:
+    if name == other:
+        return "it is active already"
+    for alone in (name, other):
+        if FAULTS[alone].alone:
+            return f"{alone} checks something that another fault would disturb"
+    if other == "kill-all" and FAULTS[name].needs_running_node:
+        return "no node runs"
+    both = FAULTS[name].breaks_links and FAULTS[other].breaks_links
+    return f"{other} has changed the links already" if both else ""

@@ -1,0 +1,214 @@
+"""Faults of clients: one is killed in the middle of its transactions, one asks for more than its share, and programs with locks
+are paused and killed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftcoord._internal.loops import wait_until
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.databases import drivers
+from raftcoord.databases.fences import make_table
+from raftcoord.errors import Aborted, InDoubt, Overloaded, RaftcoordError, Unavailable
+from raftcoord.tools.drills import programs
+from raftcoord.tools.drills.banks import prepared_in
+from raftcoord.tools.drills.faults.nodes import kill_follower, kill_leader, pause_follower, pause_leader
+from raftcoord.tools.drills.faults.record import Act, FaultStep, FaultSteps, PromiseBroken
+from raftcoord.tools.drills.locking_program import FENCED, LOCKS, TTL_S, UNFENCED, LockingJob, count_under_locks
+from raftcoord.tools.drills.orders import HOME_BANK, Generated, Order
+from raftcoord.tools.drills.programs import Begun, Journal, JournalReader
+from raftcoord.types import TxId
+
+if TYPE_CHECKING:
+    from raftcoord.tools.drills.cluster import DrillCluster
+
+
+IN_FLIGHT: Final = 32
+GREEDY_IN_FLIGHT: Final = 512
+BEGIN_TIMEOUT_S: Final = 15.0
+FREE_TIMEOUT_S: Final = 30.0
+"""How long a bank may have a branch prepared after its client was killed (seconds): longer than the client's own timeout."""
+
+_SUBMIT_S: Final = 5.0
+_RETRY_S: Final = 0.05
+"""After a refusal (seconds)."""
+
+_ORDERS_EACH: Final = 10**9
+"""Order numbers reserved for each client, so that no order is paid by two."""
+
+
+class BusyJob(NamedTuple):
+    """``number``: of the client, from 1. ``banks``, ``accounts``: see Generated. ``in_flight``: transactions at a time."""
+
+    config: str
+    journal: str
+    number: int
+    banks: int
+    accounts: int
+    in_flight: int
+
+    def orders(self) -> Iterator[Order]:
+        """The orders of this client, without end."""
+        for order in Generated(self.number, banks=self.banks, accounts=self.accounts).orders():
+            yield replace(order, order_id=self.number * _ORDERS_EACH + order.order_id)
+
+
+def submit_all(job: BusyJob) -> None:
+    """The program: it keeps ``in_flight`` transactions open until it is killed."""
+    asyncio.run(_submit_all(job))
+
+
+async def _submit_all(job: BusyJob) -> None:
+    journal, orders = Journal(Path(job.journal)), job.orders()
+    async with AsyncClient.from_config(job.config) as client, asyncio.TaskGroup() as group:
+
+        async def submit() -> None:
+            for order in orders:
+                txid = TxId.new()
+                journal.write(Begun(txid, order))
+                try:
+                    await client.submit(order.payloads(), txid=txid, timeout=_SUBMIT_S)
+                except (Unavailable, Overloaded):
+                    await asyncio.sleep(_RETRY_S)
+                except (Aborted, InDoubt):
+                    pass
+
+        for _ in range(job.in_flight):
+            group.create_task(submit())
+
+
+class BusyClient:
+    """Such a client in its own process."""
+
+    def __init__(self, cluster: DrillCluster, in_flight: int) -> None:
+        opening, number = cluster.plan.opening, len(cluster.programs) + 1
+        name = f"client-{number}"
+        self.journal = cluster.directory / f"{name}.jsonl"
+        banks, accounts = len(opening) - 1, len(opening[HOME_BANK])
+        self.job = BusyJob(str(cluster.config_path), str(self.journal), number, banks, accounts, in_flight)
+        self.process = cluster.program(name, programs.command(submit_all, self.job))
+
+    async def start(self) -> None:
+        """Returns when it has begun its first transactions."""
+        await asyncio.to_thread(self.process.start)
+        if not await wait_until(self.journal.exists, BEGIN_TIMEOUT_S):
+            raise RaftcoordError(f"{self.process.what} did not begin; look at {self.process.log_path}")
+
+    async def kill(self, cluster: DrillCluster) -> Sequence[TxId]:
+        """Returns the transactions that it had begun, and reports them to the audit."""
+        await asyncio.to_thread(self.process.kill)
+        begun = [entry for entry in JournalReader(self.journal).new() if isinstance(entry, Begun)]
+        for txid, order in begun:
+            cluster.on_attempt(txid, order)
+        return [txid for txid, _ in begun]
+
+
+async def kill_client(cluster: DrillCluster) -> FaultSteps:
+    """Each of its open transactions must end, although it is gone."""
+    client = BusyClient(cluster, IN_FLIGHT)
+    await client.start()
+    yield FaultStep(f"another client has begun, with {IN_FLIGHT} transactions in flight")
+    begun = await client.kill(cluster)
+    if left := await _still_prepared(cluster, set(begun)):
+        raise PromiseBroken("blocked", "its client was killed, and a bank still has it prepared", left[0])
+    yield FaultStep(f"kill -9 of that client; none of its {len(begun)} transactions is left prepared")
+
+
+async def _still_prepared(cluster: DrillCluster, txids: set[TxId]) -> list[TxId]:
+    """Those of ``txids`` that a bank still has prepared after FREE_TIMEOUT_S."""
+
+    def left() -> list[TxId]:
+        return [txid for txid in prepared_in(cluster.files) if txid in txids]
+
+    return [] if await wait_until(lambda: not left(), FREE_TIMEOUT_S) else left()
+
+
+async def crowd_out(cluster: DrillCluster) -> FaultSteps:
+    """A client keeps hundreds of transactions in flight, while others have a few."""
+    client = BusyClient(cluster, GREEDY_IN_FLIGHT)
+    await client.start()
+    yield FaultStep(f"a greedy client keeps {GREEDY_IN_FLIGHT} transactions in flight")
+    begun = await client.kill(cluster)
+    yield FaultStep(f"the greedy client has ended; it had begun {len(begun)} transactions")
+
+
+# -- programs that take locks: a fence must keep the data exact ---------------------------------------------------------
+
+
+PROGRAMS: Final = 8
+_TABLES: Final = (
+    "CREATE TABLE counters (lock TEXT, kind TEXT, amount INTEGER NOT NULL, PRIMARY KEY (lock, kind))",
+    "CREATE TABLE counts (number INTEGER PRIMARY KEY, lock TEXT, kind TEXT, program TEXT)",
+)
+_NODE_FAULTS: Final[tuple[Act, ...]] = (kill_leader, pause_follower, pause_leader, kill_follower)
+"""Injected in turn. Before each of them, programs are paused and one is killed."""
+
+_REST_S: Final = 0.4
+_PAUSE_S: Final = 2 * TTL_S
+"""Longer than a lock lasts without its holder."""
+
+
+async def disturb_lock_holders(cluster: DrillCluster) -> FaultSteps:
+    """Programs that count under locks are paused for longer than a lock lasts, and killed; so are nodes."""
+    number = len(cluster.programs)
+    database = cluster.directory / f"counters-{number}.db"
+    await asyncio.to_thread(_prepare, database)
+    counting = [f"program-{number + each}" for each in range(1, PROGRAMS + 1)]
+    for name in counting:
+        job = LockingJob(str(cluster.config_path), str(database), name)
+        cluster.program(name, programs.command(count_under_locks, job))
+    await asyncio.gather(*(cluster.start(name, wait_ready=False) for name in counting))
+    try:
+        for act in _NODE_FAULTS:
+            paused = cluster.rng.sample(counting, PROGRAMS // 2)  # enough of them for some to hold a lock
+            await asyncio.gather(*map(cluster.pause, paused))
+            await asyncio.sleep(_PAUSE_S)
+            await asyncio.gather(*map(cluster.resume, paused))
+            await asyncio.sleep(_REST_S)
+            killed = cluster.choose(counting)
+            await cluster.kill(killed)
+            await cluster.start(killed, wait_ready=False)
+            async for _ in act(cluster):
+                await asyncio.sleep(_PAUSE_S / 2)
+        yield FaultStep(
+            f"{PROGRAMS} programs count under {len(LOCKS)} locks; {PROGRAMS // 2} of them were paused and one killed, "
+            f"{len(_NODE_FAULTS)} times; the leader and a follower were paused and killed"
+        )
+    finally:
+        await asyncio.gather(*map(cluster.kill, counting))
+    fenced, unfenced = _lost(database, FENCED), _lost(database, UNFENCED)
+    if fenced[0]:
+        raise PromiseBroken(
+            "fence", f"{fenced[0]} of {fenced[1]} counts behind a fence were overwritten by a late holder of the lock"
+        )
+    if not fenced[1]:
+        raise PromiseBroken("nothing done", "no program got a lock")
+    yield FaultStep(
+        f"all {fenced[1]} counts with a fence are there; without one, {unfenced[0]} of {unfenced[1]} are lost"
+    )
+
+
+def _prepare(database: Path) -> None:
+    with closing(sqlite3.connect(database)) as connection, connection:
+        for table in _TABLES:
+            connection.execute(table)
+        counters = [(lock, kind) for lock in LOCKS for kind in (FENCED, UNFENCED)]
+        connection.executemany("INSERT INTO counters VALUES (?, ?, 0)", counters)
+    with closing(drivers.connect(f"sqlite:///{database}")) as session:
+        session.run(session.dialect.create_marks())
+        make_table(session)
+
+
+def _lost(database: Path, kind: str) -> tuple[int, int]:
+    """How many counts are missing in the counters of that kind, and how many there were."""
+    with closing(sqlite3.connect(database, timeout=10)) as connection:
+        ((amount,),) = connection.execute("SELECT sum(amount) FROM counters WHERE kind = ?", (kind,))
+        ((counts,),) = connection.execute("SELECT count(*) FROM counts WHERE kind = ?", (kind,))
+    return counts - amount, counts

@@ -1,0 +1,126 @@
+"""Faults inside a node: it kills itself at a point of a transaction, its clock is wrong, its disk is slow.
+
+The nodes run rigged_node.py, which carries out the wishes that these faults write (rigging.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING, Any, Final
+
+from raftcoord._internal.env import wall_ms
+from raftcoord._internal.loops import wait_until
+from raftcoord.limits import ClockBounds
+from raftcoord.tools.drills.failpoints import NodePoint, PointHit, claimed, forget_claim, read_wish, write_wish
+from raftcoord.tools.drills.faults.nodes import follower, must_still_lead
+from raftcoord.tools.drills.faults.record import Act, FaultStep, FaultSteps, PromiseBroken
+
+if TYPE_CHECKING:
+    from raftcoord.tools.drills.cluster import DrillCluster
+
+POINT_TIMEOUT_S: Final = 15.0
+"""How long it may take until a transaction reaches a point of the protocol (seconds): under load it takes milliseconds."""
+
+_HOUR_MS: Final = 3600 * 1000
+CLOCK_H: Final = 48
+"""How far a clock jumps (hours): longer than decisions are kept, so a leader that trusted only its own clock would forget all."""
+
+SYNC_MS: Final = 100
+"""How much longer a sync takes on a slow disk (ms): a hundred times what a good disk takes, but not enough for an election."""
+
+
+def kill_at(point: NodePoint) -> Act:
+    """kill -9 of the node that coordinates a transaction, at ``point`` of it, which determines the outcome."""
+
+    async def kill(cluster: DrillCluster) -> FaultSteps:
+        leader = await cluster.leader()
+        hit = await _killed_at(cluster, point)
+        if hit is None:
+            raise PromiseBroken("not reached", f"no node that coordinates a transaction reached the point {point!s}")
+        deposed = leader if hit.name == leader.name else None
+        yield FaultStep(f"kill -9 of {hit.name} in transaction {hit.txid}, {point}", deposed)
+        await cluster.start(hit.name)
+        state = await cluster.outcome(hit.txid)
+        if state is not point.outcome:
+            what = f"its coordinator {hit.name} was killed {point}, so it must be {point.outcome}; it is {state}"
+            raise PromiseBroken("wrong outcome", what, hit.txid)
+        yield FaultStep(f"{hit.name} started again; the transaction is {state}")
+
+    return kill
+
+
+async def _killed_at(cluster: DrillCluster, point: NodePoint) -> PointHit | None:
+    """The first node that reached ``point`` of a transaction, where it killed itself; None after POINT_TIMEOUT_S."""
+    directory = cluster.config.data_dir
+    forget_claim(directory)
+    for name in cluster.up:
+        _wish(cluster, name, point=point)
+    await wait_until(lambda: claimed(directory), POINT_TIMEOUT_S)
+    for name in cluster.nodes:
+        write_wish(directory, name, read_wish(directory, name)._replace(point=None))
+    found = claimed(directory)
+    if found is None or not await cluster.ends(found.name, POINT_TIMEOUT_S):
+        return None
+    cluster.points_hit[point] += 1
+    return found
+
+
+def _wish(cluster: DrillCluster, name: str, **wanted: Any) -> None:
+    """Change a part of the wish for node ``name``."""
+    directory = cluster.config.data_dir
+    write_wish(directory, name, read_wish(directory, name)._replace(**wanted))
+    if (pid := cluster.pid(name)) is not None:
+        os.kill(pid, signal.SIGUSR1)
+
+
+@contextlib.asynccontextmanager
+async def _wished(cluster: DrillCluster, name: str, wanted: str, value: int) -> AsyncIterator[None]:
+    _wish(cluster, name, **{wanted: value})
+    try:
+        yield
+    finally:
+        _wish(cluster, name, **{wanted: 0})
+
+
+async def jump_ahead(cluster: DrillCluster) -> FaultSteps:
+    """The leader, which proposes how much may be forgotten, has a clock that is two days ahead."""
+    leader = await cluster.leader()
+    async with _wished(cluster, leader.name, "clock_ms", CLOCK_H * _HOUR_MS):
+        yield FaultStep(f"the clock of {leader.name}, the leader of term {leader.term}, jumps {CLOCK_H} hours ahead")
+        for name, node in (await cluster.shown()).items():
+            early_ms = node["horizon_ms"] - (wall_ms() - node["retention_ms"])
+            if early_ms > ClockBounds().spread_ms_max:
+                early = f"{name} forgets {early_ms / _HOUR_MS:.1f} hours too early"
+                raise PromiseBroken("forgets too early", f"only the clock of {leader.name} was wrong, and {early}")
+    yield FaultStep(f"nothing was forgotten because of it; the clock of {leader.name} is right again")
+
+
+async def jump_back(cluster: DrillCluster) -> FaultSteps:
+    """For a follower every new transaction is in the future."""
+    name = await follower(cluster)
+    async with _wished(cluster, name, "clock_ms", -CLOCK_H * _HOUR_MS):
+        yield FaultStep(f"the clock of {name}, a follower, jumps {CLOCK_H} hours back")
+        if not await cluster.decides_again(cluster.nodes):
+            raise PromiseBroken("stalled", f"only the clock of {name} is wrong, and no node decides")
+    yield FaultStep(f"the clock of {name} is right again")
+
+
+async def slow_disk_of_leader(cluster: DrillCluster) -> FaultSteps:
+    """The leader handles messages between its own syncs, and each decision waits for the disks of a majority."""
+    leader = await cluster.leader()
+    async with _wished(cluster, leader.name, "sync_ms", SYNC_MS):
+        yield FaultStep(f"each sync of {leader.name}, the leader of term {leader.term}, takes {SYNC_MS} ms longer")
+    yield FaultStep(f"the disk of {leader.name} is as fast as before")
+
+
+async def slow_disk_of_follower(cluster: DrillCluster) -> FaultSteps:
+    """The others are a majority without it, and it must not depose the leader."""
+    before = await cluster.leader()
+    name = await follower(cluster)
+    async with _wished(cluster, name, "sync_ms", SYNC_MS):
+        yield FaultStep(f"each sync of {name}, a follower, takes {SYNC_MS} ms longer")
+        await must_still_lead(cluster, before, f"only the disk of {name} was slow")
+    yield FaultStep(f"the disk of {name} is as fast as before; {before.name} leads as before, in term {before.term}")

@@ -1,0 +1,158 @@
+"""Links between nodes are cut, slow or unreliable. The cluster must have ``breakable_links``.
+
+No node on the smaller side of a partition may acknowledge a decision, and the larger side must continue to decide. These faults
+check both. The links are healed however a fault ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Final
+
+from raftcoord.tools.drills.faults.nodes import STEADY_S, must_still_lead
+from raftcoord.tools.drills.faults.record import Act, FaultStep, FaultSteps, Leader, PromiseBroken
+from raftcoord.tools.drills.network import BreakableNetwork
+
+if TYPE_CHECKING:
+    from raftcoord.tools.drills.cluster import DrillCluster
+
+SLOW_S: Final = 0.2
+"""Delay each way between the leader and a distant follower."""
+
+SLOWED_S: Final = 0.04
+"""Delay each way between all nodes: less than a heartbeat, so that no node counts as lost."""
+
+
+@contextlib.contextmanager
+def _healed_after(cluster: DrillCluster) -> Iterator[BreakableNetwork]:
+    try:
+        yield cluster.network
+    finally:
+        cluster.network.heal()
+
+
+def _divide(choose: Callable[[DrillCluster, Leader], Sequence[str]]) -> Act:
+    """Cut off the nodes that ``choose`` returns, which are a minority, from all others."""
+
+    async def divide(cluster: DrillCluster) -> FaultSteps:
+        leader = await cluster.leader()
+        minority = choose(cluster, leader)
+        majority = [name for name in cluster.nodes if name not in minority]
+        ours, theirs = _listed(minority), _listed(majority)
+        with _healed_after(cluster) as network:
+            network.divide(minority, majority)
+            await _must_not_decide(cluster, minority, f"cut off from {theirs}")
+            if leader.name in minority:
+                yield FaultStep(f"{ours} cut off from {theirs}; {leader.name} led in term {leader.term}", leader)
+            else:
+                yield FaultStep(f"{ours} cut off from {theirs}; {leader.name} leads in term {leader.term}")
+            await _must_decide(cluster, majority)
+        yield FaultStep("all nodes reach each other again")
+
+    return divide
+
+
+def _listed(names: Sequence[str]) -> str:
+    """``n1, n2 and n3``."""
+    return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
+
+
+partition_leader: Final = _divide(lambda cluster, leader: [leader.name])
+partition_halves: Final = _divide(
+    lambda cluster, leader: sorted(cluster.rng.sample(cluster.nodes, len(cluster.nodes) // 2))
+)
+"""The largest possible minority, chosen by the seed; the leader may be in it."""
+
+
+async def deafen_leader(cluster: DrillCluster) -> FaultSteps:
+    """The leader can send but not receive. It must step down, or no node ever decides again."""
+    leader = await cluster.leader()
+    others = [name for name in cluster.nodes if name != leader.name]
+    with _healed_after(cluster) as network:
+        network.cut(others, [leader.name])
+        await _must_not_decide(cluster, [leader.name], "which receives nothing")
+        yield FaultStep(f"{leader.name}, the leader of term {leader.term}, can send but not receive", leader)
+        await _must_decide(cluster, others)
+    yield FaultStep(f"{leader.name} receives messages again")
+
+
+async def deafen_follower(cluster: DrillCluster) -> FaultSteps:
+    """A follower can send requests for votes, but not receive. It must not depose the leader (hazard H12)."""
+    before = await cluster.leader()
+    name = cluster.choose([name for name in cluster.nodes if name != before.name])
+    with _healed_after(cluster) as network:
+        network.cut([other for other in cluster.nodes if other != name], [name])
+        yield FaultStep(f"{name}, a follower in term {before.term}, can send but not receive")
+    await asyncio.sleep(STEADY_S)
+    await must_still_lead(cluster, before, f"{name} received nothing for a while")
+    yield FaultStep(f"{name} receives messages again; {before.name} leads as before, in term {before.term}")
+
+
+async def form_ring(cluster: DrillCluster) -> FaultSteps:
+    """Each node reaches only its neighbours in a ring, which are just a majority. The leader must keep its term.
+
+    Of three nodes each would reach all others, so there the leader and one follower are cut off from each other.
+    """
+    before = await cluster.leader()
+    ring = [before.name, *(name for name in cluster.nodes if name != before.name)]
+    reach = (len(ring) // 2 + 1) // 2
+    far = [
+        (one, other)
+        for at, one in enumerate(ring)
+        for way, other in enumerate(ring[at + 1 :], 1)
+        if min(way, len(ring) - way) > reach
+    ] or [(ring[0], ring[-1])]
+    with _healed_after(cluster) as network:
+        for one, other in far:
+            network.divide([one], [other])
+        cut = " and ".join(far[0]) if len(far) == 1 else f"{len(far)} pairs of nodes"
+        yield FaultStep(f"{cut} cut off from each other; {before.name} leads in term {before.term}")
+        await _must_decide(cluster, cluster.nodes)
+        await must_still_lead(cluster, before, "each node reached a majority")
+    yield FaultStep(f"all nodes reach each other again; {before.name} leads as before, in term {before.term}")
+
+
+async def slow_follower(cluster: DrillCluster) -> FaultSteps:
+    """The majority forms without the distant follower."""
+    leader = await cluster.leader()
+    name = cluster.choose([name for name in cluster.nodes if name != leader.name])
+    with _healed_after(cluster) as network:
+        network.slow(leader.name, name, SLOW_S)
+        yield FaultStep(f"the link between {leader.name}, the leader, and {name} takes {1000 * SLOW_S:g} ms each way")
+    yield FaultStep("the link is fast again")
+
+
+async def slow_links(cluster: DrillCluster) -> FaultSteps:
+    """All nodes are far from each other."""
+    with _healed_after(cluster) as network:
+        for number, one in enumerate(cluster.nodes):
+            for other in cluster.nodes[number + 1 :]:
+                network.slow(one, other, SLOWED_S)
+        yield FaultStep(f"every link between nodes takes {1000 * SLOWED_S:g} ms each way")
+    yield FaultStep("the links are fast again")
+
+
+async def shake_links(cluster: DrillCluster) -> FaultSteps:
+    """Every link loses packets and connections."""
+    with _healed_after(cluster) as network:
+        network.shake()
+        yield FaultStep("every link between nodes loses packets and connections")
+    yield FaultStep("the links are reliable again")
+
+
+async def _must_not_decide(cluster: DrillCluster, names: Sequence[str], why: str) -> None:
+    """Checked at once, while a leader among them still acts as one."""
+    answers = await asyncio.gather(*map(cluster.decides, names))
+    if alone := [name for name, decided in zip(names, answers, strict=True) if decided]:
+        raise PromiseBroken(
+            "acknowledged alone", f"{alone[0]}, {why}, has acknowledged a COMMIT that no majority can have"
+        )
+
+
+async def _must_decide(cluster: DrillCluster, majority: Sequence[str]) -> None:
+    """Unless another fault has left no majority of them running."""
+    left = [name for name in majority if name in cluster.up]
+    if 2 * len(left) > len(cluster.nodes) and not await cluster.decides_again(majority):
+        raise PromiseBroken("stalled", f"{_listed(majority)} are a majority and reach each other, but decide nothing")

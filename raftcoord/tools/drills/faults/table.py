@@ -1,0 +1,165 @@
+"""All faults that a drill, or a drill file of a user, can name. To add one, write its act and add a record here."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftcoord.tools.drills.failpoints import NodePoint
+from raftcoord.tools.drills.faults import clients, failpoints, links, nodes, storage
+from raftcoord.tools.drills.faults.record import DrillFault
+from raftcoord.tools.drills.user_nodes import KILL, PAUSE, RESUME, START, STOP
+
+_KILLS: Final = (KILL, START)
+_PAUSES: Final = (PAUSE, RESUME)
+_POINTS: Final = {
+    "before-votes": NodePoint.SUBMITTED,
+    "after-votes": NodePoint.VOTED,
+    "after-decision": NodePoint.DECIDED,
+    "after-reply": NodePoint.REPLIED,
+    "after-commit": NodePoint.ACKNOWLEDGED,
+}
+
+_ALL: Final = (
+    DrillFault("kill-leader", "kill -9 of the leader", nodes.kill_leader, _KILLS),
+    DrillFault("kill-follower", "kill -9 of a follower", nodes.kill_follower, _KILLS, needs_peers=True),
+    DrillFault("kill-node", "kill -9 of any node", nodes.kill_node, _KILLS),
+    DrillFault(
+        "kill-coordinator", "kill -9 of the node that coordinates the most transactions", nodes.kill_coordinator, _KILLS
+    ),
+    DrillFault("kill-all", "kill -9 of every node that runs", nodes.kill_all, _KILLS),
+    DrillFault("kill-majority", "kill -9 of a majority of the nodes", nodes.kill_majority, _KILLS, alone=True),
+    DrillFault("pause-leader", "the leader is paused", nodes.pause_leader, _PAUSES),
+    DrillFault(
+        "pause-follower",
+        "a follower is paused, and must not depose the leader",
+        nodes.pause_follower,
+        _PAUSES,
+        needs_peers=True,
+        alone=True,
+    ),
+    DrillFault(
+        "rolling-restart",
+        "the nodes are restarted one at a time, as in an upgrade",
+        nodes.restart_in_turn,
+        (STOP, START),
+        alone=True,
+    ),
+    DrillFault(
+        "restart-storm",
+        "kill -9 of one node after another, each started again at once",
+        nodes.crash_repeatedly,
+        alone=True,
+    ),
+    DrillFault("wipe-node", "a follower loses its data", nodes.wipe_node, needs_peers=True, alone=True),
+    DrillFault(
+        "member-change",
+        "a follower is removed, and added again when the fault is healed, while nodes are killed",
+        nodes.change_members,
+        needs_peers=True,
+        alone=True,
+    ),
+    DrillFault(
+        "member-replace",
+        "a follower loses its data, and is replaced when the fault is healed, while a node is killed",
+        nodes.replace_member,
+        needs_peers=True,
+        alone=True,
+    ),
+    DrillFault("kill-participant", "kill -9 of a bank", nodes.kill_participant, (), needs_running_node=False),
+    DrillFault("pause-participant", "a bank is paused", nodes.pause_participant, (), needs_running_node=False),
+    DrillFault(
+        "busy-client",
+        "another client begins, and is killed when the fault is healed",
+        clients.kill_client,
+        (),
+        alone=True,
+    ),
+    DrillFault(
+        "greedy-client",
+        "another client keeps 512 transactions in flight",
+        clients.crowd_out,
+        (),
+        needs_running_node=False,
+    ),
+    DrillFault(
+        "lock-holders",
+        "8 programs count under 20 locks, while they and nodes are paused and killed",
+        clients.disturb_lock_holders,
+        alone=True,
+    ),
+    *(
+        DrillFault(
+            f"kill-{name}",
+            f"kill -9 of the node that coordinates a transaction, {point}",
+            failpoints.kill_at(point),
+            alone=True,
+            rigged=True,
+        )
+        for name, point in _POINTS.items()
+    ),
+    DrillFault("clock-ahead", "the leader's clock is two days ahead", failpoints.jump_ahead, rigged=True),
+    DrillFault("clock-back", "the clock of a follower is two days behind", failpoints.jump_back, rigged=True),
+    DrillFault("slow-disk-of-leader", "the leader's disk is slow", failpoints.slow_disk_of_leader, rigged=True),
+    DrillFault(
+        "slow-disk-of-follower",
+        "a follower's disk is slow, and it must not depose the leader",
+        failpoints.slow_disk_of_follower,
+        needs_peers=True,
+        alone=True,
+        rigged=True,
+    ),
+    DrillFault(
+        "disk-full",
+        "a follower cannot write to its disk",
+        storage.fill_disk,
+        alone=True,
+        lacks=storage.lack_of_limits,
+    ),
+    DrillFault(
+        "lost-sync",
+        "a follower's disk loses writes that it had acknowledged",
+        storage.lose_batches,
+        needs_peers=True,
+        alone=True,
+    ),
+    DrillFault(
+        "torn-journal", "a follower loses the end of its journal", storage.cut_journal, needs_peers=True, alone=True
+    ),
+    DrillFault("bit-flip", "one bit of a follower's journal is wrong", storage.flip_bit, needs_peers=True, alone=True),
+    DrillFault(
+        "swapped-data", "two nodes are started on each other's data", storage.swap_data, needs_peers=True, alone=True
+    ),
+    DrillFault(
+        "partition-leader", "the leader is cut off from all other nodes", links.partition_leader, breaks_links=True
+    ),
+    DrillFault(
+        "partition-halves", "a minority is cut off from the majority", links.partition_halves, breaks_links=True
+    ),
+    DrillFault("deafen-leader", "the leader can send but not receive", links.deafen_leader, breaks_links=True),
+    DrillFault(
+        "deafen-follower",
+        "a follower can send but not receive, and must not depose the leader",
+        links.deafen_follower,
+        alone=True,
+        breaks_links=True,
+    ),
+    DrillFault("partition-ring", "each node reaches just a majority", links.form_ring, alone=True, breaks_links=True),
+    DrillFault(
+        "slow-follower", "the link between the leader and a follower is slow", links.slow_follower, breaks_links=True
+    ),
+    DrillFault(
+        "slow-links", "every link between nodes is slow", links.slow_links, breaks_links=True, needs_running_node=False
+    ),
+    DrillFault(
+        "flaky-links",
+        "every link between nodes loses packets and connections",
+        links.shake_links,
+        breaks_links=True,
+        needs_running_node=False,
+    ),
+)
+
+FAULTS: Final[dict[str, DrillFault]] = {fault.name: fault for fault in _ALL}
+"""By name."""
+
+KILLS_AT_POINTS: Final = tuple(f"kill-{name}" for name in _POINTS)

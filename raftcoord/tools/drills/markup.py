@@ -1,0 +1,258 @@
+"""Builds HTML and SVG, and plots over time with a band for each fault.
+
+Only ``element`` creates markup; every other text is escaped. The result is also well-formed XML, so that a parser can check a
+page.
+
+The SVG of a plot only has lines and areas, and is stretched to the width of the page. All texts are HTML elements placed in
+percent, so they keep their size on a phone. Each line has its name at its end. There are two or three grid lines.
+"""
+
+from __future__ import annotations
+
+import html
+import math
+from collections.abc import Callable, Iterable, Sequence
+from itertools import groupby
+from typing import Final, NamedTuple
+
+from raftcoord.tools.drills.client_history import Stretch, Timeline
+
+_EMPTY: Final = frozenset(("br", "line", "meta", "path", "rect"))
+
+
+class Markup(str):
+    """Text that needs no escaping."""
+
+    __slots__ = ()
+
+
+def element(name: str, /, *content: str, **attributes: str | float) -> Markup:
+    """``<name ...>content</name>``. An attribute is written ``class_`` for ``class`` and ``aria_label`` for ``aria-label``."""
+    written = "".join(f' {_named(key)}="{_escaped(str(value))}"' for key, value in attributes.items())
+    if name in _EMPTY:
+        return Markup(f"<{name}{written}/>")
+    return Markup(f"<{name}{written}>{joined(*content)}</{name}>")
+
+
+def joined(*content: str) -> Markup:
+    """All texts together; those that are not Markup are escaped."""
+    return Markup("".join(each if isinstance(each, Markup) else _escaped(each) for each in content))
+
+
+def _named(key: str) -> str:
+    return key.rstrip("_").replace("_", "-")
+
+
+def _escaped(text: str) -> str:
+    """Characters that XML does not allow are replaced, because the reason of a participant can contain anything."""
+    return html.escape(
+        "".join(each if each.isprintable() or each in "\n\t" else "\N{REPLACEMENT CHARACTER}" for each in text)
+    )
+
+
+# -- plots -------------------------------------------------------------------------------------------------------------
+
+
+_WIDTH: Final = 1000.0
+_HEIGHT: Final = 100.0
+_TIMES_MAX: Final = 5
+"""Labels of the time axis that fit on a phone."""
+
+_NUMBER_GAP: Final = 0.05
+"""If two faults are closer than this share of the width, only the first one gets a number."""
+
+_NAME_GAP: Final = 0.14
+"""Minimum distance between the names of two lines, as a part of the height."""
+
+
+class PlotLine(NamedTuple):
+    """``name``: "" for the only line of a plot. ``kind``: the CSS class with its colour. NaN is a gap."""
+
+    name: str
+    kind: str
+    values: Sequence[float]
+
+
+class Scale(NamedTuple):
+    """``place``: the height of a value, 0 to 1. ``ticks``: the values with a grid line, and their labels."""
+
+    place: Callable[[float], float]
+    ticks: Sequence[tuple[float, str]]
+
+
+def plots(timeline: Timeline) -> Markup:
+    """Commits per second, latency, transactions in flight, branches in doubt."""
+    step = f"{timeline.step_s:g} s" if timeline.step_s != 0.5 else "half second"
+    commits = [PlotLine("", "main", timeline.commits_per_s)]
+    latency = [PlotLine("p99", "high", timeline.p99_ms), PlotLine("p50", "main", timeline.p50_ms)]
+    in_flight = [PlotLine("", "main", timeline.in_flight)]
+    in_doubt = [PlotLine("", "high", timeline.in_doubt)]
+    return joined(
+        _plot(timeline, "Commits per second", f"counted per {step}", commits, linear, pause=True),
+        _plot(timeline, "Latency of a commit", f"p50 and p99 per {step}, logarithmic", latency, logarithmic),
+        _plot(timeline, "Transactions in flight", f"the most per {step}", in_flight, linear),
+        _plot(timeline, "Branches in doubt", "prepared, and the outcome is not known there yet", in_doubt, linear),
+    )
+
+
+def linear(values: Iterable[float]) -> Scale:
+    """From 0 to a round number above all values."""
+    most = max((value for value in values if not math.isnan(value)), default=0.0)
+    top = _round_up(max(most, 1.0))
+    return Scale(lambda value: value / top, [(value, f"{value:,g}") for value in (0.0, top / 2, top)])
+
+
+def logarithmic(values: Iterable[float]) -> Scale:
+    """Milliseconds, between two powers of ten."""
+    known = [max(value, 0.01) for value in values if not math.isnan(value)] or [1.0, 10.0]
+    low, high = math.floor(math.log10(min(known))), math.ceil(math.log10(max(known)))
+    high = max(high, low + 1)
+    ticks = [(10.0**power, _ms(10.0**power)) for power in range(low, high + 1)]
+    return Scale(lambda value: (math.log10(max(value, 0.01)) - low) / (high - low), ticks)
+
+
+def _ms(value: float) -> str:
+    return f"{value:g} ms" if value < 1000 else f"{value / 1000:g} s"
+
+
+def _round_up(value: float) -> float:
+    power = 10.0 ** math.floor(math.log10(value))
+    return next(step * power for step in (1, 2, 4, 6, 8, 10) if step * power >= value * 0.999)
+
+
+def _plot(
+    timeline: Timeline,
+    title: str,
+    unit: str,
+    lines: Sequence[PlotLine],
+    scale_of: Callable[[Iterable[float]], Scale],
+    *,
+    pause: bool = False,
+) -> Markup:
+    width_s = timeline.duration_s
+    return plot(
+        title,
+        unit,
+        lines,
+        scale_of(value for line in lines for value in line.values),
+        [(at_s / width_s, f"{at_s:g} s") for at_s in _times(width_s)],
+        behind=[_band(fault, width_s) for fault in timeline.faults],
+        marks=[_leader(at_s / width_s) for at_s in timeline.leaders if at_s <= width_s],
+        texts=[
+            *_numbers(timeline.faults, width_s),
+            *([_pause(timeline.longest_pause, width_s)] if pause and timeline.longest_pause else []),
+        ],
+        label=f"{title} over {width_s:.0f} seconds, with {len(timeline.faults)} faults",
+    )
+
+
+def plot(
+    title: str,
+    unit: str,
+    lines: Sequence[PlotLine],
+    scale: Scale,
+    along: Iterable[tuple[float, str]],
+    *,
+    behind: Iterable[Markup] = (),
+    marks: Iterable[Markup] = (),
+    texts: Iterable[Markup] = (),
+    label: str = "",
+    name_gap: float = _NAME_GAP,
+) -> Markup:
+    """``along``: the labels of the x axis, with their places from 0 to 1. ``label``: for readers who cannot see the plot."""
+    drawn = element(
+        "svg",
+        *behind,
+        *(_grid(scale.place(value)) for value, _ in scale.ticks),
+        *marks,
+        *(part for line in lines for part in _drawn(line, scale, filled=len(lines) == 1)),
+        viewBox=f"0 0 {_WIDTH:g} {_HEIGHT:g}",
+        preserveAspectRatio="none",
+        role="img",
+        aria_label=label or title,
+    )
+    around = [
+        *(_text("y", text, bottom=scale.place(value)) for value, text in scale.ticks),
+        *(_text("x", text, left=place) for place, text in along),
+        *texts,
+        *_names(lines, scale, name_gap),
+    ]
+    caption = element("figcaption", element("strong", title), " ", element("span", unit))
+    return element("figure", caption, element("div", drawn, *around, class_="area"))
+
+
+def _band(fault: Stretch, width_s: float) -> Markup:
+    """Wide enough to be visible even for a short fault."""
+    left = min(fault.start_s / width_s, 1.0) * _WIDTH
+    width = max(min(fault.end_s / width_s, 1.0) * _WIDTH - left, 2.0)
+    return element("rect", x=f"{left:.1f}", y=0, width=f"{width:.1f}", height=_HEIGHT, class_="fault")
+
+
+def _leader(left: float) -> Markup:
+    x = f"{left * _WIDTH:.1f}"
+    return element("line", x1=x, x2=x, y1=0, y2=_HEIGHT, class_="leader")
+
+
+def _grid(height: float) -> Markup:
+    y = f"{(1 - height) * _HEIGHT:.1f}"
+    return element("line", x1=0, x2=_WIDTH, y1=y, y2=y, class_="grid")
+
+
+def _drawn(line: PlotLine, scale: Scale, *, filled: bool) -> Iterable[Markup]:
+    """A path for each part without a gap. A single point becomes a short dash."""
+    step = _WIDTH / len(line.values)
+    for known, piece in groupby(enumerate(line.values), key=lambda each: not math.isnan(each[1])):
+        if not known:
+            continue
+        points = [((number + 0.5) * step, (1 - scale.place(value)) * _HEIGHT) for number, value in piece]
+        if len(points) == 1:
+            ((x, y),) = points
+            points = [(x - step / 4, y), (x + step / 4, y)]
+        path = "M" + "L".join(f"{x:.1f} {y:.1f}" for x, y in points)
+        if filled:
+            yield element("path", d=f"{path}V{_HEIGHT:g}H{points[0][0]:.1f}Z", class_=f"under {line.kind}")
+        yield element("path", d=path, class_=f"line {line.kind}")
+
+
+def _text(kind: str, text: str, **place: float) -> Markup:
+    style = ";".join(f"{edge}:{100 * part:.1f}%" for edge, part in place.items())
+    return element("span", text, class_=kind, style=style)
+
+
+def _times(width_s: float) -> list[float]:
+    step = _round_up(width_s / _TIMES_MAX)
+    return [number * step for number in range(math.floor(width_s / step) + 1)]
+
+
+def _numbers(faults: Sequence[Stretch], width_s: float) -> Iterable[Markup]:
+    """The number of the fault in the list, above its band."""
+    last = -math.inf
+    for number, fault in enumerate(faults, 1):
+        middle = min((fault.start_s + fault.end_s) / 2 / width_s, 1.0)
+        if middle - last >= _NUMBER_GAP:
+            last = middle
+            yield _text("number", str(number), left=middle)
+
+
+def _names(lines: Sequence[PlotLine], scale: Scale, gap: float) -> Iterable[Markup]:
+    """The name of each line next to its last value, with enough distance between them."""
+    ends = []
+    for line in lines:
+        known = [value for value in line.values if not math.isnan(value)]
+        if line.name and known:
+            ends.append((scale.place(known[-1]), line))
+    lowest = 0.0
+    for height, line in sorted(ends, key=lambda end: end[0]):
+        placed = max(height, lowest)
+        lowest = placed + gap
+        yield _text(f"name {line.kind}", line.name, bottom=placed)
+
+
+def _pause(pause: Stretch, width_s: float) -> Markup:
+    """A bar on the time axis as long as the pause, with the length above it."""
+    left, right = pause.start_s / width_s, pause.end_s / width_s
+    side = "starts" if left < 0.5 else "ends"
+    label = element("span", f"longest pause {pause.end_s - pause.start_s:.2f} s")
+    return element(
+        "span", label, class_=f"pause {side}", style=f"left:{100 * left:.1f}%;right:{100 * (1 - right):.1f}%"
+    )

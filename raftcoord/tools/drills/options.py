@@ -1,0 +1,117 @@
+"""The options of all drills. Each drill takes some of them (``Drill.takes``) and refuses the others."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass, fields, replace
+from pathlib import Path
+from typing import Any, Final
+
+from raftcoord.errors import ConfigError
+from raftcoord.processes.commands import NODE
+from raftcoord.tools.drills.orders import ORDERS_MAX
+
+DURATION_S_MAX: Final = 24 * 3600.0
+RATE_MAX: Final = 20_000.0
+ROUNDS_MAX: Final = 10_000
+WORKERS_MAX: Final = 32
+LANES_MAX: Final = 16
+NODES: Final = (1, 3, 5, 7)
+PROGRAM, SERVER = "program", "server"
+
+FLAGS: Final = {
+    "duration_s": "--duration",
+    "rounds": "--rounds",
+    "rate": "--rate",
+    "cluster": "--cluster",
+    "hooks": "--hook",
+    "transfers": "--transfers",
+    "workers": "--workers",
+    "orders": "--orders",
+    "pairs": "--pair",
+    "drivers": "--driver",
+    "few": "--few",
+    "victims": "--kill",
+    "lanes": "--at-a-time",
+}
+"""The options that not every drill takes, by their names on the command line."""
+
+
+@dataclass(frozen=True, slots=True)
+class DrillOptions:
+    """None or empty: the default of the drill. Raises ConfigError for a value that no drill takes.
+
+    All drills: ``seed`` of orders, victims and times; ``nodes``: one of NODES; ``keep``: keep the files; ``node_module``: see
+    ClusterPlan.
+
+    ``duration_s``: how long faults are injected, 1 to DURATION_S_MAX; ``rounds``: this many faults instead, 1 to ROUNDS_MAX;
+    ``rate``: orders per second, 0.1 to RATE_MAX.
+
+    ``cluster``: the cluster.yaml of a running cluster to use; ``hooks``: commands for its nodes (user_nodes.py).
+
+    ``transfers``: how many orders, 1 to ORDERS_MAX; ``workers``: programs that pay them, 1 to WORKERS_MAX; ``orders``: a file
+    of orders, repeated until there are enough.
+
+    ``pairs``, ``drivers``: only these; ``few``: a few pairs of drivers that include all kinds and all drivers, and servers are
+    killed only for the first; ``victims``: PROGRAM, SERVER or both; ``lanes``: programs at a time, 1 to LANES_MAX.
+    """
+
+    seed: int = 1
+    nodes: int = 3
+    keep: bool = False
+    node_module: str = NODE
+    duration_s: float | None = None
+    rounds: int | None = None
+    rate: float | None = None
+    cluster: Path | None = None
+    hooks: tuple[str, ...] = ()
+    transfers: int | None = None
+    workers: int | None = None
+    orders: Path | None = None
+    pairs: tuple[str, ...] = ()
+    drivers: tuple[str, ...] = ()
+    few: bool = False
+    victims: tuple[str, ...] = ()
+    lanes: int | None = None
+
+    def __post_init__(self) -> None:
+        if self.nodes not in NODES:
+            raise ConfigError(f"a drill cannot run on {self.nodes} nodes; give 1, 3, 5 or 7")
+        for what, value, least, most in (
+            ("a duration of {:g} s", self.duration_s, 1, DURATION_S_MAX),
+            ("{} rounds", self.rounds, 1, ROUNDS_MAX),
+            ("{:g} orders per second", self.rate, 0.1, RATE_MAX),
+            ("{} transfers", self.transfers, 1, ORDERS_MAX),
+            ("{} workers", self.workers, 1, WORKERS_MAX),
+            ("{} programs at a time", self.lanes, 1, LANES_MAX),
+        ):
+            if value is not None and not least <= value <= most:
+                raise ConfigError(f"{what.format(value)} is out of range; give {least} to {most:.0f}")
+        if self.hooks and self.cluster is None:
+            raise ConfigError("--hook is for the nodes of a running cluster: name its cluster.yaml with --cluster")
+        if unknown := set(self.victims) - {PROGRAM, SERVER}:
+            raise ConfigError(f"{min(unknown)!r} cannot be killed; give program or server")
+
+    def only(self, takes: frozenset[str]) -> DrillOptions:
+        """The same without the options that not every drill takes, except those in ``takes``."""
+        defaults: dict[str, Any] = {
+            each.name: each.default for each in fields(self) if each.name in self.given() - takes
+        }
+        return replace(self, **defaults)
+
+    def arguments(self) -> list[str]:
+        """These options on the command line. The node count is left out if it is the default."""
+        words = [f"--seed {self.seed}", *([f"--nodes {self.nodes}"] if self.nodes != DrillOptions().nodes else [])]
+        for name in (each for each in FLAGS if each in self.given()):
+            value = getattr(self, name)
+            values = [value] if not isinstance(value, tuple) else value
+            words += [FLAGS[name] if value is True else f"{FLAGS[name]} {shlex.quote(_plain(each))}" for each in values]
+        return words
+
+    def given(self) -> set[str]:
+        """The names of the given options, of those that not every drill takes."""
+        return {name for name in FLAGS if getattr(self, name)}
+
+
+def _plain(value: object) -> str:
+    return f"{value:g}" if isinstance(value, float) else str(value)

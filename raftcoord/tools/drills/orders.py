@@ -1,0 +1,256 @@
+"""Payment orders: the work of the demo and of the drills.
+
+An order moves money from an account of the home bank to an account of another bank, or back: one transaction with two branches.
+Amounts are whole cents, never floats.
+
+A file of orders has a header and the six columns of payment_orders.tsv (PKDD'99). Tabs, commas, semicolons or bars separate
+the columns, and a title may stand above the header.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import random
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from itertools import islice
+from pathlib import Path
+from typing import Any, Final
+
+from raftcoord._internal.text_files import decoded
+from raftcoord.errors import ConfigError
+from raftcoord.types import Branch
+
+HOME_BANK: Final = Branch("bank-home")
+"""The participant that takes part in every order."""
+
+COLUMNS: Final = ("order_id", "account_from", "bank_to", "account_to", "amount", "purpose")
+ORDERS_MAX: Final = 1_000_000
+"""Orders in one file. They and their history are kept in memory (about 1 kB each)."""
+
+CENTS_MAX: Final = 10**12
+"""Largest amount of one order (cents), so that the sum of ORDERS_MAX of them fits SQLite's 64-bit integers."""
+
+_NUMBER: Final = re.compile(r"[0-9]{1,18}", re.ASCII)
+_AMOUNT: Final = re.compile(r"(?=[.,]?[0-9])(?P<whole>[0-9]{0,12})(?:[.,](?P<cents>[0-9]{1,2}))?")
+_GROUPED_AMOUNT: Final = re.compile(
+    r"(?P<whole>[1-9][0-9]{0,2}(?P<group>[.,' \u00a0\u202f])[0-9]{3}(?:(?P=group)[0-9]{3}){0,2})"
+    r"(?:(?!(?P=group))[.,](?P<cents>[0-9]{1,2}))?"
+)
+_AMBIGUOUS_AMOUNT: Final = re.compile(r"[0-9]{1,3}[.,][0-9]{3}")
+_LETTERS: Final = re.compile(r"[A-Za-z]{2}")
+_SEPARATORS: Final = "\t,;|"
+_TITLE_LINES_MAX: Final = 20
+
+Opening = Mapping[Branch, Mapping[str, int]]
+"""The balances before the first order: bank -> account -> cents."""
+
+
+@dataclass(frozen=True, slots=True)
+class Order:
+    """One payment: ``cents`` from ``account_from`` of ``bank_from`` to ``account_to`` of ``bank_to``."""
+
+    order_id: int
+    account_from: str
+    bank_to: Branch
+    account_to: str
+    cents: int
+    purpose: str
+    bank_from: Branch = HOME_BANK
+
+    @property
+    def banks(self) -> tuple[Branch, Branch]:
+        """The two participants, the paying one first."""
+        return (self.bank_from, self.bank_to)
+
+    @property
+    def sides(self) -> tuple[tuple[Branch, str, int], tuple[Branch, str, int]]:
+        """Bank, account, and the cents that a committed order adds: first for the paying account, then for the other."""
+        return (self.bank_from, self.account_from, -self.cents), (self.bank_to, self.account_to, self.cents)
+
+    def payloads(self) -> dict[str, Any]:
+        """The payloads. The paying bank refuses to overdraw the account, and the other bank refuses an unknown one."""
+        return {
+            self.bank_from: [{"op": "add", "key": self.account_from, "amount": -self.cents, "min": 0}],
+            self.bank_to: [{"op": "add", "key": self.account_to, "amount": self.cents}],
+        }
+
+
+def cents_of(text: str) -> int:
+    """The exact cents of an amount such as "245.20", "245,20", "1,488.20" or "33". Raises ValueError with the reason."""
+    if _AMBIGUOUS_AMOUNT.fullmatch(text):
+        raise ValueError(
+            f"amount {text!r} may have three decimals or a thousands separator; write it with two decimals"
+        )
+    match = _AMOUNT.fullmatch(text) or _GROUPED_AMOUNT.fullmatch(text)
+    if match is None:
+        raise ValueError(f"amount {text!r} is not a number with at most two decimals")
+    cents = int(re.sub("[^0-9]", "", match["whole"]) or 0) * 100 + int((match["cents"] or "").ljust(2, "0"))
+    if not 0 < cents <= CENTS_MAX:
+        raise ValueError(f"amount {text!r} is not between 0.01 and {CENTS_MAX // 100}")
+    return cents
+
+
+def text_of(cents: int) -> str:
+    """``cents`` as an amount: 212289936 -> "2,122,899.36"."""
+    sign = "-" if cents < 0 else ""
+    return f"{sign}{abs(cents) // 100:,}.{abs(cents) % 100:02d}"
+
+
+def load(path: Path) -> tuple[Order, ...]:
+    """The orders in the file ``path``. Raises ConfigError with the line and the reason; no line is skipped."""
+    try:
+        raw = path.read_bytes()
+    except OSError as error:
+        raise ConfigError(
+            f"cannot read the orders in {path}: {error.strerror}; give the path of a CSV or TSV file"
+        ) from None
+    return parse(decoded(raw, path), str(path))
+
+
+def parse(text: str, source: str) -> tuple[Order, ...]:
+    """The orders in ``text``. ``source``: its name in errors (ConfigError)."""
+    lines = io.StringIO(text, newline="")
+    header_line, separator, names = _header(lines, source)
+    table = csv.reader(lines, delimiter=separator, skipinitialspace=True)
+    orders: dict[int, Order] = {}
+    try:
+        for cells in table:
+            if not any(map(str.strip, cells)):
+                continue
+            order = _order_of(_by_name(names, cells))
+            if order.order_id in orders:
+                raise ValueError(f"order_id {order.order_id} is already in an earlier line")
+            if len(orders) == ORDERS_MAX:
+                raise ConfigError(f"{source}: more than {ORDERS_MAX} orders cannot be run; split the file")
+            orders[order.order_id] = order
+    except ConfigError:
+        raise
+    except (ValueError, csv.Error) as error:
+        raise ConfigError(f"{source}:{header_line + table.line_num}: {error}; correct the line or remove it") from None
+    if not orders:
+        raise ConfigError(f"{source}: there is no order after the column names; add at least one")
+    return tuple(orders.values())
+
+
+def _header(lines: Iterator[str], source: str) -> tuple[int, str, list[str]]:
+    """Read up to the header. Returns its line number, its separator and its column names."""
+    nearest, missing = 1, list(COLUMNS)
+    for number, line in enumerate(islice(lines, _TITLE_LINES_MAX + 1), 1):
+        for separator in _SEPARATORS:
+            cells = next(csv.reader([line[: csv.field_size_limit()]], delimiter=separator, skipinitialspace=True), [])
+            names = [re.sub(r"[\s_-]+", "_", cell.strip().lower()) for cell in cells]
+            lacking = [name for name in COLUMNS if name not in names]
+            if not lacking:
+                if twice := [name for name in COLUMNS if names.count(name) > 1]:
+                    raise ConfigError(f"{source}:{number}: there are two columns {twice[0]}; remove or rename one")
+                return number, separator, names
+            if len(lacking) < len(missing):
+                nearest, missing = number, lacking
+    raise ConfigError(
+        f"{source}:{nearest}: the header must have the column names {', '.join(COLUMNS)}, separated by tabs, commas "
+        f"or semicolons; it lacks {missing[0]}"
+    )
+
+
+def _by_name(names: list[str], cells: list[str]) -> dict[str, str]:
+    """The cells of a line by column name. Editors and spreadsheets drop and add empty cells at the end of a line."""
+    cells = [cell.strip() for cell in cells]
+    if any(cells[len(names) :]):
+        raise ValueError(f"{len(cells)} columns where the header has {len(names)}")
+    return dict.fromkeys(names, "") | dict(zip(names, cells, strict=False))
+
+
+def _order_of(line: Mapping[str, str]) -> Order:
+    order_id, account_from, bank_to, account_to, amount, purpose = (line[name] for name in COLUMNS)
+    for name, value in (("order_id", order_id), ("account_from", account_from), ("account_to", account_to)):
+        if _NUMBER.fullmatch(value) is None:
+            raise ValueError(f"{name} {value!r} is not a number of at most 18 digits")
+    if _LETTERS.fullmatch(bank_to) is None:
+        raise ValueError(f"bank_to {bank_to!r} is not two letters")
+    if purpose and _LETTERS.fullmatch(purpose) is None:
+        raise ValueError(f"purpose {purpose!r} is neither empty nor two letters")
+    return Order(int(order_id), account_from, bank_named(bank_to), account_to, cents_of(amount), purpose.upper())
+
+
+def bank_named(letters: str) -> Branch:
+    """The participant of the bank with these two letters."""
+    return Branch(f"bank-{letters.lower()}")
+
+
+def both_ways(orders: Iterable[Order]) -> Iterator[Order]:
+    """The same orders, but those with an even id go from the other bank to the home bank."""
+    for order in orders:
+        if order.order_id % 2:
+            yield order
+        else:
+            yield replace(
+                order,
+                bank_from=order.bank_to,
+                account_from=order.account_to,
+                bank_to=order.bank_from,
+                account_to=order.account_from,
+            )
+
+
+def opening_for(orders: Iterable[Order], spare_cents: int = 100_00) -> Opening:
+    """Balances for ``orders``: a payer can pay all its orders and keeps ``spare_cents``; a receiver has 0."""
+    opening: dict[Branch, dict[str, int]] = {HOME_BANK: {}}
+    for order in orders:
+        paying, receiving = (opening.setdefault(bank, {}) for bank in order.banks)
+        paying[order.account_from] = (paying.get(order.account_from) or spare_cents) + order.cents
+        receiving.setdefault(order.account_to, 0)
+    return opening
+
+
+@dataclass(frozen=True, slots=True)
+class Generated:
+    """Generated orders, the same for the same ``seed``.
+
+    ``banks``: how many other banks, 1 to 26. ``accounts``: how many at each bank. ``empty_every``: one of this many paying
+    accounts is empty, so that the home bank refuses its orders; 0: none is.
+    """
+
+    seed: int
+    banks: int = 4
+    accounts: int = 1_000
+    empty_every: int = 0
+
+    def __post_init__(self) -> None:
+        if not 1 <= self.banks <= 26 or self.accounts < 1 or self.empty_every < 0:
+            raise ConfigError(
+                f"cannot generate orders for {self.banks} banks with {self.accounts} accounts: 1 to 26 banks"
+            )
+
+    def orders(self) -> Iterator[Order]:
+        """Orders without end."""
+        rng = random.Random(self.seed)
+        banks = self._banks()
+        order_id = 0
+        while True:
+            order_id += 1
+            yield Order(
+                order_id,
+                str(rng.randint(1, self.accounts)),
+                rng.choice(banks),
+                str(rng.randint(1, self.accounts)),
+                rng.randint(10, 150_000),
+                rng.choice(("", "HH", "LO", "IN", "LE")),
+            )
+
+    def opening(self, cents: int = 10**9) -> Opening:
+        """Every account that an order can use. The paying ones have ``cents`` each, except for the empty ones."""
+        opening: dict[Branch, Mapping[str, int]] = {
+            HOME_BANK: {str(n): 0 if self._empty(n) else cents for n in range(1, self.accounts + 1)}
+        }
+        for bank in self._banks():
+            opening[bank] = {str(n): 0 for n in range(1, self.accounts + 1)}
+        return opening
+
+    def _empty(self, account: int) -> bool:
+        return self.empty_every > 0 and account % self.empty_every == 0
+
+    def _banks(self) -> tuple[Branch, ...]:
+        return tuple(bank_named(chr(ord("A") + n) * 2) for n in range(self.banks))

@@ -1,0 +1,199 @@
+"""A program that pays orders from one database to another, and gets killed.
+
+Each attempt at an order is one ``client.transaction()`` over two connections. The program begins another attempt only when the
+one before is known to be aborted. After kill -9 it finds in its journal which outcomes it must ask for first; it never reads
+them from a database.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import random
+import signal
+import time
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from raftcoord.client.synchronous import Client
+from raftcoord.client.transport.leader import ANY, LEADER
+from raftcoord.config import Config
+from raftcoord.databases import drivers
+from raftcoord.errors import Aborted, InDoubt, Overloaded, RaftcoordError, Unavailable
+from raftcoord.tools.drills.client_history import Told
+from raftcoord.tools.drills.database_banks import DatabaseBanks, OrderRefused, pay
+from raftcoord.tools.drills.orders import Order
+from raftcoord.tools.drills.programs import (
+    Begun,
+    HeldAtPoint,
+    Journal,
+    JournalReader,
+    LeftToResolver,
+    Point,
+    PointReporter,
+)
+from raftcoord.types import Branch, State, TxId
+
+ATTEMPT_S: Final = 5.0
+"""The timeout of a transaction (seconds): longer than several elections."""
+
+RESOLVE_S: Final = 2.0
+RETRY_S_MIN: Final = 0.02
+RETRY_S_MAX: Final = 0.5
+"""Bounds of the pause before the next attempt (seconds)."""
+
+
+class PayingJob(NamedTuple):
+    """``resources``: of the home bank's database and of the others'. ``client``: the program's number in the history.
+
+    Order n of those that are left is due ``first_s`` + n * ``every_s`` after the program is ready. ``left``: the share of the
+    commits that the program leaves to the resolver.
+    """
+
+    name: str
+    directory: str
+    config: str
+    resources: tuple[str, str]
+    client: int
+    first_s: float
+    every_s: float
+    left: float
+
+    def file(self, what: str) -> Path:
+        """``what``: journal, orders, or stop. If the last exists, the program stops in the middle of its next commit."""
+        return Path(self.directory) / f"{self.name}.{what}"
+
+
+class Payer:
+    """``banks``: the home bank's database and the others'."""
+
+    def __init__(self, job: PayingJob, node: Client, banks: tuple[DatabaseBanks, DatabaseBanks]) -> None:
+        self._job = job
+        self._node = node
+        self._journal = Journal(job.file("journal"))
+        self._banks = banks
+        self._connections: tuple[Any, ...] = ()
+        self._leaves_commit = False
+        node.events.attach(PointReporter(self._reached), holds=True)
+
+    def pay(self, order: Order, begun: TxId | None) -> None:
+        """Pay ``order``, however long it takes. ``begun``: an earlier attempt whose outcome is not known."""
+        pause_s = RETRY_S_MIN
+        doubtful = begun
+        while True:
+            told = self._attempt(order) if doubtful is None else self._resolve(doubtful)
+            if told is not None:
+                self._journal.write(told)
+                if told.state is State.COMMITTED:
+                    return
+                doubtful = told.txid if told.certainty == "unknown" else None
+            time.sleep(pause_s * random.uniform(0.5, 1.5))
+            pause_s = min(2 * pause_s, RETRY_S_MAX)
+
+    def _attempt(self, order: Order) -> Told | None:
+        """None if a database is down, so that nothing was begun."""
+        if not self._is_connected():
+            return None
+        tx = self._node.transaction(timeout=ATTEMPT_S)
+        txid = tx.txid
+        assert txid is not None  # it is read before the block
+        self._leaves_commit = random.random() < self._job.left
+        self._journal.write(Begun(txid, order))
+        called_s = time.monotonic()
+        told = Told(txid, self._job.client, "submit", called_s, called_s, "not attempted", None)
+        try:
+            with tx:
+                home, other = (
+                    tx.enlist(connection, bank.name)
+                    for connection, bank in zip(self._connections, self._banks, strict=True)
+                )
+                pay(order, txid, home, other)
+        except OrderRefused:
+            raise
+        except InDoubt as doubt:
+            told = told._replace(certainty="unknown", reason=doubt.why)
+        except Exception as error:  # from a driver, or Aborted: rolled back on both sides, and never COMMITTED
+            told = told._replace(reason=str(error))
+            if isinstance(error, Aborted) and tx.outcome is not None:
+                told = told._replace(certainty="known", state=State.ABORTED)
+        else:
+            told = told._replace(certainty="known", state=State.COMMITTED)
+        if told.certainty == "known" and tx.outcome is not None:
+            told = told._replace(term=tx.outcome.term, index=tx.outcome.index)
+        if told.state is not State.COMMITTED:
+            self._disconnect()
+        return told._replace(returned_s=time.monotonic())
+
+    def _reached(self, point: Point, txid: TxId) -> None:
+        if point is not Point.AFTER_DECISION:
+            return
+        if self._job.file("stop").exists():
+            self._journal.write(HeldAtPoint(txid))
+            while True:
+                signal.pause()
+        if self._leaves_commit:
+            self._journal.write(LeftToResolver(txid))
+            self._disconnect()
+
+    def _resolve(self, txid: TxId) -> Told:
+        called_s = time.monotonic()
+        told = Told(txid, self._job.client, "resolve", called_s, called_s, "unknown", None)
+        try:
+            answer = self._node.resolve(txid, timeout=RESOLVE_S)
+        except (Unavailable, Overloaded, InDoubt) as error:
+            told = told._replace(reason=str(error))
+        else:
+            told = told.resolved(answer)
+        return told._replace(returned_s=time.monotonic())
+
+    def _is_connected(self) -> bool:
+        usable = [  # a connection is closed when its branch was left to the resolver
+            not drivers.session(connection, Branch(bank.name)).is_closed()
+            for connection, bank in zip(self._connections, self._banks, strict=False)
+        ]
+        if usable != [True, True]:
+            self._disconnect()
+            try:
+                self._connections = tuple(bank.connect() for bank in self._banks)
+            except RaftcoordError:
+                return False
+        return True
+
+    def _disconnect(self) -> None:
+        for connection in self._connections:
+            with contextlib.suppress(Exception):
+                connection.close()
+        self._connections = ()
+
+
+def unfinished(journal: Path) -> tuple[set[int], dict[int, TxId]]:
+    """The orders that an earlier program knows to be paid, and the transactions that it left in doubt, by order."""
+    order_of: dict[TxId, int] = {}
+    paid: set[int] = set()
+    doubtful: dict[int, TxId] = {}
+    for entry in JournalReader(journal).new():
+        match entry:
+            case Begun(txid, order):
+                order_of[txid] = order.order_id
+                doubtful[order.order_id] = txid
+            case Told() if entry.certainty != "unknown":
+                doubtful.pop(order_of[entry.txid], None)
+                if entry.state is State.COMMITTED:
+                    paid.add(order_of[entry.txid])
+    return paid, doubtful
+
+
+def pay_all(job: PayingJob) -> None:
+    """Pay all orders that are left."""
+    config = Config.load(Path(job.config))
+    home, other = (DatabaseBanks(name, config.resource(name).url()) for name in job.resources)
+    orders = [Order(*row) for row in json.loads(job.file("orders").read_text(encoding="utf-8"))]
+    paid, doubtful = unfinished(job.file("journal"))
+    prefer = LEADER if job.client % 2 else ANY  # so that some decisions go through followers
+    with Client.from_config(config, name=job.name, prefer=prefer) as node:
+        payer = Payer(job, node, (home, other))
+        print(f"raftcoord program {job.name} ready", flush=True)
+        first_s = time.monotonic() + job.first_s
+        for index, order in enumerate(order for order in orders if order.order_id not in paid):
+            time.sleep(max(0.0, first_s + index * job.every_s - time.monotonic()))
+            payer.pay(order, doubtful.get(order.order_id))

@@ -1,0 +1,156 @@
+"""Programs that a drill starts in order to kill them: their jobs, the points where they stop, and the journal that survives
+them.
+
+    python -m raftcoord.tools.drills.programs raftcoord.tools.drills.paying_program pay_all PayingJob '{"name": "program-1", ...}'
+
+The journal is a file of JSON lines. A program writes a line before it does what the line announces, and after each answer
+before it acts on it. So after kill -9 the audit knows every transaction that was begun, and the program's successor knows which
+outcomes it must ask for. The file is not synced: in a drill only processes fail, not the machine.
+"""
+
+from __future__ import annotations
+
+import enum
+import json
+import os
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import astuple
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from raftcoord.errors import RaftcoordError
+from raftcoord.processes import daemon
+from raftcoord.processes.commands import python
+from raftcoord.telemetry.events import Asking, Deciding, Delivering
+from raftcoord.tools.drills.client_history import Told
+from raftcoord.tools.drills.orders import Order
+from raftcoord.types import State, TxId, Verdict
+
+
+def command(work: Callable[[Any], object], job: Any) -> list[str]:
+    """The command line of a process that calls ``work(job)``. ``job``: a NamedTuple of JSON values, from the same module."""
+    return python(__name__, work.__module__, work.__name__, type(job).__name__, json.dumps(job._asdict()))
+
+
+def main(module: str, work: str, job: str, values: str) -> int:
+    """Such a process; its exit code."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})  # before any thread starts, so that only sigwait gets it
+    daemon.exit_with_parent()
+    there = import_module(module)
+    try:
+        getattr(there, work)(getattr(there, job)(**json.loads(values)))
+    except RaftcoordError as error:
+        sys.stderr.write(f"raftcoord program: {error}\n")
+        return 1
+    return 0
+
+
+class Begun(NamedTuple):
+    """The program is about to pay ``order`` as ``txid``."""
+
+    txid: TxId
+    order: Order
+
+
+class HeldAtPoint(NamedTuple):
+    """The program waits to be killed, at a certain point of transaction ``txid``."""
+
+    txid: TxId
+
+
+class LeftToResolver(NamedTuple):
+    """COMMIT is decided for ``txid``, and the program leaves the commits in the databases to the resolver."""
+
+    txid: TxId
+
+
+Entry = Begun | Told | HeldAtPoint | LeftToResolver
+_KINDS: Final[dict[str, type[Entry]]] = {kind.__name__: kind for kind in (Begun, Told, HeldAtPoint, LeftToResolver)}
+
+
+class Journal:
+    """Appends to ``path``. A half-written line of an earlier program is removed."""
+
+    def __init__(self, path: Path) -> None:
+        self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
+        os.ftruncate(self._file, path.read_bytes().rfind(b"\n") + 1)
+
+    def write(self, entry: Entry) -> None:
+        """Write one line; it survives the process when this returns."""
+        row = entry._asdict() | {"txid": str(entry.txid)}
+        if isinstance(entry, Begun):
+            row["order"] = astuple(entry.order)
+        os.write(self._file, json.dumps({type(entry).__name__: row}).encode() + b"\n")
+
+
+class JournalReader:
+    """Reads ``path`` while it grows."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._read = 0
+
+    def new(self) -> Iterator[Entry]:
+        """The entries since the last call; none if the file does not exist yet."""
+        try:
+            with self._path.open("rb") as file:
+                file.seek(self._read)
+                lines = file.read()
+        except FileNotFoundError:
+            return
+        whole = lines[: lines.rfind(b"\n") + 1]
+        self._read += len(whole)
+        for line in whole.splitlines():
+            yield _entry(line)
+
+
+def _entry(line: bytes) -> Entry:
+    ((kind, row),) = json.loads(line).items()
+    row["txid"] = TxId.parse(row["txid"])
+    if row.get("state") is not None:
+        row["state"] = State(row["state"])
+    if "order" in row:
+        row["order"] = Order(*row["order"])
+    return _KINDS[kind](**row)
+
+
+class Point(enum.StrEnum):
+    """A moment in a transaction block at which a program can be stopped or killed."""
+
+    BEFORE_PREPARE = "before the first prepare"
+    BETWEEN_PREPARES = "between prepares"
+    BEFORE_DECISION = "before the decision"
+    AFTER_DECISION = "after the decision"
+    BETWEEN_COMMITS = "between commits"
+
+    @property
+    def decided(self) -> bool:
+        """Whether COMMIT is in the ledger at this point."""
+        return self in (Point.AFTER_DECISION, Point.BETWEEN_COMMITS)
+
+
+class PointReporter:
+    """An observer of a client. It calls ``reached`` at each point of each transaction, before the transaction continues."""
+
+    def __init__(self, reached: Callable[[Point, TxId], None]) -> None:
+        self._reached = reached
+        self._asked: TxId | None = None
+        self._delivered: TxId | None = None
+
+    def __call__(self, event: object) -> None:
+        match event:
+            case Asking(txid):
+                is_first, self._asked = txid != self._asked, txid
+                self._reached(Point.BEFORE_PREPARE if is_first else Point.BETWEEN_PREPARES, txid)
+            case Deciding(txid, Verdict.COMMIT):
+                self._reached(Point.BEFORE_DECISION, txid)
+            case Delivering(txid):
+                is_first, self._delivered = txid != self._delivered, txid
+                self._reached(Point.AFTER_DECISION if is_first else Point.BETWEEN_COMMITS, txid)
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))

@@ -1,0 +1,203 @@
+"""The events of a drill, a demo or a benchmark, and its report; both also as JSON."""
+
+from __future__ import annotations
+
+import os
+import platform
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, Literal
+
+from raftcoord import __version__
+from raftcoord.errors import check
+from raftcoord.tools.drills.audit import SHOWN_MAX, AuditViolation
+from raftcoord.tools.drills.client_history import History, Timeline, percentile
+from raftcoord.tools.drills.options import DrillOptions
+
+EventKind = Literal["start", "progress", "fault", "heal", "settle", "audit", "kept", "step"]
+
+
+@dataclass(frozen=True, slots=True)
+class Event:
+    """Something worth a line while it runs. ``at_s``: seconds since the beginning. ``figures``: the state of the work."""
+
+    at_s: float
+    kind: EventKind
+    text: str
+    figures: Mapping[str, int | float] = field(default_factory=dict)
+
+
+OnEvent = Callable[[Event], None]
+
+
+@dataclass(frozen=True, slots=True)
+class RunDetails:
+    """``claim``: the promise that was tested. ``command``: repeats the run. ``machine``: version, cores, Python and system."""
+
+    claim: str = ""
+    command: str = ""
+    machine: str = ""
+    began: str = ""
+
+    @classmethod
+    def now(cls, argument: str, claim: str, options: DrillOptions) -> RunDetails:
+        """Of a drill that begins now on this machine. ``argument``: the drill on the command line."""
+        cores = os.cpu_count() or 1
+        machine = (
+            f"raftcoord {__version__}, {cores} {'core' if cores == 1 else 'cores'}, "
+            f"Python {platform.python_version()}, {platform.system()} {platform.machine()}"
+        )
+        return cls(claim, command_of(argument, options), machine, f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC")
+
+
+def command_of(argument: str, options: DrillOptions) -> str:
+    """The command that runs a drill with these options."""
+    return " ".join(("raftcoord drill run", argument, *options.arguments()))
+
+
+@dataclass(slots=True)
+class FaultRecord:
+    """One fault: what was done and when (seconds since the beginning).
+
+    ``first_commit_s``: from the fault to the first commit of a later term, if it took the leader away.
+    """
+
+    what: str
+    at_s: float
+    healed: str = ""
+    healed_at_s: float | None = None
+    first_commit_s: float | None = None
+
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "what": self.what,
+            "at_s": round(self.at_s, 3),
+            "healed": self.healed,
+            "healed_at_s": rounded(self.healed_at_s),
+            "first_commit_s": rounded(self.first_commit_s),
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class DrillReport:
+    """The result of a drill or a demo.
+
+    ``directory``: the files, if they were kept. ``if_held``: the text of the verdict HELD; "": what the audit compared.
+    ``more``: JSON values that only this drill has. ``interrupted``: it was ended early, and the verdict is about the time until
+    then. ``setting``: the cluster and its load, in words. ``cluster``: the name of the user's cluster; "": a temporary one.
+    """
+
+    name: str
+    violations: Sequence[AuditViolation]
+    figures: Mapping[str, int | float]
+    seed: int
+    directory: Path | None = None
+    faults: Sequence[FaultRecord] = ()
+    if_held: str = ""
+    more: Mapping[str, Any] = field(default_factory=dict)
+    interrupted: bool = False
+    setting: str = ""
+    details: RunDetails = RunDetails()
+    timeline: Timeline | None = None
+    cluster: str = ""
+
+    @property
+    def held(self) -> bool:
+        return not self.violations
+
+    @property
+    def broken(self) -> bool:
+        return not self.held
+
+    @property
+    def word(self) -> str:
+        """The verdict in one word."""
+        if not self.held:
+            return "BROKEN"
+        return "INTERRUPTED" if self.interrupted else "HELD"
+
+    @property
+    def verdict(self) -> str:
+        """The verdict and its reason, in one line."""
+        if self.held:
+            until = "no promise was broken until then: " if self.interrupted else ""
+            return f"{self.word}: {self.name}: {until}{self.agreement}"
+        first = self.violations[0]
+        of = f" of transaction {first.txid}" if first.txid else ""
+        more = f" (and {len(self.violations) - 1} more)" if len(self.violations) > 1 else ""
+        return f"{self.word}: {self.name}: {first.kind}{of}: {first.what}{more}"
+
+    @property
+    def agreement(self) -> str:
+        """What was compared, without a contradiction."""
+        return compared(self.figures) if self.interrupted or not self.if_held else self.if_held
+
+    def adding(self, figures: Mapping[str, int | float], **changes: Any) -> DrillReport:
+        """The same report with more figures, and with other ``changes``."""
+        return replace(self, figures={**self.figures, **figures}, **changes)
+
+    def to_json(self) -> dict[str, Any]:
+        """As JSON values; at most SHOWN_MAX violations, and their number."""
+        return {
+            "drill": self.name,
+            "claim": self.details.claim,
+            "command": self.details.command,
+            "machine": self.details.machine,
+            "began": self.details.began,
+            "cluster": self.cluster or None,
+            "setting": self.setting,
+            "held": self.held,
+            "interrupted": self.interrupted,
+            "verdict": self.verdict,
+            "seed": self.seed,
+            "violation_count": len(self.violations),
+            "violations": [violation.to_json() for violation in self.violations[:SHOWN_MAX]],
+            "faults": [fault.to_json() for fault in self.faults],
+            "figures": {name: rounded(value) for name, value in self.figures.items()},
+            **self.more,
+            "directory": str(self.directory) if self.directory else None,
+        }
+
+
+def compared(figures: Mapping[str, int | float]) -> str:
+    """What the audit has compared, in words."""
+    parts = {name: figures[name] for name in ("committed", "aborted", "never_attempted", "undecided")}
+    check(sum(parts.values()) == figures["transactions"], f"{figures['transactions']} transactions are not {parts}")
+    always = ("committed", "aborted")
+    named = ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in parts.items() if count or name in always)
+    return (
+        f"{figures['transactions']} transactions, {named}; {figures['nodes_asked']} nodes and "
+        f"{figures['banks']} banks agree, to the cent"
+    )
+
+
+def client_figures(history: History) -> dict[str, int | float]:
+    """The latency of committed transactions (ms), and the longest time without a commit (s)."""
+    latencies = history.latencies_ms()
+    return {
+        "commit_latency_ms_p50": percentile(latencies, 50),
+        "commit_latency_ms_p99": percentile(latencies, 99),
+        "longest_pause_s": history.longest_pause_s,
+    }
+
+
+def failover_figures(faults: Sequence[FaultRecord]) -> dict[str, int | float]:
+    """The time from the loss of a leader to the first commit of a later term (seconds), over all such faults."""
+    times = [fault.first_commit_s for fault in faults if fault.first_commit_s is not None]
+    if not times:
+        return {}
+    return {
+        "failovers": len(times),
+        "failover_s_p50": percentile(times, 50),
+        "failover_s_p99": percentile(times, 99),
+        "failover_s_max": max(times),
+    }
+
+
+def rounded(value: float | int | None) -> float | int | None:
+    """Six digits after the point; None for NaN, which JSON does not have."""
+    if isinstance(value, float):
+        return round(value, 6) if value == value else None
+    return value

@@ -1,0 +1,180 @@
+"""The files with the results of drills: how they are written, and how several are read and joined."""
+
+from __future__ import annotations
+
+import html
+import json
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any, Final, Self
+
+from raftcoord._internal.text_files import decoded
+from raftcoord.errors import ConfigError
+from raftcoord.tools.drills import series
+from raftcoord.tools.drills.html_report import RESULTS, document, overview
+from raftcoord.tools.drills.markup import Markup, element
+from raftcoord.tools.drills.series import SeriesRow
+
+
+class ReportFile:
+    """Opens ``path``. Raises ConfigError if it cannot be written. Use it in a ``with`` statement.
+
+    It is opened before the drill, so that a wrong path is refused at once and not after minutes of work. An older report stays
+    until the new one is written. No empty file is left.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._is_new = not path.exists()
+        try:
+            self._file = path.open("r+" if not self._is_new else "x", encoding="utf-8")
+        except OSError as error:
+            raise ConfigError(
+                f"the report {path} cannot be written: {error.strerror}; nothing was begun; name a file in a "
+                "directory that you can write to"
+            ) from None
+
+    def write(self, text: str) -> None:
+        """Replace the content."""
+        if self._file.seekable():
+            self._file.truncate(0)
+        self._file.write(text)
+        self._file.flush()
+        self._is_new = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._file.close()
+        if self._is_new:
+            self.path.unlink()
+
+
+# -- JUnit XML --------------------------------------------------------------------------------------------------------
+
+
+def junit(results: Mapping[str, Any]) -> str:
+    """The results as JUnit XML for build servers, with a test case for each drill.
+
+    A broken promise is a failure. A drill that could not be run is an error, and one that was left out is skipped.
+    ``results``: as SeriesReport.to_json returns them; a drill can also have the ``file`` that it comes from.
+    """
+    runs = results["drills"]
+    skipped = [(each["drill"], each["why"]) for each in results["left_out"]]
+    skipped += [(name, "Ctrl-C came before it") for name in results["not_begun"]]
+    cases = [*map(_case, runs), *(_skipped(name, why) for name, why in skipped)]
+    suite = element(
+        "testsuite",
+        *cases,
+        name="raftcoord drills",
+        tests=len(cases),
+        failures=sum(_is_broken(run) for run in runs),
+        errors=sum(run["held"] is None for run in runs),
+        skipped=len(skipped),
+        time=f"{sum(map(_seconds, runs)):.3f}",
+    )
+    return f'<?xml version="1.0" encoding="UTF-8"?>\n{element("testsuites", suite)}\n'
+
+
+def _is_broken(run: Mapping[str, Any]) -> bool:
+    return run["held"] is False
+
+
+def _case(run: Mapping[str, Any]) -> Markup:
+    word, said = run["verdict"].partition(":")[0], []
+    if run["held"] is None:
+        said = [element("error", message=run["verdict"], type=word)]
+    elif _is_broken(run):
+        lines = (f"{each['kind']} {each['txid'] or ''}: {each['what']}" for each in run["violations"])
+        said = [element("failure", "\n".join(lines), message=run["verdict"], type=run["violations"][0]["kind"])]
+    where = ".".join(("raftcoord.drills", *([run["file"].replace(".", "_")] if "file" in run else [])))
+    return element("testcase", *said, classname=where, name=run["drill"], time=f"{_seconds(run):.3f}")
+
+
+def _skipped(name: str, why: str) -> Markup:
+    return element("testcase", element("skipped", message=why), classname="raftcoord.drills", name=name, time="0")
+
+
+def _seconds(run: Mapping[str, Any]) -> float:
+    return float(run.get("figures", {}).get("wall_s") or 0.0)
+
+
+# -- several files in one table ----------------------------------------------------------------------------------------
+
+
+BYTES_MAX: Final = 256 << 20
+
+
+def joined(paths: Iterable[Path]) -> dict[str, Any]:
+    """The results in all files, like SeriesReport.to_json; each has its ``file``. Raises ConfigError with the name of a file.
+
+    A file is the output of ``raftcoord drill run -o json``, or the HTML page of ``--report``, which contains the same JSON.
+    """
+    found: dict[str, list[Any]] = {"drills": [], "left_out": [], "not_begun": []}
+    for path in paths:
+        results = _read(path)
+        found["drills"] += [{**run, "file": str(path)} for run in results["drills"]]
+        found["left_out"] += [{**each, "file": str(path)} for each in results["left_out"]]
+        found["not_begun"] += results["not_begun"]
+    return {"held": all(run["held"] and not run.get("interrupted") for run in found["drills"]), **found}
+
+
+def rows(results: Mapping[str, Any]) -> list[tuple[str, SeriesRow]]:
+    """The file of each drill, and its row."""
+    return [(run["file"], row) for run, row in zip(results["drills"], series.rows(results), strict=True)]
+
+
+def page(results: Mapping[str, Any]) -> str:
+    """The table as an HTML page, then a section for each drill that was broken or could not be run."""
+    return document(
+        "raftcoord drills",
+        results,
+        *overview(results),
+        *(_trouble(run) for run in results["drills"] if not run["held"]),
+    )
+
+
+def _trouble(run: Mapping[str, Any]) -> Markup:
+    word, _, said = run["verdict"].partition(": ")
+    repeat = [element("p", element("code", run["command"]))] if run.get("command") else []
+    verdict = element("p", element("span", word, class_="word"), f": {said}", class_=f"verdict {word}")
+    return element("section", element("h2", f"{run['drill']} in {run['file']}"), verdict, *repeat)
+
+
+def _read(path: Path) -> dict[str, Any]:
+    try:
+        with path.open("rb") as file:
+            text = decoded(file.read(BYTES_MAX), path)
+        if text.lstrip().startswith("<"):
+            text = html.unescape(text.partition(RESULTS)[2].partition("<")[0])
+        return _checked(json.loads(text), path)
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
+    except (ValueError, RecursionError, KeyError, TypeError, AttributeError):
+        raise ConfigError(
+            f"{path} holds no result of a drill; make one with `raftcoord drill run NAME -o json > {path.stem}.json`, or with "
+            "--report"
+        ) from None
+
+
+def _checked(read: Any, path: Path) -> dict[str, Any]:
+    """Like SeriesReport.to_json. Raises one of the errors above for JSON of another form."""
+    if "error" in read:  # the drill could not be run
+        said = f"NOT RUN: {read['error']['message']}"
+        return {"drills": [{"drill": path.stem, "held": None, "verdict": said}], "left_out": [], "not_begun": []}
+    results = read if "drills" in read else {"drills": [read], "left_out": [], "not_begun": []}
+    for run in results["drills"]:
+        is_one = type(run["drill"]) is type(run["verdict"]) is str and run["held"] in (True, False, None)
+        is_one = is_one and isinstance(run.get("cluster"), str | None)
+        for value in run.get("figures", {}).values():
+            is_one = is_one and isinstance(value, int | float | None)
+        for each in run.get("violations", ()):
+            is_one = is_one and {"kind", "txid", "what"} <= each.keys()
+        if not is_one or (run["held"] is False and not run["violations"]):
+            raise ValueError
+    return {
+        "drills": results["drills"],
+        "left_out": [{"drill": str(each["drill"]), "why": str(each["why"])} for each in results["left_out"]],
+        "not_begun": [str(name) for name in results["not_begun"]],
+    }

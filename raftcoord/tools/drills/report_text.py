@@ -1,0 +1,210 @@
+"""A report in words, for its text and its HTML form: what was done, what was found, and the figures with labels and units."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple
+
+from raftcoord.tools.drills.orders import text_of
+from raftcoord.tools.drills.report import DrillReport, FaultRecord
+
+FAULTS_SHOWN: Final = 20
+"""Faults that are listed. A long drill has thousands, and the JSON report lists them all."""
+
+_KINDS_SHOWN: Final = 5
+_ROLE: Final = re.compile(r"\S+, (?:the (leader) of term \d+|a (follower))")
+_TEMPORARY: Final = "a temporary one, started for the drill; no other cluster was touched"
+
+
+def summary(report: DrillReport) -> list[tuple[str, str]]:
+    """Labels and texts for readers who do not know drills."""
+    details, aborted, wall_s = report.details, report.figures.get("aborted"), report.figures.get("wall_s")
+    took = f"{wall_s:.0f} s, start and audit included" if wall_s else ""
+    next_step = "Run the drill again without stopping it." if report.interrupted else "None."
+    if report.violations:
+        next_step = (
+            f"Read the broken promises below, and keep the files in {report.directory}. Then run the command in the appendix "
+            "again. If it breaks a promise again, report it with the files of both runs."
+        )
+    rows = [
+        ("Cluster", report.cluster or _TEMPORARY),
+        ("Tested", details.claim),
+        ("Time", ", ".join(filter(None, (details.began, took)))),
+        ("Load", report.setting),
+        ("Failures caused", failures(report)),
+        ("Longest interruption", _interruption(report.figures.get("longest_pause_s"))),
+        ("Aborted transactions", f"{aborted:,}. They changed nothing." if aborted else ""),
+        ("Next step", next_step),
+    ]
+    return [row for row in rows if row[1]]
+
+
+def overview(results: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """The same for several drills. ``results``: as SeriesReport.to_json returns them."""
+    runs = results["drills"]
+    figures = [run.get("figures", {}) for run in runs]
+    clusters = dict.fromkeys(run.get("cluster") or "temporary ones, started for the drills" for run in runs)
+    caused = sum(each.get("faults", each.get("kills")) or 0 for each in figures)
+    failed = [run["drill"] for run in runs if not run["held"]]
+    rows = [
+        ("Result", counted(results)),
+        ("Clusters", ", ".join(clusters)),
+        ("Duration", f"{sum(each.get('wall_s') or 0 for each in figures) / 60:.1f} minutes, all drills together"),
+        ("Failures caused", f"{caused:,}" if caused else ""),
+        ("Longest interruption", _interruption(max((each.get("longest_pause_s") or 0 for each in figures), default=0))),
+        ("Next step", f"Read the sections about {', '.join(dict.fromkeys(failed))}." if failed else "None."),
+    ]
+    return [row for row in rows if row[1]]
+
+
+def _interruption(pause_s: float | None) -> str:
+    return f"{pause_s:.2f} s without a commit" if pause_s and not math.isnan(pause_s) else ""
+
+
+def counted(results: Mapping[str, Any]) -> str:
+    """How many drills held, in one line."""
+    runs = results["drills"]
+    broken, not_run = (sum(run["held"] is how for run in runs) for how in (False, None))
+    parts = [f"{len(runs) - broken - not_run} of {len(runs)} drills held"]
+    parts += [f"{broken} BROKEN"] if broken else []
+    parts += [f"{not_run} not run"] if not_run else []
+    return ", ".join(parts)
+
+
+def result(report: DrillReport) -> str:
+    """Whether every promise was kept."""
+    if count := len(report.violations):
+        return f"{count} broken promise{'' if count == 1 else 's'}"
+    if report.interrupted:
+        return f"The drill was stopped early. No promise was broken until then: {report.agreement}"
+    return f"Every promise was kept: {report.agreement}"
+
+
+def found(report: DrillReport) -> list[str]:
+    """The result, and the longest time without a commit."""
+    pause_s = report.figures.get("longest_pause_s", math.nan)
+    pause = [] if math.isnan(pause_s) else [f"the longest pause without a commit was {pause_s:.2f} s"]
+    return [result(report), *pause]
+
+
+# -- faults -----------------------------------------------------------------------------------------------------------
+
+
+def failures(report: DrillReport) -> str:
+    """The failures that the drill caused, with their counts."""
+    if counts := killed(report):
+        return counts
+    kinds = Counter(
+        re.sub("^kill -9 of ", "killed ", _ROLE.sub(lambda role: "the leader" if role[1] else "a follower", fault.what))
+        for fault in report.faults
+    ).most_common()
+    texts = [kind if count == 1 else f"{kind} ({count} times)" for kind, count in kinds[:_KINDS_SHOWN]]
+    left = sum(count for _, count in kinds[_KINDS_SHOWN:])
+    return "; ".join([*texts, *([f"{left} others"] if left else [])])
+
+
+def done(report: DrillReport) -> list[str]:
+    """A line for the cluster and its load, and one for each fault."""
+    counts = report.more.get("points", {}).items()
+    points = f"points that were hit: {'; '.join(f'{count} x {point}' for point, count in counts)}" if counts else ""
+    return [line for line in (report.setting, *faults(report), faults_left(report), killed(report), points) if line]
+
+
+def faults(report: DrillReport) -> list[str]:
+    """The first faults, with their times and how they were healed."""
+
+    def sentence(fault: FaultRecord) -> str:
+        healed = f"; at {fault.healed_at_s:.1f} s: {fault.healed}" if fault.healed_at_s is not None else ""
+        return f"at {fault.at_s:.1f} s: {fault.what}{healed}"
+
+    return [sentence(fault) for fault in report.faults[:FAULTS_SHOWN]]
+
+
+def faults_left(report: DrillReport) -> str:
+    """How many more faults there were; "" if there were none."""
+    more = len(report.faults) - FAULTS_SHOWN
+    return f"and {more} more faults" if more > 0 else ""
+
+
+def killed(report: DrillReport) -> str:
+    """How often each kind of process was killed, in a drill that counts it."""
+    counts = ", ".join(f"{count} x {what}" for what, count in report.more.get("killed", {}).items())
+    return f"killed: {counts}" if counts else ""
+
+
+# -- figures ----------------------------------------------------------------------------------------------------------
+
+_LABELS: Final = {
+    "never_attempted": "refused before anything was attempted",
+    "undecided": "without an outcome",
+    "answers": "answers to clients",
+    "told_an_outcome": "transactions whose outcome a client was told",
+    "once_in_doubt": "transactions that were in doubt for a while",
+    "nodes_asked": "nodes compared",
+    "banks": "banks compared",
+    "accounts": "accounts compared",
+    "committed_orders": "sum of the committed orders",
+    "moved": "money that left the home bank",
+    "opening": "money before",
+    "closing": "money after",
+    "commit_latency": "latency of a commit",
+    "commit_latency_before_faults": "latency of a commit before the first fault",
+    "commit_latency_during_faults": "latency of a commit during faults",
+    "longest_pause": "longest pause without a commit",
+    "failovers": "leaders lost",
+    "failover": "from the loss of a leader to the next commit",
+    "orders_held_back": "orders held back, because too many were open",
+    "load": "time under load",
+    "commits": "commits",
+    "wall": "time in all",
+    "locks_free": "from a kill until its locks were free",
+    "orders": "orders paid",
+    "left_over": "time to finish everything after the last order",
+    "commits_left_to_the_resolver": "commits left to the resolver",
+    "told_aborted": "answers that said ABORTED",
+    "asked_for": "outcomes that clients asked for",
+    "hidden_by_mariadb": "branches that MariaDB listed only after a restart",
+    "payments": "payments in the databases",
+}
+"""By the name without its unit and rank. Other names are shown with spaces."""
+
+_REPEATED: Final = frozenset(("attempts", "never_decided", "cents_before", "cents_after"))
+"""Former names of figures, for programs. Readers see each figure once."""
+
+_RANKS: Final = {"p50": "median", "p99": "99th percentile", "max": "longest"}
+_UNITS: Final[Mapping[str, Callable[[float], str]]] = {
+    "per_s": lambda value: f"{value:,.1f} per second",
+    "ms": lambda value: f"{value:,.1f} ms",
+    "s": lambda value: f"{value:,.2f} s",
+    "cents": lambda value: text_of(int(value)),
+}
+_NAME: Final = re.compile(r"(.+?)(?:_(per_s|ms|s|cents))?(?:_(p50|p99|max))?")
+
+
+class ShownFigure(NamedTuple):
+    """A figure for readers."""
+
+    label: str
+    value: str
+
+
+def listed(figures: Mapping[str, int | float]) -> list[ShownFigure]:
+    """All figures of a report, each once."""
+    return [shown(name, value) for name, value in figures.items() if name not in _REPEATED]
+
+
+def shown(name: str, value: float) -> ShownFigure:
+    """The figure ``name``, which ends with its unit (``_s``, ``_ms``, ``_cents``, ``_per_s``) and perhaps its rank (``_p50``)."""
+    match = _NAME.fullmatch(name)
+    stem, unit, rank = match.groups() if match else (name, None, None)
+    label = _LABELS.get(stem, stem.replace("_", " "))
+    if math.isnan(value):
+        text = "none"
+    elif unit is not None:
+        text = _UNITS[unit](value)
+    else:
+        text = f"{value:,}" if isinstance(value, int) else f"{value:,.2f}"
+    return ShownFigure(f"{label}, {_RANKS[rank]}" if rank else label, text)

@@ -1,0 +1,150 @@
+"""Runs a coroutine on a drill's cluster, and cleans up afterwards.
+
+Every process that was started ends, whether the coroutine returns, fails, or is interrupted by SIGINT, SIGTERM or SIGHUP. The
+directory is removed unless it has something to show.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+import signal
+import tempfile
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from raftcoord._internal import loops
+from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
+
+T = TypeVar("T")
+_ENDING: Final = (signal.SIGTERM, signal.SIGHUP)
+
+
+def run_on_cluster(
+    plan: ClusterPlan,
+    work: Callable[[DrillCluster], Coroutine[Any, Any, T]],
+    keep: Callable[[T], bool] = lambda result: False,
+    *,
+    fast: bool = False,
+) -> T:
+    """Run ``work`` on a new cluster; blocks. A signal ends it as KeyboardInterrupt.
+
+    The directory is kept if ``work`` fails, and the error has a note with its path; or if ``keep`` of the result is true.
+    ``fast``: see ``run``.
+    """
+
+    async def on_cluster() -> T:
+        try:
+            async with cluster.running():
+                return await work(cluster)
+        except BaseExceptionGroup as group:
+            error: BaseException = group
+            while isinstance(error, BaseExceptionGroup):
+                error = error.exceptions[0]
+            raise error from group
+
+    with _directory() as directory:
+        cluster = DrillCluster(directory, plan)
+        try:
+            result = run(on_cluster(), fast=fast)
+        finally:
+            with _signals_ignored():
+                cluster.end()
+    if not keep(result):
+        shutil.rmtree(directory)
+    return result
+
+
+def run(work: Coroutine[Any, Any, T], *, fast: bool = False) -> T:
+    """Like asyncio.run, but a signal ends it as KeyboardInterrupt.
+
+    ``fast``: with uvloop, if it is installed. Not for a history of clients: uvloop's time() is that of the beginning of a pass,
+    in whole milliseconds, so an answer would seem to have arrived too early.
+    """
+    with asyncio.Runner(loop_factory=loops.fast() if fast else None) as runner:
+        return runner.run(_interruptible(work))
+
+
+@contextlib.contextmanager
+def first_interrupt(notice: Callable[[], None]) -> Iterator[None]:
+    """Inside, the first Ctrl-C calls ``notice`` and ends nothing; the next one interrupts."""
+    loop, before = asyncio.get_running_loop(), signal.getsignal(signal.SIGINT)
+
+    def restore() -> None:
+        if loop.remove_signal_handler(signal.SIGINT):
+            signal.signal(signal.SIGINT, before)
+
+    def interrupted() -> None:
+        restore()
+        notice()
+
+    with contextlib.suppress(ValueError, RuntimeError):  # only the main thread can handle signals
+        loop.add_signal_handler(signal.SIGINT, interrupted)
+    try:
+        yield
+    finally:
+        restore()
+
+
+async def in_thread(work: Callable[[threading.Event], T]) -> T:
+    """Run ``work`` in a thread. If this is cancelled, it sets the event and waits, because the thread may own processes."""
+    stop = threading.Event()
+    working = asyncio.ensure_future(asyncio.to_thread(work, stop))
+    try:
+        await asyncio.wait((working,))  # not shield, which logs a later error in Python 3.14
+    except asyncio.CancelledError:
+        stop.set()
+        with contextlib.suppress(Exception):
+            await working
+        raise
+    return working.result()
+
+
+async def _interruptible(work: Coroutine[Any, Any, T]) -> T:
+    task = asyncio.ensure_future(work)
+    ended = False
+
+    def end() -> None:
+        nonlocal ended
+        ended = True
+        task.cancel()
+
+    with contextlib.suppress(ValueError, RuntimeError):  # only the main thread can handle signals
+        for number in _ENDING:
+            asyncio.get_running_loop().add_signal_handler(number, end)
+    try:
+        return await task
+    except asyncio.CancelledError:
+        if ended:
+            raise KeyboardInterrupt from None
+        raise
+
+
+@contextlib.contextmanager
+def _directory() -> Iterator[Path]:
+    directory = Path(tempfile.mkdtemp(prefix="raftcoord-"))
+    try:
+        yield directory
+    except KeyboardInterrupt as interrupt:
+        shutil.rmtree(directory)
+        interrupt.add_note("what was started is stopped, and its files are removed")
+        raise
+    except BaseException as error:
+        error.add_note(f"the cluster's files and logs are kept in {directory}")
+        raise
+
+
+@contextlib.contextmanager
+def _signals_ignored() -> Iterator[None]:
+    """A second Ctrl-C must not leave processes behind."""
+    before = {}
+    with contextlib.suppress(ValueError):  # not the main thread
+        before = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, *_ENDING)}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)

@@ -1,0 +1,211 @@
+"""Runs several drills, one at a time.
+
+A wrong name or option is refused before the first drill begins. A drill that is broken or cannot be run does not stop the next
+one; Ctrl-C does.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final, NamedTuple
+
+from raftcoord.errors import ConfigError, RaftcoordError
+from raftcoord.tools.drills import catalog, user_nodes
+from raftcoord.tools.drills.catalog import DRILLS
+from raftcoord.tools.drills.drill import Drill
+from raftcoord.tools.drills.options import FLAGS, DrillOptions
+from raftcoord.tools.drills.report import DrillReport, Event, OnEvent, command_of
+
+ALL: Final = "all"
+"""Stands for all drills that can run here in a few minutes."""
+
+
+class LeftOut(NamedTuple):
+    """A drill that ``all`` does not run, and why."""
+
+    drill: str
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class SeriesPlan:
+    """``drills``: in their order, each with the options that it takes."""
+
+    drills: tuple[tuple[Drill, DrillOptions], ...]
+    left_out: tuple[LeftOut, ...] = ()
+
+    def to_json(self) -> dict[str, Any]:
+        """The steps of each drill, as JSON values."""
+        return {
+            "would_run": [
+                {
+                    "drill": drill.name,
+                    "summary": drill.summary,
+                    "claim": drill.claim,
+                    "steps": user_nodes.framed(drill.described(options), drill.all_faults, options),
+                    "command": command_of(drill.argument, options),
+                }
+                for drill, options in self.drills
+            ],
+            "left_out": [each._asdict() for each in self.left_out],
+        }
+
+
+class DrillRun(NamedTuple):
+    """A drill that was begun. ``error``: the reason if there is no report."""
+
+    name: str
+    report: DrillReport | None
+    error: BaseException | None = None
+
+    @property
+    def verdict(self) -> str:
+        """In one word."""
+        if self.report is not None:
+            return self.report.word
+        return "INTERRUPTED" if isinstance(self.error, KeyboardInterrupt) else "NOT RUN"
+
+    @property
+    def why(self) -> str:
+        """Why there is no report. A KeyboardInterrupt has no text."""
+        return str(self.error or "") or "Ctrl-C"
+
+    def to_json(self) -> dict[str, Any]:
+        if self.report is not None:
+            return self.report.to_json()
+        return {"drill": self.name, "held": None, "verdict": f"{self.verdict}: {self.name}: {self.why}"}
+
+
+class SeriesRow(NamedTuple):
+    """A drill in the table at the end."""
+
+    drill: str
+    verdict: str
+    faults: str
+    work: str
+    longest_pause_s: str
+    seconds: str
+
+
+@dataclass(frozen=True, slots=True)
+class SeriesReport:
+    """``not_begun``: the drills after Ctrl-C."""
+
+    runs: Sequence[DrillRun]
+    left_out: Sequence[LeftOut] = ()
+    not_begun: Sequence[str] = ()
+
+    @property
+    def reports(self) -> list[DrillReport]:
+        return [run.report for run in self.runs if run.report is not None]
+
+    @property
+    def broken(self) -> bool:
+        return any(not report.held for report in self.reports)
+
+    @property
+    def interrupted(self) -> bool:
+        return any(run.verdict == "INTERRUPTED" for run in self.runs)
+
+    @property
+    def error(self) -> BaseException | None:
+        """The first one."""
+        return next((run.error for run in self.runs if run.error is not None), None)
+
+    def rows(self) -> list[SeriesRow]:
+        """One for each drill that was begun."""
+        return rows(self.to_json())
+
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "held": len(self.reports) == len(self.runs) and not self.broken and not self.interrupted,
+            "drills": [run.to_json() for run in self.runs],
+            "left_out": [each._asdict() for each in self.left_out],
+            "not_begun": list(self.not_begun),
+        }
+
+
+def rows(results: Mapping[str, Any]) -> list[SeriesRow]:
+    """One for each drill. ``results``: as SeriesReport.to_json returns them."""
+    return [_row(run["drill"], run["verdict"].partition(":")[0], run.get("figures", {})) for run in results["drills"]]
+
+
+def _row(name: str, verdict: str, figures: Mapping[str, Any]) -> SeriesRow:
+    def seconds(figure: str, digits: int) -> str:
+        value = figures.get(figure)
+        return "-" if value is None or math.isnan(value) else f"{value:.{digits}f}"
+
+    for rate, unit in (("commits_per_s", "commits/s"), ("orders_per_s", "orders/s")):
+        if rate in figures:
+            work = f"{figures[rate]:,.0f} {unit}"
+            break
+    else:
+        count = figures.get("transactions", figures.get("kills"))
+        work = "-" if count is None else f"{count:,} transactions"
+    faults = str(figures.get("faults", figures.get("kills", "-")))
+    return SeriesRow(name, verdict, faults, work, seconds("longest_pause_s", 2), seconds("wall_s", 0))
+
+
+def planned(names: Iterable[str], options: DrillOptions, own: Iterable[Drill] = ()) -> SeriesPlan:
+    """The drills ``names``, then those of the user. "all" stands for those that can run here in a few minutes.
+
+    Raises ConfigError for an unknown name, for an option that none of them takes, or that one of them refuses.
+    """
+    wanted = list(names)
+    left_out: list[LeftOut] = []
+    found: list[Drill] = []
+    for name in wanted:
+        if name != ALL:
+            found.append(catalog.drill_named(name))
+            continue
+        for drill in (each for each in DRILLS.values() if each.name not in wanted):
+            if why := drill.only_by_name or drill.lack(options):
+                left_out.append(LeftOut(drill.name, why))
+            else:
+                found.append(drill)
+    found += own
+    if not found:
+        raise ConfigError("no drill is named; `raftcoord drill ls` shows them, and --file takes one of your own")
+    if len(found) == 1:
+        found[0].check(options)
+        return SeriesPlan(((found[0], options),), tuple(left_out))
+    taken = frozenset[str]().union(*(drill.takes for drill in found))
+    if unknown := sorted(options.given() - taken):
+        raise ConfigError(
+            f"none of these drills takes {FLAGS[unknown[0]]}; `raftcoord drill ls -o json` lists the options"
+        )
+    chosen = []
+    for drill in found:
+        its_options = options.only(drill.takes)
+        if drill.nodes is not None:
+            its_options = replace(its_options, nodes=DrillOptions().nodes)
+        drill.check(its_options)
+        if lack := drill.lack(its_options):
+            raise ConfigError(f"drill {drill.name} cannot run here: {lack}")
+        chosen.append((drill, its_options))
+    return SeriesPlan(tuple(chosen), tuple(left_out))
+
+
+def run(
+    plan: SeriesPlan,
+    on_event: OnEvent = lambda event: None,
+    on_report: Callable[[DrillReport], None] = lambda report: None,
+) -> SeriesReport:
+    """Run them; blocks. ``on_report`` is called after each."""
+    runs: list[DrillRun] = []
+    names = [drill.name for drill, _ in plan.drills]
+    for number, (drill, options) in enumerate(plan.drills, 1):
+        if len(names) > 1:
+            on_event(Event(0.0, "step", f"drill {number} of {len(names)}: {drill.name}"))
+        try:
+            report = catalog.run(drill, options, on_event)
+        except (RaftcoordError, KeyboardInterrupt) as error:
+            runs.append(DrillRun(drill.name, None, error))
+        else:
+            runs.append(DrillRun(drill.name, report))
+            on_report(report)
+        if runs[-1].verdict == "INTERRUPTED":
+            break
+    return SeriesReport(runs, plan.left_out, names[len(runs) :])

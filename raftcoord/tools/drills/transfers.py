@@ -1,0 +1,207 @@
+"""Orders between PostgreSQL and MariaDB, paid by several programs while programs, nodes and the resolver are killed.
+
+Half of the commits are left to the resolver, and orders with an even id are paid back. In the end every order must be paid
+exactly once, on both sides, to the cent, and no branch may be prepared. The seed chooses the victims; the timing depends on the
+machine.
+
+MariaDB sometimes answers OK to a commit from another session, and still keeps the branch, locked and not listed, until it is
+restarted. The resolver records that as damage, and says to restart the server. This drill does so, and counts it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import math
+import random
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from raftcoord._internal.loops import wait_until
+from raftcoord.errors import Overloaded, Unavailable
+from raftcoord.tools.drills import orders as order_files
+from raftcoord.tools.drills.cluster import ClusterPlan
+from raftcoord.tools.drills.database_banks import DatabaseBanks
+from raftcoord.tools.drills.faults.databases import (
+    LEDGER,
+    ORDERS,
+    PayingPrograms,
+    kill_program,
+    kill_resolver,
+    two_databases,
+)
+from raftcoord.tools.drills.faults.nodes import kill_node
+from raftcoord.tools.drills.faults.record import Act
+from raftcoord.tools.drills.options import DrillOptions
+from raftcoord.tools.drills.orders import ORDERS_MAX, Generated, Order, both_ways, opening_for
+from raftcoord.tools.drills.report import DrillReport, OnEvent
+from raftcoord.tools.drills.trial import Trial, run_trial
+from raftcoord.types import State
+
+NAME: Final = "databases-transfers"
+TAKES: Final = frozenset(("transfers", "workers", "orders", "duration_s"))
+TRANSFERS: Final = 2_000
+WORKERS: Final = 8
+LEFT: Final = 0.5
+"""The share of the commits that is left to the resolver."""
+
+SETTLE_S: Final = 90.0
+"""How long everything may take to finish after the last order (s); the audit reports what is still open."""
+
+STALLED_S: Final = 120.0
+"""The drill is broken if no order is paid for this long (s)."""
+
+_ORDERS_PER_S_MAX: Final = 200
+"""How many orders are generated for each second of a duration."""
+
+_SPARE_CENTS: Final = 1_000_000_00
+_ORDERS_PER_KILL: Final = {"program": (8, 80), "node": (16, 160), "resolver": (16, 160)}
+"""A kill follows after this many more orders, and not after a time, so that a slow machine makes progress as well."""
+
+_DOWN_S: Final = {"program": (0.0, 0.0), "node": (0.3, 1.5), "resolver": (0.3, 1.5)}
+_LOOK_EVERY_S: Final = 1.0
+_CLIENTS: Final = 2
+
+
+def run(options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
+    """Run it; blocks. ConfigError if a server is not installed."""
+    orders = tuple(both_ways(orders_of(options)))
+    databases = two_databases(opening_for(orders, _SPARE_CENTS))
+    plan = ClusterPlan(options.nodes, options.seed, databases=databases, clients=_CLIENTS)
+    return run_trial(plan, on_event, lambda trial: _Transfers(trial, orders, options).run())
+
+
+def orders_of(options: DrillOptions) -> tuple[Order, ...]:
+    """Numbered from 1, whatever their ids in a file: an order that is used twice becomes two orders."""
+    count = options.transfers or TRANSFERS
+    if options.transfers is None and options.duration_s is not None:
+        count = min(ORDERS_MAX, math.ceil(options.duration_s * _ORDERS_PER_S_MAX))
+    given: Iterator[Order] = Generated(options.seed).orders()
+    if options.orders is not None:
+        given = itertools.cycle(order_files.load(options.orders))
+    numbered = (replace(order, order_id=number) for number, order in enumerate(itertools.islice(given, count), 1))
+    return tuple(numbered)
+
+
+class _Transfers:
+    def __init__(self, trial: Trial, orders: tuple[Order, ...], options: DrillOptions) -> None:
+        self._trial = trial
+        self._cluster = trial.cluster
+        self._options = options
+        self._orders = orders
+        trial.back_s, trial.quiet_s = STALLED_S, SETTLE_S
+        count = options.workers or WORKERS
+        self._programs = PayingPrograms(trial.cluster, trial.load, orders, count, (LEDGER, ORDERS), left=LEFT)
+        self._killed: Counter[str] = Counter()
+        self._damages = 0
+        self._is_over = False
+
+    async def run(self) -> DrillReport:
+        trial, options, programs = self._trial, self._options, self._programs
+        setting = f"{len(programs.all)} programs, {options.nodes} nodes, a resolver"
+        work = f"{len(self._orders)} orders" if options.duration_s is None else f"orders for {options.duration_s:g} s"
+        trial.event("start", f"{work}, {setting}")
+        with trial.interruptible():
+            async with self._damage_repaired():
+                async with programs.at_work(), trial.showing_progress(), asyncio.TaskGroup() as group:
+                    kills = [group.create_task(self._keep_killing(victim)) for victim in _ORDERS_PER_KILL]
+                    began_s = trial.now_s()
+                    await self._until_paid()
+                    load_s = trial.now_s() - began_s
+                    self._is_over = True
+                    await asyncio.gather(*kills)
+                if options.duration_s is None and not trial.interrupted and (unpaid := programs.unpaid()):
+                    trial.violated(
+                        "unpaid", f"{len(unpaid)} orders were not paid, the first is order {unpaid[0].order_id}"
+                    )
+                report = await trial.finish(NAME, keep=options.keep)
+        payments = sum(await asyncio.gather(*map(_payments, self._cluster.databases.banks.values())))
+        found, told = report.figures, trial.history.told
+        paid = found.get("committed", 0)
+        kills_made = sum(self._killed.values())
+        return replace(
+            report,
+            figures={
+                "orders": paid,
+                "load_s": load_s,
+                "orders_per_s": trial.load.paid / load_s,
+                "left_over_s": trial.settled_in_s,
+                **found,
+                "attempts": found.get("transactions", 0),
+                "never_decided": found.get("never_attempted", 0) + found.get("undecided", 0),
+                "commits_left_to_the_resolver": programs.left_to_resolver,
+                "told_aborted": sum(each.state is State.ABORTED for each in told),
+                "asked_for": sum(each.op == "resolve" and each.certainty == "known" for each in told),
+                "cents_before": found.get("opening_cents", 0),
+                "cents_after": found.get("closing_cents", 0),
+                "hidden_by_mariadb": self._damages,
+                "payments": payments,
+            },
+            if_held=f"{paid:,} orders, each paid once on both sides, to the cent; 0 lost, 0 left over, 0 created; "
+            f"{kills_made} kills",
+            more={"killed": dict(self._killed)},
+            setting=f"{setting}, {paid:,} orders paid in {load_s:.1f} s",
+        )
+
+    async def _until_paid(self) -> None:
+        """Until every order is paid, the time is over, or nothing moves."""
+        loop, trial, load = asyncio.get_running_loop(), self._trial, self._trial.load
+        until_s = loop.time() + (self._options.duration_s or math.inf)
+        while load.paid < len(self._orders) and loop.time() < until_s and not (trial.interrupted or trial.broken):
+            paid = load.paid
+            await self._programs.have_paid(paid + 1, min(STALLED_S, until_s - loop.time()))
+            for failed in self._programs.failed():
+                trial.violated("program fell", failed)
+            if load.paid == paid and loop.time() < until_s:
+                trial.violated("stalled", f"no order was paid for {STALLED_S:g} s")
+
+    async def _keep_killing(self, victim: str) -> None:
+        """One kind of victim, one at a time. Victims of other kinds may be down at the same time."""
+        trial, rng = self._trial, random.Random(f"{self._options.seed}-{victim}")
+        await self._have_paid(rng.randint(1, _ORDERS_PER_KILL[victim][0]))
+        while not self._is_over:
+            acts: dict[str, Act] = {"node": kill_node, "resolver": kill_resolver}
+            if victim == "program":
+                acts[victim] = partial(kill_program, rng.choice(self._programs.all))
+            await trial.strike(acts[victim], rng.uniform(*_DOWN_S[victim]), lambda: self._is_over)
+            self._killed[victim] += 1
+            await self._have_paid(trial.load.paid + rng.randint(*_ORDERS_PER_KILL[victim]))
+
+    async def _have_paid(self, orders: int) -> None:
+        await wait_until(lambda: self._is_over or self._trial.load.paid >= orders, math.inf)
+
+    @contextlib.asynccontextmanager
+    async def _damage_repaired(self) -> AsyncIterator[None]:
+        """Inside, MariaDB is restarted whenever damage is recorded: it lists the hidden branch again then."""
+        over = asyncio.Event()
+
+        async def watch() -> None:
+            while not over.is_set():
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_LOOK_EVERY_S):
+                        await over.wait()
+                with contextlib.suppress(Unavailable, Overloaded):
+                    found = await self._cluster.clients[0].damages()
+                    if found.total > self._damages:
+                        self._damages = found.total
+                        what = found.shown[0].what
+                        self._trial.event("fault", f"damage is recorded: {what}; MariaDB is started again")
+                        await self._cluster.kill("mariadb")
+                        await self._cluster.start("mariadb")
+                        self._killed["mariadb"] += 1
+
+        watching = asyncio.create_task(watch())
+        try:
+            yield
+        finally:
+            over.set()
+            await watching
+
+
+async def _payments(banks: DatabaseBanks) -> int:
+    ((count,),) = await asyncio.to_thread(banks.rows, "SELECT count(*) FROM payments")
+    return int(count)

@@ -1,0 +1,143 @@
+"""Runs a drill that injects faults under load, from the catalog or from a file of the user."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Sequence
+from typing import Final
+
+from raftcoord._internal.loops import wait_until
+from raftcoord.processes.commands import NODE
+from raftcoord.tools.drills import failpoints
+from raftcoord.tools.drills.client_history import latency_during_faults
+from raftcoord.tools.drills.cluster import ClusterPlan, spread_banks
+from raftcoord.tools.drills.drill import ALL, DURATION_S, EXPECTATIONS, RATE_PER_S, Drill, DrillStep
+from raftcoord.tools.drills.faults.record import PromiseBroken
+from raftcoord.tools.drills.faults.table import FAULTS
+from raftcoord.tools.drills.options import DrillOptions
+from raftcoord.tools.drills.orders import Generated
+from raftcoord.tools.drills.report import DrillReport, OnEvent
+from raftcoord.tools.drills.trial import ActiveFault, Trial, run_trial
+from raftcoord.tools.drills.user_nodes import UserNodes
+from raftcoord.types import State
+
+IN_FLIGHT_MAX: Final = 256
+"""How many transactions the load keeps open. Further orders are held back, as by a client with a bounded pool."""
+
+_BANKS: Final = 3
+_ACCOUNTS: Final = 500
+_EMPTY_EVERY: Final = 20
+
+
+def run(drill: Drill, options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
+    """Run the drill; blocks."""
+    orders = Generated(options.seed, banks=_BANKS, accounts=_ACCOUNTS, empty_every=_EMPTY_EVERY)
+    opening, faults = orders.opening(), drill.all_faults
+    is_rigged = any(fault.rigged for fault in faults) and options.node_module == NODE
+    plan = ClusterPlan(
+        drill.nodes or options.nodes,
+        options.seed,
+        opening,
+        spread_banks(opening, 1),
+        prefer=drill.prefer,
+        node_module=failpoints.MODULE if is_rigged else options.node_module,
+        breakable_links=any(fault.breaks_links for fault in faults),
+        user_nodes=None if options.cluster is None else UserNodes.of(options, tuple(opening)),
+    )
+    rate_per_s = drill.steps[0].number if drill.steps else options.rate or RATE_PER_S
+
+    async def under_load(trial: Trial) -> DrillReport:
+        setting = f"{len(trial.cluster.nodes)} nodes, {_BANKS + 1} test banks"
+        what = f"{len(drill.steps)} steps" if drill.steps else drill.summary
+        trial.event("start", f"{what}: {setting}, {rate_per_s:g} orders/s")
+        with trial.interruptible():
+            async with asyncio.TaskGroup() as group, trial.showing_progress():
+                load = group.create_task(trial.load.at_rate(orders.orders(), rate_per_s, IN_FLIGHT_MAX))
+                began_s = trial.now_s()
+                await trial.commits_again("after the start, before any fault")
+                await (_run_steps(trial, drill.steps) if drill.steps else _inject_in_turn(trial, drill, options))
+                trial.load.stop()
+                load_s = trial.now_s() - began_s
+                await load
+            report = await trial.finish(drill.name, keep=options.keep)
+        figures = {
+            **latency_during_faults(report.timeline),
+            "orders_held_back": trial.load.held_back,
+            "load_s": load_s,
+            "commits_per_s": trial.history.committed / load_s,
+        }
+        return report.adding(
+            figures,
+            setting=f"{setting}, {len(trial.history.attempts):,} transactions in {load_s:.1f} s",
+            more={"points": dict(trial.cluster.points_hit)} if trial.cluster.points_hit else {},
+        )
+
+    return run_trial(plan, on_event, under_load)
+
+
+async def _inject_in_turn(trial: Trial, drill: Drill, options: DrillOptions) -> None:
+    """One fault at a time, and at least one."""
+    rng = random.Random(options.seed)
+    rounds = options.rounds or drill.rounds
+    until_s = trial.now_s() + (options.duration_s or DURATION_S)
+    while not trial.broken:
+        await trial.rest(rng.uniform(*drill.rest_s))
+        if trial.interrupted:
+            return
+        fault = FAULTS[drill.faults[len(trial.faults) % len(drill.faults)]]
+        await trial.strike(fault.act, rng.uniform(*drill.hold_s))
+        if len(trial.faults) >= rounds if rounds else trial.now_s() >= until_s:
+            return
+
+
+async def _run_steps(trial: Trial, steps: Sequence[DrillStep]) -> None:
+    """Until the last step, Ctrl-C, or a violation. Then all faults are healed.
+
+    An expectation that is not met is a violation with its line. A fault that cannot be injected is an error.
+    """
+    active: dict[str, ActiveFault] = {}
+
+    async def heal(name: str) -> None:
+        for each in [each for each in active if name in (ALL, each)]:
+            await trial.heal(active.pop(each))
+
+    for step in steps:
+        if trial.interrupted or trial.broken:
+            break
+        trial.event("step", str(step))
+        match step.kind:
+            case "load":
+                trial.load.rate_per_s = step.number
+            case "wait":
+                await trial.rest(step.number)
+            case "fault":
+                try:
+                    active[step.name] = await trial.inject(FAULTS[step.name].act)
+                except PromiseBroken as error:
+                    trial.failed(error)
+            case "heal":
+                await heal(step.name)
+            case "expect":
+                if not (await _is_met(trial, step.name, step.number) or trial.interrupted):
+                    expected = EXPECTATIONS[step.name].format(step.number)
+                    trial.violated("not as expected", f"{step.place}: expected that {expected}, and it is not so")
+    await heal(ALL)
+    await trial.commits_again("after the last step, with every fault healed")
+
+
+async def _is_met(trial: Trial, name: str, seconds: float) -> bool:
+    """Only transactions that begin now count: an earlier answer may have been on its way when the fault was injected."""
+    since_s, answers = asyncio.get_running_loop().time(), len(trial.history.told)
+
+    def commits() -> bool:
+        new = trial.history.told[answers:]
+        return any(told.state is State.COMMITTED and told.called_s >= since_s for told in new)
+
+    match name:
+        case "commit_within_s":
+            return await wait_until(lambda: trial.interrupted or commits(), seconds)
+        case "no_commit_for_s":
+            return not await wait_until(lambda: trial.interrupted or commits(), seconds)
+        case _:
+            return trial.history.longest_pause_s <= seconds

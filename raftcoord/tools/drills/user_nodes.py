@@ -1,0 +1,274 @@
+"""A drill on the running cluster of a user, instead of a throwaway one.
+
+The drill uses its own participants, whose names must be free, and are free again afterwards. It touches the user's processes
+only through the commands that the user gave. However the drill ends, killed nodes are started and paused ones continue.
+Accounts and databases that existed before are never touched.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import socket
+import subprocess
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from raftcoord.client.synchronous import Client
+from raftcoord.client.transport.leader import ANY
+from raftcoord.config import Config
+from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable, did_you_mean
+from raftcoord.limits import ROWS_MAX
+from raftcoord.processes.local_process import wait
+from raftcoord.tools.drills.faults.record import DrillFault, HookFailed
+from raftcoord.tools.drills.options import DrillOptions
+from raftcoord.types import TxId
+
+KILL, START, STOP, PAUSE, RESUME = "kill", "start", "stop", "pause", "resume"
+HOOKS: Final = {
+    KILL: "end it at once, as kill -9 does, and keep it down until it is started",
+    START: "start it again, on its own data",
+    STOP: "end it with SIGTERM, and keep it down until it is started",
+    PAUSE: "stop it with SIGSTOP",
+    RESUME: "let it continue with SIGCONT",
+}
+"""The actions that a user can give commands for, and what each command must do."""
+
+_COMMAND_S: Final = 60.0
+_CHANGE_S: Final = 30.0
+"""How long a node may take to end, or to listen, after the command has returned (s)."""
+
+_FORGET_S: Final = 10.0
+_LOOK_S: Final = 0.05
+_PLACE: Final = re.compile(r"\{(\w*)\}")
+
+
+def hooks_of(given: Iterable[str]) -> dict[str, str]:
+    """The commands in ``--hook ACTION=COMMAND``, by action. Raises ConfigError."""
+    hooks: dict[str, str] = {}
+    for text in given:
+        action, _, command = text.partition("=")
+        if action not in HOOKS or not command.strip():
+            known = ", ".join(HOOKS)
+            raise ConfigError(
+                f"--hook {text!r}: write ACTION=COMMAND, such as 'kill=ssh {{host}} pkill -9 raftcoord'; the actions are "
+                f"{known}{did_you_mean(action, HOOKS)}"
+            )
+        if action in hooks:
+            raise ConfigError(f"--hook {action} is given twice; keep one of the two")
+        if unknown := [name for name in _PLACE.findall(command) if name not in ("node", "host")]:
+            raise ConfigError(f"--hook {action}: {{{unknown[0]}}} is not known; there are {{node}} and {{host}}")
+        _words(command, action)
+        hooks[action] = command
+    return hooks
+
+
+def _words(command: str, action: str) -> list[str]:
+    try:
+        return shlex.split(command)
+    except ValueError as error:
+        raise ConfigError(f"--hook {action}: {command!r} is no command: {error}") from None
+
+
+def refusal(faults: Sequence[DrillFault], options: DrillOptions) -> str:
+    """Why a drill with these faults cannot run on the cluster of ``options``; "" if it can. Raises ConfigError."""
+    hooks = hooks_of(options.hooks)
+    if not faults or any(fault.hooks is None for fault in faults):
+        return "it needs the files, the links or the databases of a throwaway cluster"
+    if missing := [action for action in _needed(faults) if action not in hooks]:
+        return f"give the command to {missing[0]} a node, --hook '{missing[0]}=COMMAND'; it must {HOOKS[missing[0]]}"
+    return ""
+
+
+def _needed(faults: Iterable[DrillFault]) -> list[str]:
+    return list(dict.fromkeys(action for fault in faults for action in fault.hooks or ()))
+
+
+def framed(steps: Sequence[str], faults: Sequence[DrillFault], options: DrillOptions) -> list[str]:
+    """The steps of a drill; on the cluster of ``options``, with those before and after them."""
+    if options.cluster is None:
+        return list(steps)
+    config, hooks = Config.load(options.cluster), hooks_of(options.hooks)
+    first = config.nodes[0].name
+    commands = {action: shlex.join(_filled(config, hooks[action], action, first)) for action in _needed(faults)}
+    nodes = ", ".join(f"{node.name} at {node.client}" for node in config.nodes)
+    return [
+        f"join cluster {config.cluster} ({nodes}) with its own participants",
+        *(f"to {action} {first}: {command}" for action, command in commands.items()),
+        *steps,
+        "at the end: start killed nodes, continue paused ones, and forget the drill's participants",
+    ]
+
+
+def _filled(config: Config, command: str, action: str, name: str) -> list[str]:
+    host = config.node(name).client.host
+    return [word.replace("{node}", name).replace("{host}", host) for word in _words(command, action)]
+
+
+class UserNodes:
+    """The running nodes of the cluster that ``config`` describes, with the methods of LocalCluster that a drill needs.
+
+    ``hooks``: see ``hooks_of``. ``names``: of the drill's participants. All methods block. The creator must call ``give_back``
+    after the participants have ended.
+    """
+
+    def __init__(self, config: Config, hooks: Mapping[str, str], names: Sequence[str]) -> None:
+        self.config = config
+        self._hooks = hooks
+        self._names = names
+        self._down: set[str] = set()
+        self._paused: set[str] = set()
+
+    @classmethod
+    def of(cls, options: DrillOptions, names: Sequence[str]) -> UserNodes:
+        """The nodes of the cluster in ``options``. Raises ConfigError if it cannot be used, Unavailable if a node is down."""
+        assert options.cluster is not None
+        nodes = cls(Config.load(options.cluster.absolute()), hooks_of(options.hooks), names)
+        with Client.from_config(nodes.config, name="drill") as client:
+            for name, said in client.nodes().items():
+                if isinstance(said, RaftcoordError):
+                    raise Unavailable(f"node {name} does not answer ({said}); a drill begins with every node up")
+            taken = {row.name for row in client.participants()} & set(names)
+        if taken:
+            name = min(taken)
+            raise ConfigError(
+                f"this cluster has a participant {name}, and the drill needs that name for its own; if an earlier drill "
+                f"was killed and left it: raftcoord participant forget {name} --as YOUR-NAME"
+            )
+        if clash := {node.name for node in nodes.config.nodes} & set(names):
+            raise ConfigError(f"this cluster has a node {min(clash)}, and the drill needs that name for a participant")
+        return nodes
+
+    def start_all(self) -> list[str]:
+        """They run already."""
+        return []
+
+    def start_resolver(self) -> bool:
+        """The user's resolver does the work."""
+        return False
+
+    def pid(self, name: str) -> int | None:
+        """0 stands for an unknown process, None for one that the drill has killed."""
+        return None if name in self._down else 0
+
+    def kill(self, name: str) -> bool:
+        return self._end(KILL, name)
+
+    def stop(self, name: str) -> bool:
+        return self._end(STOP, name)
+
+    def _end(self, action: str, name: str) -> bool:
+        if name in self._down:
+            return False
+        self._down.add(name)
+        self._paused.discard(name)
+        self._run(action, name)
+        if not wait(lambda: not self._listens(name), _CHANGE_S):
+            raise HookFailed(
+                f"the command to {action} {name} has returned, and after {_CHANGE_S:g} s {name} still listens"
+            )
+        return True
+
+    def start(self, name: str, *, wait_ready: bool = True) -> None:
+        """The node listens when this returns, unless ``wait_ready`` is False."""
+        self._run(START, name)
+        if wait_ready and not wait(lambda: self._listens(name), _CHANGE_S):
+            raise RaftcoordError(
+                f"the command to start {name} has returned, and after {_CHANGE_S:g} s {name} does not listen"
+            )
+        self._down.discard(name)
+
+    def pause(self, name: str) -> bool:
+        self._paused.add(name)
+        self._run(PAUSE, name)
+        return True
+
+    def resume(self, name: str) -> bool:
+        self._run(RESUME, name)
+        self._paused.discard(name)
+        return True
+
+    def give_back(self) -> None:
+        """Start and continue every node, and forget the participants of the drill. Raises RaftcoordError with what failed."""
+        left = []
+        for again, names in ((self.resume, list(self._paused)), (self._start_ended, list(self._down))):
+            for name in names:
+                try:
+                    again(name)
+                except RaftcoordError as error:
+                    left.append(str(error))
+        try:
+            left += _forget(self.config, set(self._names))
+        except RaftcoordError as error:
+            left.append(f"the drill's participants are not forgotten: {error}")
+        if left:
+            raise RaftcoordError(f"the cluster is not as it was before the drill: {'; '.join(left)}")
+
+    def _start_ended(self, name: str) -> None:
+        """Unless it still runs, because the command to end it failed."""
+        if not self._listens(name):
+            self.start(name)
+
+    def _run(self, action: str, name: str) -> None:
+        """Run a command in its own session, so that Ctrl-C ends the drill but not the command that repairs a node."""
+        command = _filled(self.config, self._hooks[action], action, name)
+        shown = shlex.join(command)
+        try:
+            done = subprocess.run(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                timeout=_COMMAND_S,
+                start_new_session=True,
+                check=False,
+            )
+        except OSError as error:
+            raise HookFailed(f"the command to {action} {name} cannot be run ({error.strerror}): {shown}") from None
+        except subprocess.TimeoutExpired:
+            raise HookFailed(f"the command to {action} {name} has not ended within {_COMMAND_S:g} s: {shown}") from None
+        if done.returncode:
+            said = done.stdout.decode(errors="replace").strip()[-300:] or "it said nothing"
+            raise HookFailed(f"the command to {action} {name} ended with {done.returncode}: {shown}: {said}")
+
+    def _listens(self, name: str) -> bool:
+        address = self.config.node(name).client
+        try:
+            socket.create_connection((address.host, address.port), timeout=1.0).close()
+        except OSError:
+            return False
+        return True
+
+
+def _forget(config: Config, names: set[str]) -> list[str]:
+    """Free the names, and complete the transactions that wait for them: a drill that was ended at once leaves some open.
+
+    Returns which names could not be freed, and why.
+    """
+    with Client.from_config(config, name="drill", prefer=ANY) as client:
+        # No node knows this txid, so the node that is asked first makes sure that it is up to date. The client stays with it.
+        client.status(TxId.new())
+        bound = {row.name for row in client.participants()} & names
+        left = [f"{name}: {why}" for name in sorted(bound) if (why := _forgotten(client, name))]
+        while waiting := {
+            row["txid"]: sorted(mine)
+            for row in client.transactions("open", limit=ROWS_MAX)
+            if (mine := names.intersection(row["outstanding"]))
+        }:
+            for txid, branches in waiting.items():
+                client.complete(txid, branches)
+    return left
+
+
+def _forgotten(client: Client, name: str) -> str:
+    """Why the name of a participant that has just ended is not free; "" if it is."""
+    until = time.monotonic() + _FORGET_S
+    while True:
+        try:
+            client.forget_participant(name, "drill")
+            return ""
+        except (LocalProtocolError, Unavailable) as error:  # a node may not have noticed its end yet
+            if time.monotonic() > until:
+                return str(error)
+            time.sleep(_LOOK_S)

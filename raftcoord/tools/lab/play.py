@@ -1,0 +1,257 @@
+"""Runs one scenario with one protocol and returns the history.
+
+The machines of a protocol run on the simulator's loop, network and disks. A site has a process that can be killed, and a log
+that survives. The effects of a machine are executed in order. Those after a forced write wait for the disk, and if the process
+is killed during the write, the record may be stored or not. Messages are packets: they can overtake each other, a cut link
+holds them back, and a site that is down does not receive them.
+
+The same protocol and scenario always give the same history. A run always ends: at ``END_S`` after the last fault, or when the
+sites have sent more than ``LETTERS_MAX`` messages, whatever the protocol does.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from raftcoord.tools.lab.catalog import CommitProtocol
+from raftcoord.tools.lab.machine import (
+    Become,
+    Begin,
+    ComeBack,
+    Hear,
+    SiteEffect,
+    SiteEvent,
+    SiteMachine,
+    Tell,
+    TimeIsUp,
+    WaitFor,
+    WriteLog,
+)
+from raftcoord.tools.lab.raftcoord_adapter import play_own_code
+from raftcoord.tools.lab.scenario import (
+    END_S,
+    STEADY_S,
+    Course,
+    ForcedWrite,
+    Letter,
+    Reached,
+    Scenario,
+    Steady,
+    Trouble,
+)
+from raftcoord.tools.sim.disk import SimRunner
+from raftcoord.tools.sim.loop import PASS_DELAY_S_MAX, Process, SimLoop
+from raftcoord.tools.sim.network import Network
+
+LETTERS_MAX: Final = 20_000
+"""The largest number of messages in one run. An ordinary run has a few hundred; with unlimited retries, it has a few thousand."""
+
+_SYNC_S: Final = 0.0005
+"""The normal duration of a forced write (s), as in the simulator."""
+
+
+def play(protocol: CommitProtocol, scenario: Scenario, *, steady: bool = False, letters: bool = False) -> Course:
+    """Run the scenario. ``steady``: every message takes the same time, so that delays can be counted. ``letters``: record every
+    message.
+    """
+    if protocol.is_own_code:
+        return play_own_code(scenario, steady=steady, letters=letters)
+    course = Course(protocol.name, scenario)
+    premises = LabPremises(protocol, course, steady=steady)
+    loop = premises.loop
+    Trouble(premises, course, {site: (site,) for site in premises.sites}, 0.0)
+    for transaction in scenario.transactions:
+        loop.at(transaction.at_s, loop.world, premises.begin, transaction.name)
+    loop.run_until(scenario.calm_s + END_S, lambda: len(course.letters) > LETTERS_MAX)
+    if len(course.letters) > LETTERS_MAX:
+        course.cut_short = f"it was ended after {LETTERS_MAX:,} messages, at {loop.now:.3f} s"
+    course.end_s = loop.now
+    loop.finish()
+    loop.drop()
+    return course
+
+
+class LabPremises:
+    """The sites of one run, with the methods of the simulator's World that faults need."""
+
+    def __init__(self, protocol: CommitProtocol, course: Course, *, steady: bool) -> None:
+        scenario = course.scenario
+        self.course = course
+        self._protocol = protocol
+        self._refused_by = {transaction.name: transaction.refused_by for transaction in scenario.transactions}
+        self._steady = steady
+        self.loop = SimLoop(self.rng("loop"), _raise)  # type: ignore[abstract]
+        self.network = Network(self.loop, self.rng("network"))
+        if steady:
+            self.network.latency_s = STEADY_S
+        coordinator, participants, helpers = scenario.sites
+        names = (coordinator, *participants, *(helpers if protocol.has_helpers else ()))
+        self.sites = {name: LabSite(self, name) for name in names}
+
+    def rng(self, purpose: str) -> random.Random:
+        """A separate generator for each purpose."""
+        return Steady() if self._steady else random.Random(f"{self.course.scenario.seed}/lab {purpose}")
+
+    def machine(self, site: str, transaction: str) -> SiteMachine:
+        """The part of that site in that transaction."""
+        return self._protocol.machine(self.course.scenario.sites, site, self._refused_by[transaction] != site)
+
+    def begin(self, transaction: str) -> None:
+        """The application asks the coordinator for a commit, if it is up."""
+        site = self.sites[self.course.scenario.sites.coordinator]
+        site.process.call(site.happens, transaction, Begin())
+
+    def kill(self, name: str, *, power_cut: bool = False) -> None:
+        site = self.sites[name]
+        site.process.kill()
+        if power_cut:
+            del site.log[site.synced :]
+
+    def start(self, name: str) -> None:
+        self.sites[name].start()
+
+    def pause(self, name: str) -> None:
+        self.sites[name].process.paused = True
+
+    def resume(self, name: str) -> None:
+        self.sites[name].process.resume()
+
+    def send(self, sender: str, transaction: str, effect: Tell) -> None:
+        """Send a message to another site. A message of a site to itself costs nothing."""
+        there = self.sites[effect.to]
+        heard = Hear(effect.name, sender, effect.body)
+        if effect.to == sender:
+            there.process.call(there.happens, transaction, heard)
+            return
+        letter = Letter(effect.name, transaction, sender, effect.to, self.loop.now)
+        self.course.letters.append(letter)
+        # The process may be another one when the message arrives.
+        self.network.carry(sender, effect.to, lambda: there.process.call(there.hears, letter, heard))
+
+
+class LabSite:
+    """A site with its process and its log."""
+
+    def __init__(self, premises: LabPremises, name: str) -> None:
+        self.name = name
+        self.premises = premises
+        self.log: list[tuple[str, Any]] = []
+        """The log records, each with its transaction."""
+        self.synced = 0
+        """The number of records that survive a power cut."""
+        self._lives = 0
+        self.start()
+
+    def start(self) -> None:
+        """Start the process, which continues from the log."""
+        loop = self.premises.loop
+        self._lives += 1
+        self.process = Process(loop, self.name)
+        rng = self.premises.rng(f"{self.name} {self._lives} disk")
+        self.runner = (
+            _ParticipantDisk(loop, self.process, rng)
+            if self.name in self.premises.course.scenario.sites.participants
+            else SimRunner(loop, self.process, rng, _SYNC_S, lambda label: None)
+        )
+        self._parts: dict[str, _Part] = {}
+        for transaction, record in dict(self.log).items():  # the last record of each transaction
+            self.process.call(self.happens, transaction, ComeBack(record))
+
+    def hears(self, letter: Letter, heard: Hear) -> None:
+        """In the process of the site: a message has arrived."""
+        letter.heard_s = self.premises.loop.now
+        self.happens(letter.transaction, heard)
+
+    def happens(self, transaction: str, event: SiteEvent) -> None:
+        """In the process of the site: an event for its part in that transaction."""
+        if transaction not in self._parts:
+            self._parts[transaction] = _Part(self, transaction)
+        self._parts[transaction].happens(event)
+
+
+class _ParticipantDisk:
+    """A disk as fast as that of a simulated participant of raftcoord, for a fair comparison."""
+
+    def __init__(self, loop: SimLoop, process: Process, rng: random.Random) -> None:
+        self._loop = loop
+        self._process = process
+        self._rng = rng
+
+    def run(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
+        def write() -> None:
+            work()
+            self._later(lambda: done(None, None))
+
+        self._later(write)
+
+    def _later(self, what: Callable[[], None]) -> None:
+        self._loop.at(self._loop.now + self._rng.random() * PASS_DELAY_S_MAX * 2, self._process, what)
+
+
+class _Part:
+    """The part of a site in one transaction: its machine, the remaining effects, and the events that wait for them."""
+
+    def __init__(self, site: LabSite, transaction: str) -> None:
+        self._site = site
+        self._transaction = transaction
+        self._machine = site.premises.machine(site.name, transaction)
+        self._events: deque[tuple[SiteEvent, int]] = deque()
+        """The waiting events, each with the timer that was running."""
+        self._effects: deque[SiteEffect] = deque()
+        self._writes = False
+        self._timer = 0
+        """The number of the current timer. Earlier timers are ignored."""
+
+    def happens(self, event: SiteEvent) -> None:
+        self._events.append((event, self._timer))
+        self._go_on()
+
+    def _go_on(self) -> None:
+        while not self._writes and (self._effects or self._events):
+            if self._effects:
+                self._do(self._effects.popleft())
+                continue
+            event, timer = self._events.popleft()
+            if timer == self._timer or not isinstance(event, TimeIsUp):
+                self._effects.extend(self._machine.handle(event))
+
+    def _do(self, effect: SiteEffect) -> None:
+        site, premises = self._site, self._site.premises
+        match effect:
+            case WriteLog(record, forced):
+                if forced:
+                    self._writes = True
+                    site.runner.run(partial(self._write, record), self._written)
+                else:
+                    site.log.append((self._transaction, record))
+            case Become(state):
+                premises.course.reached.append(Reached(premises.loop.now, site.name, self._transaction, state))
+            case Tell():
+                premises.send(site.name, self._transaction, effect)
+            case WaitFor(seconds):
+                self._timer += 1
+                if seconds:
+                    premises.loop.at(premises.loop.now + seconds, site.process, self._time_is_up, self._timer)
+
+    def _write(self, record: Any) -> None:
+        """A forced record also writes all earlier ones to disk."""
+        self._site.log.append((self._transaction, record))
+        self._site.synced = len(self._site.log)
+
+    def _written(self, result: Any, error: BaseException | None) -> None:
+        premises = self._site.premises
+        premises.course.writes.append(ForcedWrite(premises.loop.now, self._site.name, self._transaction))
+        self._writes = False
+        self._go_on()
+
+    def _time_is_up(self, timer: int) -> None:
+        if timer == self._timer:
+            self.happens(TimeIsUp())
+
+
+def _raise(process: Process | None, error: BaseException | None, message: str) -> None:
+    raise error if error is not None else AssertionError(message)

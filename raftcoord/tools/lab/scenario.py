@@ -1,0 +1,317 @@
+"""One run: its transactions, votes and faults, which are the same for every protocol, and the record of what happened.
+
+Faults occur in the milliseconds in which a transaction is decided, because that is where protocols differ. Sites have the
+same names in all protocols: the coordinator c, the participants p1, p2, ..., and the helpers h1 and h2, which only the
+replicated protocols have. A fault of a site that a protocol does not have is ignored: fewer machines have fewer faults.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftcoord.errors import ConfigError
+from raftcoord.tools.lab.machine import Sites
+from raftcoord.tools.sim.fault import Fault
+
+if TYPE_CHECKING:
+    from raftcoord.tools.lab.play import LabPremises
+    from raftcoord.tools.sim.world import World
+
+COORDINATOR: Final = "c"
+HELPERS: Final = ("h1", "h2")
+PARTICIPANTS: Final = (2, 5)
+"""The smallest and the largest number of participants."""
+
+TRANSACTIONS: Final = 4
+GAP_S: Final = 1.0
+"""The time between the beginnings of two transactions (s)."""
+DECIDING_S: Final = 0.006
+"""The time after its beginning in which a fault can hit a transaction (s). Most protocols need less than that."""
+AWAY_S: Final = (0.5, 5.0)
+REFUSAL_RATE: Final = 0.15
+END_S: Final = 15.0
+"""The time from the last fault to the end of a run (s). A participant that is in doubt then counts as in doubt indefinitely."""
+
+
+STEADY_S: Final = 0.02
+"""For counting delays, a message always takes half of this time (s), and everything else almost nothing."""
+
+
+class Steady(random.Random):
+    """A random generator that always returns the same value, so that every message takes the same time."""
+
+    def random(self) -> float:
+        """Always 0.5."""
+        return 0.5
+
+
+class LabTransaction(NamedTuple):
+    """``refused_by``: the participant that cannot commit it, or ""."""
+
+    name: str
+    at_s: float
+    refused_by: str
+
+
+class Scenario(NamedTuple):
+    """One run. Times are in seconds from its beginning."""
+
+    seed: int
+    sites: Sites
+    transactions: tuple[LabTransaction, ...]
+    faults: tuple[Fault, ...]
+
+    @property
+    def calm_s(self) -> float:
+        """The time when the last transaction has begun and the last temporary fault has ended."""
+        ends = [fault.until for fault in self.faults if fault.until < math.inf]
+        return max([*ends, self.transactions[-1].at_s])
+
+
+Span = tuple[float, float]
+DrawFault = Callable[[random.Random, Sites, Span], Fault]
+
+
+def _anybody(rng: random.Random, sites: Sites) -> str:
+    """Choose a site: in half of the cases the coordinator, whose faults have the largest effect."""
+    return sites.coordinator if rng.random() < 0.5 else rng.choice([*sites.participants, *sites.helpers])
+
+
+def _one(kind: str) -> DrawFault:
+    return lambda rng, sites, span: Fault(*span, kind, (_anybody(rng, sites),))
+
+
+def _split(rng: random.Random, sites: Sites, span: Span) -> Fault:
+    """Choose one side of a split network."""
+    everybody = [sites.coordinator, *sites.participants, *sites.helpers]
+    return Fault(*span, "split", tuple(sorted(rng.sample(everybody, rng.randrange(1, len(everybody))))))
+
+
+FAULTS: Final[dict[str, tuple[str, DrawFault]]] = {
+    "kill": ("a process is killed, and starts again from its disk", _one("kill")),
+    "power": ("a machine loses its power, and all data that was not forced to its disk; it comes back", _one("power")),
+    "outage": (
+        "a machine is lost, and never comes back",
+        lambda rng, sites, span: Fault(span[0], math.inf, "outage", (_anybody(rng, sites),)),
+    ),
+    "split": ("the network is cut in two for a while", _split),
+    "pause": ("a process is paused for a while", _one("pause")),
+    "slow": (
+        "every message takes up to 1 s for a while",
+        lambda rng, sites, span: Fault(*span, "slow", (), rng.choice((0.1, 0.4, 1.0))),
+    ),
+}
+"""Kind -> (description, function that draws one)."""
+
+
+def check_faults(kinds: Sequence[str]) -> None:
+    """Raise ConfigError unless each is a kind of fault of the lab."""
+    unknown = [kind for kind in kinds if kind not in FAULTS]
+    if unknown:
+        raise ConfigError(f"the lab has no fault {unknown[0]!r}; choose from: {', '.join(FAULTS)}, or all, or none")
+
+
+def draw(seed: int, kinds: Sequence[str]) -> Scenario:
+    """The run for that seed, with one or two faults of these kinds."""
+    rng = random.Random(f"{seed}/lab")
+    sites = sites_of(rng.randint(*PARTICIPANTS))
+    transactions = tuple(
+        LabTransaction(
+            f"t{number}",
+            (number - 1) * GAP_S,
+            rng.choice(sites.participants) if rng.random() < REFUSAL_RATE else "",
+        )
+        for number in range(1, TRANSACTIONS + 1)
+    )
+    faults: list[Fault] = []
+    for _ in range(rng.randint(1, 2) if kinds else 0):
+        at_s = rng.choice(transactions).at_s + rng.uniform(0.0, DECIDING_S)
+        fault = FAULTS[rng.choice(list(kinds))][1](rng, sites, (at_s, at_s + rng.uniform(*AWAY_S)))
+        if all(fault.kind != "outage" or other.kind != "outage" for other in faults):  # a minority may be lost, no more
+            faults.append(fault)
+    return Scenario(seed, sites, transactions, tuple(sorted(faults)))
+
+
+def sites_of(participants: int) -> Sites:
+    """The names of all sites for that number of participants."""
+    return Sites(COORDINATOR, tuple(f"p{number}" for number in range(1, participants + 1)), HELPERS)
+
+
+def alone(participants: int, refused_by: str = "") -> Scenario:
+    """A run with one transaction and no faults."""
+    return Scenario(0, sites_of(participants), (LabTransaction("t1", 0.0, refused_by),), ())
+
+
+# -- the record of a run ----------------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class Letter:
+    """A message. ``heard_s``: when it arrived; infinite if it never did."""
+
+    name: str
+    transaction: str
+    sender: str
+    to: str
+    sent_s: float
+    heard_s: float = math.inf
+
+
+@dataclass(frozen=True, slots=True)
+class Reached:
+    """A site has entered another state of a transaction."""
+
+    at_s: float
+    site: str
+    transaction: str
+    state: str
+
+
+@dataclass(frozen=True, slots=True)
+class ForcedWrite:
+    """A site has waited for its disk."""
+
+    at_s: float
+    site: str
+    transaction: str
+
+
+@dataclass(slots=True)
+class Absence:
+    """A site does nothing because it is down or suspended."""
+
+    site: str
+    since_s: float
+    until_s: float = math.inf
+
+
+@dataclass(frozen=True, slots=True)
+class Remark:
+    """An event that affects the whole run: a fault, or its end."""
+
+    at_s: float
+    text: str
+
+
+@dataclass(slots=True)
+class Course:
+    """Times are in seconds from the beginning of the scenario. ``cut_short``: why the run was ended early, or "".
+
+    ``is_violated``: raftcoord's own code broke an invariant of the simulator.
+    """
+
+    protocol: str
+    scenario: Scenario
+    letters: list[Letter] = field(default_factory=list)
+    reached: list[Reached] = field(default_factory=list)
+    writes: list[ForcedWrite] = field(default_factory=list)
+    absences: list[Absence] = field(default_factory=list)
+    remarks: list[Remark] = field(default_factory=list)
+    end_s: float = 0.0
+    cut_short: str = ""
+    is_violated: bool = False
+
+
+# -- causing the faults -----------------------------------------------------------------------------------------------
+
+_STOPPED: Final = {
+    "pause": (1, "stands still"),
+    "kill": (2, "is killed"),
+    "power": (2, "loses its power"),
+    "outage": (3, "is lost permanently"),
+}
+"""For the faults that stop a site: how severe they are, and the remark. A stopped site is only hit by a more severe fault."""
+
+
+class Trouble:
+    """Causes the faults of ``course`` in ``place``. ``begin_s``: the virtual time of its beginning.
+
+    ``machines``: the machines of each existing site. The first one is the site itself. The others are only on the same side
+    when the network is split.
+    """
+
+    def __init__(
+        self, place: World | LabPremises, course: Course, machines: Mapping[str, Sequence[str]], begin_s: float
+    ) -> None:
+        self._place = place
+        self._course = course
+        self._machines = machines
+        self._begin_s = begin_s
+        self._stopped: dict[str, tuple[int, Absence]] = {}
+        """The sites that do nothing now, with the severity of the fault."""
+        self._usual_s = place.network.latency_s
+        for fault in course.scenario.faults:
+            if fault.kind == "split" or machines.keys() >= set(fault.who):
+                self._at(fault.at, self._begin, fault)
+                if fault.until < math.inf:
+                    self._at(fault.until, self._end, fault)
+
+    def _at(self, at_s: float, what: Callable[[Fault], None], fault: Fault) -> None:
+        self._place.loop.at(self._begin_s + at_s, self._place.loop.world, what, fault)
+
+    def _remark(self, text: str) -> None:
+        self._course.remarks.append(Remark(self._now(), text))
+
+    def _now(self) -> float:
+        return self._place.loop.now - self._begin_s
+
+    def _begin(self, fault: Fault) -> None:
+        if fault.kind == "split":
+            here, there = self._sides(fault)
+            self._remark(f"the network is cut: {', '.join(here) or 'nobody'} | {', '.join(there) or 'nobody'}")
+            for pair in self._links(here, there):
+                self._place.network.clog(*pair)
+        elif fault.kind == "slow":
+            self._remark(f"every message takes up to {fault.value:g} s")
+            self._place.network.latency_s = fault.value
+        else:
+            self._stop(fault.who[0], fault.kind)
+
+    def _end(self, fault: Fault) -> None:
+        if fault.kind == "split":
+            self._remark("the network is whole again")
+            for pair in self._links(*self._sides(fault)):
+                self._place.network.unclog(*pair)
+        elif fault.kind == "slow":
+            self._remark("messages are as quick as usual")
+            self._place.network.latency_s = self._usual_s
+        else:
+            self._continue(fault.who[0], fault.kind)
+
+    def _stop(self, site: str, kind: str) -> None:
+        severity, remark = _STOPPED[kind]
+        before, absence = self._stopped.get(site, (0, None))
+        if severity <= before:
+            return
+        self._remark(f"{site} {remark}")
+        if absence is None:
+            absence = Absence(site, self._now())
+            self._course.absences.append(absence)
+        self._stopped[site] = severity, absence
+        if kind == "pause":
+            self._place.pause(self._machines[site][0])
+        else:
+            self._place.kill(self._machines[site][0], power_cut=kind == "power")
+
+    def _continue(self, site: str, kind: str) -> None:
+        """Unless another fault has stopped it in the meantime, or it continues already."""
+        severity, absence = self._stopped.get(site, (0, None))
+        if absence is None or severity != _STOPPED[kind][0]:
+            return
+        del self._stopped[site]
+        absence.until_s = self._now()
+        self._remark(f"{site} {'continues' if kind == 'pause' else 'is back'}")
+        (self._place.resume if kind == "pause" else self._place.start)(self._machines[site][0])
+
+    def _sides(self, fault: Fault) -> tuple[list[str], list[str]]:
+        here = [site for site in self._machines if site in fault.who]
+        return here, [site for site in self._machines if site not in fault.who]
+
+    def _links(self, here: Sequence[str], there: Sequence[str]) -> list[tuple[str, str]]:
+        """Both directions of every link between the machines of these sites."""
+        ours, theirs = ([name for site in sites for name in self._machines[site]] for sites in (here, there))
+        return [pair for a in ours for b in theirs for pair in ((a, b), (b, a))]

@@ -1,0 +1,349 @@
+"""Runs protocols on many seeds, and judges the results by the same rules for every protocol.
+
+contradicted    one site has committed a transaction that another site aborted, or that a participant had refused
+held up         a participant that had voted yes did not know the outcome for longer than ``HELD_UP_S``. The time in which it
+                was down itself does not count. Indefinitely: not even ``END_S`` after the last fault
+without need    a transaction was aborted although no participant had refused it
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from raftcoord.tools.drills.client_history import percentile
+from raftcoord.tools.lab.catalog import CommitProtocol, protocol_named
+from raftcoord.tools.lab.machine import ABORTED, COMMITTED, FORGOTTEN, INITIAL
+from raftcoord.tools.lab.play import play
+from raftcoord.tools.lab.scenario import Course, Reached, alone, check_faults, draw
+from raftcoord.tools.sim.pool import SEED_S_MAX, Ended, SeedJob, run_seeds
+
+HELD_UP_S: Final = 0.1
+"""A commit without faults takes a twentieth of this time (s)."""
+
+_DECIDED: Final = (COMMITTED, ABORTED)
+
+
+class Fate(NamedTuple):
+    """The result of one transaction. ``outcomes``: the state of each site; ``in_doubt_s``: how long each participant was in
+    doubt.
+
+    ``refused_by``: the participant that could not commit it, or "".
+    """
+
+    transaction: str
+    outcomes: Mapping[str, str]
+    in_doubt_s: Mapping[str, float]
+    refused_by: str
+
+    @property
+    def contradicted(self) -> bool:
+        found = set(self.outcomes.values())
+        return len(found) > 1 or (self.refused_by != "" and COMMITTED in found)
+
+    @property
+    def word(self) -> str:
+        """The result in one word."""
+        if self.contradicted:
+            return "contradicted"
+        return next(iter(self.outcomes.values()), "undecided")
+
+    @property
+    def held_up_s(self) -> list[float]:
+        """The times of all participants that were held up (s)."""
+        return [each for each in self.in_doubt_s.values() if each > HELD_UP_S]
+
+
+class Ruling(NamedTuple):
+    """The judgement of one run."""
+
+    protocol: str
+    seed: int
+    fates: tuple[Fate, ...]
+    cut_short: str = ""
+    is_violated: bool = False
+
+    @property
+    def severity(self) -> tuple[int, int, float]:
+        """Number of contradictions, number of transactions with a participant in doubt indefinitely, longest time of the others
+        (s).
+        """
+        held_up = [max(fate.held_up_s, default=0.0) for fate in self.fates]
+        return (
+            sum(fate.contradicted for fate in self.fates) + self.is_violated,
+            held_up.count(math.inf),
+            max((each for each in held_up if each < math.inf), default=0.0),
+        )
+
+    @property
+    def worst(self) -> Fate:
+        """The worst transaction."""
+        return max(self.fates, key=lambda fate: (fate.contradicted, max(fate.held_up_s, default=0.0)))
+
+
+def judge(course: Course) -> Ruling:
+    """Judge each transaction of a run."""
+    fates = []
+    for transaction in course.scenario.transactions:
+        reached = [each for each in course.reached if each.transaction == transaction.name]
+        participants = course.scenario.sites.participants
+        in_doubt_s = {site: _in_doubt_s(course, site, reached) for site in participants}
+        fates.append(Fate(transaction.name, _outcomes(reached), in_doubt_s, transaction.refused_by))
+    return Ruling(course.protocol, course.scenario.seed, tuple(fates), course.cut_short, course.is_violated)
+
+
+def _outcomes(reached: Iterable[Reached]) -> dict[str, str]:
+    """The first outcome of each site. It counts, because the site may have reported it to others."""
+    found: dict[str, str] = {}
+    for each in reached:
+        if each.state in _DECIDED:
+            found.setdefault(each.site, each.state)
+    return found
+
+
+def _in_doubt_s(course: Course, site: str, reached: Iterable[Reached]) -> float:
+    """The time from the vote to the outcome (s)."""
+    since_s, until_s = math.inf, math.inf
+    for each in reached:
+        if each.site != site or each.state in (INITIAL, FORGOTTEN):
+            continue
+        if each.state in _DECIDED:
+            until_s = min(until_s, each.at_s)
+        else:
+            since_s = min(since_s, each.at_s)
+    if since_s >= until_s:
+        return 0.0
+    end_s = min(until_s, course.end_s)
+    away = [absence for absence in course.absences if absence.site == site]
+    if until_s == math.inf and not any(absence.until_s == math.inf for absence in away):
+        return math.inf
+    return end_s - since_s - sum(max(0.0, min(end_s, each.until_s) - max(since_s, each.since_s)) for each in away)
+
+
+# -- many seeds --------------------------------------------------------------------------------------------------------
+
+
+@dataclass
+class Record:
+    """The results of one protocol. All numbers count transactions, except ``held_up_s``, which has one time for each
+    participant.
+    """
+
+    protocol: str
+    seeds: int = 0
+    words: Counter[str] = field(default_factory=Counter)
+    """The number of transactions with each result."""
+    without_need: int = 0
+    branches: int = 0
+    """The total number of participants in all transactions."""
+    held_up_s: list[float] = field(default_factory=list)
+    cut_short: dict[int, str] = field(default_factory=dict)
+    """The seeds of runs that were ended early, with the reason."""
+    worst: Ruling | None = None
+
+    def add(self, ruling: Ruling) -> None:
+        """Count one more seed."""
+        self.seeds += 1
+        if ruling.cut_short:
+            self.cut_short[ruling.seed] = ruling.cut_short
+        for fate in ruling.fates:
+            self.words[fate.word] += 1
+            self.without_need += fate.word == "aborted" and not fate.refused_by
+            self.branches += len(fate.in_doubt_s)
+            self.held_up_s += fate.held_up_s
+        if self.worst is None or _badness(ruling) > _badness(self.worst):
+            self.worst = ruling
+
+    @property
+    def for_ever(self) -> int:
+        """The number of participants that never got an outcome."""
+        return self.held_up_s.count(math.inf)
+
+    def held_up_s_at(self, percent: float) -> float | None:
+        """That percentile of the times for which participants were held up (s), including infinite ones, or None."""
+        return percentile(self.held_up_s, percent) if self.held_up_s else None
+
+    def to_json(self) -> dict[str, Any]:
+        """The results as a JSON object. An infinite or missing time is null."""
+        times = {f"held_up_s_p{percent}": self.held_up_s_at(percent) for percent in (50, 99)}
+        return {
+            "protocol": self.protocol,
+            "seeds": self.seeds,
+            "transactions": self.words.total(),
+            **{word: self.words[word] for word in ("committed", "aborted", "undecided", "contradicted")},
+            "aborted_without_need": self.without_need,
+            "held_up": len(self.held_up_s),
+            "held_up_for_ever": self.for_ever,
+            **{name: None if value is None or value == math.inf else round(value, 4) for name, value in times.items()},
+            "cut_short": {str(seed): why for seed, why in self.cut_short.items()},
+            "worst_seed": None if self.worst is None else self.worst.seed,
+        }
+
+
+def _badness(ruling: Ruling) -> tuple[float, ...]:
+    """The order of runs. Among equally bad ones, the run with the fewest participants is the easiest to follow."""
+    contradicted, for_ever, longest_s = ruling.severity
+    participants = max((len(fate.in_doubt_s) for fate in ruling.fates), default=0)
+    return (contradicted, for_ever, -participants, longest_s, -ruling.seed)
+
+
+def study(
+    protocols: Sequence[str],
+    seeds: range,
+    kinds: Sequence[str],
+    *,
+    workers: int | None = None,
+    run_s_max: float = SEED_S_MAX,
+) -> Iterator[list[Ruling]]:
+    """Yields the judgements of all protocols for each seed. Raises ConfigError before the first run.
+
+    So all protocols have run the same seeds at any time, also after an early end. A run that takes too long or raises an
+    exception is counted, and does not hold up the others.
+
+    ``workers``: number of processes, one per core if None. ``run_s_max``: longest wall time of one run (s).
+    """
+    check_faults(kinds)
+    # Each run has the number of its seed, times the number of protocols, plus that of its protocol.
+    runs = range(seeds.start * len(protocols), seeds.stop * len(protocols))
+    job = SeedJob(partial(_run, protocols, kinds), "the lab")
+    return _by_seed(protocols, run_seeds(job, runs, workers=workers, seed_s_max=run_s_max))
+
+
+def _run(protocols: Sequence[str], kinds: Sequence[str], run: int) -> Ruling:
+    seed, number = divmod(run, len(protocols))
+    try:
+        return judge(play(protocol_named(protocols[number]), draw(seed, kinds)))
+    except Exception as error:
+        return Ruling(protocols[number], seed, (), f"it raised {type(error).__name__}: {error}")
+
+
+def _by_seed(protocols: Sequence[str], ended: Iterator[Ended]) -> Iterator[list[Ruling]]:
+    """The judgements of a seed, once they are complete."""
+    found: dict[int, list[Ruling]] = {}
+    with closing(ended):  # type: ignore[type-var]
+        for run, result, failure in ended:
+            seed, number = divmod(run, len(protocols))
+            rulings = found.setdefault(seed, [])
+            rulings.append(Ruling(protocols[number], seed, (), f"it {failure}") if failure else _read(*result))
+            if len(rulings) == len(protocols):
+                yield found.pop(seed)
+
+
+def _read(protocol: str, seed: int, fates: list[Any], cut_short: str, is_violated: bool) -> Ruling:
+    """Read a judgement from the JSON of another process."""
+    return Ruling(protocol, seed, tuple(Fate(*fate) for fate in fates), cut_short, is_violated)
+
+
+# -- the costs of a transaction without faults, for comparison with the papers ----------------------------------------
+
+
+COUNTED: Final = 4
+"""The number of participants in the transaction whose messages are counted."""
+SIZES: Final = (2, 4, 8, 16, 32)
+"""The numbers of participants for which latency is measured."""
+_SAMPLES: Final = 15
+_SAMPLES_OWN: Final = 5
+"""Fewer samples, because raftcoord's own code takes longer."""
+
+
+class Bill(NamedTuple):
+    """The costs of one transaction. ``delays``: message delays from the first message until the last participant knows the
+    outcome.
+    """
+
+    messages: int
+    forced: int
+    delays: int
+
+
+def bill(protocol: CommitProtocol, participants: int = COUNTED, *, refused: bool = False) -> Bill | None:
+    """Count the costs in a run in which each message takes the same time. ``refused``: one participant votes no.
+
+    Returns None if a participant never gets an outcome.
+    """
+    course = play(protocol, alone(participants, "p1" if refused else ""), steady=True)
+    took_s = _took_s(course)
+    if math.isnan(took_s):
+        return None
+    letters = [letter for letter in course.letters if letter.transaction == "t1"]
+    one_s = letters[0].heard_s - letters[0].sent_s
+    writes = sum(write.transaction == "t1" for write in course.writes)
+    return Bill(len(letters), writes, int(took_s / one_s))
+
+
+def latency_ms(protocol: CommitProtocol, participants: int) -> float:
+    """The median time (ms) from the first message until the last participant knows the outcome; NaN if one never does."""
+    found: list[float] = []
+    while len(found) < (_SAMPLES_OWN if protocol.is_own_code else _SAMPLES):
+        took_s = _took_s(play(protocol, alone(participants)._replace(seed=len(found)), letters=True))
+        if math.isnan(took_s):
+            return math.nan
+        found.append(took_s * 1000)
+    return statistics.median(found)
+
+
+def _took_s(course: Course) -> float:
+    sent_s = [letter.sent_s for letter in course.letters if letter.transaction == "t1"]
+    known_s = {
+        each.site: each.at_s
+        for each in reversed(course.reached)
+        if each.transaction == "t1" and each.state in (COMMITTED, ABORTED)
+    }
+    participants = course.scenario.sites.participants
+    if not sent_s or not known_s.keys() >= set(participants):
+        return math.nan
+    return max(known_s[site] for site in participants) - min(sent_s)
+
+
+class Prices(NamedTuple):
+    """The measured costs of one protocol. ``latency_ms``: one value for each of ``SIZES``. None: the run did not end."""
+
+    commit: Bill | None
+    abort: Bill | None
+    latency_ms: Sequence[float | None]
+
+
+def measure(protocols: Sequence[str], workers: int | None = None) -> dict[str, Prices]:
+    """Measure each protocol, on all cores. A measurement that takes too long gives None."""
+    job = SeedJob(partial(_measured, protocols), "the lab")
+    found = {run: result for run, result, _ in run_seeds(job, range(len(protocols) * _EACH), workers=workers)}
+    prices = {}
+    for at, name in enumerate(protocols):
+        commit, abort, *latencies = (found[at * _EACH + number] for number in range(_EACH))
+        prices[name] = Prices(Bill(*commit) if commit else None, Bill(*abort) if abort else None, latencies)
+    return prices
+
+
+_EACH: Final = 2 + len(SIZES)
+"""The measurements of each protocol: a commit, an abort, and the latencies."""
+
+
+def _measured(protocols: Sequence[str], run: int) -> Bill | float | None:
+    at, number = divmod(run, _EACH)
+    protocol = protocol_named(protocols[at])
+    if number < 2:
+        return bill(protocol, refused=number == 1)
+    latency = latency_ms(protocol, SIZES[number - 2])
+    return None if math.isnan(latency) else latency
+
+
+def costs(protocol: CommitProtocol, prices: Prices) -> list[tuple[str, str, int | None, int | None]]:
+    """Rows of (quantity, formula in the source, its value for ``COUNTED`` participants, measured value)."""
+    found: list[tuple[str, str, int | None, int | None]] = []
+    for said, counted, of in ((protocol.commit, prices.commit, ""), (protocol.abort, prices.abort, " of an abort")):
+        for what, price, measured in (
+            ("messages", said and said.messages, counted and counted.messages),
+            ("forced writes", said and said.forced, counted and counted.forced),
+        ):
+            formula, paper = ("", None) if price is None else (price.formula, price.count(COUNTED))
+            found.append((f"{what}{of}", formula, paper, measured))
+        if not of:
+            delays = said and said.delays
+            found.append(("message delays", str(delays or ""), delays, counted and counted.delays))
+    return found

@@ -1,0 +1,280 @@
+"""Adversaries watch a simulated cluster and delay messages at the moment when this does the most harm.
+
+The situations that they create almost never happen by chance, but a real network can produce each of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.consensus.group import Group
+from raftcoord.errors import RaftcoordError
+from raftcoord.tools.sim.network import End
+from raftcoord.tools.sim.world import World
+from raftcoord.types import TxId, Verdict
+
+_EVERY_S: Final = 0.001
+
+
+class Adversary:
+    """Calls ``step`` every millisecond until ``until`` (virtual time, s). Call ``done`` when the adversary has succeeded."""
+
+    step: Callable[[], None]
+    """Inspects the cluster and acts when the time has come. It may set another method as the next step."""
+
+    def __init__(self, world: World, rng: random.Random, until: float, done: Callable[[], None]) -> None:
+        self.world = world
+        self.network = world.network
+        self.rng = rng
+        self.until = until
+        self.done = done
+        self._held: set[tuple[str, str]] = set()
+        self._poll()
+
+    def stop(self) -> None:
+        """Remove every delay."""
+        self.until = 0.0
+        for pair in sorted(self._held):
+            self.release(pair)
+
+    def _poll(self) -> None:
+        loop = self.world.loop
+        if loop.now >= self.until:
+            self.stop()
+            return
+        self.step()
+        loop.after(_EVERY_S, self._poll)
+
+    # -- the nodes -----------------------------------------------------------------------------------------------------
+
+    def replica(self, name: str) -> Group | None:
+        """The replicated state of that node; None if the node is down."""
+        machine = self.world.machines[name]
+        return machine.consensus.group if machine.consensus is not None and machine.runs else None
+
+    @property
+    def leader(self) -> str:
+        """The name of a node that leads, or ""."""
+        replicas = {name: self.replica(name) for name in self.world.nodes}
+        return next((name for name, replica in replicas.items() if replica and replica.raft.is_leader), "")
+
+    def others(self, *names: str) -> list[str]:
+        """The names of all other nodes."""
+        return [name for name in self.world.nodes if name not in names]
+
+    def decide(self, name: str, count: int, gap_s: float) -> None:
+        """Have a client make ``count`` decisions at that node, one every ``gap_s`` seconds."""
+        process, client = self.world.client(f"adversary at {name}", at=name)
+        process.spawn(self._decide(client, count, gap_s), "decide")
+
+    async def _decide(self, client: AsyncClient, count: int, gap_s: float) -> None:
+        for _ in range(count):
+            txid = TxId.new(self.world.now_ms, self.rng.randbytes(10))
+            asyncio.get_running_loop().create_task(self._decided(client, txid))
+            await asyncio.sleep(gap_s)
+
+    async def _decided(self, client: AsyncClient, txid: TxId) -> None:
+        with suppress(RaftcoordError):
+            await client.decide(txid, Verdict.ABORT, reason="an adversary", timeout=1.0)
+
+    # -- links ---------------------------------------------------------------------------------------------------------
+
+    def hold(self, *pairs: tuple[str, str]) -> None:
+        """Hold back all messages from the first to the second machine of each pair."""
+        for pair in pairs:
+            if pair not in self._held:
+                self._held.add(pair)
+                self.network.clog(*pair)
+
+    def release(self, *pairs: tuple[str, str]) -> None:
+        """Deliver them."""
+        for pair in pairs:
+            if pair in self._held:
+                self._held.discard(pair)
+                self.network.unclog(*pair)
+
+
+class LaggingVoter(Adversary):
+    """Cuts off a voter while a new node learns the log slowly and under load.
+
+    Entries on the new node must not count as if the voter had them. The new node votes as soon as it has caught up, so it is
+    delayed first, and the voter is cut off while the new node catches up.
+    """
+
+    def __init__(self, world: World, rng: random.Random, until: float, done: Callable[[], None]) -> None:
+        self.step = self._wait
+        super().__init__(world, rng, until, done)
+
+    def _wait(self) -> None:
+        """Wait until there is a learner."""
+        leader = self.leader
+        replica = self.replica(leader) if leader else None
+        learner = None if replica is None or replica.members is None else replica.members.learner
+        if learner is None:
+            return
+        loop, rng = self.world.loop, self.rng
+        self.step = lambda: None
+        to_learner = (leader, str(learner.name))
+        to_voters = [(leader, name) for name in self.others(*to_learner)]
+        self.hold(to_learner)
+        self.decide(leader, 150, 0.004)
+        learns_at = loop.now + rng.uniform(0.0, 0.4)
+        lags_at = learns_at + rng.uniform(0.0, 0.1)
+        loop.at(learns_at, loop.world, self.release, to_learner)
+        loop.at(lags_at, loop.world, self._cut_off, to_voters)
+        self.until = min(self.until, lags_at + rng.uniform(0.1, 0.5))
+
+    def _cut_off(self, links: list[tuple[str, str]]) -> None:
+        if self.until:
+            self.hold(*links)
+            self.done()
+
+
+# -- late copy ------------------------------------------------------------------------------------------------------
+# Delays a copy of the ledger until another leader has sent the entries.
+#
+# A careless follower would then lose entries that a leader has counted as stored (Raft, section 7).
+#
+#     1  One node, "behind", is cut off until the leader has compacted the entries that it lacks and another node has not.
+#     2  The leader's messages stop. It commits entries that the others have acknowledged, and they do not learn it.
+#     3  Only "behind" can hear the leader, which sends a copy. Its last frame is delayed, and a new leader is elected.
+#     4  "Behind" receives the entries from the new leader, but not that they are committed. Then the copy arrives.
+
+
+_ACKNOWLEDGED_S: Final = 0.02
+"""The longest delay of the acknowledgement from "behind" to its new leader (s)."""
+
+
+class LateCopy(Adversary):
+    """See the module's head."""
+
+    def __init__(self, world: World, rng: random.Random, until: float, done: Callable[[], None]) -> None:
+        self._leader = ""
+        self._behind = ""
+        self._index = 0
+        self._term = 0
+        self.step = self._cut_off
+        self._waits = False
+        self._before = world.network.on_write
+        world.network.on_write = self._watch
+        super().__init__(world, rng, until, done)
+
+    def stop(self) -> None:
+        """Remove every delay."""
+        self._waits = False
+        super().stop()
+
+    # -- the four steps ------------------------------------------------------------------------------------------------
+
+    def _cut_off(self) -> None:
+        leader = self.leader
+        if leader:
+            self._leader = leader
+            self._behind = self.rng.choice(self.others(leader))
+            for name in self.others(self._behind):
+                self.hold((self._behind, name), (name, self._behind))
+            for end in list(self.network.ends):  # otherwise, messages on their way would arrive later
+                if end.out.src == self._behind and end.out.dst in self.world.nodes:
+                    self.network.break_connection(end)
+            self.step = self._silence
+
+    def _silence(self) -> None:
+        leader, behind = self.replica(self._leader), self.replica(self._behind)
+        if leader is None or behind is None:
+            return
+        missing = behind.log.last_index + 1
+        if leader.log.first_index <= missing:
+            return
+        third = [self.replica(name) for name in self._third()]
+        if any(other and other.log.first_index <= missing for other in third):
+            self.hold(*((self._leader, name) for name in self._third()))
+            self.step = self._let_copy
+
+    def _let_copy(self) -> None:
+        leader = self.replica(self._leader)
+        known = [other.raft.commit_index for name in self._third() if (other := self.replica(name))]
+        if leader is not None and known and leader.stored_index > max(known):
+            self._index, self._term = leader.stored_index, leader.raft.term
+            self._waits = True
+            self.release((self._leader, self._behind))
+            self.release((self._behind, self._leader))
+            self.step = lambda: None
+
+    def _watch(self, end: End, data: bytes) -> None:
+        self._before(end, data)
+        if self._waits and b"copy_end" in data and (end.out.src, end.out.dst) == (self._leader, self._behind):
+            self._waits = False
+            self.hold((self._leader, self._behind))
+            for name in self._third():
+                self.release((name, self._behind))
+                self.release((self._behind, name))
+            self.step = self._let_arrive
+
+    def _let_arrive(self) -> None:
+        behind = self.replica(self._behind)
+        if behind is None or behind.applied_index >= self._index:
+            self.stop()
+        elif behind.log.last_index > self._index and (behind.log.term_at(behind.log.last_index) or 0) > self._term:
+            self.hold(*((name, self._behind) for name in self._third()))
+            loop = self.world.loop
+            loop.after(_ACKNOWLEDGED_S, self.release, (self._leader, self._behind))
+            self.done()
+            self.until = min(self.until, loop.now + self.rng.uniform(0.05, 1.0))
+            self.step = lambda: None
+
+    def _third(self) -> list[str]:
+        return self.others(self._behind, self._leader)
+
+
+class LateEntries(Adversary):
+    """Delays the entries of a deposed leader until its successor has sent other entries for the same places.
+
+    1  The leader's messages stop. It keeps appending entries, and the others elect a new leader.
+    2  One node, "behind", has uncommitted entries of the new leader where the old leader has its own.
+    3  "Behind" receives the old leader's entries, and then the news that the new ones are committed.
+    """
+
+    def __init__(self, world: World, rng: random.Random, until: float, done: Callable[[], None]) -> None:
+        self._deposed = ""
+        self._term = 0
+        self._last = 0
+        """The last entry that the old leader has appended in its term."""
+        self.step = self._silence
+        super().__init__(world, rng, until, done)
+
+    def _silence(self) -> None:
+        leader = self.leader
+        replica = self.replica(leader) if leader else None
+        if replica is None:
+            return
+        self._deposed, self._term = leader, replica.raft.term
+        others = self.others(leader)
+        self.hold(*((leader, name) for name in others))
+        self.decide(leader, 12, 0.004)
+        self.decide(self.rng.choice(others), 60, 0.01)
+        self.step = self._overtake
+
+    def _overtake(self) -> None:
+        old = self.replica(self._deposed)
+        if old is not None and old.raft.is_leader and old.raft.term == self._term:
+            self._last = old.log.last_index
+        for name in self.others(self._deposed):
+            replica = self.replica(name)
+            if replica is None or replica.raft.is_leader:
+                continue
+            waiting = range(replica.raft.commit_index + 1, min(self._last, replica.log.last_index) + 1)
+            if any((replica.log.term_at(index) or 0) > self._term for index in waiting):
+                self._let_arrive(name)
+                return
+
+    def _let_arrive(self, behind: str) -> None:
+        self.hold(*((name, behind) for name in self.others(self._deposed, behind)))
+        self.release((self._deposed, behind))
+        self.done()
+        self.until = min(self.until, self.world.loop.now + self.rng.uniform(0.05, 0.2))
+        self.step = lambda: None

@@ -1,0 +1,76 @@
+"""The default participants of a simulation, which are banks, the transfers between them, and the audit of their total."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from raftcoord import limits
+from raftcoord._internal.env import Env
+from raftcoord.participants.interface import Participant
+from raftcoord.participants.sqlite import SqliteParticipant
+from raftcoord.tools.sim.shared_participant import Vault
+from raftcoord.types import Payload
+
+ACCOUNTS: Final = tuple(f"a{number}" for number in range(6))
+OPENING: Final = 1_000
+
+
+def bank(directory: Path, env: Env, lock_waiters_max: int = limits.LOCK_WAITERS_MAX) -> Participant:
+    """The default participant."""
+    made = SqliteParticipant(
+        directory / "bank.db", wall_ms=env.wall_ms, entropy=env.rng.randbytes, lock_waiters_max=lock_waiters_max
+    )
+    made.open_accounts_once(dict.fromkeys(ACCOUNTS, OPENING))
+    return made
+
+
+def vault(directory: Path, env: Env) -> Participant:
+    """The default participant with several instances."""
+    return Vault(directory / "vault.db", env, dict.fromkeys(ACCOUNTS, OPENING))
+
+
+def conserved(participants: Mapping[str, Participant]) -> str:
+    """Check that the banks hold the original total. Returns the error, or ""."""
+    banks = [made for made in participants.values() if isinstance(made, SqliteParticipant | Vault)]
+    total, expected = sum(made.total() for made in banks), len(banks) * len(ACCOUNTS) * OPENING
+    return "" if total == expected else f"the banks hold {total}, and had {expected}"
+
+
+def transfers(banks: Sequence[str], rng: random.Random) -> dict[str, Payload]:
+    """A transfer from one bank to the others that balances exactly. Some transfers are impossible."""
+    chosen = rng.sample(list(banks), k=min(len(banks), rng.choice((2, 2, 2, 3))))
+    amount = rng.randrange(1, 60) * (len(chosen) - 1)
+    least = {"min": 0} if rng.random() < 0.8 else {}
+    payloads: dict[str, Payload] = {chosen[0]: [{**add, **least} for add in _adds(-amount, rng)]}
+    for bank in chosen[1:]:
+        payloads[bank] = _adds(amount // (len(chosen) - 1), rng)
+    kind = rng.random()
+    if kind < 0.03:
+        payloads["nobody"] = [{"op": "add", "key": "x", "amount": 1}]
+    elif kind < 0.06:
+        payloads[chosen[0]] = [{"op": "expect", "key": "no such account", "amount": 1}]
+    elif kind < 0.12:
+        expect: Payload = [{"op": "expect", "key": ACCOUNTS[0], "amount": OPENING}]
+        return dict.fromkeys(chosen, expect)
+    return payloads
+
+
+def sharing(payloads: Mapping[str, Payload], banks: Sequence[str], rng: random.Random) -> dict[str, Payload]:
+    """A transfer that has one branch in common with ``payloads`` and the other at another bank; {} if there is none."""
+    plain = [name for name in payloads if name in banks and all(each.get("op") == "add" for each in payloads[name])]
+    others = [bank for bank in banks if bank not in payloads]
+    if not plain or not others:
+        return {}
+    shared, other = rng.choice(plain), rng.choice(others)
+    return {shared: payloads[shared], other: _adds(-sum(each["amount"] for each in payloads[shared]), rng)}
+
+
+def _adds(amount: int, rng: random.Random) -> list[dict[str, Any]]:
+    """Add ``amount`` to one account, or spread it over several, so that the branch needs several locks."""
+    keys = rng.sample(ACCOUNTS, k=rng.choice((1, 1, 2, 3)))
+    parts = [amount // len(keys)] * (len(keys) - 1)
+    amounts = [*parts, amount - sum(parts)]
+    return [{"op": "add", "key": key, "amount": part} for key, part in zip(keys, amounts, strict=True)]

@@ -1,0 +1,141 @@
+"""Runs blocking code inside the virtual event loop, on a separate stack.
+
+The resolver is synchronous: it blocks on databases, on nodes, and between two rounds. In a simulation, each blocking call is
+a coroutine of the virtual loop, and the blocking code is suspended until that coroutine has finished. Only one of the two
+runs at a time, and control passes between them explicitly. So the loop determines the order of everything, and a seed always
+gives the same run.
+
+When the process is killed, its blocking code never continues; it is cleaned up at the end of the simulation.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Coroutine
+from importlib import import_module
+from importlib.util import find_spec
+from typing import Any, Final, TypeVar, cast
+
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.client.synchronous import Client
+from raftcoord.client.transport.requests import Rules
+from raftcoord.tools.sim.loop import Killed
+
+_T = TypeVar("_T")
+
+
+class _Greenlets:
+    """Two stacks in one thread. A switch takes less than a microsecond."""
+
+    def __init__(self, work: Callable[[], None]) -> None:
+        made = import_module("greenlet")
+        self._here = made.getcurrent
+        self._inner = made.greenlet(work)
+
+    def enter(self) -> None:
+        """Called by the loop: run ``work`` until it calls ``leave``."""
+        self._inner.parent = self._here()
+        self._inner.switch()
+
+    def leave(self) -> None:
+        """Called by ``work``: run the loop until it calls ``enter``."""
+        self._inner.parent.switch()
+
+
+class _Threads:
+    """The same with a thread, for environments without greenlet. On a busy machine, each switch waits for a processor."""
+
+    def __init__(self, work: Callable[[], None]) -> None:
+        self._to_work = threading.Semaphore(0)
+        self._to_loop = threading.Semaphore(0)
+        self._inner = threading.Thread(target=self._run, args=(work,), name="simulated", daemon=True)
+
+    def enter(self) -> None:
+        if self._inner.ident is None:
+            self._inner.start()
+        else:
+            self._to_work.release()
+        self._to_loop.acquire()
+
+    def leave(self) -> None:
+        self._to_loop.release()
+        self._to_work.acquire()
+
+    def _run(self, work: Callable[[], None]) -> None:
+        work()
+        self._to_loop.release()
+
+
+_SIDES: Final = _Greenlets if find_spec("greenlet") else _Threads
+
+
+class Blocking:
+    """Runs ``work`` on a separate stack, where it blocks with ``wait``. Spawn ``run()`` as a task of the process."""
+
+    def __init__(self, work: Callable[[Blocking], None]) -> None:
+        self._work = work
+        self._sides = _SIDES(self._run)
+        self._wanted: Coroutine[Any, Any, Any] | None = None
+        self._result: Any = None
+        self._error: BaseException | None = None
+        self._is_over = False
+        self._has_ended = False
+
+    async def run(self) -> None:
+        """Run ``work`` to its end. Raises whatever ``work`` raises."""
+        try:
+            while (wanted := self._hand_over()) is not None:
+                self._result = self._error = None
+                try:
+                    self._result = await wanted
+                except Exception as error:
+                    self._error = error
+            if self._error is not None:
+                raise self._error
+        finally:
+            self._is_over = True
+            if not self._has_ended:
+                self._sides.enter()
+
+    def wait(self, wanted: Coroutine[Any, Any, _T]) -> _T:
+        """Called by ``work``: block until the loop has run ``wanted``, and return its result."""
+        if not self._is_over:
+            self._wanted = wanted
+            self._sides.leave()
+        if self._is_over:
+            wanted.close()
+            raise Killed
+        if self._error is not None:
+            raise self._error
+        return cast("_T", self._result)
+
+    def _hand_over(self) -> Coroutine[Any, Any, Any] | None:
+        """Run ``work`` until it blocks again. Returns the awaitable that it waits for, or None when it has finished."""
+        self._wanted = None
+        self._sides.enter()
+        return self._wanted
+
+    def _run(self) -> None:
+        error: BaseException | None = None
+        try:
+            if not self._is_over:
+                self._work(self)
+        except Killed:
+            pass
+        except BaseException as raised:
+            error = raised
+        self._error, self._wanted, self._has_ended = error, None, True
+
+
+class BlockingClient(Client):
+    """The synchronous client. Its calls run in the virtual loop."""
+
+    def __init__(self, asynchronous: AsyncClient, blocking: Blocking) -> None:
+        self._client = asynchronous
+        self._blocking = blocking
+
+    def _bring(self, wanted: Callable[[Rules], Coroutine[Any, Any, _T]]) -> _T:
+        return self._run(lambda: self._client._bring(wanted))
+
+    def _run(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+        return self._blocking.wait(call())

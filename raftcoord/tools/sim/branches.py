@@ -1,0 +1,343 @@
+"""Checks the promises about branches: COMMIT only after every durable yes vote, one outcome for all, and an answer for each.
+
+This part of invariants.py knows votes, participant replies and decisions. It knows nothing of Raft messages or terms.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
+
+from raftcoord._internal.abort_reasons import is_presumed
+from raftcoord.core.tables.decisions import Complete, Decide
+from raftcoord.core.tables.locks import Expire
+from raftcoord.core.tables.table import Command
+from raftcoord.core.tables.version import DIGESTS
+from raftcoord.participants.interface import Abort, AlreadyCommitted, Commit, NotPrepared, Prepare, Reply, Request
+from raftcoord.telemetry.events import Observers
+from raftcoord.tools.sim.events import BranchAnswered, OutcomeMade
+from raftcoord.tools.sim.models import LocksModel, ModelDecision, VersionModel
+from raftcoord.tools.sim.synced_disks import SyncedDisks, Violation
+from raftcoord.types import Payload, State, TxId, Verdict, Vote, VoteKind
+
+
+class Branches(SyncedDisks):
+    """The branches of all transactions. Calls ``on_violation`` once, with the first violation."""
+
+    def __init__(
+        self,
+        nodes: Sequence[str],
+        participants: Collection[str],
+        on_violation: Callable[[Violation], None],
+        events: Observers | None = None,
+    ) -> None:
+        super().__init__(nodes, on_violation, events)
+        self.submitted: dict[TxId, tuple[str, ...]] = {}
+        """The participants of each transaction that a node coordinates."""
+        self.completed_by_caller: set[tuple[TxId, str]] = set()
+        """Branches that callers have completed themselves, or are about to complete."""
+        self.careless: set[TxId] = set()
+        """Transactions that a caller committed although some participants had not prepared. The ledger must record this
+        damage.
+        """
+        self.untouched: set[TxId] = set()
+        """Transactions whose only caller received the answer that nothing had been attempted."""
+        self.given_up: set[tuple[TxId, str]] = set()
+        """Called participants that their program will not commit. They may abort before the decision."""
+        self.sagas = False
+        """Whether clients submit sagas. The steps of a saga run one after the other, and none begins after the decision."""
+        self.locking: frozenset[str] = frozenset()
+        """Participants that lock the accounts in a payload from the yes vote until the outcome."""
+        self.locks: dict[TxId, frozenset[str]] = {}
+        """The locks that each transaction names."""
+        self.program_with: Callable[[frozenset[str]], str] = lambda names: ""
+        """Returns the program that holds one of these locks, as far as the program can know, or ""."""
+        self.forgotten: set[TxId] = set()
+        """Transactions for which a node has answered FORGOTTEN. They can never be decided again."""
+        self.reused: set[TxId] = set()
+        """Transactions that a careless client submitted twice with different payloads. A later vote is not the one that
+        counted.
+        """
+        self.on_decided: Callable[[TxId, ModelDecision], None] = lambda txid, decided: None
+        self.on_command: Callable[[Command], None] = lambda command: None
+        """Called with each committed command."""
+        self.databases: frozenset[str] = frozenset()
+        """The names of branches in databases. ``is_carried_out(txid, name)`` returns whether that branch is committed there."""
+        self.is_carried_out: Callable[[TxId, str], bool] = lambda txid, name: False
+        self._participants = frozenset(participants)
+        self._asked: dict[TxId, set[str]] = {}
+        self._asked_by: dict[TxId, str] = {}
+        """The node that asked for the votes of a submitted transaction. A program may repeat its call at another node."""
+        self._votes: dict[tuple[TxId, str], VoteKind] = {}
+        self._willing: dict[tuple[TxId, str], list[Payload]] = {}
+        """Requests that a participant has not refused."""
+        self._doubts: dict[str, set[TxId]] = {name: set() for name in participants}
+        self._unsure: dict[str, dict[TxId, Request]] = {name: {} for name in participants}
+        """The last outcome of each transaction that a participant received when its disk failed."""
+        self._keys: dict[tuple[TxId, str], set[str]] = {}
+        self._ended: dict[tuple[TxId, str], Verdict] = {}
+
+    # -- decisions ---------------------------------------------------------------------------------------------------
+
+    def abort_names_all(self, name: str, command: Decide) -> None:
+        """An ABORT must name every participant that was asked: it may have prepared even if its vote never arrived."""
+        txid = command.txid
+        if txid not in self.submitted or txid in self.reused or is_presumed(command.reason):
+            return  # decided by a caller, not by the only coordinator
+        released = (VoteKind.NO, VoteKind.READ_ONLY)
+        asked = {bank for bank in self._asked.get(txid, ()) if self._votes.get((txid, bank)) not in released}
+        named_by_the_ledger = self.ledger_model[LocksModel].asked(txid)
+        left = asked - set(command.branches) - named_by_the_ledger
+        self.must(
+            not left,
+            "together",
+            f"{name} aborts, and not at {', '.join(sorted(left))}, which it asked to prepare",
+            txid,
+        )
+
+    def check_complete(self, command: Command) -> None:
+        """A branch may be marked complete only when it is."""
+        if not isinstance(command, Complete):
+            return
+        for txid, branches in command.acks:
+            known = self.model.decided.get(txid)
+            for name in branches if known is not None and known.verdict is Verdict.COMMIT else ():
+                done = (txid, name) in (self._ended if name in self._participants else self.completed_by_caller)
+                done = done or (name in self.databases and self.is_carried_out(txid, name))
+                mine = known is not None and name in known.branches
+                self.must(done or not mine, "complete", f"{name} is called complete and has not committed", txid)
+
+    def decided(self, txid: TxId, made: ModelDecision) -> None:
+        """Check a new decision: COMMIT needs every yes vote, and no decision may contradict an earlier result."""
+        if self.events.wanted:
+            self.events.tell(OutcomeMade(txid, made.verdict, made.branches))
+        if txid in self.model.lost:
+            self.violate(
+                "one outcome", f"{made.verdict.name} of a transaction that was decided and forgotten earlier", txid
+            )
+        if txid in self.forgotten:
+            self.violate("one outcome", f"{made.verdict.name}, although a client has received FORGOTTEN", txid)
+        if made.verdict is Verdict.COMMIT and txid in self.untouched:
+            self._attempted(txid)
+        for name in made.branches if made.verdict is Verdict.COMMIT else ():
+            ended = self._ended.get((txid, name))
+            self.must(ended is not Verdict.ABORT, "together", f"COMMIT that names {name}, which has aborted", txid)
+        if made.verdict is Verdict.COMMIT and txid not in self.careless:
+            asked = None if txid in self.reused else self.submitted.get(txid)
+            needed = made.branches & self._participants if asked is None else set(asked)
+            for name in sorted(needed):
+                vote = self._votes.get((txid, name))
+                if vote not in (VoteKind.YES, VoteKind.READ_ONLY):
+                    self.violate("votes first", f"COMMIT without a yes of {name}", txid)
+                elif vote is VoteKind.YES and name not in made.branches:
+                    self.violate("votes first", f"COMMIT that does not name {name}, which voted yes", txid)
+        self.on_decided(txid, made)
+
+    def on_submitted(self, who: str, txid: TxId, payloads: Mapping[str, Payload]) -> None:
+        """A client submitted these payloads and received COMMITTED, so the participants must have prepared these and no others.
+
+        A cluster that was founded without one of its nodes stores no digests with its decisions. A node of such a cluster
+        cannot always detect other payloads under the same txid.
+        """
+        if self.ledger_model[VersionModel].version < DIGESTS:
+            return
+        token = self.ledger_model[LocksModel].tokens.get(txid, 0)
+        for name, payload in payloads.items():
+            voted = self._willing.get((txid, name), [])
+            self.must(
+                self.sagas or any(_is_same(payload, each, token) for each in voted),
+                "one outcome",
+                f"{who} received COMMITTED, but {name} has prepared {voted or 'nothing'} instead of {payload}",
+                txid,
+            )
+
+    # -- participants ------------------------------------------------------------------------------------------------
+
+    def on_asked(self, name: str, batch: Sequence[Request]) -> None:
+        """A participant has received these requests."""
+        for request in batch:
+            if isinstance(request, Prepare):
+                self._asked.setdefault(request.txid, set()).add(name)
+                if self.sagas:
+                    self._in_turn(name, request.txid)
+
+    def on_asking(self, node: str, txid: TxId, step: str, known: bool) -> None:
+        """A node asks a branch to prepare. ``known``: the node had already applied a decision."""
+        first = self._asked_by.setdefault(txid, node) if txid in self.submitted else node
+        self.must(
+            first == node or txid in self.reused,
+            "runs once",
+            f"{node} asks {step} to prepare what {first} has run: its client has sent it twice",
+            txid,
+        )
+        if self.sagas and known:
+            self.violate("in turn", f"{node} begins the step of {step} in a saga that it knows to be decided", txid)
+
+    def _in_turn(self, name: str, txid: TxId) -> None:
+        """A saga step may begin only after all steps before it are complete."""
+        steps = () if txid in self.reused else self.submitted.get(txid, ())
+        before = steps[: steps.index(name)] if name in steps else ()
+        for step in before:
+            done = self._votes.get((txid, step)) in (VoteKind.YES, VoteKind.READ_ONLY)
+            self.must(done, "in turn", f"{name} is to do its step, and {step} has not done the one before", txid)
+
+    def on_failed_batch(self, name: str, batch: Sequence[Request]) -> None:
+        """The participant failed during these requests. Each of them may have taken effect."""
+        self._unsure[name].update({request.txid: request for request in batch if not isinstance(request, Prepare)})
+
+    def on_answered(self, name: str, replies: Sequence[tuple[Request, Reply]], prepared: Collection[TxId]) -> None:
+        """A participant replies. Everything that it reports must be durable."""
+        if self.events.wanted:
+            for request, reply in replies:
+                self.events.tell(BranchAnswered(name, request, reply))
+        doubts = self._doubts[name]
+        willing: dict[TxId, Any] = {}
+        for request, reply in replies:
+            txid = request.txid
+            match request, reply:
+                case Prepare(_, payload), Vote(kind):
+                    if kind is not VoteKind.NO:
+                        self._willing.setdefault((txid, name), []).append(payload)
+                    if kind is VoteKind.YES:
+                        willing[txid] = payload
+                        self.must(
+                            (txid, name) not in self._ended,
+                            "together",
+                            f"{name} votes yes on a branch that it has finished",
+                            txid,
+                        )
+                        doubts.add(txid)
+                    if self._votes.get((txid, name)) is not VoteKind.YES:
+                        self._votes[txid, name] = kind
+                case Commit(), None:
+                    doubts.discard(txid)
+                    self._end(name, txid, Verdict.COMMIT)
+                case Abort(), None:
+                    doubts.discard(txid)
+                    self._end(name, txid, Verdict.ABORT)
+                case Commit(), NotPrepared() if txid in self.careless:
+                    pass
+                case Abort(), AlreadyCommitted() if self._is_past(txid, name):
+                    pass
+                case _, (NotPrepared() | AlreadyCommitted()):
+                    self.violate("together", f"{name}: {reply}", txid)
+        gone = doubts - set(prepared)
+        doubts -= gone & self._unsure[name].keys()  # before the locks are checked, because these accounts are free, too
+        for txid, payload in willing.items() if name in self.locking else ():
+            self._lock(name, txid, payload)
+        for txid in willing if self.locks else ():
+            self._alone(name, txid)
+        if gone := gone - self._unsure[name].keys():
+            self.violate("nobody alone", f"{name} voted yes, received no outcome, and is no longer prepared", min(gone))
+
+    def _is_past(self, txid: TxId, name: str) -> bool:
+        """Whether that branch was committed and forgotten before another program used the same txid."""
+        return self.model.state(txid) is State.FORGOTTEN and self._ended.get((txid, name)) is Verdict.COMMIT
+
+    def _lock(self, name: str, txid: TxId, payload: Any) -> None:
+        """A yes vote locks its accounts until the outcome. No other yes vote may use them until then."""
+        keys = self._keys[txid, name] = {operation["key"] for operation in payload}
+        for other in sorted(self._doubts[name]):
+            shared = keys & self._keys.get((other, name), set()) if other != txid else set()
+            self.must(
+                not shared,
+                "together",
+                f"{name} votes yes on two that change {', '.join(sorted(shared))}, the other is {other}",
+                txid,
+            )
+
+    def _alone(self, name: str, txid: TxId) -> None:
+        """A transaction with locks may prepare only when no other program holds them and every earlier holder has finished.
+
+        A forgotten transaction holds no locks. With a retention of seconds, a slow clock can still let such a transaction
+        prepare.
+        """
+        names = self.locks.get(txid, frozenset())
+        if names and txid not in self.reused and self.model.state(txid) is not State.FORGOTTEN:
+            other = self.program_with(names) or self.left_to_do(names, txid)
+            self.must(not other, "isolated", f"{name} votes yes, which needs {', '.join(sorted(names))}; {other}", txid)
+
+    def check_leases(self, command: Command) -> None:
+        """The lease of a transaction ends with this command, and never because time has passed."""
+        for lease, _ in command.leases if isinstance(command, Expire) else ():
+            txid = next((txid for txid in self.locks if str(txid) == lease), None)
+            self.must(
+                txid is None,
+                "isolated",
+                "its locks are free because its time has passed, although it is undecided",
+                txid,
+            )
+
+    def left_to_do(self, names: frozenset[str], but: TxId | None = None) -> str:
+        """Another transaction with one of these locks that some participant has prepared and not finished, or ""."""
+        for bank, doubts in self._doubts.items():
+            for txid in sorted(doubts - self.reused):
+                held = names & self.locks.get(txid, frozenset())
+                if held and txid != but and self.model.state(txid) is not State.FORGOTTEN:
+                    return f"{bank} has {txid} prepared, which holds {', '.join(sorted(held))}"
+        return ""
+
+    def _end(self, name: str, txid: TxId, verdict: Verdict) -> None:
+        ended = self._ended.setdefault((txid, name), verdict)
+        self.must(ended is verdict, "one outcome", f"{name} ended {ended.name} and then {verdict.name}", txid)
+        known = self.model.decided.get(txid)
+        if verdict is Verdict.COMMIT:
+            good = known is not None and known.verdict is Verdict.COMMIT and name in known.branches
+            self.must(good, "together", f"{name} committed, and the ledger says {self.says(txid)}", txid)
+            voted = self._votes.get((txid, name)) is VoteKind.YES
+            self.must(voted, "together", f"{name} reports a commit of a branch that it never prepared", txid)
+        elif self._votes.get((txid, name)) is VoteKind.YES:
+            good = known is not None and (known.verdict is Verdict.ABORT or name not in known.branches)
+            good = good or (known is None and self.model.state(txid) is State.FORGOTTEN)
+            good = good or (known is None and (txid, name) in self.given_up)
+            self.must(good, "together", f"{name} aborted, and the ledger says {self.says(txid)}", txid)
+
+    def says(self, txid: TxId) -> str:
+        """The decision in the ledger, in words."""
+        known = self.model.decided.get(txid)
+        return (
+            "nothing" if known is None else f"{known.verdict.name} for {', '.join(sorted(known.branches)) or 'nobody'}"
+        )
+
+    def on_reuse(self, txid: TxId) -> None:
+        """Another program is about to submit a transaction under the same txid."""
+        self.reused.add(txid)
+        self.untouched.discard(txid)
+
+    def on_untouched(self, txid: TxId) -> None:
+        """The only client that can commit this transaction received the answer that nothing was attempted. It must stay so."""
+        if txid not in self.reused:
+            self.untouched.add(txid)
+            known = self.model.decided.get(txid)
+            if known is not None and known.verdict is Verdict.COMMIT:
+                self._attempted(txid)
+
+    def _attempted(self, txid: TxId) -> None:
+        self.violate("one outcome", "COMMIT, although its caller received the answer that nothing was attempted", txid)
+
+    def in_doubt(self) -> dict[str, set[TxId]]:
+        """For each participant, the transactions that it has prepared and not finished."""
+        return {name: doubts for name, doubts in self._doubts.items() if doubts}
+
+    def carried_out(self, txid: TxId, name: str) -> bool:
+        """Whether that participant has committed, even if it could not say so, or had nothing to commit."""
+        if (txid, name) not in self._ended and isinstance(self._unsure.get(name, {}).get(txid), Commit):
+            return self._votes.get((txid, name)) is VoteKind.YES and txid not in self._doubts[name]
+        return self._votes.get((txid, name)) is VoteKind.READ_ONLY or self.ended(txid, name) is Verdict.COMMIT
+
+    def ended(self, txid: TxId, name: str) -> Verdict | None:
+        """The outcome of that branch, if it has one."""
+        return self._ended.get((txid, name))
+
+
+def _is_same(given: Payload, asked: Payload, token: int) -> bool:
+    """Whether a participant received the payload that was submitted, with the ``token`` of the transaction's locks filled in."""
+    if given == {"$lock": "token"}:
+        return bool(asked == token > 0)
+    if isinstance(given, dict):
+        alike = isinstance(asked, dict) and given.keys() == asked.keys()
+        return alike and all(_is_same(given[key], asked[key], token) for key in given)
+    if isinstance(given, list | tuple):
+        alike = isinstance(asked, list | tuple) and len(given) == len(asked)
+        return alike and all(_is_same(one, other, token) for one, other in zip(given, asked, strict=True))
+    return bool(given == asked)

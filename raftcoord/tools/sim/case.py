@@ -1,0 +1,229 @@
+"""Prepares a failed seed for the person who investigates it: the smallest plan that still fails, and its timeline."""
+
+from __future__ import annotations
+
+import platform
+import shlex
+import subprocess
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from importlib import metadata
+from pathlib import Path
+from typing import Any, Final
+
+from raftcoord.errors import RaftcoordError
+from raftcoord.tools.sim.fault import Fault
+from raftcoord.tools.sim.recipe import Recipe, plan_to_json
+from raftcoord.tools.sim.simulation import Report, Settings, Simulation
+from raftcoord.tools.sim.synced_disks import Violation
+from raftcoord.tools.sim.timeline import Traced
+
+_GIT_S_MAX: Final = 5.0
+
+
+@dataclass(frozen=True)
+class Case:
+    """``plan``: the smallest failing plan, out of ``drawn`` faults. ``replay``: the command that runs the complete seed again."""
+
+    seed: int
+    invariant: str
+    what: str
+    txid: str
+    settings: Settings
+    plan: tuple[Fault, ...]
+    drawn: int
+    digest: int
+    timeline: list[str]
+    replay: str
+
+    def to_json(self) -> dict[str, Any]:
+        """The case as a JSON object."""
+        return {
+            "seed": self.seed,
+            "invariant": self.invariant,
+            "what": self.what,
+            "txid": self.txid or None,
+            "plan": plan_to_json(self.seed, self.settings, self.plan),
+            "faults_drawn": self.drawn,
+            "digest": f"{self.digest:08x}",
+            "timeline": self.timeline,
+            "replay": self.replay,
+        }
+
+
+def explain(seed: int, recipe: Recipe) -> Case:
+    """Run the seed again, shrink its plan and trace the result. Raises RaftcoordError if the seed now keeps every promise."""
+    with recipe.surroundings():
+        shrunk = shrink(seed, recipe.made())
+        if shrunk is None:
+            raise RaftcoordError(
+                f"seed {seed} broke a promise in the first run but not in the second: the simulation depends on more than the "
+                "seed. Check the last changes and your own participants for random numbers, clocks or the order of a set"
+            )
+        traced = Traced(seed, shrunk.settings, shrunk.plan)
+    broken = traced.report.violation or shrunk.violation
+    return Case(
+        seed,
+        broken.invariant,
+        broken.what,
+        "" if broken.txid is None else str(broken.txid),
+        shrunk.settings,
+        shrunk.plan,
+        shrunk.drawn,
+        traced.report.digest,
+        traced.about(broken.txid),
+        command("replay", str(seed), recipe),
+    )
+
+
+def command(verb: str, what: str, recipe: Recipe, more: Sequence[str] = ()) -> str:
+    """The command line that runs that recipe."""
+    options: list[str] = []
+    if recipe.nodes is not None:
+        options += ["--nodes", str(recipe.nodes)]
+    if recipe.kinds is not None:
+        options += ["--faults", ",".join(recipe.kinds) or "none"]
+    if recipe.duration_s is not None:
+        options += ["--duration", f"{recipe.duration_s!r}"]
+    if recipe.around:
+        options += ["--with", recipe.around]
+    if recipe.settings:
+        options += ["--settings", recipe.settings]
+    return shlex.join(["raftcoord", "sim", verb, what, *options, *more])
+
+
+def built_from() -> str:
+    """The versions of raftcoord and Python, and the commit when it runs from a repository.
+
+    A seed gives the same run only with the same code and Python.
+    """
+    version = f"raftcoord {metadata.version('raftcoord')}, Python {platform.python_version()}"
+    root = Path(__file__).parents[3]
+    if not (root / ".git").exists():
+        return version
+    try:
+        git = ["git", "-C", str(root)]
+        commit = _output([*git, "rev-parse", "--short=12", "HEAD"])
+        changed = _output([*git, "status", "--porcelain", "--untracked-files=no"])
+    except (OSError, subprocess.SubprocessError):
+        return version
+    return f"{version}, commit {commit}{', with changes that are not committed' if changed else ''}"
+
+
+def _output(words: list[str]) -> str:
+    done = subprocess.run(words, capture_output=True, text=True, check=True, timeout=_GIT_S_MAX)
+    return done.stdout.strip()
+
+
+# -- the smallest plan -------------------------------------------------------------------------------------------------
+
+
+RUNS_MAX: Final = 150
+
+_MARGIN_S: Final = 0.5
+_SHORTEST_S: Final = 1.0
+
+
+@dataclass(frozen=True)
+class Shrunk:
+    """``settings`` and ``plan`` still cause ``violation``. ``drawn``: the original number of faults; ``runs``: the runs that
+    were needed.
+    """
+
+    seed: int
+    settings: Settings
+    plan: tuple[Fault, ...]
+    violation: Violation
+    drawn: int
+    runs: int
+
+
+def shrink(seed: int, settings: Settings, *, runs_max: int = RUNS_MAX) -> Shrunk | None:
+    """Reduce a failing plan to the faults that are needed to break the same promise. None if the seed keeps every promise.
+
+    It first removes all faults after the violation. Then it applies delta debugging (Zeller and Hildebrandt, 2002, section 3):
+    it leaves out a half, a quarter and so on, as long as the rest still fails. At last, it shortens the simulation. The search
+    is limited by ``runs_max``, the number of runs, and not by time, so the same case always gives the same plan.
+    """
+    return _Shrinking(seed, settings, runs_max).shrunk()
+
+
+class _Shrinking:
+    def __init__(self, seed: int, settings: Settings, runs_max: int) -> None:
+        self._seed = seed
+        self._settings = settings
+        self._left = runs_max
+        self._runs = 0
+        self._invariant = ""
+        self._violation: Violation | None = None
+        self._tried: dict[tuple[Fault, ...], bool] = {}
+        self._other: tuple[tuple[Fault, ...], Violation] | None = None
+        """The smallest plan that broke another promise."""
+
+    def shrunk(self) -> Shrunk | None:
+        first = self._run(None)
+        if first.violation is None:
+            return None
+        self._invariant, self._violation = first.violation.invariant, first.violation
+        drawn = tuple(first.plan)
+        best = drawn
+        for smaller in ((), _before(drawn, first.virtual_s)):
+            if len(smaller) < len(best) and self._breaks(smaller):
+                best = smaller
+                break
+        best = self._minimal(best)
+        if self._other is not None and len(best) == len(drawn) > len(self._other[0]):
+            best, self._violation = self._other
+            self._invariant = self._violation.invariant
+        self._shorten(best, first.virtual_s)
+        return Shrunk(self._seed, self._settings, best, self._violation, len(drawn), self._runs)
+
+    def _minimal(self, plan: tuple[Fault, ...]) -> tuple[Fault, ...]:
+        parts = 2
+        while len(plan) > 1 and self._left > 0:
+            size = -(-len(plan) // parts)
+            starts = range(0, len(plan), size)
+            smaller = next((rest for at in starts if self._breaks(rest := plan[:at] + plan[at + size :])), None)
+            if smaller is not None:
+                plan, parts = smaller, max(2, parts - 1)
+            elif size == 1:
+                break
+            else:
+                parts = min(len(plan), parts * 2)
+        return plan
+
+    def _shorten(self, plan: tuple[Fault, ...], broken_s: float) -> None:
+        """Shorten the time for faults and clients if the plan still fails."""
+        latest = max((fault.until for fault in plan), default=0.0)
+        for end in (latest + _MARGIN_S, max(latest, broken_s) + _MARGIN_S):
+            shorter = replace(self._settings, duration_s=max(_SHORTEST_S, round(end, 1)))
+            if shorter.duration_s < self._settings.duration_s and self._breaks(plan, shorter):
+                self._settings = shorter
+                return
+
+    def _breaks(self, plan: tuple[Fault, ...], settings: Settings | None = None) -> bool:
+        if settings is None and plan in self._tried:
+            return self._tried[plan]
+        if self._left <= 0:
+            return False
+        try:
+            found = self._run(plan, settings).violation
+        except Exception:  # without that fault, the simulation itself fails, which is another case
+            found = None
+        same = found is not None and found.invariant == self._invariant
+        if same:
+            self._violation = found
+        elif found is not None and settings is None and (self._other is None or len(plan) < len(self._other[0])):
+            self._other = (plan, found)
+        if settings is None:
+            self._tried[plan] = same
+        return same
+
+    def _run(self, plan: Sequence[Fault] | None, settings: Settings | None = None) -> Report:
+        self._left -= 1
+        self._runs += 1
+        return Simulation(self._seed, settings or self._settings, plan=plan).run()
+
+
+def _before(plan: tuple[Fault, ...], end: float) -> tuple[Fault, ...]:
+    return tuple(fault for fault in plan if fault.at <= end)

@@ -1,0 +1,386 @@
+"""A simulated database server that handles prepared branches as PostgreSQL and MariaDB do, and nothing else.
+
+It accepts exactly the statements that the dialects send (databases/postgresql, databases/mariadb). It has one table of marks
+and one number, to which each branch adds. Everything that it confirms is durable. It also reproduces the misleading answers
+of the real servers (database_kinds.py).
+
+Whenever a branch ends, ``Effects`` (database_world.py) is called at that moment.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+import re
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftcoord.databases import owners
+from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement
+from raftcoord.tools.sim.loop import Process, SimLoop
+
+if TYPE_CHECKING:
+    from raftcoord.tools.sim.database_world import Effects
+
+_DELAY_S: Final = 0.001
+"""The longest delay of a statement to the server, or of the reply (s)."""
+
+_NOTICED_S: Final = 0.1
+"""The longest time until the server notices that a session has ended (s)."""
+
+UPDATE: Final = "UPDATE account SET amount = amount + "
+"""The statement with which a program changes the number."""
+
+READ: Final = "SELECT amount FROM account"
+"""The statement with which it reads the number."""
+
+
+Table = tuple[tuple[re.Pattern[str], Callable[..., Result]], ...]
+"""The handler of each statement, by the statement's first words."""
+
+
+class SimBranch:
+    """A transaction with a gid. ``owner``: the session that locks out all others; ``gone_at``: when that session ended."""
+
+    def __init__(self, gid: str, owner: SimConnection | None) -> None:
+        self.gid = gid
+        self.owner = owner
+        self.amount = 0
+        self.has_written = False
+        self.marked: str | None = None
+        self.ended = False
+        self.prepared_at = 0.0
+        self.gone_at = float("-inf")
+        self.listed = True
+
+
+class SimView(NamedTuple):
+    """The data that a transaction with a snapshot sees."""
+
+    amount: int
+    marks: frozenset[str]
+
+
+class SimConnection:
+    """A connection of ``process`` to ``server``. ``by``: the kind of program that holds it."""
+
+    def __init__(self, server: SimServer, process: Process, by: str) -> None:
+        self.server = server
+        self.process = process
+        self.by = by
+        self.id = next(server.ids)
+        self.open = True
+        self.branch: SimBranch | None = None
+        """The open transaction of this connection."""
+        self.locks: set[str] = set()
+        """The names of its locks, which end with the session."""
+        self.view: SimView | None = None
+        """The snapshot that this connection reads from."""
+        self._waiting: Any = None
+        process.on_kill.append(self._leave)
+
+    async def ask(self, statement: Statement) -> Result:
+        """Send a statement to the server. Raises SqlError or ConnectionLost."""
+        if not self.open or not self.server.runs:
+            self.lost()
+            raise ConnectionLost("the connection to the simulated database is closed")
+        loop = self.server.loop
+        self._waiting = answer = loop.create_future()
+        loop.at(loop.now + self.server.delay(), self.server.process, self.server.receive, self, statement)
+        return await answer  # type: ignore[no-any-return]
+
+    def answered(self, result: Result | SqlError) -> None:
+        """The reply of the server has arrived."""
+        answer, self._waiting = self._waiting, None
+        if answer is None or answer.done():
+            return
+        if isinstance(result, SqlError):
+            answer.set_exception(result)
+        else:
+            answer.set_result(result)
+
+    def lost(self) -> None:
+        """The connection was closed, by either side."""
+        self.open = False
+        answer, self._waiting = self._waiting, None
+        if answer is not None and not answer.done():
+            answer.set_exception(ConnectionLost("the simulated database is gone"))
+
+    def hang_up(self) -> None:
+        """Close the connection from the client's side."""
+        if self.open:
+            self._leave()
+            self.lost()
+
+    def _leave(self) -> None:
+        self.server.left(self)
+
+
+class SimServer:
+    """See the module's head. ``epoch_ms``: the wall time when it was 0.0 s."""
+
+    kind: str
+    """"postgresql" or "mariadb"."""
+    statements: Table
+    """The statements that it accepts in addition to ``_COMMON``."""
+
+    def __init__(self, loop: SimLoop, name: str, rng: random.Random, effects: Effects, epoch_ms: int) -> None:
+        self.loop = loop
+        self.name = name
+        self.amount = 0
+        self.marks: dict[str, float] = {owners.SINCE: -1.0}
+        """Each mark with the time when it was written (virtual s)."""
+        self.prepared: dict[str, SimBranch] = {}
+        self.process = Process(loop, name)
+        self.on_unlisted: Callable[[SimServer, str], None] = lambda server, gid: None
+        """Called when MariaDB has confirmed a statement that had no effect."""
+        self.rng = rng
+        self.ids = itertools.count(1)
+        self._epoch_ms = epoch_ms
+        self._effects = effects
+        self._armed: tuple[int, Callable[[], None]] | None = None
+        self._connections: dict[SimConnection, None] = {}
+
+    @property
+    def runs(self) -> bool:
+        """Whether the server is running."""
+        return self.process.alive
+
+    def delay(self) -> float:
+        """The delay of the next message (s)."""
+        return self.rng.random() * _DELAY_S
+
+    def connect(self, process: Process, by: str) -> SimConnection:
+        """Open a connection for ``process``. Raises ConnectionLost if the server is down."""
+        if not self.runs:
+            raise ConnectionLost("the simulated database does not run")
+        made = SimConnection(self, process, by)
+        self._connections[made] = None
+        return made
+
+    # -- its life -------------------------------------------------------------------------------------------------
+
+    def kill(self) -> None:
+        """Kill the server. Unprepared transactions are rolled back, and all sessions end."""
+        self.process.kill()
+        for connection in list(self._connections):
+            self._forget(connection, "server")
+            self.loop.at(self.loop.now + self.delay(), connection.process, connection.lost)
+        self._connections.clear()
+
+    def start(self) -> None:
+        """Start the server again. It lists the prepared branches."""
+        if not self.runs:
+            self.process = Process(self.loop, self.name)
+            for branch in self.prepared.values():
+                branch.listed, branch.gone_at = True, float("-inf")
+
+    def arm(self, passes: int, ends: Callable[[], None]) -> None:
+        """Call ``ends`` after that many more statements, before or after the last one is executed."""
+        self._armed = (passes, ends)
+
+    def disarm(self) -> None:
+        """Cancel ``arm``."""
+        self._armed = None
+
+    def left(self, connection: SimConnection) -> None:
+        """The client has closed the connection. A running server notices it soon."""
+        if connection in self._connections:
+            when = self.loop.now + self.rng.random() * _NOTICED_S
+            self.loop.at(when, self.process, self._noticed, connection)
+
+    def _noticed(self, connection: SimConnection) -> None:
+        if connection in self._connections:
+            del self._connections[connection]
+            self._forget(connection, connection.by)
+
+    def _forget(self, connection: SimConnection, by: str) -> None:
+        branch, connection.branch = connection.branch, None
+        if branch is None:
+            return
+        if branch.gid in self.prepared:
+            branch.owner, branch.gone_at = None, self.loop.now
+        elif branch.gid:
+            self._effects.on_rollback(self, branch.gid, by)
+
+    # -- what is said to it ---------------------------------------------------------------------------------------
+
+    def receive(self, connection: SimConnection, statement: Statement) -> None:
+        """A statement arrives, together with those that precede it."""
+        if connection not in self._connections:
+            return
+        ends = self._ends_now()
+        if ends is not None and self.rng.random() < 0.5:
+            ends()
+            if self.runs:  # a suspended server executes this statement first when it continues
+                self.loop.at(self.loop.now, self.process, self.receive, connection, statement)
+            return
+        result: Result | SqlError
+        try:
+            for sql in statement.ahead:
+                self._carry_out(connection, sql)
+            result = self._carry_out(connection, statement.sql)
+        except SqlError as error:
+            result = error
+        if ends is not None:
+            ends()
+        if self.runs and not self.process.paused:
+            self._answer(connection, result)
+        elif self.runs:
+            self.process.call(self._answer, connection, result)
+
+    def _answer(self, connection: SimConnection, result: Result | SqlError) -> None:
+        """Reply in the process of the client, whose code must outlive the server."""
+        self.loop.at(self.loop.now + self.delay(), connection.process, connection.answered, result)
+
+    def _ends_now(self) -> Callable[[], None] | None:
+        """Call what ``arm`` has planned for this statement, if anything."""
+        if self._armed is None:
+            return None
+        passes, ends = self._armed
+        self._armed = None if passes <= 0 else (passes - 1, ends)
+        return ends if passes <= 0 else None
+
+    def _carry_out(self, connection: SimConnection, sql: str) -> Result:
+        for pattern, carry_out in (*self.statements, *_COMMON):
+            found = pattern.match(sql)
+            if found is not None:
+                return carry_out(self, connection, *found.groups())
+        raise NotImplementedError(f"the simulated {self.kind} cannot do: {sql}")
+
+    # -- both -----------------------------------------------------------------------------------------------------
+
+    def _work(self, connection: SimConnection, amount: str) -> Result:
+        branch = self.begun(connection)
+        branch.amount += int(amount)
+        branch.has_written = True
+        return done(1)
+
+    def _read(self, connection: SimConnection) -> Result:
+        if connection.view is not None:
+            return rows([(connection.view.amount,)])
+        return rows([(self.amount + self.begun(connection).amount,)])
+
+    def take_view(self, connection: SimConnection) -> Result:
+        """Create a snapshot of the data that is committed now."""
+        connection.view = connection.view or SimView(self.amount, frozenset(self.marks))
+        return done(0)
+
+    def _whose(self, connection: SimConnection) -> Result:
+        return rows(self.owner_rows())
+
+    def _whose_view(self, connection: SimConnection) -> Result:
+        """Create the snapshot at the first read of a table."""
+        self.take_view(connection)
+        return rows([(gid, 0) for (gid,) in self.owner_rows()])
+
+    def _back_to_savepoint(self, connection: SimConnection) -> Result:
+        if connection.view is None:
+            raise SqlError("", "there is no such savepoint")
+        return done(0)
+
+    def end_view(self, connection: SimConnection) -> Result:
+        """Release the snapshot."""
+        connection.view = None
+        return done(0)
+
+    def begun(self, connection: SimConnection) -> SimBranch:
+        """The open transaction of the connection, or a new one."""
+        if connection.branch is None:
+            connection.branch = SimBranch("", connection)
+        return connection.branch
+
+    def commit(self, branch: SimBranch, by: str) -> Result:
+        """Commit the branch, whether it is prepared or not."""
+        was_prepared = self.prepared.pop(branch.gid, None) is not None
+        self.amount += branch.amount
+        if branch.marked is not None:
+            self.marks[branch.marked] = self.loop.now
+        self._effects.on_commit(self, branch.gid, by, prepared=was_prepared)
+        return done(0)
+
+    def revert(self, branch: SimBranch) -> None:
+        """The commit is lost: the branch is prepared again, as it was on disk."""
+        self.amount -= branch.amount
+        if branch.marked is not None:
+            self.marks.pop(branch.marked, None)
+        branch.owner = None
+        self.prepared[branch.gid] = branch
+        self._effects.on_reverted(self, branch.gid)
+
+    def roll_back(self, branch: SimBranch, by: str) -> Result:
+        """Roll the branch back, whether it is prepared or not."""
+        self.prepared.pop(branch.gid, None)
+        self._effects.on_rollback(self, branch.gid, by)
+        return done(0)
+
+    def prepare(self, branch: SimBranch) -> Result:
+        """Prepare the branch."""
+        branch.prepared_at = self.loop.now
+        self.prepared[branch.gid] = branch
+        return done(0, "PREPARE TRANSACTION")
+
+    def owner_rows(self) -> list[tuple[str]]:
+        """The cluster to which the marks belong."""
+        return [(gid,) for gid in sorted(self.marks) if owners.FIRST <= gid < owners.LAST]
+
+    def add_mark(self, connection: SimConnection, gid: str) -> Result:
+        """Write a mark outside of any branch."""
+        self.marks.setdefault(gid, self.loop.now)
+        return done(1)
+
+    def _mark_of(self, connection: SimConnection, gid: str) -> Result:
+        return rows([(1,)] if gid in self.marks else [])
+
+    def _marks_of(self, connection: SimConnection, listed: str) -> Result:
+        seen = self.marks if connection.view is None else connection.view.marks
+        return rows([(gid,) for gid in re.findall(r"'([^']+)'", listed) if gid in seen])
+
+    def _covers(self, connection: SimConnection, head: str, gid: str, since_ms: str) -> Result:
+        older = any(head <= mark < gid for mark in self.marks)
+        named = [at for mark, at in self.marks.items() if mark == owners.SINCE or owners.FIRST <= mark < owners.LAST]
+        return rows([(older or any(self._epoch_ms + at * 1000 < int(since_ms) for at in named),)])
+
+    def _next_mark(self, connection: SimConnection, first: str, last: str, skipped: str) -> Result:
+        found = sorted(mark for mark in self.marks if first <= mark < last)
+        return rows([(mark,) for mark in found[int(skipped) :][:1]])
+
+    def delete_marks(self, connection: SimConnection, first: str, last: str, limit: str | None = None) -> Result:
+        """Delete the marks from ``first`` up to but not including ``last``: the first ``limit`` of them, or all."""
+        gone = sorted(mark for mark in self.marks if first <= mark < last)[: None if limit is None else int(limit)]
+        for mark in gone:
+            del self.marks[mark]
+        return done(len(gone))
+
+
+def done(touched: int, tag: str | None = None) -> Result:
+    """The reply to a statement that returns no rows."""
+    return Result([], tag, touched)
+
+
+def rows(found: list[Any]) -> Result:
+    """The reply to a query."""
+    return Result(found, None, len(found))
+
+
+def table(*entries: tuple[str, Callable[..., Result]]) -> Table:
+    """The handlers of a server's statements, by the first words of the statement."""
+    return tuple((re.compile(pattern, re.DOTALL), carry_out) for pattern, carry_out in entries)
+
+
+_COMMON: Final = table(
+    (rf"{re.escape(UPDATE)}(-?\d+)$", SimServer._work),
+    (rf"{re.escape(READ)}$", SimServer._read),
+    (r"SET TRANSACTION ISOLATION LEVEL REPEATABLE READ(?:, READ ONLY)?$", lambda server, connection: done(0)),
+    (r"SAVEPOINT raftcoord_seen$", lambda server, connection: done(0)),
+    (r"ROLLBACK TO SAVEPOINT raftcoord_seen$", SimServer._back_to_savepoint),
+    (r"SELECT gid, .* FROM raftcoord[._]marks WHERE gid >= 'is\.' AND gid < 'is/'$", SimServer._whose_view),
+    (r"SELECT gid FROM raftcoord[._]marks WHERE gid >= 'is\.' AND gid < 'is/'$", SimServer._whose),
+    (r"SELECT 1 FROM raftcoord[._]marks WHERE gid = '([^']+)'(?: LOCK IN SHARE MODE)?$", SimServer._mark_of),
+    (r"SELECT gid FROM raftcoord[._]marks WHERE gid IN \((.*)\)$", SimServer._marks_of),
+    (r"SELECT EXISTS .*?gid >= '([^']+)' AND gid < '([^']+)'.*\* 1000 < (\d+)\)$", SimServer._covers),
+    (
+        r"SELECT gid FROM raftcoord[._]marks WHERE gid >= '([^']+)' AND gid < '([^']+)' ORDER BY gid LIMIT 1 OFFSET (\d+)$",
+        SimServer._next_mark,
+    ),
+)

@@ -1,0 +1,299 @@
+"""The simulated PostgreSQL and MariaDB."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from raftcoord.databases.mariadb.dialect import NO_SUCH_SESSION, XAER_NOTA, XAER_OUTSIDE, XAER_RMFAIL
+from raftcoord.databases.postgresql.dialect import FAILED_TRANSACTION, NEGATIVE_LENGTH, UNDEFINED_OBJECT
+from raftcoord.databases.steps import Result, SqlError
+from raftcoord.tools.sim.database import SimBranch, SimConnection, SimServer, done, rows, table
+
+
+class PostgreSqlServer(SimServer):
+    """Any session can end a prepared branch; after that, the branch gives error 42704."""
+
+    kind = "postgresql"
+
+    def _set_local(self, connection: SimConnection, gid: str) -> Result:
+        self.begun(connection).gid = gid
+        return done(0, "SET")
+
+    def _pg_name(self, connection: SimConnection, gid: str) -> Result:
+        self.begun(connection).gid = gid
+        return rows([(gid, 100, True)])
+
+    def _pg_mark(self, connection: SimConnection, gid: str) -> Result:
+        self._pg_named(connection, gid).marked = gid
+        return done(1, "INSERT 0 1")
+
+    def _pg_ask_name(self, connection: SimConnection, gid: str) -> Result:
+        self._pg_named(connection, gid)
+        return rows([(gid,)])
+
+    def _pg_has_only_read(self, connection: SimConnection, gid: str) -> Result:
+        if connection.branch is not None and connection.branch.has_written:
+            return rows([])
+        return self._pg_ask_name(connection, gid)
+
+    def _pg_named(self, connection: SimConnection, gid: str) -> SimBranch:
+        branch = connection.branch
+        if branch is None or branch.gid != gid:
+            raise SqlError(NEGATIVE_LENGTH, "negative substring length not allowed")
+        return branch
+
+    def _pg_prepare(self, connection: SimConnection, gid: str) -> Result:
+        branch, connection.branch = connection.branch, None
+        if branch is None:
+            raise SqlError(FAILED_TRANSACTION, "no transaction")
+        branch.owner = None
+        return self.prepare(branch)
+
+    def _pg_is_prepared(self, connection: SimConnection, gid: str) -> Result:
+        return rows([(1,)] if gid in self.prepared else [])
+
+    def _pg_end(self, connection: SimConnection, gid: str) -> SimBranch:
+        if gid not in self.prepared:
+            raise SqlError(UNDEFINED_OBJECT, f'prepared transaction with identifier "{gid}" does not exist')
+        return self.prepared[gid]
+
+    def _pg_commit_prepared(self, connection: SimConnection, gid: str) -> Result:
+        return self.commit(self._pg_end(connection, gid), connection.by)
+
+    def _pg_rollback_prepared(self, connection: SimConnection, gid: str) -> Result:
+        return self.roll_back(self._pg_end(connection, gid), connection.by)
+
+    def _pg_commit(self, connection: SimConnection) -> Result:
+        branch, connection.branch = connection.branch, None
+        if branch is not None and branch.has_written:
+            self.commit(branch, connection.by)
+        return done(0, "COMMIT")
+
+    def _pg_rollback(self, connection: SimConnection) -> Result:
+        branch, connection.branch = connection.branch, None
+        self.end_view(connection)
+        if branch is not None and branch.gid:
+            self.roll_back(branch, connection.by)
+        return done(0, "ROLLBACK")
+
+    def _pg_list(self, connection: SimConnection, beginning: str) -> Result:
+        now = self.loop.now
+        return rows(
+            [
+                (branch.gid, now - branch.prepared_at, self.name, True)
+                for branch in self.prepared.values()
+                if branch.gid.startswith(beginning)
+            ]
+        )
+
+
+PostgreSqlServer.statements = table(
+    (r"SET LOCAL raftcoord\.branch = '([^']+)'$", PostgreSqlServer._set_local),
+    (r"SELECT set_config\('raftcoord\.branch', '([^']+)', true\)", PostgreSqlServer._pg_name),
+    (r"INSERT INTO raftcoord\.marks \(gid\) VALUES \(substr\('([^']+)'", PostgreSqlServer._pg_mark),
+    (r"SELECT substr\('([^']+)', .* END\) WHERE txid_current", PostgreSqlServer._pg_has_only_read),
+    (r"SELECT 1 WHERE NOT EXISTS \(SELECT FROM pg_locks ", lambda server, connection: rows([(1,)])),
+    (r"SELECT substr\('([^']+)'", PostgreSqlServer._pg_ask_name),
+    (r"PREPARE TRANSACTION '([^']+)'$", PostgreSqlServer._pg_prepare),
+    (r"COMMIT PREPARED '([^']+)'$", PostgreSqlServer._pg_commit_prepared),
+    (r"ROLLBACK PREPARED '([^']+)'$", PostgreSqlServer._pg_rollback_prepared),
+    (r"SELECT pg_is_in_recovery\(\)$", lambda server, connection: rows([(False,)])),
+    (r"DO \$\$ BEGIN IF current_setting\('synchronous_standby_names'\)", lambda server, connection: done(0, "DO")),
+    (r"SET LOCAL lock_timeout = ", lambda server, connection: done(0, "SET")),
+    (r"SET CONSTRAINTS ALL IMMEDIATE$", lambda server, connection: done(0, "SET CONSTRAINTS")),
+    (r"SELECT l\.relation::regclass::text FROM pg_locks ", lambda server, connection: rows([])),
+    (r"COMMIT$", PostgreSqlServer._pg_commit),
+    (r"ROLLBACK$", PostgreSqlServer._pg_rollback),
+    (r"SELECT 1 FROM pg_prepared_xact(?:s|\(\)) WHERE gid = '([^']+)'", PostgreSqlServer._pg_is_prepared),
+    (r"SELECT gid::text, .*starts_with\(gid, '([^']+)'\)", PostgreSqlServer._pg_list),
+    (r"INSERT INTO raftcoord\.marks \(gid\) VALUES \('([^']+)'\) ON CONFLICT DO NOTHING$", PostgreSqlServer.add_mark),
+    (r"DELETE FROM raftcoord\.marks WHERE gid >= '([^']+)' AND gid < '([^']+)'$", PostgreSqlServer.delete_marks),
+)
+
+
+_HAUNTED_S: Final = 2.0
+"""How long after the end of a session MariaDB may give wrong answers about the branches of that session (s)."""
+
+_FLUSHED_S: Final = 1.0
+"""How long after its confirmation a one-phase commit can still be lost (s): innodb_flush_log_at_timeout."""
+
+_QUESTION_RATE: Final = 0.3
+_UNLISTED_RATE: Final = 0.5
+"""How often MariaDB gives a wrong answer in that time: 1397, or OK without effect. A real server does so far less often and
+for a far shorter time.
+"""
+
+
+class MariaDbServer(SimServer):
+    """XA with its real behaviour, including the wrong answers.
+
+    A prepared branch belongs to its session until the server has noticed the end of that session.
+    For a moment after that, XA COMMIT can still fail with 1397, or succeed without effect. In the latter case, the branch is
+    neither committed nor listed until the server is restarted.
+
+    A real server can lose a branch that another session ends while its own session exists. Here the attempt fails the simulation.
+    So does a named lock that outlives its branch, and a KILL of a session without a prepared branch.
+
+    The simulation assumes that the binary log is on. Then a one-phase commit reaches the disk up to a second after it was
+    confirmed. If the server is killed before that, the branch is listed as prepared.
+    """
+
+    kind = "mariadb"
+
+    def __init__(self, *given: Any) -> None:
+        super().__init__(*given)
+        self._in_one_phase: list[tuple[float, SimBranch]] = []
+        """The one-phase commits, each with its time."""
+
+    def kill(self) -> None:
+        super().kill()
+        for at, branch in self._in_one_phase:
+            if self.loop.now < at + _FLUSHED_S:
+                self.revert(branch)
+        self._in_one_phase.clear()
+
+    def _compound(self, connection: SimConnection, statements: str) -> Result:
+        """Execute the statements in order until one fails."""
+        for sql in statements.split("; "):
+            self._carry_out(connection, sql)
+        return done(0)
+
+    def _uncommented(self, connection: SimConnection, sql: str) -> Result:
+        """Execute the text inside /*M! */ too."""
+        return self._carry_out(connection, re.sub(r"/\*M! | \*/", "", sql).replace(" ;", ";"))
+
+    def _get_lock(self, connection: SimConnection, name: str) -> Result:
+        if self._locking(name) is None:
+            connection.locks.add(name)
+        return done(0)
+
+    def _release_lock(self, connection: SimConnection, name: str) -> Result:
+        connection.locks.discard(name)
+        return done(0)
+
+    def _locking(self, name: str) -> SimConnection | None:
+        return next((each for each in self._connections if name in each.locks), None)
+
+    def _used_locks(self, connection: SimConnection, columns: str) -> Result:
+        found = [self._locking(name) for name in re.findall(r"'([^']+)'", columns)]
+        return rows([tuple(each and each.id for each in found)])
+
+    def _process_list(self, connection: SimConnection) -> Result:
+        return rows([(each.id, 0) for each in self._connections if each is not connection])
+
+    def _kill_locking(self, connection: SimConnection, name: str) -> Result:
+        holder = self._locking(name)
+        if holder is None:
+            raise SqlError(NO_SUCH_SESSION, "Unknown thread id: 0")
+        assert name in self.prepared, f"a {connection.by} ended a session that does not hold {name}"
+        self._noticed(holder)
+        self.loop.at(self.loop.now + self.delay(), holder.process, holder.lost)
+        return done(0)
+
+    def _xa_start(self, connection: SimConnection, gtrid: str, bqual: str) -> Result:
+        if connection.branch is not None:
+            prepared = connection.branch.gid in self.prepared
+            raise SqlError(XAER_RMFAIL if prepared else XAER_OUTSIDE, "a transaction is open")
+        assert not connection.locks, f"the locks {connection.locks} have outlived their branches"
+        connection.branch = SimBranch(f"{gtrid}.{bqual}", connection)
+        return done(0)
+
+    def _count_marks(self, connection: SimConnection, first: str, last: str) -> Result:
+        return rows([(sum(first <= mark < last for mark in self.marks),)])
+
+    def _mark(self, connection: SimConnection, gid: str) -> Result:
+        self.begun(connection).marked = gid
+        return done(1)
+
+    def _xa_own(self, connection: SimConnection, gid: str) -> SimBranch:
+        branch = connection.branch
+        if branch is None or branch.gid != gid:
+            raise SqlError(XAER_NOTA, "XAER_NOTA")
+        return branch
+
+    def _xa_end(self, connection: SimConnection, gtrid: str, bqual: str) -> Result:
+        branch = self._xa_own(connection, f"{gtrid}.{bqual}")
+        if branch.ended:
+            raise SqlError(XAER_RMFAIL, "XAER_RMFAIL")
+        branch.ended = True
+        return done(0)
+
+    def _xa_prepare(self, connection: SimConnection, gtrid: str, bqual: str) -> Result:
+        branch = self._xa_own(connection, f"{gtrid}.{bqual}")
+        if not branch.ended or branch.gid in self.prepared:
+            raise SqlError(XAER_RMFAIL, "XAER_RMFAIL")
+        return self.prepare(branch)
+
+    def _xa_one_phase(self, connection: SimConnection, gtrid: str, bqual: str) -> Result:
+        branch = self._xa_own(connection, f"{gtrid}.{bqual}")
+        connection.branch = None
+        self._in_one_phase.append((self.loop.now, branch))
+        return self.commit(branch, connection.by)
+
+    def _xa_commit(self, connection: SimConnection, gtrid: str, bqual: str) -> Result:
+        branch = self._xa_prepared(connection, f"{gtrid}.{bqual}")
+        if branch.owner is None and self._is_haunted(branch, _UNLISTED_RATE):
+            branch.listed = False
+            self.on_unlisted(self, branch.gid)
+            return done(0)
+        return self.commit(branch, connection.by)
+
+    def _xa_rollback(self, connection: SimConnection, gtrid: str, bqual: str) -> Result:
+        gid = f"{gtrid}.{bqual}"
+        if connection.branch is not None and connection.branch.gid == gid:
+            branch, connection.branch = connection.branch, None
+            is_empty = (
+                not branch.has_written and branch.marked is None
+            )  # it has only read the owner of the marks, and can start again
+            return done(0) if is_empty else self.roll_back(branch, connection.by)
+        return self.roll_back(self._xa_prepared(connection, gid), connection.by)
+
+    def _xa_prepared(self, connection: SimConnection, gid: str) -> SimBranch:
+        """The branch that is prepared under ``gid``, if this session may end it now."""
+        branch = self.prepared.get(gid)
+        if branch is None or not branch.listed:
+            raise SqlError(XAER_NOTA, "XAER_NOTA: Unknown XID")
+        assert branch.owner in (None, connection), f"a {connection.by} tried to end {gid}, whose session still exists"
+        if branch.owner is None and self._is_haunted(branch, _QUESTION_RATE):
+            raise SqlError(XAER_NOTA, "XAER_NOTA: Unknown XID")
+        if branch.owner is connection:
+            connection.branch = None
+        return branch
+
+    def _is_haunted(self, branch: SimBranch, rate: float) -> bool:
+        return self.loop.now < branch.gone_at + _HAUNTED_S and self.rng.random() < rate
+
+    def _xa_recover(self, connection: SimConnection) -> Result:
+        listed = [branch.gid.rpartition(".") for branch in self.prepared.values() if branch.listed]
+        return rows([(1, len(gtrid), len(bqual), gtrid + bqual) for gtrid, _, bqual in listed])
+
+
+_XID: Final = r"'([^']+)','([^']+)'"
+_OLD_MARKS: Final = r"FROM raftcoord_marks WHERE gid >= '([^']+)' AND gid < '([^']+)'"
+MariaDbServer.statements = table(
+    (r"BEGIN NOT ATOMIC (.*); END$", MariaDbServer._compound),
+    (r"(/\*M! .*)$", MariaDbServer._uncommented),
+    (r"DO GET_LOCK\('([^']+)', 0\)$", MariaDbServer._get_lock),
+    (r"DO RELEASE_LOCK\('([^']+)'\)$", MariaDbServer._release_lock),
+    (r"DO 0$", lambda server, connection: done(0)),
+    (r"SELECT (/\*M! IS_USED_LOCK.*)$", MariaDbServer._used_locks),
+    (r"SELECT id, .* FROM information_schema\.processlist ", MariaDbServer._process_list),
+    (r"KILL CONNECTION IS_USED_LOCK\('([^']+)'\)$", MariaDbServer._kill_locking),
+    (rf"XA START {_XID}$", MariaDbServer._xa_start),
+    (rf"XA END {_XID}$", MariaDbServer._xa_end),
+    (rf"XA PREPARE {_XID}$", MariaDbServer._xa_prepare),
+    (rf"XA COMMIT {_XID} ONE PHASE$", MariaDbServer._xa_one_phase),
+    (rf"XA COMMIT {_XID}$", MariaDbServer._xa_commit),
+    (rf"XA ROLLBACK {_XID}$", MariaDbServer._xa_rollback),
+    (r"XA RECOVER$", MariaDbServer._xa_recover),
+    (r"SELECT CAST\(@@read_only AS CHAR\)", lambda server, connection: rows([(0,)])),
+    (r"START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY$", MariaDbServer.take_view),
+    (r"ROLLBACK$", MariaDbServer.end_view),
+    (r"SELECT DATABASE\(\)$", lambda server, connection: rows([(server.name,)])),
+    (rf"SELECT COUNT\(\*\) {_OLD_MARKS}$", MariaDbServer._count_marks),
+    # Without a LIMIT, the statement would wait for the next row.
+    (rf"DELETE {_OLD_MARKS} ORDER BY gid LIMIT (\d+)$", MariaDbServer.delete_marks),
+    (r"INSERT INTO (?:`.*`\.)?raftcoord_marks \(gid\) VALUES \((?:IF\(.* <=> '\w*', )?'([^']+)'", MariaDbServer._mark),
+    (r"INSERT IGNORE INTO raftcoord_marks \(gid\) VALUES \('([^']+)'\)$", MariaDbServer.add_mark),
+)

@@ -1,0 +1,405 @@
+"""The databases of a simulated cluster: servers, programs that commit over two of them, and resolvers.
+
+    servers      two, each a PostgreSQL or a MariaDB (database.py). They also hold prepared branches of other clusters
+    programs     the real transaction block with the real client: write to both databases, prepare, decide, commit, complete
+    resolvers    one or two processes with the real resolver, which has a thread for each server (blocking.py)
+    readers      programs that read both databases in one snapshot (programs.py), if the settings ask for them
+
+``Effects`` has the rules for them. At the end, no branch of this cluster may be prepared, and the total of the money must be
+unchanged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
+
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.core.tables.damages import Heuristic
+from raftcoord.core.tables.table import Command
+from raftcoord.databases import gid as gids
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.databases.session import DriverSession
+from raftcoord.resolver.resource import Resource
+from raftcoord.tools.sim.blocking import Blocking, BlockingClient
+from raftcoord.tools.sim.database import SimBranch, SimServer
+from raftcoord.tools.sim.database_kinds import MariaDbServer, PostgreSqlServer
+from raftcoord.tools.sim.events import note
+from raftcoord.tools.sim.fault import PROGRAMS, RESOLVERS, SERVERS
+from raftcoord.tools.sim.invariants import Invariants
+from raftcoord.tools.sim.living_programs import LivingPrograms
+from raftcoord.tools.sim.loop import Process
+from raftcoord.tools.sim.models import ModelDecision
+from raftcoord.tools.sim.programs import Program, ResolverSession, SnapshotReader
+from raftcoord.tools.sim.world import EPOCH_MS, World
+from raftcoord.types import Branch, Payload, State, TxId, Verdict
+
+FOREIGN: Final = ("f00df00df00df00d", "00000000deadbeef")
+"""The ids of other clusters."""
+
+_RESTART_S: Final = 2.0
+"""How soon an operator restarts a server that has lost a branch (s)."""
+
+_SAFETY_S: Final = (0.05, 1.2)
+
+
+class DatabaseWorld:
+    """The databases of ``world`` and the processes that use them. ``readers``: how many programs read both databases.
+
+    ``calls``: the payload for each participant that a program calls.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        invariants: Invariants,
+        readers: int = 0,
+        calls: Callable[[random.Random], Mapping[str, Payload]] = lambda rng: {},
+    ) -> None:
+        self.calls = calls
+        self._world = world
+        self._invariants = invariants
+        self._rng = world.rng("estate")
+        self.effects = Effects(invariants)
+        self.servers = {name: self._server(name) for name in SERVERS}
+        self.programs = list(PROGRAMS)
+        self.resolvers = list(RESOLVERS[: 1 if self._rng.random() < 0.7 else 2])
+        self.readers = [f"s{number}" for number in range(1, readers + 1)]
+        self.outcomes: dict[str, int] = {}
+        self._safety_s = self._rng.choice(_SAFETY_S)
+        self.stopped = False
+        """Whether programs begin no more transactions."""
+        self._pauses: dict[str, tuple[int, float]] = {}
+        self.effects.watch(self.servers)
+        self.living = LivingPrograms(world.loop, invariants, self._safety_s == max(_SAFETY_S))
+        invariants.on_command = self._on_command
+
+    def _on_command(self, command: Command) -> None:
+        self.effects.on_command(command)
+        self.living.on_command(command)
+
+    def _server(self, name: str) -> SimServer:
+        world = self._world
+        kind = self._rng.choice((MariaDbServer, PostgreSqlServer))
+        server = kind(world.loop, name, world.rng(f"server {name}"), self.effects, EPOCH_MS)
+        server.on_unlisted = self._unlisted
+        for cluster in FOREIGN:
+            gid = str(gids.make(cluster, TxId.new(EPOCH_MS, self._rng.randbytes(10)), name))
+            server.prepared[gid] = SimBranch(gid, None)
+        return server
+
+    def start(self) -> None:
+        for name in (*self.programs, *self.resolvers, *self.readers):
+            self.start_process(name)
+
+    def start_process(self, name: str) -> None:
+        """Start a server, a program or a resolver that is down."""
+        if name in self.servers:
+            if not self.servers[name].runs:
+                self._world.log(name, "starts")
+                self.servers[name].start()
+            return
+        machine = self._world.machines.get(name)
+        if machine is not None and machine.runs:
+            return
+        process, client = self._world.client(name)
+        self._world.log(name, f"starts (life {self._world.machines[name].lives})")
+        rng = self._world.rng(f"{name} {self._world.machines[name].lives} work")
+        if name in self.programs:
+            process.spawn(Program(self, process, client, rng).live(), "work")
+        elif name in self.readers:
+            process.spawn(SnapshotReader(self, process, client, rng).live(), "work")
+        else:
+            for server in self.servers.values():
+                process.spawn(self._resolve(process, client, server, rng), f"resolver of {server.name}")
+
+    # -- resolvers ------------------------------------------------------------------------------------------------
+
+    async def _resolve(self, process: Process, client: AsyncClient, server: SimServer, rng: random.Random) -> None:
+        def connect(url: str) -> DriverSession:
+            return ResolverSession(server.connect(process, "resolver"), Branch(server.name), blocking)
+
+        def look(blocking: Blocking) -> None:
+            resource = Resource(
+                ResourceConfig(Branch(server.name), f"{server.kind}://app@{server.name}/{server.name}"),
+                frozenset(self.servers),
+                BlockingClient(client, blocking),
+                safety_s=self._safety_s,
+                connect=connect,
+                now=self._world.loop.time,
+                chance=rng.random,
+                wall_ms=self._world.env(self._world.machines[process.name]).wall_ms,
+                bounds=self._world.small_limits.resolver,
+            )
+            while True:
+                pause_s = resource.step()
+                if resource.trouble.startswith("a bug"):
+                    self._world.broken(f"{process.name}: the resolver of {server.name}: {resource.trouble}")
+                blocking.wait(asyncio.sleep(pause_s))
+
+        blocking = Blocking(look)
+        await blocking.run()
+
+    # -- faults ---------------------------------------------------------------------------------------------------
+
+    def pause_later(self, name: str, passes: int, seconds: float) -> None:
+        """Suspend a program after that many more steps."""
+        self._pauses[name] = (passes, seconds)
+
+    def away(self, name: str, seconds: float) -> None:
+        """Kill a server, a program or a resolver, and start it again later."""
+        if self.kill(name):
+            self._world.loop.after(seconds, self.start_process, name)
+
+    def still(self, name: str, seconds: float) -> None:
+        """Suspend such a process, and let it continue later."""
+        self.pause(name)
+        self._world.loop.after(seconds, self.resume, name)
+
+    def kill(self, name: str) -> bool:
+        """Kill a server, a program or a resolver. Returns whether it was running."""
+        if name not in self.servers:
+            machine = self._world.machines.get(name)
+            return machine is not None and machine.runs and self._world.kill(name)
+        if not self.servers[name].runs:
+            return False
+        self._world.log(name, "is killed")
+        self.servers[name].kill()
+        return True
+
+    def pause(self, name: str) -> None:
+        """As SIGSTOP."""
+        if name in self.servers:
+            self._world.log(name, "is silent")
+            self.servers[name].process.paused = True
+        elif name in self._world.machines:
+            self._world.pause(name)
+
+    def resume(self, name: str) -> None:
+        """As SIGCONT."""
+        if name not in self.servers:
+            if name in self._world.machines:
+                self._world.resume(name)
+        elif self.servers[name].process.paused:
+            self._world.log(name, "continues")
+            self.servers[name].process.resume()
+
+    def point(self, process: Process, label: str) -> None:
+        """A program has reached the moment ``label``."""
+        self._world.at_point(process, label)
+        armed = self._pauses.get(process.name)
+        if armed is None:
+            return
+        passes, seconds = armed
+        if passes > 0:
+            self._pauses[process.name] = (passes - 1, seconds)
+            return
+        del self._pauses[process.name]
+        self.still(process.name, seconds)
+
+    def heal(self) -> None:
+        """Stop all faults and all new transactions."""
+        self.stopped = True
+        self._pauses.clear()
+        for server in self.servers.values():
+            server.disarm()
+        for name in (*self.servers, *self.programs, *self.resolvers):
+            self.resume(name)
+            self.start_process(name)
+            if name not in self.servers:
+                self._world.set_clock(name, 0)
+
+    def _unlisted(self, server: SimServer, gid: str) -> None:
+        """MariaDB has lost a branch. An operator restarts it, as the damage report advises."""
+        self.effects.on_unlisted(server, gid)
+        self._world.loop.after(_RESTART_S * (0.5 + self._rng.random()), self._restart, server.name)
+
+    def _restart(self, name: str) -> None:
+        self.kill(name)
+        self._world.loop.after(0.2, self.start_process, name)
+
+    # -- the end --------------------------------------------------------------------------------------------------
+
+    def unsettled(self) -> str:
+        """The first thing that is not finished yet, or ""."""
+        for server in self.servers.values():
+            if not server.runs:
+                return f"{server.name} does not run"
+            for gid in server.prepared:
+                if self.effects.is_ours(gid):
+                    return f"{gid} is prepared at {server.name}"
+        return ""
+
+    def audit(self) -> None:
+        """Check the totals and the outcomes."""
+        for server in self.servers.values():
+            left = [gid for gid in server.prepared if not self.effects.is_ours(gid)]
+            self._invariants.must(len(left) == len(FOREIGN), "foreign", f"{server.name} holds {left} of other clusters")
+        total = sum(server.amount for server in self.servers.values())
+        self._invariants.must(total == 0, "together", f"the databases hold {total}, and had 0")
+        self.effects.audit()
+
+    def read_together(self, program: str, shown: Mapping[str, int]) -> None:
+        """A program has read both databases in one snapshot, which must show each transaction completely or not at all."""
+        what = f"a snapshot of {program} shows one side only: {dict(shown)}"
+        self._invariants.must(sum(shown.values()) == 0, "together", what)
+        outcome = "snapshot read" if shown else "snapshot not in time"
+        self.outcomes[outcome] = self.outcomes.get(outcome, 0) + 1
+
+    def counted(self, program: str, txid: TxId, outcome: str) -> None:
+        """A program has received the outcome of a transaction."""
+        self.effects.log(program, f"its transaction ends: {outcome}", txid)
+        self.outcomes[f"block {outcome}"] = self.outcomes.get(f"block {outcome}", 0) + 1
+
+    @property
+    def states(self) -> dict[str, int]:
+        """The situations that occurred."""
+        return {
+            "branches committed by a resolver": self.effects.by_resolver[Verdict.COMMIT],
+            "branches rolled back by a resolver": self.effects.by_resolver[Verdict.ABORT],
+            "branches that MariaDB lost sight of": len(self.effects.unlisted),
+        }
+
+
+class Effects:
+    """Compares the outcome of each branch in a simulated database with the ledger.
+
+    together      A branch is committed only if the ledger has decided COMMIT and names the branch. It is rolled back only if
+                  the ledger has not decided COMMIT and never will. A resolver acts only on a decision in the ledger. An outcome
+                  that a program has received stays true.
+    votes first   A COMMIT names a branch of a server only while the branch is prepared there.
+    complete      A branch is marked complete only when it is committed, and damaged only when its server has lost it.
+    foreign       Nobody touches a branch of another cluster.
+
+    ``unlisted``: branches that a server has lost sight of. ``by``: the owner of the connection that ended a branch.
+    """
+
+    def __init__(self, invariants: Invariants) -> None:
+        self.unlisted: set[str] = set()
+        self.read: set[TxId] = set()
+        """Transactions whose txid a program has read. The nodes decide those, whether they have one branch or two."""
+        self.by_resolver = {Verdict.COMMIT: 0, Verdict.ABORT: 0}
+        self._invariants = invariants
+        self._committed: set[tuple[TxId, str]] = set()
+        self._alone: dict[TxId, str] = {}
+        """Branches that were committed without being prepared: at most one in each transaction."""
+        self._rolled_back: set[tuple[TxId, str]] = set()
+        self._aborted: set[TxId] = set()
+        self._reported: set[tuple[TxId, str]] = set()
+        """The branches that programs have written and that were reported to them as committed."""
+        self._servers: dict[str, SimServer] = {}
+
+    def log(self, who: str, what: str, txid: TxId | None) -> None:
+        """Record an event of a branch of that transaction. ``who``: a server or a program."""
+        note(self._invariants.events, who, what, txid)
+
+    def watch(self, servers: dict[str, SimServer]) -> None:
+        """Begin to check."""
+        self._servers = servers
+        self._invariants.databases = frozenset(servers)
+        self._invariants.is_carried_out = lambda txid, name: (txid, name) in self._committed
+        before = self._invariants.on_decided
+
+        def decided(txid: TxId, made: ModelDecision) -> None:
+            before(txid, made)
+            self._on_decided(txid, made)
+
+        self._invariants.on_decided = decided
+
+    def is_ours(self, gid: str) -> bool:
+        """Whether the gid belongs to this cluster."""
+        read = gids.parse(gid)
+        return read is not None and read.cluster not in FOREIGN
+
+    # -- what the servers tell ------------------------------------------------------------------------------------
+
+    def on_commit(self, server: SimServer, gid: str, by: str, *, prepared: bool) -> None:
+        """The branch was committed. ``prepared``: it had been prepared before."""
+        read = gids.parse(gid)
+        self.log(server.name, f"commits {gid} for a {by}", read and read.txid)
+        must = self._invariants.must
+        must(read is not None and self.is_ours(gid), "foreign", f"a {by} committed {gid} at {server.name}")
+        if read is None:
+            return
+        txid, name = read.txid, str(read.branch)
+        if prepared:
+            known = self._invariants.model.decided.get(txid)
+            good = known is not None and known.verdict is Verdict.COMMIT and name in known.branches
+            says = self._invariants.says(txid)
+            must(good, "together", f"a {by} committed {name}, and the ledger says {says}", txid)
+            self.by_resolver[Verdict.COMMIT] += by == "resolver"
+        must(prepared or txid not in self.read, "together", f"{name} was committed without a decision", txid)
+        alone = prepared or self._alone.setdefault(txid, name) == name
+        must(alone, "together", f"{name} was committed without a decision, and not alone", txid)
+        self._committed.add((txid, name))
+
+    def on_rollback(self, server: SimServer, gid: str, by: str) -> None:
+        """The branch was rolled back. It may have been prepared or not."""
+        read = gids.parse(gid)
+        self.log(server.name, f"rolls {gid} back for a {by}", read and read.txid)
+        must, model = self._invariants.must, self._invariants.model
+        must(read is not None and self.is_ours(gid), "foreign", f"a {by} rolled {gid} back at {server.name}")
+        if read is None:
+            return
+        txid, name = read.txid, str(read.branch)
+        known = model.decided.get(txid)
+        good = known is None or known.verdict is Verdict.ABORT or name not in known.branches
+        if by == "resolver":
+            good = good and (known is not None or model.state(txid) is State.FORGOTTEN)
+            self.by_resolver[Verdict.ABORT] += 1
+        must(good, "together", f"a {by} rolled {name} back, and the ledger says {self._invariants.says(txid)}", txid)
+        reported = (txid, name) in self._reported
+        must(not reported, "together", f"a {by} rolled {name} back, and its program received COMMITTED", txid)
+        self._rolled_back.add((txid, name))
+
+    def on_reverted(self, server: SimServer, gid: str) -> None:
+        """The server was killed before its last commits were on disk, so the branch is prepared again."""
+        read = gids.parse(gid)
+        self.log(server.name, f"has lost its commit of {gid}, and lists it as prepared", read and read.txid)
+        if read is not None:
+            self._committed.discard((read.txid, str(read.branch)))
+
+    def on_unlisted(self, server: SimServer, gid: str) -> None:
+        """A server has confirmed a statement and lost the branch."""
+        read = gids.parse(gid)
+        self.log(server.name, f"answers OK, and has lost sight of {gid}", read and read.txid)
+        self.unlisted.add(gid)
+
+    # -- what the ledger says -------------------------------------------------------------------------------------
+
+    def _on_decided(self, txid: TxId, made: ModelDecision) -> None:
+        if made.verdict is not Verdict.COMMIT:
+            return
+        must = self._invariants.must
+        ours = made.branches & self._servers.keys()
+        must(not ours or txid not in self._aborted, "together", "COMMIT, although its program received Aborted", txid)
+        for name in sorted(ours):
+            must((txid, name) not in self._rolled_back, "together", f"COMMIT that names {name}, rolled back", txid)
+            prepared = any(gid.endswith(f"{txid}.{name}") for gid in self._servers[name].prepared)
+            must(prepared, "votes first", f"COMMIT that names {name}, where it is not prepared", txid)
+
+    def on_command(self, command: Command) -> None:
+        """A command was committed."""
+        if isinstance(command, Heuristic) and command.branch in self._servers:
+            lost = any(gid.endswith(f"{command.txid}.{command.branch}") for gid in self.unlisted)
+            what = f"{command.branch} is recorded as damaged, but is not"
+            self._invariants.must(lost, "complete", what, command.txid)
+
+    def committed(self, txid: TxId, written: Iterable[str]) -> None:
+        """A program received COMMITTED for its transaction."""
+        self._reported.update((txid, name) for name in written)
+
+    def audit(self) -> None:
+        """At the end: check that databases and participants hold everything that programs received as committed."""
+        for txid, name in sorted(self._reported - self._committed):
+            what = f"a program received COMMITTED, and {name} does not have it"
+            self._invariants.must(self._invariants.carried_out(txid, name), "together", what, txid)
+
+    def aborted(self, txid: TxId) -> None:
+        """A program received Aborted."""
+        self._aborted.add(txid)
+        known = self._invariants.model.decided.get(txid)
+        good = known is None or known.verdict is Verdict.ABORT
+        self._invariants.must(good, "together", "a program received Aborted, but the decision is COMMIT", txid)

@@ -1,0 +1,380 @@
+"""The disk of one simulated machine: real files and a real SQLite, with simulated power cuts.
+
+The files are in a separate directory, in memory if possible. ``SimDisk`` records which part of node.db-wal and which sectors
+of the journal were synced. In a power cut, a random part of everything else is lost: the next life of the machine starts from
+a copy of the directory without that part. When only the process dies, everything that it wrote is kept.
+
+One thing is not simulated: pages of node.db that reach the disk in another order before a sync. SQLite's own tests cover
+that.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+import shutil
+import sqlite3
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final
+
+from raftcoord.consensus.sync_thread import Runner
+from raftcoord.errors import StorageError
+from raftcoord.participants.interface import Participant
+from raftcoord.participants.sqlite import SqliteParticipant
+from raftcoord.storage.journal import JournalDisk
+from raftcoord.storage.node_db import NodeDb, SnapshotInfo, Write
+from raftcoord.storage.records import NodeState
+from raftcoord.storage.segment import SECTOR
+from raftcoord.tools.sim.loop import Killed, Process, SimLoop
+
+_WAL_HEAD: Final = 32
+_FRAME_HEAD: Final = 24
+_PAGE: Final = 4096
+_ASKS_SYNCED: Final = "PRAGMA synchronous"
+
+
+def wal_end(wal: Path, known: tuple[bytes, int] = (b"", 0)) -> tuple[bytes, int]:
+    """Returns the salts of a write-ahead log and the end of its valid frames, or (b"", 0) if there is no log.
+
+    ``known``: the result of an earlier call for the same file, from which the search continues.
+
+    Source: "WAL-mode File Format", https://sqlite.org/walformat.html.
+    """
+    try:
+        file = os.open(wal, os.O_RDONLY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return b"", 0
+    try:
+        head = os.pread(file, _WAL_HEAD, 0)
+        if len(head) < _WAL_HEAD or not any(head):
+            return b"", 0
+        salts, end = head[16:24], _WAL_HEAD
+        if salts == known[0]:
+            end = known[1]
+        while True:
+            frame = os.pread(file, _FRAME_HEAD, end)
+            if len(frame) < _FRAME_HEAD or frame[8:16] != salts:
+                return salts, end
+            end += _FRAME_HEAD + _PAGE
+    finally:
+        os.close(file)
+
+
+def _backfilled(directory: Path) -> int:
+    """The number of frames that a checkpoint has copied to node.db. The checkpoint syncs them before it copies them.
+
+    Source: nBackfill in the "WAL-index File Format", https://sqlite.org/walformat.html.
+    """
+    shared = (directory / "node.db-shm").read_bytes()[96:100]
+    return int.from_bytes(shared, sys.byteorder)
+
+
+class SimJournalDisk(JournalDisk):
+    """The disk with the journal in ``directory``. ``point(label)`` marks a labelled moment; ``fails`` is an error for the next
+    call.
+
+    ``before``: the disk of a killed process whose files were copied there. Data that this process had not synced is still not
+    synced. ``_unsynced``: for each file number, the old content under each write that is not synced, the oldest write first.
+    """
+
+    def __init__(self, directory: Path, before: SimJournalDisk | None = None) -> None:
+        self.point: Callable[[str], None] = lambda label: None
+        self.fails: tuple[int, float] | None = None
+        self._directory = directory
+        self._unsynced: dict[int, list[tuple[int, bytes]]] = {}
+        if before is not None:
+            for path in _journal_in(directory):
+                source = before._directory / path.name
+                self._unsynced[path.stat().st_ino] = before._unsynced.get(source.stat().st_ino, [])
+
+    def write(self, descriptor: int, data: bytes, at: int) -> None:
+        """As JournalDisk.write. A write that fails has stored a random part."""
+        file = self._unsynced.setdefault(os.fstat(descriptor).st_ino, [])
+        file.append((at, os.pread(descriptor, len(data), at).ljust(len(data), b"\0")))
+        if self.fails is not None and self.fails[1] < 0.5:
+            super().write(descriptor, data[: int(len(data) * self.fails[1] * 2)], at)
+            self._fail()
+        super().write(descriptor, data, at)
+
+    def sync(self, descriptor: int) -> None:
+        self.point("in-sync")
+        if self.fails is not None:
+            self._fail()
+        self._unsynced.pop(os.fstat(descriptor).st_ino, None)
+
+    def _fail(self) -> None:
+        code, self.fails = (self.fails or (errno.EIO, 0.0))[0], None
+        raise OSError(code, os.strerror(code))
+
+    def lose(self, copy: Path, rng: random.Random) -> None:
+        """Apply a power cut to ``copy``: each sector of the journal that was not synced has its new or its old content."""
+        for path in _journal_in(self._directory):
+            with (copy / path.name).open("r+b") as file:
+                for at, before in reversed(self._unsynced.get(path.stat().st_ino, [])):
+                    for part in range(0, len(before), SECTOR):
+                        if rng.random() < 0.5:
+                            file.seek(at + part)
+                            file.write(before[part : part + SECTOR])
+        self._unsynced.clear()
+
+
+def _journal_in(directory: Path) -> list[Path]:
+    return sorted(directory.glob("journal*"))
+
+
+class SimDisk:
+    """The state of the disk during one life of a node. ``fault`` is called at each write and can make it fail.
+
+    ``before``: the disk of the previous life, if its files are there.
+    """
+
+    def __init__(self, directory: Path, before: SimDisk | None = None) -> None:
+        self.directory = directory
+        self.journal: SimJournalDisk = SimJournalDisk(directory, None if before is None else before.journal)
+        self.wal: Final = directory / "node.db-wal"
+        self.synced: tuple[bytes, int] = (b"", 0)
+        """The part of node.db-wal that survives a power cut."""
+        self.all_synced = True
+        self.fault: Callable[[SimNodeDb, Write], None] = lambda db, write: None
+        self.on_synced: Callable[[Write], None] = lambda write: None
+        self.on_failed: Callable[[Write], None] = lambda write: None
+        self.on_installed: Callable[[SnapshotInfo], None] = lambda info: None
+
+    def about_to_commit(self, synced: bool) -> None:
+        """Called before each commit to node.db: record what is synced, unless this commit syncs as well."""
+        if not synced and self.all_synced:
+            self.synced, self.all_synced = wal_end(self.wal, self.synced), False
+
+    def image(self, target: Path, rng: random.Random, *, power_cut: bool) -> None:
+        """The files for the next life: a copy of the directory, without the data that the power cut destroyed."""
+        _copy(self.directory, target)
+        if power_cut:
+            self.journal.lose(target, rng)
+        if power_cut and not self.all_synced:
+            salts, end = wal_end(self.wal)
+            kept = self.synced[1] if salts == self.synced[0] else _WAL_HEAD
+            kept = max(kept, _WAL_HEAD + _backfilled(self.directory) * (_FRAME_HEAD + _PAGE))
+            if end > kept:
+                _cut(target / "node.db-wal", kept, end, rng)
+
+
+def _copy(source: Path, target: Path) -> None:
+    target.mkdir(parents=True)
+    for file in sorted(source.iterdir()):
+        if not file.name.endswith("-shm"):
+            shutil.copyfile(file, target / file.name)
+
+
+def _cut(path: Path, synced: int, end: int, rng: random.Random) -> None:
+    """Choose how much of the unsynced end of a write-ahead log is lost: all, a part, or nothing."""
+    kept = synced + rng.choice((0, rng.randrange(end - synced + 1), end - synced))
+    with path.open("r+b") as wal:
+        wal.seek(kept)
+        wal.write(bytes(end - kept))
+
+
+def _syncs(connection: Any) -> bool:
+    """Whether a commit on this connection waits for the disk (PRAGMA synchronous FULL or higher)."""
+    return bool(connection.execute(_ASKS_SYNCED).fetchone()[0] >= 2)
+
+
+def image_of_participant(
+    participant: Participant, source: Path, target: Path, rng: random.Random, *, power_cut: bool
+) -> None:
+    """The files for the next life of a participant. After a power cut, data that SQLite had not synced is lost."""
+    _copy(source, target)
+    if power_cut and isinstance(participant, SqliteParticipant) and not _syncs(participant._file._db):
+        for wal in sorted(target.glob("*-wal")):
+            _, end = wal_end(wal)
+            if end > _WAL_HEAD:
+                _cut(wal, _WAL_HEAD, end, rng)
+
+
+class _FailingConnection:
+    """An SQLite connection on which one statement fails, as with a disk error."""
+
+    def __init__(self, connection: sqlite3.Connection, at: int, code: int, *, stored: bool) -> None:
+        self.connection = connection
+        self._left = at
+        self._code = code
+        self._stored = stored
+
+    def execute(self, statement: str, *arguments: Any) -> Any:
+        """As sqlite3.Connection.execute, until the statement that fails."""
+        if statement in ("ROLLBACK", _ASKS_SYNCED):
+            return self.connection.execute(statement, *arguments)
+        self._left -= 1
+        if self._left < 0 or statement == "COMMIT":
+            if statement == "COMMIT" and self._stored:
+                self.connection.execute(statement, *arguments)
+            full = self._code == sqlite3.SQLITE_FULL
+            error = sqlite3.OperationalError("database or disk is full" if full else "disk I/O error")
+            error.sqlite_errorcode = self._code
+            raise error
+        return self.connection.execute(statement, *arguments)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.connection, name)
+
+
+class _ShortOfRoom:
+    """An SQLite connection of a participant whose commits fail while its disk is full."""
+
+    def __init__(self, connection: sqlite3.Connection, code: Callable[[], int], rng: random.Random) -> None:
+        self._connection = connection
+        self._code = code
+        self._rng = rng
+
+    def execute(self, statement: str, *arguments: Any) -> Any:
+        """As sqlite3.Connection.execute. A COMMIT can fail."""
+        code = self._code() if statement == "COMMIT" else sqlite3.SQLITE_OK
+        if code == sqlite3.SQLITE_OK or (code != sqlite3.SQLITE_FULL and self._rng.random() < 0.5):
+            done = self._connection.execute(statement, *arguments)
+            if code == sqlite3.SQLITE_OK:
+                return done
+        error = sqlite3.OperationalError("disk I/O error, says the simulated disk")
+        error.sqlite_errorcode = code
+        raise error
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._connection, name)
+
+
+def fail_participant(participant: Participant | None, code: Callable[[], int], rng: random.Random) -> bool:
+    """Make each further commit of this participant fail with ``code()``, an SQLite result code. Only SQLITE_FULL guarantees that
+    nothing was stored. Returns False for a participant whose disk cannot fail.
+    """
+    if not isinstance(participant, SqliteParticipant):
+        return False
+    # Error messages contain the path, which differs in each run.
+    participant._file.path = Path(participant._file.path.name)
+    participant._file._db = _ShortOfRoom(participant._file._db, code, rng)  # type: ignore[assignment]
+    return True
+
+
+class SimNodeDb(NodeDb):
+    """The real node.db on a disk that records what is synced, and that can fail."""
+
+    disk: SimDisk
+
+    def write(self, w: Write) -> None:
+        self.disk.fault(self, w)
+        try:
+            super().write(w)
+        except (StorageError, Killed):
+            self.disk.on_failed(w)
+            raise
+        if w.synced:
+            self.disk.on_synced(w)
+
+    @contextmanager
+    def _committing(self, state: NodeState, *, synced: bool) -> Iterator[None]:
+        if not hasattr(self, "disk"):  # while the file is being opened, all writes are synced
+            with super()._committing(state, synced=synced):
+                yield
+            return
+        with super()._committing(state, synced=synced):
+            is_synced = synced and _syncs(self._writer)  # what SQLite does, whatever the writer asked for
+            self.disk.about_to_commit(is_synced)
+            yield
+        self.disk.all_synced |= is_synced
+
+    def install(self, path: Path, info: SnapshotInfo) -> None:
+        super().install(path, info)
+        self.disk.all_synced = True
+        self.disk.on_installed(info)
+
+    def repair(self) -> None:
+        """Cancel a failure that has not happened yet."""
+        while isinstance(self._writer, _FailingConnection):
+            self._writer = self._writer.connection
+        self.disk.journal.fails = None
+
+    def abandon(self) -> None:
+        """The process is dead: close the files without writing."""
+        self._refusal = "its process is dead"
+        with suppress(sqlite3.Error, OSError):
+            self._parts.close()
+
+    def fail(self, rng: random.Random, code: int) -> None:
+        """Make the next write fail at some point. A write that fails at its end may be stored or not."""
+        self._writer = _FailingConnection(self._writer, rng.randrange(6), code, stored=rng.random() < 0.5)  # type: ignore[assignment]
+        self.disk.journal.fails = (errno.ENOSPC if code == sqlite3.SQLITE_FULL else errno.EIO, rng.random())
+
+
+class SimRunner(Runner):
+    """Runs the writes of a node as its sync thread does: later, in order, one at a time.
+
+    ``sync_s``: the usual duration of a sync (s). ``point(label)`` marks a labelled moment at which the process can be killed.
+    ``quick_share``: the probability that the disk is fast. Then small writes run in the event loop and take no time, unless a
+    fault has raised ``sync_s``.
+    """
+
+    def __init__(
+        self,
+        loop: SimLoop,
+        process: Process,
+        rng: random.Random,
+        sync_s: float,
+        point: Callable[[str], None],
+        *,
+        quick_share: float = 0.0,
+    ) -> None:
+        self._loop = loop
+        self._process = process
+        self._rng = rng
+        self._point = point
+        self.sync_s = sync_s
+        self._quick_s = sync_s if quick_share and rng.random() < quick_share else 0.0
+
+    def run(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
+        self._point("after-stage")
+        self._loop.at(self._loop.now + self._delay(), self._process, self._work, work, done)
+
+    @property
+    def is_quick(self) -> bool:
+        return self.sync_s <= self._quick_s
+
+    def timed(self, sync: Callable[[], Any]) -> Any:
+        if not self.is_quick:  # ``_work`` marks the moments
+            return sync()
+        self._point("before-sync")
+        result = sync()
+        self._point("after-sync")
+        return result
+
+    def _work(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
+        self._point("before-sync")
+        result, error = None, None
+        try:
+            result = work()
+        except Exception as caught:
+            error = caught
+        self._point("after-sync")
+        self._loop.at(self._loop.now + self._delay(), self._process, done, result, error)
+
+    def _delay(self) -> float:
+        delay = self.sync_s * self._rng.random()
+        return delay * 50 if self._rng.random() < 0.01 else delay
+
+
+def flip_a_stored_bit(directory: Path, rng: random.Random) -> str:
+    """Flip one bit in the journal of a stopped node. Returns a description, or "" if no segment holds data.
+
+    Most of a journal is padding, so in half of the cases the function chooses a byte that is not zero. It skips
+    files that hold only padding: a crash can leave a new segment without its first batch.
+    """
+    files = [path for path in _journal_in(directory) if any(path.read_bytes())]
+    if not files:
+        return ""
+    path = rng.choice(files)
+    raw = bytearray(path.read_bytes())
+    written = [at for at, byte in enumerate(raw) if byte]
+    bit = 8 * (rng.choice(written) if rng.random() < 0.5 else rng.randrange(written[-1] + 1)) + rng.randrange(8)
+    raw[bit // 8] ^= 1 << bit % 8
+    path.write_bytes(raw)
+    return f"bit {bit} of {path.name}"

@@ -1,0 +1,590 @@
+"""The kinds of faults, and the function that draws a plan of faults from a seed.
+
+Each kind is one function, with its complete description in the decorator. Add a new kind as the last one of its scene: the
+order determines what a seed means.
+
+A seed uses a random subset of the kinds, because a fault that is always present hides the effects of its absence. Any fault
+can be removed from a plan without moving the others, so a failing plan can be shrunk (case.py).
+"""
+
+from __future__ import annotations
+
+import random
+import shutil
+import sqlite3
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from raftcoord.storage.node_db import Write
+from raftcoord.tools.sim import malformed_peers, operators
+from raftcoord.tools.sim.adversaries import LaggingVoter, LateCopy, LateEntries
+from raftcoord.tools.sim.disk import SimNodeDb, fail_participant, flip_a_stored_bit
+from raftcoord.tools.sim.fault import (
+    ALL_NODES,
+    BELOW_1,
+    CLOCK_ERROR_MS,
+    CLUSTER,
+    DATABASE_CLIENT,
+    DATABASES,
+    FAILINGS,
+    INSTANCE,
+    MACHINE,
+    MACHINES,
+    MANY,
+    MINORITY,
+    NOBODY,
+    NODE,
+    NODE_POINTS,
+    NODES,
+    NOTHING,
+    PAIR,
+    PARTICIPANT,
+    PARTICIPANT_POINTS,
+    PARTICIPANTS,
+    PASSES,
+    PROGRAM,
+    PROGRAM_POINTS,
+    RESOLVER,
+    SERVER,
+    SERVICES,
+    SHARE,
+    STATEMENTS,
+    Draw,
+    Fault,
+    FaultKind,
+    FaultValue,
+    Who,
+    some,
+)
+from raftcoord.tools.sim.network import End
+
+if TYPE_CHECKING:
+    from raftcoord.tools.sim.nemesis import Nemesis
+
+Begin = Callable[["Nemesis", Fault], None]
+
+_REPLACE_AFTER_S: Final = 0.3
+"""How soon an operator replaces a node that has lost its disk (s)."""
+
+_DISK_ERRORS: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR | (4 << 8), sqlite3.SQLITE_IOERR | (3 << 8))
+"""No space; a failed fsync (SQLITE_IOERR_FSYNC); a failed write (SQLITE_IOERR_WRITE)."""
+
+KINDS: Final[dict[str, FaultKind]] = {}
+"""All kinds, by name."""
+
+
+def _kind(
+    name: str,
+    most: int,
+    longest: float | Callable[[Draw], tuple[float, float]],
+    who: Who = NOBODY,
+    value: FaultValue = NOTHING,
+    labels: tuple[str, ...] | Mapping[str, tuple[str, ...]] = (),
+    *,
+    needs_several: bool = False,
+    scene: str = CLUSTER,
+) -> Callable[[Begin], Begin]:
+    """Decorator for the function that causes a kind of fault (see FaultKind). The docstring is the description for users."""
+
+    def add(begin: Begin) -> Begin:
+        text = (begin.__doc__ or name).rstrip(".")
+        summary = text[0].lower() + text[1:]
+        KINDS[name] = FaultKind(name, summary, begin, most, longest, who, value, labels, needs_several, scene)
+        return begin
+
+    return add
+
+
+def _early(draw: Draw) -> tuple[float, float]:
+    return draw.rng.uniform(0.6, 2.0), draw.end
+
+
+# -- links --------------------------------------------------------------------------------------------------------
+
+
+@_kind("clog-one-way", 4, 2.0, PAIR)
+def _clog_one_way(run: Nemesis, fault: Fault) -> None:
+    """A link passes nothing in one direction."""
+    run.clog([(fault.who[0], fault.who[1])], fault.until)
+
+
+@_kind("clog-two-way", 3, 2.0, PAIR)
+def _clog_two_way(run: Nemesis, fault: Fault) -> None:
+    """A link passes nothing."""
+    a, b = fault.who
+    run.clog([(a, b), (b, a)], fault.until)
+
+
+@_kind("isolate", 2, 2.5, MACHINE)
+def _isolate(run: Nemesis, fault: Fault) -> None:
+    """A node or participant reaches nobody."""
+    run.cut_off(fault.who[0], run.others(fault.who[0]), fault.until)
+
+
+@_kind("isolate-leader", 2, 2.5, needs_several=True)
+def _isolate_leader(run: Nemesis, fault: Fault) -> None:
+    """The leader of that moment is cut off from the other nodes, or from everybody."""
+    if leaders := run.leaders:
+        name = run.rng.choice(leaders)
+        nodes = [other for other in run.world.nodes if other != name]
+        run.cut_off(name, nodes if run.rng.random() < 0.5 else run.others(name), fault.until)
+
+
+@_kind("split", 2, 2.5, MINORITY, needs_several=True)
+def _split(run: Nemesis, fault: Fault) -> None:
+    """A minority of the nodes is cut off from the others."""
+    rest = [name for name in run.world.nodes if name not in fault.who]
+    run.clog([pair for a in fault.who for b in rest for pair in ((a, b), (b, a))], fault.until)
+
+
+@_kind("ring", 1, 2.5, needs_several=True)
+def _ring(run: Nemesis, fault: Fault) -> None:
+    """Each node receives from one other only: a majority is connected, and no node has one."""
+    nodes = run.world.nodes
+    pairs = [(a, b) for at, a in enumerate(nodes) for b in nodes if b not in (a, nodes[(at + 1) % len(nodes)])]
+    run.clog(pairs, fault.until)
+
+
+@_kind("break", 12, 0.1, value=SHARE)
+def _break(run: Nemesis, fault: Fault) -> None:
+    """A connection breaks, and everything on its way is lost."""
+    ends = list(run.network.ends)
+    if ends:
+        run.network.break_connection(ends[int(fault.value * len(ends))])
+
+
+@_kind("slow", 2, 2.0, value=some(0.005, 0.03, 0.1))
+def _slow(run: Nemesis, fault: Fault) -> None:
+    """Every message takes up to 0.2 s."""
+    run.network.latency_s, run.network.jitter_s = fault.value, fault.value
+    run.at(fault.until, run.usual_latency)
+
+
+@_kind("repeat", 1, 8.0, value=some(0.02, 0.2, highest=BELOW_1), needs_several=True)
+def _repeat(run: Nemesis, fault: Fault) -> None:
+    """Messages between nodes arrive twice."""
+    run.world.mischief.repeat_rate = fault.value
+    run.at(fault.until, setattr, run.world.mischief, "repeat_rate", 0.0)
+
+
+# -- processes ----------------------------------------------------------------------------------------------------
+
+
+@_kind("kill", 4, 1.5, MACHINES)
+def _kill(run: Nemesis, fault: Fault) -> None:
+    """A process is killed, and starts again from its disk."""
+    for name in fault.who:
+        run.down(name, fault.until + run.rng.random() * 0.3, power_cut=False)
+
+
+@_kind("power", 3, 1.5, MACHINES)
+def _power(run: Nemesis, fault: Fault) -> None:
+    """A machine loses its power: data that was not synced is lost, and connections are not closed."""
+    for name in fault.who:
+        run.down(name, fault.until + run.rng.random() * 0.3, power_cut=True)
+
+
+@_kind("outage", 1, _early, MACHINE)
+def _outage(run: Nemesis, fault: Fault) -> None:
+    """A process is killed early, and stays down until the faults stop."""
+    _kill(run, fault)
+
+
+@_kind("kill-all", 1, 1.0, ALL_NODES)
+def _kill_all(run: Nemesis, fault: Fault) -> None:
+    """Every node is killed at once."""
+    _kill(run, fault)
+
+
+@_kind("power-all", 1, 1.0, ALL_NODES)
+def _power_all(run: Nemesis, fault: Fault) -> None:
+    """Every node loses its power at once."""
+    _power(run, fault)
+
+
+@_kind("late-start", 1, lambda draw: (0.0, draw.rng.uniform(0.2, 2.0)), NODE)
+def _late_start(run: Nemesis, fault: Fault) -> None:
+    """A node is started for the first time after the others."""
+    name = fault.who[0]
+
+    def start() -> None:
+        run.world.waiting.discard(name)
+        run.world.start(name)
+
+    run.world.waiting.add(name)
+    run.at(fault.until, start)
+
+
+@_kind("storm", 1, 1.5, MANY)
+def _storm(run: Nemesis, fault: Fault) -> None:
+    """Processes are killed one at a time, and start again at once."""
+    for at, name in enumerate(fault.who):
+        when = fault.at + at * (fault.until - fault.at) / len(fault.who)
+        power_cut = run.rng.random() < 0.3
+        back = when + run.rng.uniform(0.002, 0.1)
+        run.at(when, partial(run.down, name, back, power_cut=power_cut))
+
+
+@_kind("crash-at", 8, 1.5, MACHINE, PASSES, {NODES: NODE_POINTS, PARTICIPANTS: PARTICIPANT_POINTS})
+def _crash_at(run: Nemesis, fault: Fault) -> None:
+    """A process ends at a chosen moment: between stage, sync, apply and send, or around a prepare or commit."""
+    name, point = fault.who[0], (fault.who[0], fault.label)
+
+    def start() -> None:
+        run.world.points.armed.pop(point, None)
+        run.world.start(name)
+
+    run.world.points.armed[point] = (int(fault.value), run.rng.random() < 0.4)
+    run.at(fault.until + 0.3, start)
+
+
+@_kind("pause", 3, 2.0, MACHINE)
+def _pause(run: Nemesis, fault: Fault) -> None:
+    """A process stops (SIGSTOP) and continues."""
+    run.world.pause(fault.who[0])
+    run.at(fault.until, run.world.resume, fault.who[0])
+
+
+# -- clocks and disks ---------------------------------------------------------------------------------------------
+
+
+@_kind("drift", 1, lambda draw: (0.0, 0.0), value=some(0.001, 0.02, 0.1, highest=0.5))
+def _drift(run: Nemesis, fault: Fault) -> None:
+    """Clocks run at different speeds."""
+    for name in (*run.world.nodes, *run.world.serves):
+        machine = run.world.machines[name]
+        machine.clock_rate = 1.0 + run.rng.uniform(-fault.value, fault.value)
+        machine.clock_offset_s = run.rng.uniform(0.0, 1e5)
+
+
+@_kind("jump", 2, 3.0, NODE, CLOCK_ERROR_MS)
+def _jump(run: Nemesis, fault: Fault) -> None:
+    """A node's wall clock is wrong by up to 2 hours for a while."""
+    run.set_clock_ahead(fault.who[0], int(fault.value), fault.until)
+
+
+@_kind("slow-disk", 2, 2.0, NODE, some(0.05))
+def _slow_disk(run: Nemesis, fault: Fault) -> None:
+    """A node's disk takes 50 ms to sync."""
+    runner = run.world.machines[fault.who[0]].runner
+    if runner is not None:
+        runner.sync_s = fault.value
+        run.at(fault.until, setattr, runner, "sync_s", run.world.sync_s)
+
+
+@_kind("disk-error", 2, 1.0, NODE, SHARE)
+def _disk_error(run: Nemesis, fault: Fault) -> None:
+    """A node's disk is full, or a write or fsync fails. The power often fails right after the next start."""
+    machine = run.world.machines[fault.who[0]]
+    if machine.disk is None or not machine.runs:
+        return
+    code = _DISK_ERRORS[int(fault.value * len(_DISK_ERRORS))]
+    rng = run.rng
+    left = rng.randrange(4)
+
+    def fail(db: SimNodeDb, write: Write) -> None:
+        nonlocal left
+        left -= 1
+        if left < 0:
+            machine.faulty = True
+            db.fail(rng, code)
+
+    def start() -> None:
+        """The node halted because of its disk. A slow disk may report its error later."""
+        has_halted = machine.faulty and not machine.runs
+        run.world.start(machine.name)
+        if machine.faulty:
+            run.at(run.world.loop.now + 0.5, start)
+        elif has_halted and rng.random() < 0.7:
+            run.at(run.world.loop.now + 0.001, cut_power)
+
+    def cut_power() -> None:
+        """The journal that the node has just read may not be on disk yet."""
+        if not run.is_healed:
+            run.down(machine.name, run.world.loop.now + 0.1, power_cut=True)
+
+    machine.disk.fault = fail
+    run.at(fault.until + 0.2, start)
+
+
+@_kind("participant-disk", 6, 4.0, PARTICIPANT, SHARE)
+def _participant_disk(run: Nemesis, fault: Fault) -> None:
+    """A participant's disk is full for a while, or a commit fails and the participant must be opened again."""
+    rng, loop = run.rng, run.world.loop
+    full, left = fault.value < 0.7, rng.randrange(4)
+
+    def code() -> int:
+        nonlocal left
+        if run.is_healed or loop.now >= fault.until or (full and rng.random() < 0.3):
+            return sqlite3.SQLITE_OK
+        left -= not full
+        return sqlite3.SQLITE_FULL if full else sqlite3.SQLITE_IOERR if left == -1 else sqlite3.SQLITE_OK
+
+    for name in (fault.who[0], *run.world.serves):  # some participants have no simulated disk
+        if fail_participant(run.world.machines[name].participant, code, rng):
+            break
+
+
+@_kind("flip-bit", 1, 1.0, NODE, needs_several=True)
+def _flip_bit(run: Nemesis, fault: Fault) -> None:
+    """A node is killed and a bit on its disk is flipped: it must refuse to start, and is replaced."""
+    name, world = fault.who[0], run.world
+
+    def start() -> None:
+        world.start(name)
+        if not world.machines[name].runs:
+            _replace_emptied(run, name)
+        world.machines[name].damaged = False
+
+    if world.watcher.all_took_part and world.kill(name):
+        flipped = flip_a_stored_bit(world.next_directory(name), run.rng)
+        if flipped:
+            world.log(name, f"its disk flips {flipped}")
+            world.machines[name].damaged = True
+        run.at(fault.until, start)
+
+
+@_kind("wipe", 1, 1.0, NODE, needs_several=True)
+def _wipe(run: Nemesis, fault: Fault) -> None:
+    """A node is killed and its disk is lost: it is replaced."""
+    name = fault.who[0]
+    if run.world.watcher.all_took_part and run.world.kill(name):
+        run.at(fault.until, _replace_emptied, run, name)
+
+
+def _replace_emptied(run: Nemesis, name: str) -> None:
+    """Start the node with an empty disk, and replace it."""
+    world = run.world
+    if world.machines[name].runs:  # it was started in the meantime
+        return
+    shutil.rmtree(world.next_directory(name), ignore_errors=True)
+    # An empty node with a wrong cluster.yaml would found a separate cluster.
+    world.machines[name].names = None
+    world.wiped(name)
+    world.start(name)
+    run.at(world.loop.now + _REPLACE_AFTER_S + run.rng.random(), operators.replace, world, name)
+
+
+# -- copies, strangers, operators ---------------------------------------------------------------------------------
+
+
+@_kind("break-copy", 2, 8.0)
+def _break_copy(run: Nemesis, fault: Fault) -> None:
+    """The connection breaks in the middle of a ledger copy."""
+    chunks = run.rng.randrange(3)
+    before = run.network.on_write
+
+    def cut(end: End, data: bytes) -> None:
+        nonlocal chunks
+        before(end, data)
+        if b"copy_chunk" in data and not run.is_healed:
+            chunks -= 1
+            if chunks == -1:
+                run.injected["a copy was cut off"] += 1
+                run.network.break_connection(end)
+
+    run.network.on_write = cut
+
+
+@_kind("flip-copy", 1, 8.0)
+def _flip_copy(run: Nemesis, fault: Fault) -> None:
+    """A chunk of a ledger copy has a flipped bit."""
+    run.world.mischief.flip_rate = 0.3
+    run.at(fault.until, setattr, run.world.mischief, "flip_rate", 0.0)
+
+
+@_kind("stranger", 4, 0.5, NODE, SHARE, needs_several=True)
+def _stranger(run: Nemesis, fault: Fault) -> None:
+    """Another program sends garbage, pickles or administrative commands to a node's ports."""
+    leaders = run.leaders
+    malformed_peers.visit(run.world, leaders[0] if leaders and fault.value < 0.7 else fault.who[0], fault.value)
+
+
+@_kind("late-copy", 1, _early, needs_several=True)
+def _late_copy(run: Nemesis, fault: Fault) -> None:
+    """A ledger copy arrives after another leader has sent the entries instead."""
+    run.adversaries.append(LateCopy(run.world, run.rng, fault.until, run.counting("a copy was late")))
+
+
+@_kind("client-jump", 2, 4.0, value=CLOCK_ERROR_MS)
+def _client_jump(run: Nemesis, fault: Fault) -> None:
+    """A client's wall clock is wrong by up to 2 hours for a while."""
+    if run.world.clients:
+        run.set_clock_ahead(run.rng.choice(run.world.clients), int(fault.value), fault.until)
+
+
+@_kind("moved-horizon", 1, 2.0, value=FaultValue(lambda draw: draw.rng.uniform(2_000.0, 2e8)))
+def _moved_horizon(run: Nemesis, fault: Fault) -> None:
+    """The horizon is moved into the future by up to two days, and an operator lowers it."""
+
+    def lower() -> None:
+        if not run.is_healed:
+            operators.leave_behind(run.world)
+        operators.lower_horizon(run.world)
+
+    for name in run.leaders[:1]:
+        operators.move_horizon(run.world, name, int(fault.value))
+        run.at(fault.until, lower)
+
+
+@_kind("silent", 2, 4.0, MINORITY, needs_several=True)
+def _silent(run: Nemesis, fault: Fault) -> None:
+    """A minority stops with its links up, while the leader's clock is up to two days ahead."""
+    for name in fault.who:
+        _pause(run, fault._replace(who=(name,)))
+    for name in [name for name in run.leaders if name not in fault.who][:1]:
+        run.set_clock_ahead(name, run.rng.randrange(1_000, 200_000_000), fault.until)
+
+
+@_kind("twin", 3, 0.5, PARTICIPANT, SHARE)
+def _twin(run: Nemesis, fault: Fault) -> None:
+    """Another state is started under the name of a participant: no node may accept it."""
+    malformed_peers.pretend(run.world, fault.who[0], fault.value)
+
+
+@_kind("close", 3, 0.5, PARTICIPANT, SHARE)
+def _close(run: Nemesis, fault: Fault) -> None:
+    """An operator closes the branches of a participant, which comes back later."""
+    operators.close_branches(run.world, fault.who[0], fault.value)
+
+
+@_kind("node-remove", 1, 0.5, NODE, SHARE, needs_several=True)
+def _node_remove(run: Nemesis, fault: Fault) -> None:
+    """A node is removed from the members, and added again as a new one with an empty disk."""
+    if run.world.watcher.all_took_part:
+        operators.leave(run.world, fault.who[0], fault.value)
+
+
+@_kind("other-file", 2, 1.0, NODE, needs_several=True)
+def _other_file(run: Nemesis, fault: Fault) -> None:
+    """A node is started again with a cluster.yaml that names others: it must refuse."""
+    name = fault.who[0]
+    machine = run.world.machines[name]
+    if name in run.world.changing or not run.world.watcher.all_took_part or not run.world.kill(name):
+        return
+    machine.names = operators.other_names(run.world.nodes, name, run.rng)
+    run.world.start(name)
+    run.at(fault.until + 4.0 * run.rng.random(), run.give_right_file, name)
+
+
+@_kind("late-entries", 1, lambda draw: (draw.rng.uniform(0.6, 5.0), draw.end), needs_several=True)
+def _late_entries(run: Nemesis, fault: Fault) -> None:
+    """Entries of a deposed leader arrive when the new one has sent others in their place."""
+    run.adversaries.append(LateEntries(run.world, run.rng, fault.until, run.counting("entries were late")))
+
+
+@_kind("silent-instance", 3, 3.0, INSTANCE)
+def _silent_instance(run: Nemesis, fault: Fault) -> None:
+    """One of several instances of a participant stops."""
+    _pause(run, fault)
+
+
+@_kind("lagging-voter", 1, lambda draw: (0.6, draw.end), needs_several=True)
+def _lagging_voter(run: Nemesis, fault: Fault) -> None:
+    """A voter receives nothing while a new node learns."""
+    done = run.counting("a voter lagged behind a learner")
+    run.adversaries.append(LaggingVoter(run.world, run.rng, fault.until, done))
+
+
+# -- services and databases ---------------------------------------------------------------------------------------
+
+
+@_kind("bad-service", 10, 3.0, PARTICIPANT, some(0.1, 0.5, 0.9, highest=BELOW_1), FAILINGS, scene=SERVICES)
+def _bad_service(run: Nemesis, fault: Fault) -> None:
+    """A service over HTTP is slow, fails, answers nonsense, does a request twice, or hangs up after it has done it."""
+    service = run.network.services.get(fault.who[0])
+    if service is not None:
+        service.trouble[fault.label] = fault.value
+        run.at(fault.until, service.trouble.__setitem__, fault.label, 0.0)
+
+
+@_kind("program-crash", 10, 1.5, PROGRAM, STATEMENTS, PROGRAM_POINTS, scene=DATABASES)
+def _program_crash(run: Nemesis, fault: Fault) -> None:
+    """A program that commits over two databases ends before or after one of its steps, and starts again."""
+    world, name = run.world, fault.who[0]
+    world.points.armed[name, fault.label] = (int(fault.value), False)
+    run.at(fault.until + 0.3, run.databases.start_process, name)
+
+
+@_kind("program-pause", 5, 5.0, PROGRAM, STATEMENTS, scene=DATABASES)
+def _program_pause(run: Nemesis, fault: Fault) -> None:
+    """Such a program stops between two of its steps (SIGSTOP) and continues."""
+    run.databases.pause_later(fault.who[0], int(fault.value), fault.until - fault.at)
+
+
+@_kind("program-jump", 2, 4.0, DATABASE_CLIENT, CLOCK_ERROR_MS, scene=DATABASES)
+def _program_jump(run: Nemesis, fault: Fault) -> None:
+    """The wall clock of such a program, or of a resolver, is wrong by up to 2 hours for a while."""
+    run.set_clock_ahead(fault.who[0], int(fault.value), fault.until)
+
+
+@_kind("resolver-kill", 3, 1.5, RESOLVER, scene=DATABASES)
+def _resolver_kill(run: Nemesis, fault: Fault) -> None:
+    """A resolver is killed, and starts again."""
+    run.databases.away(fault.who[0], fault.until - fault.at)
+
+
+@_kind("resolver-pause", 3, 2.0, RESOLVER, scene=DATABASES)
+def _resolver_pause(run: Nemesis, fault: Fault) -> None:
+    """A resolver stops (SIGSTOP) and continues."""
+    run.databases.still(fault.who[0], fault.until - fault.at)
+
+
+@_kind("database-kill", 4, 1.5, SERVER, STATEMENTS, scene=DATABASES)
+def _database_kill(run: Nemesis, fault: Fault) -> None:
+    """A database server is killed, and starts again with its prepared branches."""
+    away = partial(run.databases.away, fault.who[0], fault.until - fault.at)
+    run.databases.servers[fault.who[0]].arm(int(fault.value), away)
+
+
+@_kind("database-silent", 3, 2.5, SERVER, STATEMENTS, scene=DATABASES)
+def _database_silent(run: Nemesis, fault: Fault) -> None:
+    """A database server does not answer for a while."""
+    still = partial(run.databases.still, fault.who[0], fault.until - fault.at)
+    run.databases.servers[fault.who[0]].arm(int(fault.value), still)
+
+
+# -- the plan of a seed -------------------------------------------------------------------------------------------
+
+SWARM_RATE: Final = 0.3
+"""The probability that a kind is part of a plan."""
+
+DATABASES_RATE: Final = 0.5
+"""The same for faults of databases, in a seed that has databases."""
+
+
+def draw(
+    rng: random.Random, nodes: Sequence[str], participants: Sequence[str], end: float, kinds: Sequence[str]
+) -> list[Fault]:
+    """The plan of one seed, in order of time. ``kinds``: the kinds that may occur."""
+    plan = _drawn(CLUSTER, SWARM_RATE, Draw(rng, nodes, participants, end), kinds)
+    # The promises hold while only a minority loses its disks, so at most one node loses its disk or is removed.
+    lost = [fault for fault in plan if fault.kind in ("flip-bit", "wipe", "node-remove")]
+    return sorted(fault for fault in plan if fault not in lost[1:])
+
+
+def draw_for_databases(rng: random.Random, resolvers: Sequence[str], end: float, kinds: Sequence[str]) -> list[Fault]:
+    """The faults of the databases of one seed, in order of time."""
+    return sorted(_drawn(DATABASES, DATABASES_RATE, Draw(rng, (), (), end, resolvers), kinds))
+
+
+def _drawn(scene: str, rate: float, stage: Draw, kinds: Sequence[str]) -> list[Fault]:
+    plan: list[Fault] = []
+    for kind in KINDS.values():
+        if kind.scene != scene or (kind.needs_several and len(stage.nodes) == 1):
+            continue
+        is_wanted = stage.rng.random() < rate
+        # Always draw, so that the absence of a kind does not change the others.
+        drawn = [kind.drawn(stage) for _ in range(stage.rng.randint(1, kind.most))]
+        if is_wanted and kind.name in kinds:
+            plan += drawn
+    return plan
+
+
+def draw_for_services(rng: random.Random, services: Sequence[str], end: float, kinds: Sequence[str]) -> list[Fault]:
+    """The faults of the services over HTTP of one seed, in order of time."""
+    kind = KINDS["bad-service"]
+    stage = Draw(rng, (), services, end)
+    count = rng.randint(0, kind.most) if kind.name in kinds else 0
+    return sorted(kind.drawn(stage) for _ in range(count))

@@ -1,0 +1,306 @@
+"""The promises that are checked after every step, whatever fails.
+
+    one outcome            a txid has one outcome, on all nodes, in all answers, at all times
+    nothing lost           a confirmed decision is committed; a synced write survives any crash
+    votes first            COMMIT only after the durable yes vote of every participant
+    runs once              no node runs a transaction that it already runs or knows as decided; no client submits one twice
+    together               no participant commits a transaction that another one aborts
+    nobody alone           an entry is committed when a majority has it on disk; branches end only as the ledger says
+    one leader             one per term, and it has every committed entry
+    log matching           equal index and term mean equal entries, and equal entries before them
+    verified               the commit index covers only committed entries
+    disk first             term, vote and entries are on disk before a message depends on them
+    no halt                a process stops itself only after a fault that justifies it
+    nothing unknown        only commands that every node can apply are replicated
+    complete               a branch is marked complete only when it is
+    isolated               a transaction prepares only when every earlier transaction with the same lock has finished
+    in turn                a saga step begins after the step before it, and never after the decision
+    forgets                the horizon moves only to times that are past the retention on a majority of the clocks
+    kept, released         see living_programs.py
+    of nodes               see node_checks.py
+    snapshot = replay      a stored or copied ledger equals the replay of the log (``compare``)
+
+The simulation stops at the first violation and reports it. The checks change nothing.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, Final
+
+from raftcoord import limits
+from raftcoord.consensus import engine
+from raftcoord.consensus.entries import members_in
+from raftcoord.consensus.group import Group
+from raftcoord.core.commands import KINDS, open_entry
+from raftcoord.core.tables.decisions import Decide
+from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.members import Members
+from raftcoord.core.tables.table import Command
+from raftcoord.telemetry.events import Observers
+from raftcoord.tools.sim.branches import Branches
+from raftcoord.tools.sim.events import EntryCommitted
+from raftcoord.tools.sim.synced_disks import Violation
+from raftcoord.types import State, TxId, Verdict
+
+_ANCHOR_TERM: Final = 0
+
+CLOCKS_WITHIN_S: Final = 0.6
+"""How long a node trusts a peer's clock after it has read a heartbeat (s). The heartbeat may have been sent much earlier."""
+
+_CLOCK_SLACK_MS: Final = 100
+"""How much clocks drift in that time (ms)."""
+
+
+class Invariants(Branches):
+    """Watches every node and participant of a simulation. Calls ``on_violation`` once, with the first violation."""
+
+    def __init__(
+        self,
+        nodes: Sequence[str],
+        participants: Collection[str],
+        on_violation: Callable[[Violation], None],
+        events: Observers | None = None,
+    ) -> None:
+        super().__init__(nodes, participants, on_violation, events)
+        self.leaders: dict[int, str] = {}
+        self.decisions_committed = 0
+        self.retention_ms = limits.RETENTION_MS_DEFAULT
+        self.clocks: Callable[[str], list[int]] = lambda reader: []
+        """The latest time that the given node may assume for the clock of each node (ms). See ``World.clocks``."""
+        self._majority = len(nodes) // 2 + 1
+        self._replicas: dict[str, Group] = {}
+        self._ids: dict[int, str] = {}
+        """The identity that each node id was given to."""
+        self._members: Members | None = None
+        """The members according to the last committed change."""
+
+    def on_halt(self, name: str, error: BaseException, *, expected: bool) -> None:
+        """A node has stopped itself. Only a fault of its disk justifies that."""
+        self.must(expected, "no halt", f"{name} halted: {error}")
+
+    # -- consensus -----------------------------------------------------------------------------------------------------
+
+    def on_heard(self, name: str, sender: int, message: dict[str, Any]) -> None:
+        """A message has arrived."""
+        if self.node_checks is not None:
+            self.node_checks.heard(name, sender, message)
+
+    def on_link(self, name: str, peer: int, up: bool) -> None:
+        """A link was opened or closed."""
+        if self.node_checks is not None:
+            self.node_checks.linked(name, peer, up)
+
+    def on_messages(self, name: str, replica: Group, messages: list[tuple[int, dict[str, Any]]]) -> None:
+        """A node sends these messages. Everything that they show must be on disk."""
+        disk = self._disks[name]
+        term, vote = disk.hard
+        for to, message in messages:
+            if _takes_part(message):
+                self.takes_part(name, message["type"])
+            if self.node_checks is not None:
+                self.node_checks.sends(name, replica, to, message)
+            match message["type"]:
+                case "append_entries" | "pre_vote_reply":
+                    good = message["term"] <= term
+                case "request_vote":
+                    good = message["term"] < term or (message["term"], replica.node) == (term, vote)
+                case "response_vote":  # no second vote is possible in a term that has ended on disk
+                    good = message["term"] < term or (message["term"], to) == (term, vote)
+                case "next_node_idx":
+                    good = message["term"] <= term and (
+                        not message["success"] or message["next_node_idx"] <= disk.last + 1
+                    )
+                case _:
+                    good = True
+            if not good:
+                shown = f"its disk (term {term}, vote {vote}, log to {disk.last})"
+                self.violate("disk first", f"{name} sent {message['type']}, which {shown} does not show")
+            if message["type"] == "next_node_idx" and message["success"]:
+                self._acknowledges(name, replica, to, message)
+
+    def _acknowledges(self, name: str, replica: Group, to: int, message: dict[str, Any]) -> None:
+        """The leader counts acknowledged entries as stored, so they must be equal to the entries in its log."""
+        members = replica.members
+        member = None if members is None else members.with_id(to)
+        leader = None if member is None else self._replicas.get(member.name)
+        if leader is None or not leader.raft.is_leader or leader.raft.term != message["term"]:
+            return
+        last = message["next_node_idx"] - 1
+        ours, theirs = replica.log.term_at(last), leader.log.term_at(last)
+        compacted = last < max(replica.log.first_index, leader.log.first_index)
+        self.must(
+            compacted or (ours == theirs and ours is not None),
+            "verified",
+            f"{name} acknowledges up to entry {last} of term {ours}; its leader has it of term {theirs}",
+        )
+
+    def on_begun(self, name: str, txid: TxId, known: bool) -> None:
+        """A node begins to coordinate a transaction."""
+        self.must(
+            not known, "runs once", f"{name} runs a transaction that it runs already, or knows to be decided", txid
+        )
+
+    def on_copied(self, name: str, replica: Group) -> None:
+        """A copy of the ledger has replaced the applied state of that node."""
+        self.compare(name, replica.ledger, replica.applied_index)
+        if self.node_checks is not None:
+            self.node_checks.copied(name, replica)
+
+    def on_proposed(self, name: str, command: Command) -> None:
+        """A node makes this proposal itself. The check uses the clocks of the machines, because a node's knowledge of them can
+        be old.
+        """
+        if isinstance(command, Decide) and command.verdict is Verdict.ABORT:
+            self.abort_names_all(name, command)
+        if isinstance(command, Retire):
+            latest = sorted(self.clocks(name), reverse=True)[self._majority - 1] - self.retention_ms + _CLOCK_SLACK_MS
+            self.must(
+                command.before_ms <= latest,
+                "forgets",
+                f"{name} moves the horizon {command.before_ms - latest} ms beyond what a majority of the clocks allows",
+            )
+
+    def on_step(self, name: str, replica: Group, local: float) -> None:
+        """The node has finished a step. ``local``: its own clock (s)."""
+        self._replicas[name] = replica
+        if self.node_checks is not None:
+            self.node_checks.look(name, replica, local)
+        raft = replica.raft
+        seen = (raft.term, raft.role, raft.commit_index, replica.applied_index)
+        before = self._seen.get(name)
+        if seen == before:
+            return
+        self._seen[name] = seen
+        self.must(replica.applied_index <= raft.commit_index, "verified", f"{name} applied more than is committed")
+        if raft.is_leader and self.leaders.setdefault(raft.term, name) != name:
+            self.violate("one leader", f"{name} leads in term {raft.term}, and so did {self.leaders[raft.term]}")
+        for index in range(before[2] + 1 if before else 2, raft.commit_index + 1):
+            self._committed(name, replica, index)
+        if before is None or before[3] != seen[3]:
+            self.compare_recent(name, replica.ledger, replica.applied_index)
+        if raft.is_leader and before is not None and before[2] < raft.commit_index:
+            own = replica.log.term_at(raft.commit_index) == raft.term
+            self.must(
+                own,
+                "verified",
+                f"{name} commits up to {raft.commit_index} without an entry of its own term {raft.term}",
+            )
+        if raft.is_leader and (before is None or before[:2] != seen[:2]):
+            self._complete_leader(name, replica)
+
+    def _committed(self, name: str, replica: Group, index: int) -> None:
+        term = replica.log.term_at(index)
+        if term is None:  # compacted: a copy was installed, or an earlier life applied it
+            return
+        if index < len(self.log):
+            self.must(
+                self.log[index][0] == term,
+                "verified",
+                f"{name} takes entry {index} of term {term} for committed; the committed one is of term {self.log[index][0]}",
+            )
+            return
+        if index != len(self.log):
+            self.violate("verified", f"{name} commits entry {index} before entry {len(self.log)}")
+            return
+        disks = (*self._disks.items(), *self._lost.items())
+        holders = sorted({node for node, disk in disks if disk.holds(index, term)})
+        members = replica.members
+        voters = {member.name for member in members.members if member.voter} if members is not None else set()
+        self.must(
+            len(voters.intersection(holders)) * 2 > len(voters),
+            "nobody alone",
+            f"{name} takes entry {index} of term {term} for committed; on disk only {', '.join(holders) or 'nobody'} has it",
+        )
+        data = replica.log.between(index - 1, index)[0][0]
+        self.log.append((term, zlib.crc32(data)))
+        self.entries.append(data)
+        if self.events.wanted:
+            self.events.tell(EntryCommitted(index, term, data))
+        self._apply(data, term, index)
+
+    def _complete_leader(self, name: str, replica: Group) -> None:
+        # Elected late, by delayed votes: it cannot commit anything.
+        if replica.raft.term < max(self.leaders):
+            return
+        last = len(self.log) - 1
+        held = replica.log.term_at(last)
+        self.must(
+            held == self.log[last][0] or replica.log.first_index > last,
+            "one leader",
+            f"{name} leads in term {replica.raft.term} without the committed entry {last}",
+        )
+
+    def _apply(self, data: bytes, term: int, index: int) -> None:
+        if data[:1] == engine.MEMBERS:
+            self._changed(members_in(data))
+            self.ledger_model.replay(data, term, index)
+            self.wiped -= {m.name for m in members_in(data).members if m.identity == self._identity.get(m.name)}
+        if data[:1] != engine.REGULAR:
+            return
+        sealed = open_entry(data[1:])
+        if not all(row[0] in KINDS for row in sealed.rows):
+            self.violate("nothing unknown", f"entry {index} is committed with a command that no release writes")
+        for command in sealed.commands():
+            self.check_complete(command)
+            self.check_leases(command)
+            self.on_command(command)
+            self.touched(command)
+            made = self.ledger_model.apply(command, term, index)
+            if made is not None and isinstance(command, Decide):
+                self.decisions_committed += 1
+                self.decided(command.txid, made)
+
+    def _changed(self, members: Members) -> None:
+        """A change of members is committed: an id belongs to one identity for ever, and the voters change by one at most."""
+        for member in members.members:
+            known = self._ids.setdefault(member.id, member.identity)
+            self.must(
+                known == member.identity, "one leader", f"id {member.id} of {member.name} was given to another before"
+            )
+        before, self._members = self._members, members
+        self.must(
+            before is None or (members.epoch == before.epoch + 1 and len(members.voters ^ before.voters) <= 1),
+            "one leader",
+            f"the members {before} are followed by {members}",
+        )
+
+    # -- answers -------------------------------------------------------------------------------------------------------
+
+    def on_hidden(self, who: str, txid: TxId, why: str, since: int) -> None:
+        """A node refused to return an outcome. ``since``: the last committed entry at the time of the question."""
+        known = self.model.decided.get(txid)
+        hidden = known is not None and known.index <= since
+        self.must(not hidden, "one outcome", f"{who} asked for a decided transaction, and was refused: {why}", txid)
+
+    def on_answer(self, who: str, txid: TxId, state: State, term: int, index: int, since: int = 0) -> None:
+        """A node returned this outcome. ``since``: the last committed entry at the time of the question."""
+        known = self.model.decided.get(txid)
+        match state:
+            case State.COMMITTED | State.ABORTED:
+                good = known is not None and (known.verdict is Verdict.COMMIT) == (state is State.COMMITTED)
+            case State.FORGOTTEN:
+                # Valid for the time between question and answer only: the horizon can be lowered.
+                good = index > since and self.model.state(txid, index) is State.FORGOTTEN
+                self.forgotten.add(txid)
+            case _:
+                good = index > since and (known is None or known.index > index)
+        self.must(
+            good,
+            "one outcome",
+            f"{who} received {state} at ({term}, {index}); the ledger says {self.says(txid)}",
+            txid,
+        )
+
+
+def _takes_part(message: dict[str, Any]) -> bool:
+    """Whether the sender of this message votes, stands for election or counts for a majority."""
+    match message["type"]:
+        case "response_vote" | "request_vote":
+            return True
+        case "pre_vote_reply":
+            return bool(message["granted"])
+        case "next_node_idx":
+            return bool(message["success"])
+    return False

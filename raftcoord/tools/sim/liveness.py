@@ -1,0 +1,187 @@
+"""Checks after the last fault: how soon the cluster has finished all work, and whether the result is correct.
+
+LIVENESS_S    every request has an answer, every decision is complete, nothing is in doubt, all ledgers are equal
+LINKS_S       every node is connected to every other node
+PROMPT_S      a decision at a follower takes one round of messages and does not wait for a heartbeat (H13)
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import Final
+
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.errors import RaftcoordError
+from raftcoord.tools.history.checker import judge
+from raftcoord.tools.sim import malformed_peers
+from raftcoord.tools.sim.database_world import DatabaseWorld
+from raftcoord.tools.sim.invariants import Invariants
+from raftcoord.tools.sim.lock_programs import Lockers
+from raftcoord.tools.sim.nemesis import Nemesis
+from raftcoord.tools.sim.workload import Workload
+from raftcoord.tools.sim.world import World
+from raftcoord.types import TxId, Verdict
+
+
+@dataclass(frozen=True)
+class Cast:
+    """See the module's head. ``databases`` None: this world has no databases; ``lockers`` None: nobody takes locks."""
+
+    world: World
+    invariants: Invariants
+    nemesis: Nemesis
+    workload: Workload
+    databases: DatabaseWorld | None
+    lockers: Lockers | None
+
+
+LIVENESS_S: Final = 15.0
+LINKS_S: Final = 2.5
+PROMPT_S: Final = 0.04
+"""In virtual seconds; see the module's docstring."""
+
+_LOOK_S: Final = 0.05
+_BEAT_ENTRIES: Final = 20
+"""More entries than a cluster without faults commits between two heartbeats."""
+_PROBES: Final = 5
+
+
+class Healing:
+    """Checks a cluster whose faults stopped at ``since`` (virtual s)."""
+
+    def __init__(self, cast: Cast, since: float) -> None:
+        self._world = cast.world
+        self._invariants = cast.invariants
+        self._workload = cast.workload
+        self._databases = cast.databases
+        self._lockers = cast.lockers
+        self._since = since
+
+    def settle(self) -> float:
+        """Wait until all work is finished, and return the time (virtual s). More than LIVENESS_S is a violation."""
+        world, invariants = self._world, self._invariants
+        why, linked = "", False
+        while world.loop.now < self._since + LIVENESS_S:
+            world.loop.run_until(world.loop.now + _LOOK_S)
+            if invariants.violation is not None:
+                return 0.0
+            world.run(self._workload.finish)
+            took = world.loop.now - self._since
+            down = "" if linked else self._unlinked()
+            linked = not down
+            patience = LINKS_S * (
+                1 + invariants.disks_lost
+            )  # the others connect to a new node again after its enrolment
+            late = took >= patience and not world.changing
+            invariants.must(linked or not late, "links", f"{took:.2f} s after the last fault {down}")
+            why = self._unsettled()
+            if linked and not why:
+                world.log("world", f"nothing is in doubt {took:.2f} s after the last fault")
+                return took
+        invariants.violate("liveness", f"{LIVENESS_S:g} s after the last fault {why}")
+        return 0.0
+
+    def _unlinked(self) -> str:
+        """The name of a link that is down, or "". The links of a replaced node open after its enrolment, which takes longer."""
+        new = {name for name in self._world.nodes if self._is_new(name)} | self._world.changing
+        for name in self._world.nodes:
+            consensus = self._world.machines[name].consensus
+            for peer, link in {} if consensus is None or name in new else consensus.peers_status().items():
+                if not link["up"] and peer not in new:
+                    return f"{name} has no link to {peer}: {link['why']}"
+        return ""
+
+    def _is_new(self, name: str) -> bool:
+        consensus = self._world.machines[name].consensus
+        return name in self._invariants.wiped or consensus is None or not consensus.group.raft.admitted
+
+    def _unsettled(self) -> str:
+        """The first thing that is not finished yet, or ""."""
+        world, model = self._world, self._invariants.model
+        if not self._workload.idle:
+            return "a request has no answer"
+        if world.changing:
+            return f"{', '.join(sorted(world.changing))} is not a voter again"
+        down = [name for name in (*world.nodes, *world.serves) if not world.machines[name].runs]
+        if down:
+            return f"{', '.join(down)} does not run"
+        for name, txids in self._invariants.in_doubt().items():
+            return f"{name} is in doubt about {min(txids)}"
+        opened = [txid for txid, left in model.outstanding.items() if left and model.decided[txid].verdict]
+        opened = [txid for txid in opened if txid not in self._invariants.careless]
+        if opened:
+            return f"{min(opened)} is decided and not complete"
+        for name, service in world.network.services.items():
+            if left := service.unsettled():
+                return f"{name} {left}"
+        if self._databases is not None and (left := self._databases.unsettled()):
+            return left
+        if self._lockers is not None and (left := self._lockers.unsettled()):
+            return left
+        last = len(self._invariants.log) - 1
+        for name in world.nodes:
+            consensus = world.machines[name].consensus
+            if consensus is None or consensus.applied_index != last:
+                return f"{name} has not applied entry {last}"
+        return ""
+
+    # -- the audit -----------------------------------------------------------------------------------------------------
+
+    def audit(self) -> None:
+        """Check that the result is correct."""
+        world, invariants = self._world, self._invariants
+        invariants.must(
+            not malformed_peers.executed, "nothing unknown", f"a stranger's pickle was {malformed_peers.executed}"
+        )
+        for name in world.nodes:
+            consensus = world.machines[name].consensus
+            if consensus is not None:
+                invariants.compare(name, consensus.ledger, consensus.applied_index)
+        judged = judge(self._workload.records, unseen_resolves=True, horizon_ms=invariants.horizon.ms_max)
+        for found in judged.violations:
+            invariants.violate("history", found.what, found.txid)
+        participants = {name: made for name in world.banks if (made := world.machines[name].participant) is not None}
+        complaint = self._workload.audit(participants)
+        invariants.must(not complaint, "together", complaint)
+        if self._databases is not None:
+            self._databases.audit()
+        if invariants.violation is None:
+            self._probe()
+
+    def _probe(self) -> None:
+        """Make single decisions at a follower while the cluster is idle: most must take one round of messages.
+
+        This is not checked when the log is truncated before the next heartbeat: a node that would receive an entry with that
+        heartbeat needs a copy of the ledger instead.
+        """
+        world = self._world
+        if world.small_limits.node.log_tail_entries < _BEAT_ENTRIES:
+            return
+        followers = [name for name in world.nodes if not _leads(world, name)]
+        if not followers:
+            return
+        process, client = world.client("probe", at=followers[0])
+        took: list[float] = []
+        process.spawn(self._decide(client, took), "probe")
+        world.loop.run_until(world.loop.now + 2.0, until=lambda: len(took) == _PROBES)
+        usual = sorted(took)[len(took) // 2] if took else float("inf")
+        self._invariants.must(
+            usual < PROMPT_S, "late", f"a decision at follower {followers[0]} of a calm cluster took {usual:.4f} s"
+        )
+
+    async def _decide(self, client: AsyncClient, took: list[float]) -> None:
+        rng = self._world.rng("probe")
+        while len(took) < _PROBES:
+            txid = TxId.new(self._world.now_ms, rng.randbytes(10))
+            began = self._world.loop.now
+            try:
+                await client.decide(txid, Verdict.ABORT, reason="a probe", timeout=1.0)
+            except RaftcoordError:
+                await asyncio.sleep(0.01)
+            took.append(self._world.loop.now - began)
+
+
+def _leads(world: World, name: str) -> bool:
+    consensus = world.machines[name].consensus
+    return consensus is not None and consensus.is_leader

@@ -1,0 +1,75 @@
+"""The checks for programs that are alive. blocks.py has the settings that exercise them.
+
+    kept        no resolver or participant aborts the transaction of a living program before its timeout
+    released    a called participant carries out its abort soon after the program has given the call up
+
+The other faults can stop a program or cut it off, so both are checked only as long as all faults were of the HARMLESS kinds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from raftcoord._internal.abort_reasons import is_presumed
+from raftcoord.core.tables.decisions import Decide
+from raftcoord.core.tables.table import Command
+from raftcoord.tools.sim.fault import Fault
+from raftcoord.tools.sim.invariants import Invariants
+from raftcoord.tools.sim.loop import SimLoop
+from raftcoord.types import TxId
+
+_INTERRUPTING: Final = ("kill", "kill-all", "break")
+"""Restarts of nodes and participants, and lost connections. They may delay a release."""
+HARMLESS: Final = (*_INTERRUPTING, "database-silent", "database-kill", "resolver-kill")
+
+_RELEASE_S: Final = 1.5
+_RECOVERY_S: Final = 3.0
+"""How long after its end an interrupting fault may still delay a release (s)."""
+
+
+class LivingPrograms:
+    """The checks. ``resolver_waits``: the resolvers leave a new branch to its program for the usual time."""
+
+    def __init__(self, loop: SimLoop, invariants: Invariants, resolver_waits: bool) -> None:
+        self.plan: Iterable[Fault] = ()
+        self._loop = loop
+        self._invariants = invariants
+        self._resolver_waits = resolver_waits
+        self._deadlines: dict[TxId, float] = {}
+
+    def begun(self, txid: TxId, timeout: float) -> None:
+        """A program has begun a block."""
+        self._deadlines[txid] = self._loop.now + timeout
+
+    def ended(self, txid: TxId) -> None:
+        """The block has ended."""
+        self._deadlines.pop(txid, None)
+
+    def on_command(self, command: Command) -> None:
+        """A command was committed."""
+        if not isinstance(command, Decide) or command.txid not in self._deadlines:
+            return
+        left_s = self._deadlines.pop(command.txid) - self._loop.now  # only the first decision counts
+        if is_presumed(command.reason) and self._resolver_waits and self._is_undisturbed():
+            what = f"it was aborted {left_s:.2f} s before its timeout: {command.reason}"
+            self._invariants.must(left_s <= 0, "kept", what, command.txid)
+
+    def given_up(self, txid: TxId, participants: Iterable[str]) -> None:
+        """The program will not commit the calls of these participants."""
+        for name in participants:
+            self._invariants.given_up.add((txid, name))
+            self._loop.after(_RELEASE_S, self._check_released, txid, name, self._loop.now)
+
+    def _check_released(self, txid: TxId, name: str, since: float) -> None:
+        interrupted = any(
+            fault.kind in _INTERRUPTING and fault.at <= self._loop.now and since <= fault.until + _RECOVERY_S
+            for fault in self.plan
+        )
+        if self._is_undisturbed() and not interrupted:
+            holds = txid in self._invariants.in_doubt().get(name, ())
+            what = f"{name} still holds its reservation {_RELEASE_S} s after the program gave it up"
+            self._invariants.must(not holds, "released", what, txid)
+
+    def _is_undisturbed(self) -> bool:
+        return all(fault.kind in HARMLESS or fault.at > self._loop.now for fault in self.plan)

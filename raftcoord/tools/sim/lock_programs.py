@@ -1,0 +1,215 @@
+"""Programs in a simulation that take locks: exclusive, shared and nested.
+
+They are suspended and killed while they hold locks. Whenever a program gets a lock, every earlier holder must know that it
+has lost it, and must have a smaller token. Transactions name the same locks (workload.py), and must have finished by then.
+
+At the end, without any faults, all programs want the same locks in different orders. Each must get them. Otherwise the
+simulation does not end in time, whether because of a lost notification, an unresolved deadlock or a transaction that keeps
+its locks.
+
+A program that waits for a lock can lose it to one that began earlier, and learn this later. In that case, only the tokens are
+compared.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.client.locks import AsyncLock
+from raftcoord.core.tables.locks import LockTable
+from raftcoord.errors import NotYet, RaftcoordError
+from raftcoord.tools.sim.events import note
+from raftcoord.tools.sim.invariants import Invariants
+from raftcoord.tools.sim.world import World
+
+NAMES: Final = ("a", "b", "c")
+_GAP_S: Final = 0.2
+_PAUSE_S: Final = (0.05, 1.5, 4.0)
+
+
+class _Holding(NamedTuple):
+    program: str
+    lock: AsyncLock
+    shared: bool
+    token: int
+    wound: bool
+
+
+class Lockers:
+    """Runs ``count`` programs that take locks."""
+
+    def __init__(self, world: World, invariants: Invariants, count: int) -> None:
+        self._world = world
+        self._invariants = invariants
+        self._programs = [f"k{number}" for number in range(1, count + 1)]
+        self._holding: list[_Holding] = []
+        self._newest = dict.fromkeys(NAMES, 0)
+        """The largest token with which each lock was released."""
+        self._stopped = False
+        self._left: set[str] = set(self._programs)
+        self.outcomes: dict[str, int] = {}
+        invariants.program_with = self._program_with
+
+    def start(self) -> None:
+        """Start the programs."""
+        for name in self._programs:
+            self._start(name)
+
+    def stop(self) -> None:
+        """No more faults: each program takes the locks that all want once, and ends."""
+        self._stopped = True
+        for name in self._programs:
+            self._world.resume(name)
+
+    def unsettled(self) -> str:
+        """A program that still waits for a lock, or keeps one that it does not need; or ""."""
+        if self._left:
+            return f"{', '.join(sorted(self._left))} waits for a lock"
+        for name in self._world.nodes:
+            consensus = self._world.machines[name].consensus
+            if consensus is not None and (kept := consensus.ledger[LockTable].transactions):
+                return f"{next(iter(kept.values()))} keeps its locks"
+        return ""
+
+    def _program_with(self, names: frozenset[str]) -> str:
+        for each in self._holding:
+            if names & set(each.lock.names) and not each.wound and not each.lock.lost:
+                return f"{each.program} has {each.lock}"
+        return ""
+
+    def _start(self, name: str) -> None:
+        process, client = self._world.client(name)
+        rng = self._world.rng(f"{name} {self._world.machines[name].lives} locks")
+        process.spawn(self._live(name, client, rng), "locks")
+
+    async def _live(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+        while not self._stopped:
+            await asyncio.sleep(rng.expovariate(1 / _GAP_S))
+            await self._counted(self._hold(name, client, rng, inside=False))
+        wanted = list(NAMES[:2])
+        rng.shuffle(wanted)
+        for _ in range(2):
+            while not await self._both(name, client, wanted, rng):
+                continue
+            wanted.reverse()
+        self._left.discard(name)
+
+    async def _both(self, name: str, client: AsyncClient, wanted: list[str], rng: random.Random) -> bool:
+        """Take both locks with long timeouts, so that a lost notification is not hidden by a retry."""
+        try:
+            async with client.lock(wanted[0], timeout=60.0, ttl=2.0):
+                await asyncio.sleep(0.01)
+                async with client.lock(wanted[1], timeout=60.0, ttl=2.0):
+                    self._count("both in the end")
+                    return True
+        except RaftcoordError as error:
+            self._count(f"{type(error).__name__} in the end")
+            if isinstance(error, NotYet):  # a node was missing when the cluster was founded: do what the message says
+                with suppress(RaftcoordError):
+                    await client.raise_version(timeout=1.0)
+            await asyncio.sleep(rng.random() * 0.1)
+            return False
+
+    async def _counted(self, work: object) -> None:
+        try:
+            await work  # type: ignore[misc]
+        except RaftcoordError as error:
+            self._count(type(error).__name__)
+
+    def _count(self, what: str) -> None:
+        self.outcomes[f"lock {what}"] = self.outcomes.get(f"lock {what}", 0) + 1
+
+    async def _hold(self, name: str, client: AsyncClient, rng: random.Random, *, inside: bool) -> None:
+        names = rng.sample(NAMES, rng.choice((1, 1, 2)))
+        shared = rng.random() < 0.25
+        timeout, ttl = rng.choice((0.3, 1.0, 3.0)), rng.choice((1.0, 1.5, 2.5))
+        before, wound = max(self._newest[each] for each in names), rng.random() < 0.3
+        async with client.locks(names, timeout=timeout, ttl=ttl, shared=shared, wound=wound) as lock:
+            holding = _Holding(name, lock, shared, lock.token, wound)
+            self._check(holding, before)
+            self._holding.append(holding)
+            try:
+                await asyncio.sleep(rng.random() * 0.3)
+                if not inside and rng.random() < 0.4:
+                    await self._counted(self._hold(name, client, rng, inside=True))
+                fate = rng.random()
+                if fate < 0.1:
+                    self._fail(name, rng)
+                    await asyncio.sleep(0.001)
+                elif fate < 0.15:
+                    await asyncio.sleep(self._cut_off(name, rng) + 1.5 * ttl)
+                lock.check()
+                self._must_be_alone(holding)
+                self._newest.update({each: max(self._newest[each], holding.token) for each in names if not shared})
+                self._count("held")
+            finally:
+                self._holding = [each for each in self._holding if each is not holding]
+
+    def _check(self, now: _Holding, before: int) -> None:
+        """``before``: the newest token of an earlier holder when this program asked for the lock."""
+        note(self._world.events, now.program, f"has {', '.join(now.lock.names)} with token {now.token}")
+        self._invariants.must(
+            now.token > before, "tokens grow", f"{now.program} has {now.lock} with token {now.token}, after {before}"
+        )
+        left = self._invariants.left_to_do(frozenset(now.lock.names))
+        self._invariants.must(now.lock.lost or not left, "isolated", f"{now.program} has {now.lock}; {left}")
+        self._must_be_alone(now)
+
+    def _must_be_alone(self, now: _Holding) -> None:
+        """Check that no other program holds the locks: when a program gets them, and when ``lock.check()`` confirms them."""
+        for other in self._holding:
+            if other is now or set(other.lock.names).isdisjoint(now.lock.names) or (other.shared and now.shared):
+                continue
+            both = f"{other.program} (token {other.token}) and {now.program} (token {now.token}) have {now.lock}"
+            earlier = min(now, other, key=lambda each: each.token)
+            self._invariants.must(earlier.lock.lost or earlier.wound, "one holder", both)
+            self._invariants.must(other.token < now.token or self._was_wounded(now), "tokens grow", both)
+
+    def _was_wounded(self, one: _Holding) -> bool:
+        """Whether an older program took the locks away before this program learned that it had them."""
+        running = [machine.consensus for machine in self._world.machines.values() if machine.consensus is not None]
+        if not running:  # no ledger can show that it still has them
+            return one.wound
+        newest = max(running, key=lambda consensus: consensus.group.applied_index).ledger[LockTable]
+        held = {ticket.token for name in one.lock.names for ticket in newest.holders(name)}
+        return one.wound and one.token not in held
+
+    def _cut_off(self, name: str, rng: random.Random) -> float:
+        """Delay the replies to that program, and then cut it off. Returns the delay (s)."""
+        loop, network, nodes = self._world.loop, self._world.network, self._world.nodes
+        late_s, silent_s = rng.uniform(0.1, 0.8), rng.uniform(1.0, 4.0)
+        if self._stopped:
+            return 0.0
+
+        def silence() -> None:
+            for node in nodes:
+                network.unclog(node, name)
+                if not self._stopped:
+                    network.clog(name, node)
+                    loop.after(silent_s, network.unclog, name, node)
+
+        for node in nodes:
+            network.clog(node, name)
+        loop.after(late_s, silence)
+        return late_s
+
+    def _fail(self, name: str, rng: random.Random) -> None:
+        """Suspend the program, or kill it and start it again, while it works."""
+        loop, world = self._world.loop, self._world
+        if self._stopped:
+            return
+        if rng.random() < 0.6:
+            world.pause(name)
+            loop.after(rng.choice(_PAUSE_S), world.resume, name)
+            return
+
+        def killed() -> None:
+            world.kill(name)
+            self._holding = [each for each in self._holding if each.program != name]
+            self._start(name)
+
+        loop.after(0.0, killed)

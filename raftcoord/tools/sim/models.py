@@ -1,0 +1,586 @@
+"""A second, minimal implementation of the ledger, with which the ledger of every node must agree.
+
+It has one class for each table of core/tables, with the name of the table. It shares no code or rules with core/tables, so that
+a mistake there is not repeated here. It applies the committed commands in order and keeps everything, so it can return the
+state at any time.
+"""
+
+from __future__ import annotations
+
+import abc
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, NamedTuple, TypeVar, cast
+
+from raftcoord import limits
+from raftcoord.consensus import engine
+from raftcoord.consensus.entries import members_in
+from raftcoord.core.commands import SINCE, open_entry
+from raftcoord.core.ledger import TABLES, Ledger
+from raftcoord.core.tables.audit_log import Acts, OperatorAct
+from raftcoord.core.tables.cluster_id import Enroll, Found
+from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
+from raftcoord.core.tables.decisions import Close, Complete, Decide
+from raftcoord.core.tables.horizon import Lower, Retire
+from raftcoord.core.tables.locks import Acquire, Break, Expire, LockTable, Release, Renew
+from raftcoord.core.tables.lost_range import Gap
+from raftcoord.core.tables.members import Members
+from raftcoord.core.tables.participants import Bind
+from raftcoord.core.tables.table import Command
+from raftcoord.core.tables.version import CAUSES, DIGESTS, Raise
+from raftcoord.types import State, TxId, Verdict
+
+LAST: Final = 1 << 62
+"""After the last entry, whatever its index."""
+
+M = TypeVar("M", bound="TableModel")
+
+Difference = tuple[TxId | None, str]
+"""A difference between a ledger and the replay of the log: the transaction, if it concerns one, and a description."""
+
+
+class TableModel(abc.ABC):
+    """The model of one table. It receives every command, and can use the models of the other tables through ``models``."""
+
+    def __init__(self, models: LedgerModel) -> None:
+        self.models = models
+
+    def apply(self, command: Command, term: int, index: int) -> Any:
+        """Apply the next command, of any table. Returns a result or None."""
+        return None
+
+    def follow(self, members: Members) -> None:  # noqa: B027 - only the table of the members looks at it
+        """The next entry contains this set of members."""
+
+    @abc.abstractmethod
+    def expected(self) -> Any:
+        """The content that the table of a node must have."""
+
+    @abc.abstractmethod
+    def found(self, ledger: Ledger) -> Any:
+        """The content of the table in ``ledger``, in the same form as ``expected``."""
+
+    def difference(self, ledger: Ledger, txids: Iterable[TxId]) -> Difference | None:
+        """The difference between ``ledger`` and this model, or None. ``txids``: every transaction that was ever decided, also
+        later.
+        """
+        found, expected = self.found(ledger), self.expected()
+        return None if found == expected else (None, f"has {found}, not {expected}")
+
+
+class FoundingModel(TableModel):
+    """The id of the cluster, and the enrolled nodes with their identities."""
+
+    def __init__(self, models: LedgerModel) -> None:
+        super().__init__(models)
+        self.cluster = ""
+        self.enrolled: dict[str, str] = {}
+
+    def apply(self, command: Command, term: int, index: int) -> None:
+        match command:
+            case Found(cluster):
+                self.cluster = self.cluster or cluster
+            case Enroll(name, identity):
+                self.enrolled[name] = identity
+
+    def expected(self) -> Any:
+        return {"cluster": self.cluster, "enrolled": self.enrolled}
+
+    def found(self, ledger: Ledger) -> Any:
+        return {"cluster": ledger.cluster, "enrolled": dict(ledger.enrolled)}
+
+
+class MembersModel(TableModel):
+    """The last set of members in the log; None for the original set, which is not in the log."""
+
+    def __init__(self, models: LedgerModel) -> None:
+        super().__init__(models)
+        self.members: Members | None = None
+
+    def follow(self, members: Members) -> None:
+        self.members = members
+
+    def expected(self) -> Any:
+        return self.members
+
+    def found(self, ledger: Ledger) -> Any:
+        return ledger.members if self.members is not None else None
+
+
+class VersionModel(TableModel):
+    """The highest announced version, and the first command that needed a higher one."""
+
+    def __init__(self, models: LedgerModel) -> None:
+        super().__init__(models)
+        self.version = 3
+        self.too_early: Command | None = None
+
+    def apply(self, command: Command, term: int, index: int) -> None:
+        if isinstance(command, Raise):
+            self.version = max(self.version, command.version)
+        elif self._version_needed(command) > self.version:
+            self.too_early = self.too_early or command
+
+    @staticmethod
+    def _version_needed(command: Command) -> int:
+        if not isinstance(command, Decide):
+            return SINCE.get(type(command), 0)
+        return CAUSES if command.cause is not None else DIGESTS if command.digest is not None else 0
+
+    def expected(self) -> Any:
+        return {"version": self.version, "too early": None}
+
+    def found(self, ledger: Ledger) -> Any:
+        return {"version": ledger.version, "too early": self.too_early}
+
+
+class ParticipantsModel(TableModel):
+    """The identity that each name is bound to; "" if it was released."""
+
+    def __init__(self, models: LedgerModel) -> None:
+        super().__init__(models)
+        self.bound: dict[str, str] = {}
+
+    def apply(self, command: Command, term: int, index: int) -> None:
+        match command:
+            case Bind(name, identity, before):
+                if self.bound.get(name, "") == before:
+                    self.bound[name] = identity
+
+    def expected(self) -> Any:
+        return {"bound": {name: identity for name, identity in self.bound.items() if identity}}
+
+    def found(self, ledger: Ledger) -> Any:
+        return {"bound": {binding.name: binding.identity for binding in ledger.participants.values()}}
+
+
+class ActsModel(TableModel):
+    """All actions, the newest last."""
+
+    def __init__(self, models: LedgerModel) -> None:
+        super().__init__(models)
+        self.acts: set[OperatorAct] = set()
+
+    def apply(self, command: Command, term: int, index: int) -> None:
+        if isinstance(command, OperatorAct):
+            self.acts.add(command)
+
+    def expected(self) -> Any:
+        return sorted(self.acts)[-limits.ACTS_MAX :]
+
+    def found(self, ledger: Ledger) -> Any:
+        return list(ledger[Acts].newest())[::-1]
+
+
+class DamagesModel(TableModel):
+    """The operator who has acknowledged each damage; "" if nobody has."""
+
+    def __init__(self, models: LedgerModel) -> None:
+        super().__init__(models)
+        self.damages: dict[tuple[TxId, str], str] = {}
+        self._settled: set[tuple[TxId, str]] = set()
+
+    def apply(self, command: Command, term: int, index: int) -> None:
+        match command:
+            case Heuristic(txid, branch):
+                self.damages.setdefault((txid, branch), "")
+            case Acknowledge(txid, branch, who):
+                if self.damages.get((txid, branch)) == "":
+                    self.damages[txid, branch] = who
+            case Settle(pairs, who):
+                for key in [(txid, branch) for txid, branches in pairs for branch in branches]:
+                    if self.damages.get(key) == "":
+                        self.damages[key] = who
+                        self._settled.add(key)
+
+    def forget(self, before_ms: int) -> None:
+        """The horizon has moved to ``before_ms``."""
+        for key in [key for key in self._settled if key[0].ms < before_ms]:
+            self._settled.remove(key)
+            del self.damages[key]
+
+    def expected(self) -> Any:
+        return self.damages
+
+    def found(self, ledger: Ledger) -> Any:
+        return {(damage.txid, damage.branch): damage.acknowledged_by for damage in ledger.damages()}
+
+
+class GapModel(TableModel):
+    """No gap, whatever is proposed: a simulated cluster never loses a majority for good."""
+
+    def expected(self) -> Any:
+        return {"gap": None}
+
+    def found(self, ledger: Ledger) -> Any:
+        return {"gap": ledger[Gap].extent}
+
+
+class HorizonModel(TableModel):
+    """All positions of the horizon."""
+
+    def __init__(self, models: LedgerModel) -> None:
+        super().__init__(models)
+        self._moves: list[tuple[int, int]] = [(0, 0)]  # (index, ms)
+        self.retirements = 0
+
+    def apply(self, command: Command, term: int, index: int) -> None:
+        """Move the horizon, here and in the other tables."""
+        match command:
+            case Retire() if command.before_ms > self.ms:
+                self.retirements += 1
+                self._moves.append((index, command.before_ms))
+                self.models[DamagesModel].forget(command.before_ms)
+            case Lower(was_ms, horizon_ms, who, at_ms):
+                is_lower = was_ms == self.ms > horizon_ms
+                if is_lower and self.models[DecisionsModel].lower(horizon_ms, was_ms, index):
+                    self._moves.append((index, horizon_ms))
+                    record = TxId.new(at_ms, was_ms.to_bytes(10, "big"))
+                    self.models[DamagesModel].damages[record, "horizon"] = who
+
+    @property
+    def ms(self) -> int:
+        """Its position after the last command."""
+        return self._moves[-1][1]
+
+    @property
+    def ms_max(self) -> int:
+        """Its highest position so far."""
+        return max(ms for _, ms in self._moves)
+
+    def ms_after(self, index: int) -> int:
+        """Its position after entry ``index``."""
+        return self._moves[bisect_right(self._moves, (index, LAST)) - 1][1]
+
+    def expected(self) -> Any:
+        return {"horizon": self.ms}
+
+    def found(self, ledger: Ledger) -> Any:
+        return {"horizon": ledger.horizon_ms}
+
+
+class ModelDecision(NamedTuple):
+    """The first decision of a transaction, made by the log entry (term, index)."""
+
+    verdict: Verdict
+    branches: frozenset[str]
+    term: int
+    index: int  # type: ignore[assignment]
+
+
+class DecisionsModel(TableModel):
+    """All decisions that were ever made."""
+
+    def __init__(self, models: LedgerModel) -> None:
+        super().__init__(models)
+        self.decided: dict[TxId, ModelDecision] = {}
+        self.outstanding: dict[TxId, set[str]] = {}
+        self.acknowledged: dict[TxId, dict[str, int]] = {}
+        """The entry that completed each branch of a decision."""
+        self.lost: dict[TxId, int] = {}
+        """Transactions that were forgotten and are above the horizon again since an entry lowered it. They can be decided
+        again.
+        """
+        self.closed: dict[TxId, dict[str, int]] = {}
+
+    def apply(self, command: Command, term: int, index: int) -> ModelDecision | None:
+        """Apply a command. Returns the decision, if it made one."""
+        match command:
+            case Decide(txid, verdict, branches):
+                forgets_ms = self.models[HorizonModel].ms
+                if (txid not in self.decided or txid in self.lost) and txid.ms >= forgets_ms:
+                    asked = self.models[LocksModel].asked(txid) if verdict is Verdict.ABORT else frozenset()
+                    made = self.decided[txid] = ModelDecision(verdict, asked.union(branches), term, index)
+                    if made.branches:
+                        self.outstanding[txid] = set(made.branches)
+                    return made
+            case Complete(acks):
+                for txid, branches in acks:
+                    for branch in branches:
+                        self._done(txid, branch, index)
+            case Close(pairs):
+                for txid, branches in pairs:
+                    for branch in branches:
+                        self._close(txid, branch, index)
+            case Settle(pairs):
+                recorded = self.models[DamagesModel].damages
+                for txid, branches in pairs:
+                    for branch in [branch for branch in branches if (txid, branch) in recorded]:
+                        self._close(txid, branch, index)
+                        self._done(txid, branch, index)
+        return None
+
+    def lower(self, low_ms: int, high_ms: int, index: int) -> bool:
+        """Entry ``index`` lowers the horizon, unless a transaction between the two times is open."""
+        within = [txid for txid in self.decided if low_ms <= txid.ms < high_ms]
+        if any(self.state(txid) is State.COMMITTED and self.open_branches(txid) for txid in within):
+            return False
+        for txid in [txid for txid in within if txid not in self.closed]:
+            self.outstanding.pop(txid, None)
+            self.lost[txid] = index
+        return True
+
+    def _close(self, txid: TxId, branch: str, index: int) -> None:
+        if branch in self.outstanding.get(txid, set()) and self.decided[txid].verdict is Verdict.COMMIT:
+            self.closed.setdefault(txid, {})[branch] = index
+            self._done(txid, branch, index)
+
+    def _done(self, txid: TxId, branch: str, index: int) -> None:
+        left = self.outstanding.get(txid, set())
+        if branch in left:
+            left.remove(branch)
+            self.acknowledged.setdefault(txid, {})[branch] = index
+
+    def open_branches(self, txid: TxId, index: int = LAST) -> set[str]:
+        """The branches that were not complete after entry ``index``."""
+        known = self.decided.get(txid)
+        if known is None or known.index > index:
+            return set()
+        done = self.acknowledged.get(txid)
+        if done is None:
+            return set(known.branches)
+        return {branch for branch in known.branches if done.get(branch, LAST) > index or branch not in done}
+
+    def closed_branches(self, txid: TxId, index: int = LAST) -> set[str]:
+        """The branches that an operator had closed by entry ``index``."""
+        closed = self.closed.get(txid)
+        return set() if closed is None else {branch for branch, at in closed.items() if at <= index}
+
+    def state(self, txid: TxId, index: int = LAST) -> State:
+        """The state of ``txid`` on every node that has applied the entries up to ``index``."""
+        known = self.decided.get(txid)
+        if known is not None and (known.index > index or self.lost.get(txid, index + 1) <= index):
+            known = None
+        if txid.ms < self.models[HorizonModel].ms_after(index) and not (
+            known is not None
+            and known.verdict is Verdict.COMMIT
+            and (self.open_branches(txid, index) or self.closed_branches(txid, index))
+        ):
+            return State.FORGOTTEN
+        if known is None:
+            return State.UNDECIDED
+        return State.COMMITTED if known.verdict is Verdict.COMMIT else State.ABORTED
+
+    def difference_of(self, ledger: Ledger, txid: TxId, index: int = LAST) -> str:
+        """The difference in ``txid`` for a ledger that has applied the entries up to ``index``: a description, or ""."""
+        state, found = self.state(txid, index), ledger.decision(txid)
+        good = ledger.state(txid) is state and (found is None) == (state in (State.FORGOTTEN, State.UNDECIDED))
+        if good and found is not None:
+            left = self.open_branches(txid, index)
+            good = set(found.outstanding) == left and found.index == self.decided[txid].index
+            if found.closed or txid in self.closed:
+                good = good and {closing.branch for closing in found.closed} == self.closed_branches(txid, index)
+        return "" if good else f"says {ledger.state(txid)} ({found}), the log says {state}"
+
+    def difference(self, ledger: Ledger, txids: Iterable[TxId]) -> Difference | None:
+        for txid in txids:
+            if wrong := self.difference_of(ledger, txid):
+                return txid, wrong
+        missing = self.expected() - self.found(ledger)
+        return (min(missing), "does not list as open what the log leaves open") if missing else None
+
+    def expected(self) -> Any:
+        """The open transactions."""
+        return {txid for txid, left in self.outstanding.items() if left and self.state(txid) is not State.FORGOTTEN}
+
+    def found(self, ledger: Ledger) -> Any:
+        """The transactions that the ledger lists as open."""
+        return {decision.txid for decision in ledger.open_decisions()}
+
+
+class TicketModel:
+    """A ticket. ``token`` 0: it is waiting; ``lost``: it has lost its place until the next renewal."""
+
+    def __init__(self, command: Acquire, since: int) -> None:
+        self.key: tuple[str, int] = (command.lease, command.number)
+        self.names = set(command.names)
+        self.shared = command.shared
+        self.flow = command.flow
+        self.wounds = command.wounds
+        self.txid = None if command.branches is None else TxId.parse(command.lease)
+        self.branches = frozenset(command.branches or ())
+        self.since = since
+        self.token = 0
+        self.lost = False
+
+    def awaits(self, other: TicketModel) -> bool:
+        """Whether the other ticket comes first and excludes this one."""
+        both_shared = self.shared and other.shared
+        return not other.lost and other.since < self.since and not both_shared and bool(self.names & other.names)
+
+    def hold(self, token: int) -> None:
+        """A node continues the transaction, whatever its program waits for."""
+        self.token = token
+        if self.branches:
+            self.flow = 0
+
+
+class LocksModel(TableModel):
+    """The holder of each lock, and since when. It compares every ticket with every other."""
+
+    def __init__(self, models: LedgerModel) -> None:
+        super().__init__(models)
+        self.tickets: list[TicketModel] = []
+        self.renewed: dict[str, int] = {}
+        self.number = 0
+        self.tokens: dict[TxId, int] = {}
+        """The token of each transaction that has ever held locks."""
+
+    def apply(self, command: Command, term: int, index: int) -> None:
+        match command:
+            case Acquire():
+                if self._is_taken(command):
+                    self.renewed[command.lease] = self._next(index)
+                    made = TicketModel(command, self.number)
+                    self.tickets.append(made)
+                    if not any(map(made.awaits, self.tickets)):
+                        made.hold(self.number)
+                    elif made.wounds:
+                        self._lose([other for other in self.tickets if self._is_wounded(other, made)])
+                        self._go_on(index)
+                    while ring := self._ring(made.flow):
+                        victim = self._youngest(ring)
+                        self._lose([ticket for ticket in self.tickets if ticket.flow == victim and not ticket.token])
+                        self._go_on(index)
+            case Release():
+                gone = {(command.lease, number) for number in command.numbers}
+                self._keep([each for each in self.tickets if each.txid or each.lost or each.key not in gone])
+            case Renew():
+                if command.lease in self.renewed and not self._is_transaction(command.lease):
+                    self.renewed[command.lease] = self._next(index)
+                    mine = range(command.below)
+                    gone = {(command.lease, number) for number in mine if number not in command.numbers}
+                    self._keep([ticket for ticket in self.tickets if ticket.key not in gone])
+            case Expire(leases):
+                for lease, renewed in leases:
+                    if self.renewed.get(lease) == renewed and not self._is_transaction(lease):
+                        self._keep([ticket for ticket in self.tickets if ticket.key[0] != lease])
+                        self._go_on(index)
+            case Break(name, _, newest):
+                held = [ticket for ticket in self.tickets if 0 < ticket.token <= newest and name in ticket.names]
+                self._lose([ticket for ticket in held if ticket.txid is None or self._is_decided(ticket.txid)])
+        self._end_transactions()
+        self._go_on(index)
+        self.tokens.update((ticket.txid, ticket.token) for ticket in self.tickets if ticket.txid and ticket.token)
+
+    def asked(self, txid: TxId) -> frozenset[str]:
+        """The participants that may have received a prepare request, because the transaction had its locks."""
+        return next((each.branches for each in self.tickets if each.txid == txid and each.token), frozenset())
+
+    def _is_taken(self, command: Acquire) -> bool:
+        if any(ticket.key == (command.lease, command.number) for ticket in self.tickets):
+            return False
+        if command.branches is None:
+            return not self._is_transaction(command.lease)
+        return command.lease not in self.renewed and not self._is_decided(TxId.parse(command.lease))
+
+    def _is_transaction(self, lease: str) -> bool:
+        return any(ticket.txid for ticket in self.tickets if ticket.key[0] == lease)
+
+    def _is_decided(self, txid: TxId) -> bool:
+        return self.models[DecisionsModel].state(txid) is not State.UNDECIDED
+
+    def _end_transactions(self) -> None:
+        """Decided transactions no longer wait for their program. Remove those whose branches are all complete."""
+        model = self.models[DecisionsModel]
+        still_open = model.expected()
+        left = []
+        for ticket in self.tickets:
+            if ticket.txid and self._is_decided(ticket.txid):
+                ticket.flow = 0
+                if ticket.txid not in still_open or not ticket.token:
+                    continue
+            left.append(ticket)
+        self._keep(left)
+
+    def _is_wounded(self, other: TicketModel, by: TicketModel) -> bool:
+        return by.awaits(other) and other.wounds and self._began(other) > self._began(by)
+
+    def _began(self, ticket: TicketModel) -> int:
+        """The time when the flow of that ticket began."""
+        same = [each.since for each in self.tickets if each.flow and each.flow == ticket.flow and not each.lost]
+        return min(same, default=ticket.since)
+
+    def _next(self, index: int) -> int:
+        self.number = max(index, self.number + 1)
+        return self.number
+
+    def _keep(self, tickets: list[TicketModel]) -> None:
+        self.tickets = tickets
+        self.renewed = {lease: self.renewed[lease] for lease in {ticket.key[0] for ticket in tickets}}
+
+    def _lose(self, tickets: list[TicketModel]) -> None:
+        for ticket in tickets:
+            ticket.token, ticket.lost = 0, True
+
+    def _go_on(self, index: int) -> None:
+        for ticket in self.tickets:
+            if not ticket.token and not ticket.lost and not any(map(ticket.awaits, self.tickets)):
+                ticket.hold(self._next(index))
+
+    def _ring(self, flow: int) -> set[int]:
+        """The flows that form a deadlock with ``flow``, directly or through others."""
+        waits = [ticket for ticket in self.tickets if not ticket.token and not ticket.lost]
+        edges = {(ticket.flow, other.flow) for ticket in waits for other in self.tickets if ticket.awaits(other)}
+        edges = {edge for edge in edges if 0 not in edge}
+        reached, reaching = ({flow}, {flow})
+        for _ in edges:
+            reached |= {after for before, after in edges if before in reached}
+            reaching |= {before for before, after in edges if after in reaching}
+        ring = reached & reaching
+        return ring if len(ring) > 1 or (flow, flow) in edges else set()
+
+    def _youngest(self, ring: set[int]) -> int:
+        first = {
+            flow: min(ticket.since for ticket in self.tickets if ticket.flow == flow and not ticket.lost)
+            for flow in ring
+        }
+        return max(first, key=lambda flow: first[flow])
+
+    def expected(self) -> Any:
+        return {ticket.key: (ticket.token, ticket.lost) for ticket in self.tickets}, self.renewed, self.number
+
+    def found(self, ledger: Ledger) -> Any:
+        table = ledger[LockTable]
+        tickets = {(each.lease, each.number): (each.token, bool(each.why)) for each in table}
+        return tickets, {lease.id: lease.renewed for lease in table.leases.values()}, table.number
+
+
+class LedgerModel:
+    """The models of all tables."""
+
+    def __init__(self) -> None:
+        models = {model.__name__: model for model in TableModel.__subclasses__()}
+        chosen = (models[f"{table.name.capitalize()}Model"] for table in TABLES)
+        self._models: dict[type[TableModel], TableModel] = {model: model(self) for model in chosen}
+
+    def __getitem__(self, model: type[M]) -> M:
+        """The model of that class."""
+        return cast("M", self._models[model])
+
+    def replay(self, data: bytes, term: int, index: int) -> None:
+        """Apply the next log entry."""
+        if data[:1] == engine.MEMBERS:
+            for model in self._models.values():
+                model.follow(members_in(data))
+        elif data[:1] == engine.REGULAR:
+            for command in open_entry(data[1:]).commands():
+                self.apply(command, term, index)
+
+    def apply(self, command: Command, term: int, index: int) -> Any:
+        """Apply the next command. Returns the result, if a model has one."""
+        made = [model.apply(command, term, index) for model in self._models.values()]
+        return next((one for one in made if one is not None), None)
+
+    def difference(self, ledger: Ledger, txids: Iterable[TxId]) -> Difference | None:
+        """The difference between a node's ledger and the replay of its log, or None."""
+        found = (model.difference(ledger, txids) for model in self._models.values())
+        return next((one for one in found if one is not None), None)
+
+
+def replayed(entries: Sequence[bytes], log: Sequence[tuple[int, int]], upto: int) -> LedgerModel:
+    """The model after the entries up to ``upto``. ``log``: entries, each preceded by its term."""
+    model = LedgerModel()
+    for index in range(2, upto + 1):
+        model.replay(entries[index], log[index][0], index)
+    return model

@@ -1,0 +1,144 @@
+"""Causes the faults of a plan, and repairs everything at the end."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from raftcoord.tools.sim.adversaries import Adversary
+from raftcoord.tools.sim.database_world import DatabaseWorld
+from raftcoord.tools.sim.fault import DATABASES, Fault
+from raftcoord.tools.sim.faults import KINDS
+from raftcoord.tools.sim.world import World
+
+
+class Nemesis:
+    """Executes one plan in one simulation. ``injected`` counts the faults by kind.
+
+    The functions in faults.py cause the faults, with the methods of this class.
+    """
+
+    def __init__(self, world: World, plan: Sequence[Fault], databases: DatabaseWorld | None = None) -> None:
+        self.injected: Counter[str] = Counter()
+        self.world = world
+        self._databases = databases
+        self.network = world.network
+        self.rng: random.Random
+        self.is_healed = False
+        self.adversaries: list[Adversary] = []
+        self._latency_s = (world.network.latency_s, world.network.jitter_s)
+        for fault in plan:
+            if fault.at == 0.0:  # a property of the machines, set before the start
+                self._begin(fault)
+            else:
+                self.at(fault.at, self._begin, fault)
+
+    def _begin(self, fault: Fault) -> None:
+        kind = KINDS[fault.kind]
+        if self.is_healed or (kind.scene == DATABASES and self._databases is None):
+            return
+        self.injected[fault.kind] += 1
+        self.world.log("fault", str(fault))
+        self.rng = self.world.rng(
+            f"nemesis {fault}"
+        )  # a separate generator, so that this fault does not depend on others
+        kind.begin(self, fault)
+
+    @property
+    def databases(self) -> DatabaseWorld:
+        """The databases, for the faults that hit them."""
+        assert self._databases is not None
+        return self._databases
+
+    def at(self, when: float, what: Callable[..., object], *args: object) -> None:
+        """Call ``what`` at that virtual time (s)."""
+        self.world.loop.at(when, self.world.loop.world, what, *args)
+
+    def counting(self, what: str) -> Callable[[], None]:
+        """Returns the function that an adversary calls when it has succeeded."""
+        return partial(self.injected.update, [what])
+
+    # -- links ---------------------------------------------------------------------------------------------------------
+
+    def clog(self, pairs: list[tuple[str, str]], until: float) -> None:
+        """Hold back all messages from the first to the second machine of each pair."""
+        for pair in pairs:
+            self.network.clog(*pair)
+            self.at(until + self.rng.random() * 0.1, self.network.unclog, *pair)  # one link at a time
+
+    def cut_off(self, name: str, others: Sequence[str], until: float) -> None:
+        """Hold back all messages between ``name`` and the others."""
+        self.clog([pair for other in others for pair in ((name, other), (other, name))], until)
+
+    def others(self, name: str) -> list[str]:
+        """All machines except this one."""
+        return [other for other in self.world.machines if other != name]
+
+    def usual_latency(self) -> None:
+        """Restore the normal latency of the links."""
+        self.network.latency_s, self.network.jitter_s = self._latency_s
+
+    # -- machines ------------------------------------------------------------------------------------------------------
+
+    @property
+    def leaders(self) -> list[str]:
+        """The nodes that consider themselves leader."""
+        consensus = {name: self.world.machines[name].consensus for name in self.world.nodes}
+        return [name for name, each in consensus.items() if each is not None and each.is_leader]
+
+    def down(self, name: str, until: float, *, power_cut: bool) -> None:
+        """Kill a process, or cut the power of its machine, and start it again at ``until``."""
+        if self.world.kill(name, power_cut=power_cut):
+            self.at(until, self.world.start, name)
+
+    def set_clock_ahead(self, name: str, ms: int, until: float) -> None:
+        """Change the wall clock of a machine, and correct it at ``until``. Does nothing if the machine does not exist."""
+        if name not in self.world.machines:  # a program that has not started yet, or a resolver that this seed lacks
+            return
+        self._move_clock(name, ms)
+        self.at(until, self._move_clock, name, -ms)
+
+    def _move_clock(self, name: str, ms: int) -> None:
+        self.world.set_clock(name, self.world.machines[name].offset_ms + ms)
+
+    def give_right_file(self, name: str) -> None:
+        """Restart a node that has a wrong cluster.yaml with the correct one."""
+        machine = self.world.machines[name]
+        if machine.names is not None:
+            machine.names = None
+            self.world.kill(name)
+            self.world.start(name)
+
+    # -- the end -------------------------------------------------------------------------------------------------------
+
+    def heal(self) -> None:
+        """End all faults: links work, processes run, clocks are correct."""
+        self.is_healed = True
+        world = self.world
+        world.points.armed.clear()
+        world.mischief.repeat_rate = world.mischief.flip_rate = 0.0
+        for adversary in self.adversaries:
+            adversary.stop()
+        self.network.unclog_all()
+        self.usual_latency()
+        for service in self.network.services.values():
+            service.trouble.clear()
+        world.waiting.clear()
+        for name in world.clients:
+            world.set_clock(name, 0)
+        for name in (*world.nodes, *world.serves):
+            machine = world.machines[name]
+            world.set_clock(name, 0)
+            if machine.disk is not None:
+                machine.disk.fault = lambda db, write: None
+            if machine.db is not None:
+                machine.db.repair()
+            if machine.runner is not None:
+                machine.runner.sync_s = world.sync_s
+            world.resume(name)
+            self.give_right_file(name)
+            world.start(name)
+        if self._databases is not None:
+            self._databases.heal()

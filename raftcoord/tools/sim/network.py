@@ -1,0 +1,400 @@
+"""A simulated network of stream connections.
+
+It gives the guarantees of TCP: the bytes of a connection arrive once and in order, or the connection breaks. It also has the
+faults of a real network: delays, links that hold back data in one or both directions (``clog``), and broken connections that
+lose the data on their way. All layers above it are real: frames, hellos, reconnection.
+
+A machine has the name of its process and outlives it. After the death of a process, its machine resets its connections at
+once. After a power cut, it does so when it is back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import random
+import zlib
+from collections import Counter, deque
+from collections.abc import Callable
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from raftcoord.tools.sim.loop import Process, SimLoop
+
+if TYPE_CHECKING:
+    from raftcoord.tools.sim.services import WebService
+
+LATENCY_S_MIN: Final = 0.0001
+KEEPALIVE_S: Final = 25.0
+"""The time until the kernel notices that the other machine has silently gone (s)."""
+_LATE_S: Final = 0.01
+"""Data counts as late if it is read this long after it was sent (s)."""
+
+
+class Pipe:
+    """One direction of a connection.
+
+    ``held``: data that a clogged link holds back. ``sent_at``: the time of each write that the other end has not read yet.
+    """
+
+    __slots__ = ("dst", "held", "held_bytes", "last_at", "sent_at", "src")
+
+    def __init__(self, src: str, dst: str) -> None:
+        self.src = src
+        self.dst = dst
+        self.held: deque[tuple[End, bytes | None]] = deque()
+        self.held_bytes = 0
+        self.last_at = 0.0
+        self.sent_at: deque[float] = deque()
+
+
+class End(asyncio.Transport):
+    """One end of a connection, as the asyncio transport of its process."""
+
+    def __init__(self, network: Network, process: Process, address: tuple[str, int], role: str) -> None:
+        super().__init__()
+        self.process = process
+        self.role = role
+        """"dialed" or "accepted", with the port number."""
+        self.other: End
+        self.out: Pipe
+        self.protocol: asyncio.Protocol | None = None
+        self.gone = False
+        """Whether this end can no longer send or receive."""
+        self._network = network
+        self._address = address
+        self._closing = False
+        self._high = 1 << 16
+        self._paused = False
+        self._early: list[bytes | None] = []
+        self._unread: list[bytes | None] | None = None  # data that arrived while reading was paused
+
+    # -- what the protocol calls -------------------------------------------------------------------------------------
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        if not self._closing and self.process.alive:
+            self._network.written(self, bytes(data))
+
+    def close(self) -> None:
+        if not self._closing and self.process.alive:
+            self._closing = True
+            self._network.send(self, None)
+            self.process.call(self.lost, None)
+
+    def abort(self) -> None:
+        if not self.gone and self.process.alive:
+            self._closing = True
+            self._network.break_connection(self)
+
+    def is_closing(self) -> bool:
+        return self._closing
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self.protocol = cast("asyncio.Protocol", protocol)
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return self._address if name == "peername" else default
+
+    def get_write_buffer_size(self) -> int:
+        return self.out.held_bytes
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        self._high = high or self._high
+
+    def pause_reading(self) -> None:
+        self._unread = []
+
+    def resume_reading(self) -> None:
+        unread, self._unread = self._unread or [], None
+        for data in unread:
+            self.process.call(self.received, data)
+
+    # -- what the network calls ----------------------------------------------------------------------------------------
+
+    def received(self, data: bytes | None) -> None:
+        """In the process of this end: data has arrived, or the end of the stream (None)."""
+        if self.gone or self._closing:
+            return
+        if self.protocol is None:
+            self._early.append(data)
+        elif self._unread is not None:
+            self._unread.append(data)
+        elif data is not None:
+            self._network.read(self.other.out)
+            self.protocol.data_received(data)
+        elif not self.protocol.eof_received():
+            self.close()
+
+    def connected(self, protocol: asyncio.Protocol) -> None:
+        """In the process of this end: the connection is open. Deliver the data that has already arrived."""
+        self.protocol = protocol
+        protocol.connection_made(self)
+        for data in self._early:
+            self.received(data)
+
+    def lost(self, error: Exception | None) -> None:
+        """In the process of this end: the connection is closed."""
+        if not self.gone:
+            self.gone = self._closing = True
+            self._network.forget(self)
+            if self.protocol is not None:
+                self.protocol.connection_lost(error)
+
+    def press(self) -> None:
+        """Tell the protocol whether too much data is waiting to be sent."""
+        if self.gone or self.protocol is None:
+            return
+        if not self._paused and self.out.held_bytes > self._high:
+            self._paused = True
+            self.protocol.pause_writing()
+        elif self._paused and not self.out.held_bytes:
+            self._paused = False
+            self.protocol.resume_writing()
+
+
+class Listener:
+    """A listening port, in place of asyncio.Server."""
+
+    def __init__(
+        self, network: Network, process: Process, address: tuple[str, int], factory: Callable[[], Any]
+    ) -> None:
+        self.process = process
+        self.factory = factory
+        self.sockets = (self,)
+        self._network = network
+        self._address = address
+
+    def getsockname(self) -> tuple[str, int]:
+        return self._address
+
+    async def start_serving(self) -> None:
+        """Part of asyncio. The port is already open."""
+
+    def close(self) -> None:
+        if self._network.listeners.get(self._address) is self:
+            del self._network.listeners[self._address]
+
+
+class Network:
+    """All links. ``rng``: draws the delays."""
+
+    def __init__(self, loop: SimLoop, rng: random.Random) -> None:
+        self.listeners: dict[tuple[str, int], Listener] = {}
+        self.ends: dict[End, None] = {}
+        """All ends that can still send or receive."""
+        self.dark: set[str] = set()
+        """Machines without power. They do not even send a reset."""
+        self.digest = 0
+        """A checksum of all delivered data with its times, which identifies the run."""
+        self.on_write: Callable[[End, bytes], None] = lambda end, data: None
+        """Called before a process sends data. It may kill the process."""
+        self.after_write: Callable[[End, bytes], None] = lambda end, data: None
+        self.services: dict[str, WebService] = {}
+        """The services over HTTP, by the name of the participant."""
+        self.latency_s = 0.0005
+        """The normal delay of a link (s)."""
+        self.jitter_s = 0.001
+        """The largest random addition to the delay (s)."""
+        self._loop = loop
+        self._rng = rng
+        self._clogged: Counter[tuple[str, str]] = Counter()  # how often each link is clogged
+        self._waiting: dict[tuple[str, str], list[Pipe]] = {}
+        self._syns: dict[tuple[str, str], list[Callable[[], None]]] = {}
+        self._late: list[tuple[float, float, Pipe]] = []  # (when it was read, when it was sent, where)
+        loop.network = self
+
+    # -- connecting ----------------------------------------------------------------------------------------------------
+
+    def listen(self, process: Process, factory: Callable[[], Any], host: str, port: int) -> Listener:
+        """Open a port for ``process``. Raises OSError if a running process uses it."""
+        address = (host, port)
+        held = self.listeners.get(address)
+        if held is not None and held.process.alive:
+            raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
+        self.listeners[address] = Listener(self, process, address, factory)
+        return self.listeners[address]
+
+    async def connect(self, process: Process, factory: Callable[[], Any], host: str, port: int) -> tuple[End, Any]:
+        """Connect ``process`` to that port, as asyncio's create_connection."""
+        future: asyncio.Future[tuple[End, Any]] = self._loop.create_future()
+        machine = self.machine_of(host, port)
+        self.carry(process.name, machine, lambda: self._arrive(process, future, factory, (host, port), machine))
+        return await future
+
+    def machine_of(self, host: str, port: int) -> str:
+        """The machine that listens at an address, or was the last to do so."""
+        listener = self.listeners.get((host, port))
+        return listener.process.name if listener is not None else f"{host}:{port}"
+
+    def _arrive(
+        self, process: Process, future: asyncio.Future[Any], factory: Any, address: tuple[str, int], machine: str
+    ) -> None:
+        if machine in self.dark:
+            return
+        listener = self.listeners.get(address)
+        if listener is None or not listener.process.alive:
+            refused = ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
+            self.carry(machine, process.name, lambda: process.call(_fail, future, refused))
+            return
+        there = listener.process
+        far = End(self, there, (process.name, 0), f"accepted {address[1]}")
+        near = End(self, process, address, f"dialed {address[1]}")
+        far.other, near.other = near, far
+        far.out, near.out = Pipe(machine, process.name), Pipe(process.name, machine)
+        self.ends[far] = self.ends[near] = None
+
+        def accept() -> None:
+            far.connected(listener.factory())
+            self.carry(machine, process.name, lambda: process.call(connected))
+
+        def connected() -> None:
+            if far.gone and near.gone:
+                _fail(future, ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
+            elif future.done():
+                self.break_connection(far)
+            else:
+                protocol = factory()
+                future.set_result((near, protocol))
+                near.connected(protocol)
+
+        there.call(accept)
+
+    def carry(self, src: str, dst: str, what: Callable[[], None]) -> None:
+        """Send a packet outside of any connection. Calls ``what`` when it arrives."""
+        if (src, dst) in self._clogged:
+            self._syns.setdefault((src, dst), []).append(what)
+        else:
+            self._loop.after(self._delay(), what)
+
+    def _delay(self) -> float:
+        return LATENCY_S_MIN + self.latency_s * self._rng.random() + self.jitter_s * self._rng.random() ** 8
+
+    # -- data ----------------------------------------------------------------------------------------------------------
+
+    def written(self, end: End, data: bytes) -> None:
+        """A process writes data to its end."""
+        self.on_write(end, data)
+        self.send(end, data)
+        self.after_write(end, data)
+
+    def send(self, end: End, data: bytes | None) -> None:
+        """Send data, or the end of the stream (None)."""
+        pipe = end.out
+        pipe.sent_at.append(self._loop.now)
+        if pipe.held or (pipe.src, pipe.dst) in self._clogged:
+            if not pipe.held:
+                self._waiting.setdefault((pipe.src, pipe.dst), []).append(pipe)
+            pipe.held.append((end, data))
+            pipe.held_bytes += len(data or b"")
+            end.press()
+            return
+        pipe.last_at = max(pipe.last_at, self._loop.now + self._delay())
+        self._loop.at(pipe.last_at, self._loop.world, self._deliver, end.other, data)
+
+    def _deliver(self, end: End, data: bytes | None) -> None:
+        if end.gone:
+            return
+        process = end.process
+        if not process.alive:
+            if process.name not in self.dark and not end.other.gone:
+                self._reset(end.other, 0.0)
+            return
+        if data is not None:
+            self.digest = zlib.crc32(data, self.digest ^ int(self._loop.now * 1e6) & 0xFFFFFFFF)
+        process.call(end.received, data)
+
+    def read(self, pipe: Pipe) -> None:
+        """A process reads the oldest data of that pipe."""
+        sent_at = pipe.sent_at.popleft()
+        if self._loop.now - sent_at > _LATE_S:
+            self._late.append((self._loop.now, sent_at, pipe))
+
+    def sent_since(self, src: str, dst: str, read_since: float) -> float:
+        """A lower bound for the time at which ``src`` sent the data that ``dst`` has read since ``read_since``."""
+        recent = takewhile(lambda late: late[0] >= read_since, reversed(self._late))
+        return min([read_since - _LATE_S, *(at for _, at, pipe in recent if (pipe.src, pipe.dst) == (src, dst))])
+
+    # -- faults --------------------------------------------------------------------------------------------------------
+
+    def clog(self, src: str, dst: str) -> None:
+        """Hold back everything from ``src`` to ``dst``, in order, until ``unclog`` is called as often as ``clog``."""
+        self._clogged[src, dst] += 1
+
+    def unclog(self, src: str, dst: str) -> None:
+        """Undo one ``clog``. After the last one, the link delivers the data that it held back, piece by piece."""
+        if (src, dst) not in self._clogged:
+            return
+        self._clogged[src, dst] -= 1
+        if self._clogged[src, dst]:
+            return
+        del self._clogged[src, dst]
+        for packet in self._syns.pop((src, dst), ()):
+            self.carry(src, dst, packet)
+        for pipe in self._waiting.pop((src, dst), ()):
+            self._drain(pipe)
+
+    def _drain(self, pipe: Pipe) -> None:
+        if not pipe.held:
+            return
+        if (pipe.src, pipe.dst) in self._clogged:
+            self._waiting.setdefault((pipe.src, pipe.dst), []).append(pipe)
+            return
+        end, data = pipe.held.popleft()
+        pipe.held_bytes -= len(data or b"")
+        if end.process.alive and not end.gone:
+            end.process.call(end.press)
+        self._deliver(end.other, data)
+        self._loop.after(self._delay(), self._drain, pipe)
+
+    def unclog_all(self) -> None:
+        """Open all links, however often they were clogged."""
+        for src, dst in sorted(self._clogged):
+            self._clogged[src, dst] = 1
+            self.unclog(src, dst)
+
+    def break_connection(self, end: End) -> None:
+        """Reset the connection of ``end``. Data on its way is lost."""
+        self._reset(end, 0.0)
+        self._reset(end.other, self._delay())
+
+    def _reset(self, end: End, delay_s: float) -> None:
+        self.ends.pop(end, None)
+        error = ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))
+        self._loop.after(delay_s, end.process.call, end.lost, error)
+
+    def killed(self, process: Process, *, dark: bool) -> None:
+        """The process is dead. ``dark``: its machine has no power, so the other ends learn it only when the machine is back."""
+        if dark:
+            self.dark.add(process.name)
+        for end in [end for end in self.ends if end.process is process]:
+            if not dark:
+                self._hang_up(end)
+            else:
+                self._loop.after(KEEPALIVE_S, self._hang_up, end)
+
+    def lit(self, machine: str) -> None:
+        """The machine has power again, and resets connections that the other ends consider open."""
+        self.dark.discard(machine)
+        for end in [end for end in self.ends if end.process.name == machine and not end.process.alive]:
+            self._loop.after(0.2 + self._rng.random() * 0.5, self._hang_up, end)
+
+    def _hang_up(self, end: End) -> None:
+        if end in self.ends and end.process.name not in self.dark:
+            end.gone = True
+            del self.ends[end]
+            if end.other.gone:
+                return
+            if self._rng.random() < 0.5:  # data that it sent earlier still arrives
+                self.send(end, None)
+            else:
+                self._reset(end.other, self._delay())
+
+    def forget(self, end: End) -> None:
+        """Remove that end."""
+        self.ends.pop(end, None)
+
+
+def _fail(future: asyncio.Future[Any], error: Exception) -> None:
+    if not future.done():
+        future.set_exception(error)

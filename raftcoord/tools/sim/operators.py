@@ -1,0 +1,242 @@
+"""Operators who change the members, correct the horizon and close branches, and nodes with a wrong cluster.yaml.
+
+replace       a new node with the name of a lost one takes its place
+leave         a member is removed while it is running or down, or it returns afterwards with its old data. Then its directory
+              is emptied, and it is added as a new node
+wrong file    a node with stored members starts with a cluster.yaml of other names. It must refuse with a ConfigError soon,
+              take no part before that, and leave its data unchanged
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import shutil
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace as with_other
+from typing import TYPE_CHECKING, Any, Final
+
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.config import Address, Config, NodeConfig
+from raftcoord.core.tables.decision import Decision
+from raftcoord.core.tables.horizon import Retire
+from raftcoord.errors import ConfigError, RaftcoordError
+from raftcoord.tools.sim.loop import Killed
+from raftcoord.types import NodeName, Verdict
+
+if TYPE_CHECKING:
+    from raftcoord.tools.sim.machines import Machine
+    from raftcoord.tools.sim.world import World
+
+
+_PAUSE_S: Final = 0.2
+_TIMEOUT_S: Final = 2.0
+_SOON_S: Final = 1.0
+"""The time that a node may take beyond ``NodeBounds.ask_members_ms``, by its own clock (s)."""
+
+_TICK_S: Final = 0.1
+
+STRANGE: Final = "n9"
+"""A name that no member ever has."""
+
+
+def replace(world: World, name: str) -> None:
+    """The operator accepts the new node with the name ``name``, and repeats the command until it has succeeded."""
+    process, client = world.client("operator")
+    process.spawn(_replace(world, name, client), "replace")
+
+
+async def _replace(world: World, name: str, client: AsyncClient) -> None:
+    """A node may have been accepted by a change that was never committed, so the fact that it takes part proves nothing."""
+    while not _votes(world.machines[name]):
+        try:
+            await client.replace_node(name, timeout=_TIMEOUT_S)
+            world.log(name, "is replaced")
+        except RaftcoordError as error:
+            world.log("operator", str(error))
+        await asyncio.sleep(_PAUSE_S)
+
+
+def _votes(machine: Machine) -> bool:
+    """Whether a committed set of members that this node has applied lists it as a voter."""
+    consensus = machine.consensus
+    members = None if consensus is None else consensus.ledger.members
+    member = None if members is None or consensus is None else members.with_id(consensus.group.node)
+    return member is not None and member.voter
+
+
+def leave(world: World, name: str, value: float) -> None:
+    """The operator removes ``name`` and adds a new node with that name. ``value``: from 0 to 1, chooses what the old node does
+    meanwhile.
+    """
+    world.changing.add(name)
+    world.removed.add(name)
+    if value < 0.3:
+        world.kill(name, power_cut=value < 0.15)
+    process, client = world.client("operator")
+    process.spawn(_leave(world, name, client, value), "leave")
+
+
+async def _leave(world: World, name: str, client: AsyncClient, value: float) -> None:
+    rng = random.Random(f"{world.seed}/leave {name} {value}")
+    await _until_done(world, client, "remove", name)
+    await asyncio.sleep(rng.random() * 0.5)
+    if value > 0.6:
+        world.kill(name, power_cut=value > 0.8)
+        world.start(name)  # by mistake, with its old data
+        await asyncio.sleep(rng.random())
+    world.kill(name)
+    shutil.rmtree(world.next_directory(name), ignore_errors=True)
+    world.wiped(name, removed=True)
+    world.machines[name].names = None  # an empty node with a wrong cluster.yaml would found a separate cluster
+    world.start(name)
+    await asyncio.sleep(rng.random() * 0.5)
+    await _until_done(world, client, "add", name)
+    world.changing.discard(name)
+
+
+async def _until_done(world: World, client: AsyncClient, step: str, name: str) -> None:
+    """Repeat the command, which is safe, until the node is removed or votes."""
+    while True:
+        try:
+            call = client.add_node if step == "add" else client.remove_node
+            members = (await call(name, timeout=_TIMEOUT_S))["members"]
+            found = [member["voter"] for member in members if member["name"] == name]
+            if found == ([True] if step == "add" else []):
+                world.log(name, "votes again" if step == "add" else "is removed")
+                return
+        except RaftcoordError as error:
+            world.log("operator", str(error))
+        await asyncio.sleep(_PAUSE_S)
+
+
+def other_names(nodes: Sequence[str], name: str, rng: random.Random) -> tuple[str, ...]:
+    """The names in a wrong cluster.yaml of ``name``: one more, one less or a different one."""
+    others = [node for node in nodes if node != name]
+    gone = rng.choice(others)
+    left = [node for node in others if node != gone]
+    return tuple(rng.choice(([*nodes, STRANGE], [name, *left], [name, *left, STRANGE], [name])))
+
+
+def config_of(config: Config, names: Sequence[str]) -> Config:
+    """``config`` as read from a file with these node names."""
+    known = {str(node.name): node for node in config.nodes}
+    first = config.nodes[0]
+    addresses = (Address("127.0.0.99", first.peer.port), Address("127.0.0.99", first.client.port))
+    strange = NodeConfig(NodeName(STRANGE), *addresses, first.data_dir.parent / STRANGE)
+    return with_other(config, nodes=tuple(known.get(name, strange) for name in sorted(names)))
+
+
+async def start(world: World, machine: Machine) -> None:
+    """Start the node of ``machine``. With a wrong file it must refuse to start, and with the correct one it must start."""
+    node, db, consensus = machine.node, machine.db, machine.consensus
+    if node is None or db is None or consensus is None:
+        return
+    wrong = machine.names is not None and consensus.group.members is not None
+    before, began = db.load() if wrong else None, asyncio.get_running_loop().time()
+    loop = asyncio.get_running_loop()
+    late: asyncio.TimerHandle | None = None
+
+    def wait(ticks: int) -> None:
+        """Wait in small steps, so that at most one step passes while the process is suspended."""
+        nonlocal late
+        if ticks == 0:
+            world.broken(f"{machine.name} does not refuse a cluster.yaml of {machine.names}")
+        late = loop.call_later(_TICK_S, wait, ticks - 1)
+
+    if wrong:
+        wait(round((world.small_limits.node.ask_members_ms / 1000 + _SOON_S) / _TICK_S))
+    try:
+        await node.start()
+    except ConfigError as error:
+        world.log(machine.name, f"refuses to start: {error}")
+        if not wrong:
+            world.broken(f"{machine.name} refuses its cluster.yaml, which is right: {error}")
+        elif db.load() != before:
+            world.broken(f"{machine.name} refused its cluster.yaml, and its node.db is another than before")
+        took = asyncio.get_running_loop().time() - began
+        world.log(machine.name, f"took {took:.2f} s for that")
+        world.kill(machine.name)
+        raise Killed from None
+    finally:
+        if late is not None:
+            late.cancel()
+    # Otherwise these were the members for some time.
+    if wrong and set(machine.names or ()) != set(world.nodes) - world.removed:
+        world.broken(f"{machine.name} takes part with a cluster.yaml that names {machine.names}")
+
+
+# -- the horizon and the branches --------------------------------------------------------------------------------------
+
+
+_TRIES_MAX: Final = 60
+_BEHIND_S: Final = 4.0
+"""The shortest time without contact (s): until nodes accept transactions beyond the new horizon, or longer."""
+
+
+def move_horizon(world: World, name: str, ahead_ms: int) -> None:
+    """Node ``name`` proposes a horizon in the future, as a leader of an older release with a wrong clock did."""
+    machine = world.machines[name]
+    if machine.consensus is not None and machine.process is not None:
+        command = Retire(world.now_ms + ahead_ms)
+        deadline = machine.process.local(world.loop.now) + 60.0
+        with suppress(RaftcoordError):
+            machine.consensus.group.propose(command, deadline, lambda result: None)  # no event, so no check
+
+
+def lower_horizon(world: World) -> None:
+    """The operator lowers the horizon, and repeats the command until it has succeeded or the horizon is correct."""
+    process, client = world.client("operator")
+    process.spawn(_lower(world, client), "lower")
+
+
+def leave_behind(world: World) -> None:
+    """Cut a follower off for a while. It does not learn that the horizon was lowered, and keeps answering requests."""
+    rng = world.rng(f"left behind {world.loop.now}")
+    followers = [name for name in world.nodes if (node := world.machines[name].consensus) and not node.is_leader]
+    if not followers or rng.random() < 0.3:
+        return
+    behind = rng.choice(followers)
+    for name in world.nodes:
+        if name != behind:
+            world.network.clog(name, behind)
+            until = world.loop.now + _BEHIND_S * rng.uniform(0.3, 1.0)
+            world.loop.at(until, world.loop.world, world.network.unclog, name, behind)
+
+
+async def _lower(world: World, client: AsyncClient) -> None:
+    for _ in range(_TRIES_MAX):
+        after_ms = world.now_ms + world.ahead_max_ms + world.small_limits.clocks.future_ms_max
+        try:
+            await client.lower_horizon("operator", after_ms=after_ms, timeout=2.0)
+            world.log("operator", "has lowered the horizon")
+            return
+        except RaftcoordError as error:
+            world.log("operator", str(error))
+        await asyncio.sleep(_PAUSE_S)
+
+
+def close_branches(world: World, bank: str, value: float) -> None:
+    """An operator closes the branches that wait for ``bank``, as far as one node knows them.
+
+    The participant seems to be lost, and comes back later. This does not change the outcome for anyone.
+    """
+    rng = random.Random(f"{world.seed}/close {value}")
+    process, client = world.client("closing")
+    process.spawn(_close(world, client, bank, rng), "close")
+
+
+async def _close(world: World, client: Any, bank: str, rng: random.Random) -> None:
+    running = [consensus for name in world.nodes if (consensus := world.machines[name].consensus) is not None]
+    if not running:
+        return
+    waiting = [decision for decision in rng.choice(running).ledger.open_decisions() if _waits(decision, bank)]
+    async with client:
+        for decision in waiting[:3]:
+            with suppress(RaftcoordError):
+                await client.close_branches({decision.txid: [bank]}, "operator", "it does not come back", timeout=2.0)
+
+
+def _waits(decision: Decision, bank: str) -> bool:
+    return decision.verdict is Verdict.COMMIT and bank in decision.outstanding

@@ -1,0 +1,52 @@
+"""Participants over HTTP in the simulator: ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.over_http:settings``.
+
+Money moves between a bank and two services, which keep the same accounts and are reached over HTTP (services.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final, cast
+
+from raftcoord._internal.env import Env
+from raftcoord.participants.interface import Participant
+from raftcoord.participants.sqlite import SqliteParticipant
+from raftcoord.tools.sim.banks import bank, conserved
+from raftcoord.tools.sim.loop import SimLoop
+from raftcoord.tools.sim.services import ServedOverHttp, WebService
+from raftcoord.tools.sim.simulation import Settings
+
+__all__ = ["settings"]
+
+
+def over_http(directory: Path, env: Env) -> Participant:
+    """The standard bank as a service on another machine. Its state is not in ``directory``."""
+    loop = cast("SimLoop", asyncio.get_running_loop())
+    services, name = loop.network.services, directory.name
+    if name not in services:
+        state = directory.parents[1] / f"{name} over http"
+        state.mkdir()
+        made = cast("SqliteParticipant", bank(state, env))
+        services[name] = WebService(made, random.Random(env.rng.getrandbits(64)), loop)
+    return ServedOverHttp(services[name], env, loop.current)
+
+
+def audit(participants: Mapping[str, Participant]) -> str:
+    """Check that the accounts hold the original total."""
+    return conserved(
+        {name: made.state if isinstance(made, ServedOverHttp) else made for name, made in participants.items()}
+    )
+
+
+_SERVICES: Final = ("shop-b", "shop-c")
+
+settings: Final = Settings(
+    participants={"bank-a": bank, **dict.fromkeys(_SERVICES, over_http)},
+    instances={},
+    audit=audit,
+    services=_SERVICES,
+    databases=0.0,
+)

@@ -1,0 +1,278 @@
+"""Programs that use two simulated databases, with the real transaction block and the real snapshot of the client.
+
+They also call participants. Their sessions and those of the resolvers behave as session.py requires of a driver. The labelled
+moments around each statement are those at which a program can be killed or suspended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+from raftcoord import limits
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.client.txn.snapshots import AsyncSnapshot
+from raftcoord.client.txn.transaction import AsyncTransaction
+from raftcoord.databases.registry import named
+from raftcoord.databases.session import AsyncDriverSession, Base, DriverSession
+from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement
+from raftcoord.errors import Aborted, Declined, InDoubt, RaftcoordError
+from raftcoord.tools.sim.blocking import Blocking
+from raftcoord.tools.sim.database import READ, UPDATE, SimConnection
+from raftcoord.tools.sim.loop import Process
+from raftcoord.types import Branch, Payload, TxId
+
+if TYPE_CHECKING:
+    from raftcoord.tools.sim.database_world import DatabaseWorld
+
+_ANSWER_S: Final = limits.RESOURCE_ANSWER_MS / 1000
+
+
+class _Base(Base):
+    """The common part of all sessions."""
+
+    connection: SimConnection
+
+    def __init__(self, connection: SimConnection, branch: Branch) -> None:
+        super().__init__(connection, branch)
+        self.database = named(connection.server.kind)
+        self.at_once = self.database.drivers[0].session_class().at_once
+
+    def is_closed(self) -> bool:
+        """Whether the connection is closed, as far as this side knows."""
+        return not self.connection.open
+
+    def is_autocommit(self) -> bool:
+        """True only for the resolver."""
+        return False
+
+
+class ProgramSession(_Base, AsyncDriverSession):
+    """The session of a program. ``point(label)`` marks a labelled moment."""
+
+    def __init__(self, connection: SimConnection, branch: Branch, point: Callable[[str], None]) -> None:
+        super().__init__(connection, branch)
+        self._point = point
+
+    def hang_up(self) -> None:
+        self.connection.hang_up()
+
+    async def execute(self, statement: Statement) -> Result:
+        self._point("before-statement")
+        result = await self.connection.ask(statement)
+        self._point("after-statement")
+        return result
+
+    async def clean(self) -> None:
+        """Nothing to do: the end of the branch leaves nothing open."""
+
+    async def close(self) -> None:
+        self.connection.hang_up()
+
+
+class ReaderSession(ProgramSession):
+    """The session of a program that only reads. No fault hits it at a labelled moment."""
+
+    def __init__(self, connection: SimConnection, branch: Branch) -> None:
+        super().__init__(connection, branch, lambda label: None)
+
+    async def clean(self) -> None:
+        """End the snapshot together with its transaction."""
+        await self.execute(Statement("ROLLBACK"))
+
+
+class ResolverSession(_Base, DriverSession):
+    """The session of a resolver, which blocks with ``blocking``."""
+
+    def __init__(self, connection: SimConnection, branch: Branch, blocking: Blocking) -> None:
+        super().__init__(connection, branch)
+        self._blocking = blocking
+
+    def is_autocommit(self) -> bool:
+        return True
+
+    def execute(self, statement: Statement) -> Result:
+        """See DriverSession. A silent database is hung up on, as patience.py does it for a real one."""
+        return self._blocking.wait(self._ask(statement))
+
+    async def _ask(self, statement: Statement) -> Result:
+        try:
+            return await asyncio.wait_for(self.connection.ask(statement), _ANSWER_S)
+        except TimeoutError:
+            self.connection.hang_up()
+            raise ConnectionLost("the simulated database did not answer") from None
+
+    def clean(self) -> None:
+        """Nothing to do: autocommit leaves nothing open."""
+
+    def close(self) -> None:
+        self.connection.hang_up()
+
+
+# -- programs -------------------------------------------------------------------------------------------------------
+
+
+_GAP_S: Final = 0.4
+"""The normal pause between two transactions of a program (s)."""
+
+
+class Program:
+    """One life of a program."""
+
+    def __init__(self, databases: DatabaseWorld, process: Process, client: AsyncClient, rng: random.Random) -> None:
+        self._databases = databases
+        self._process = process
+        self._client = client
+        self._rng = rng
+        self._pool: dict[str, SimConnection] = {}
+
+    async def live(self) -> None:
+        """Run one transaction after the other."""
+        while not self._databases.stopped:
+            await asyncio.sleep(self._rng.expovariate(1 / _GAP_S))
+            tx = self._client.transaction(timeout=self._rng.choice((0.3, 1.0, 3.0)))
+            txid = tx._committing.minted  # not through tx.txid: reading that changes how the block commits
+            self._databases.living.begun(txid, tx._committing.timeout)
+            block = asyncio.create_task(self._transaction(tx, txid))
+            await asyncio.wait((block,))
+            outcome = "cancelled" if block.cancelled() else block.result()
+            if outcome not in ("committed", "InDoubt"):
+                self._databases.living.given_up(txid, sorted(tx._committing._calls.called))
+            self._databases.living.ended(txid)
+            self._databases.counted(self._process.name, txid, outcome)
+
+    async def _transaction(self, tx: AsyncTransaction, txid: TxId) -> str:
+        rng = self._rng
+        names = rng.sample(list(self._databases.servers), 2 if rng.random() < 0.85 else 1)
+        amount = rng.randrange(1, 100) if len(names) == 2 else 0
+        reading = rng.choice(names) if len(names) == 2 and rng.random() < 0.2 else ""
+        calls = self._databases.calls(rng) if rng.random() < 0.3 else {}
+        try:
+            async with tx:
+                for name, part in zip(names, (amount, -amount), strict=False):
+                    session = self._session(name)
+                    await tx.enlist_session(session)
+                    work = READ if name == reading else f"{UPDATE}{0 if reading else part}"
+                    await session.execute(Statement(work, reads=name == reading))
+                if not await self._call(tx, txid, calls):
+                    calls = {}
+                if calls and rng.random() < 0.3:
+                    await asyncio.sleep(rng.random() * 2)  # other work, while the participants wait
+                if rng.random() < 0.05:
+                    await _cancel_repeatedly()
+                if rng.random() < 0.1:
+                    raise _OutOfStock
+                if rng.random() < 0.3 and tx.txid is not None:
+                    self._databases.effects.read.add(txid)
+        except (_OutOfStock, Declined):
+            return "left with an exception"
+        except InDoubt:
+            return "InDoubt"
+        except Aborted:
+            self._databases.effects.aborted(txid)
+            return "Aborted"
+        except RaftcoordError as error:
+            self._databases.effects.aborted(txid)
+            return type(error).__name__
+        self._databases.effects.committed(txid, [*(name for name in names if name != reading), *calls])
+        return "committed"
+
+    async def _call(self, tx: AsyncTransaction, txid: TxId, calls: Mapping[str, Payload]) -> bool:
+        """Call the participants. False: a savepoint has taken the calls back."""
+        take_back = tx.mark_calls()
+        for participant, payload in calls.items():
+            try:
+                await tx.call(participant, payload)
+            except Declined:
+                self._databases.living.given_up(txid, [participant])
+                raise
+        if calls and self._rng.random() < 0.2:
+            self._databases.living.given_up(txid, calls)
+            take_back()
+            return False
+        return True
+
+    def _session(self, name: str) -> ProgramSession:
+        """A session, sometimes over the previous connection."""
+        connection = self._pool.pop(name, None)
+        if connection is None or not connection.open or self._rng.random() < 0.5:
+            if connection is not None:
+                connection.hang_up()
+            connection = self._databases.servers[name].connect(self._process, "program")
+        self._pool[name] = connection
+        return ProgramSession(connection, Branch(name), lambda label: self._databases.point(self._process, label))
+
+
+async def _cancel_repeatedly() -> None:
+    """Cancel the current task at every await, as a cancel scope of anyio does."""
+    task = asyncio.current_task()
+    assert task is not None
+
+    def cancel() -> None:
+        if task.cancel():
+            task.get_loop().call_soon(cancel)
+
+    cancel()
+    await asyncio.sleep(0)
+
+
+class _OutOfStock(Exception):
+    """An error that the program itself raises."""
+
+
+# -- readers --------------------------------------------------------------------------------------------------------
+
+
+_SNAPSHOT_GAP_S: Final = 0.1
+"""The normal pause between two snapshots of a program (s)."""
+
+
+class _Snapshot(AsyncSnapshot):
+    """A snapshot over sessions, where a real program has connections."""
+
+    def __init__(self, client: AsyncClient, sessions: Sequence[ReaderSession], timeout: float) -> None:
+        self._begin(client, sessions, timeout, client._lost_until_ms)
+
+
+class SnapshotReader:
+    """One life of a program that reads both databases in one snapshot.
+
+    Each transaction adds an amount to one database and subtracts it from the other. So the values in a snapshot add up to
+    zero, unless it shows a transaction in one database only.
+    """
+
+    def __init__(self, databases: DatabaseWorld, process: Process, client: AsyncClient, rng: random.Random) -> None:
+        self._databases = databases
+        self._process = process
+        self._client = client
+        self._rng = rng
+
+    async def live(self) -> None:
+        """Read one snapshot after the other."""
+        while not self._databases.stopped:
+            await asyncio.sleep(self._rng.expovariate(1 / _SNAPSHOT_GAP_S))
+            try:
+                shown = await self._read()
+            except (RaftcoordError, SqlError, ConnectionLost):
+                self._databases.read_together(self._process.name, {})
+            else:
+                self._databases.read_together(self._process.name, shown)
+
+    async def _read(self) -> dict[str, int]:
+        """The value from each database. If the end of the block raises an error, the values do not count."""
+        shown: dict[str, int] = {}
+        sessions = [
+            ReaderSession(server.connect(self._process, "reader"), Branch(name))
+            for name, server in self._databases.servers.items()
+        ]
+        try:
+            async with _Snapshot(self._client, sessions, self._rng.choice((0.3, 1.0, 3.0))):
+                for session in sessions:
+                    await asyncio.sleep(self._rng.random() * 0.02)
+                    shown[session.branch] = (await session.execute(Statement(READ, reads=True))).rows[0][0]
+        finally:
+            for session in sessions:
+                session.connection.hang_up()
+        return shown

@@ -1,0 +1,201 @@
+"""The description of a series of simulations: the settings, and the context in which they run. It can be sent to other
+processes.
+
+Names have the form ``module:attribute``, as in an entry point. An invalid recipe raises a ConfigError before anything runs.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+from raftcoord._internal.text_files import decoded
+from raftcoord.errors import ConfigError
+from raftcoord.tools.sim.fault import NODES, PARTICIPANTS, SERVICES, Fault
+from raftcoord.tools.sim.faults import KINDS
+from raftcoord.tools.sim.simulation import Settings
+
+NODES_ALLOWED: Final = (3, 5)
+DURATION_S: Final = (1.0, 600.0)
+"""The shortest and longest duration (virtual s). Faults begin after 0.6 s, and all are drawn before the first one."""
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """For a value of None, the settings or the default apply.
+
+    ``around``: names a function that returns a context manager. Each process enters it once, around all its simulations.
+    ``settings``: names a Settings object or a function that returns one, for example with a user's own participants.
+    """
+
+    nodes: int | None = None
+    duration_s: float | None = None
+    kinds: tuple[str, ...] | None = None
+    around: str = ""
+    settings: str = ""
+
+    def made(self) -> Settings:
+        """The settings. Raises ConfigError."""
+        made = named(self.settings) if self.settings else Settings()
+        if callable(made):
+            made = _call(self.settings, made)
+        if not isinstance(made, Settings):
+            raise ConfigError(f"{self.settings} is {made!r:.80}, not a raftcoord.tools.sim.simulation.Settings")
+        given = {"nodes": self.nodes, "duration_s": self.duration_s, "kinds": self.kinds}
+        made = replace(made, **{name: value for name, value in given.items() if value is not None})  # type: ignore[arg-type]
+        if made.nodes not in NODES_ALLOWED:
+            raise ConfigError(f"a simulation has {' or '.join(map(str, NODES_ALLOWED))} nodes, not {made.nodes}")
+        shortest, longest = DURATION_S
+        if not shortest <= made.duration_s <= longest:
+            raise ConfigError(
+                f"the faults last from {shortest:g} to {longest:g} virtual seconds, not {made.duration_s:g}"
+            )
+        check_kinds(made.kinds)
+        return made
+
+    def surroundings(self) -> AbstractContextManager[Any]:
+        """The context manager for the simulations. Raises ConfigError."""
+        if not self.around:
+            return nullcontext()
+        made = named(self.around)
+        if not callable(made):
+            raise ConfigError(f"{self.around} is {made!r:.80}; name a callable that returns a context manager")
+        entered = _call(self.around, made)
+        if not isinstance(entered, AbstractContextManager):
+            raise ConfigError(f"{self.around}() returned {entered!r:.80}, not a context manager")
+        return entered
+
+    def check(self) -> None:
+        """Raise ConfigError if the recipe is invalid."""
+        self.made()
+        self.surroundings()
+
+
+def check_kinds(kinds: Sequence[str]) -> None:
+    """Raise ConfigError unless each is a kind of fault."""
+    unknown = [kind for kind in kinds if kind not in KINDS]
+    if unknown:
+        raise ConfigError(f"unknown fault {unknown[0]!r}; choose from: {', '.join(KINDS)}")
+
+
+def named(name: str) -> Any:
+    """Import the object ``module:attribute``. Raises ConfigError."""
+    module_name, colon, path = name.partition(":")
+    if not (module_name and colon and path) or module_name.startswith("."):
+        raise ConfigError(f"{name!r} does not name anything; write module:attribute")
+    try:
+        found: Any = importlib.import_module(module_name)
+    except Exception as error:  # the import runs code of the user
+        raise ConfigError(f"module {module_name} cannot be imported: {type(error).__name__}: {error}") from error
+    for part in path.split("."):
+        if not hasattr(found, part):
+            raise ConfigError(f"module {module_name} has no {path}")
+        found = getattr(found, part)
+    return found
+
+
+def _call(name: str, made: Any) -> Any:
+    try:
+        return made()
+    except Exception as error:
+        raise ConfigError(f"{name}() failed: {type(error).__name__}: {error}") from error
+
+
+# -- plans in files ----------------------------------------------------------------------------------------------------------
+# Stores a plan of faults in a file, to run the case again, to send it to someone, or to keep it as a test.
+#
+#     {"seed": 7, "nodes": 3, "duration_s": 4.5, "faults": [{"at": 0.7, "until": 1.2, "kind": "kill", "who": ["n1"], ...}]}
+#
+# A file gives back exactly the plan that was written, including every digit of its numbers. For an invalid file, a ConfigError
+# names the file and the fault before anything runs.
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The content of a file."""
+
+    seed: int
+    nodes: int
+    duration_s: float
+    faults: tuple[Fault, ...]
+
+
+def plan_to_json(seed: int, settings: Settings, faults: Sequence[Fault]) -> dict[str, Any]:
+    """The plan as a JSON object."""
+    return {
+        "seed": seed,
+        "nodes": settings.nodes,
+        "duration_s": settings.duration_s,
+        "faults": [fault._asdict() for fault in faults],
+    }
+
+
+def read_plan(path: Path) -> Plan:
+    """Read the plan from a file. Raises ConfigError."""
+    try:
+        found = json.loads(decoded(path.read_bytes(), path))
+    except OSError as error:
+        raise ConfigError(f"the plan {path} cannot be read: {error}") from error
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(f"the plan {path} is not JSON: {error}") from error
+    match found:
+        case {
+            "seed": int(seed),
+            "nodes": int(nodes),
+            "duration_s": int() | float() as duration_s,
+            "faults": list(rows),
+        }:
+            faults = [_fault(f"{path}: fault {at}", row) for at, row in enumerate(rows, 1)]
+            return Plan(seed, nodes, float(duration_s), tuple(sorted(faults)))
+    raise ConfigError(
+        f"{path} is not a plan: it has the keys seed, nodes, duration_s and faults, as sim run writes them"
+    )
+
+
+def _fault(where: str, row: Any) -> Fault:
+    if not isinstance(row, dict) or not set(row) <= set(Fault._fields):
+        raise ConfigError(f"{where} has other keys than {', '.join(Fault._fields)}")
+    match {"who": [], "value": 0.0, "label": "", **row}:
+        case {
+            "at": int() | float() as at,
+            "until": int() | float() as until,
+            "kind": str(kind),
+            "who": list(who),
+            "value": int() | float() as value,
+            "label": str(label),
+        } if all(isinstance(name, str) for name in who):
+            return Fault(float(at), float(until), kind, tuple(who), float(value), label)
+    raise ConfigError(f"{where} lacks at, until or kind, or one of its values is of the wrong type")
+
+
+def check_plan(faults: Sequence[Fault], settings: Settings) -> None:
+    """Raise ConfigError unless a simulation with these settings can execute the plan."""
+    groups = {
+        NODES: [f"n{number}" for number in range(1, settings.nodes + 1)],
+        PARTICIPANTS: list(settings.machines),
+    }
+    for at, fault in enumerate(faults, 1):
+        where = f"fault {at} ({fault.kind})"
+        check_kinds([fault.kind])
+        kind = KINDS[fault.kind]
+        if not 0.0 <= fault.at <= fault.until <= settings.duration_s:
+            raise ConfigError(
+                f"{where} lasts from {fault.at} to {fault.until} s; the faults end at {settings.duration_s:g} s"
+            )
+        known = [name for whom in kind.who.names for name in groups.get(whom, [whom])]
+        unknown = [name for name in fault.who if name not in known]
+        if unknown:
+            raise ConfigError(f"{where} names {unknown[0]!r}; there are {', '.join(known)}")
+        if kind.who.how_many not in (None, len(fault.who)):
+            raise ConfigError(f"{where} names {len(fault.who)} machines; it happens to {kind.who.how_many}")
+        if not kind.value.lowest <= fault.value <= kind.value.highest:
+            raise ConfigError(f"{where} cannot have the value {fault.value}")
+        labels = kind.labels_for(fault.who, settings.machines)
+        if labels and fault.label not in labels:
+            what = "failing" if kind.scene == SERVICES else "point"
+            raise ConfigError(f"{where} has no {what} {fault.label!r}; choose from: {', '.join(labels)}")

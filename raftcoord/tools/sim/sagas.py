@@ -1,0 +1,161 @@
+"""Sagas in the simulator: ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.sagas:settings``.
+
+Each saga transfers money from one bank to others, step by step. A bank changes its account immediately, and changes it back
+if the saga is aborted. The amounts for the other banks come from the result of the first step.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import sqlite3
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from raftcoord._internal.env import Env
+from raftcoord.core import participant as table
+from raftcoord.core.participant import TABLE, Action, Ask, BranchState
+from raftcoord.participants.interface import AlreadyCommitted, NotPrepared, Participant
+from raftcoord.tools.sim.simulation import Settings
+from raftcoord.types import Payload, TxId, Vote
+
+__all__ = ["settings"]
+
+_ACCOUNTS: Final = tuple(f"s{number}" for number in range(3))
+_OPENING: Final = 300
+"""Small enough that a bank sometimes refuses a step."""
+
+_SCHEMA: Final = """
+CREATE TABLE IF NOT EXISTS accounts (name TEXT PRIMARY KEY, amount INTEGER);
+CREATE TABLE IF NOT EXISTS branches (txid TEXT PRIMARY KEY, state TEXT, payload TEXT);
+CREATE TABLE IF NOT EXISTS own (name TEXT PRIMARY KEY, value TEXT);
+"""
+
+
+class SteppingBank(Participant):
+    """A bank whose transfers are visible immediately. ``directory``: the place of its file."""
+
+    def __init__(self, directory: Path, env: Env) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
+        self._db = sqlite3.connect(directory / "stepping.db", isolation_level=None, check_same_thread=False)
+        self._db.executescript(_SCHEMA)
+        self._keep("identity", env.rng.randbytes(16).hex())
+        self._db.executemany("INSERT OR IGNORE INTO accounts VALUES (?, ?)", [(name, _OPENING) for name in _ACCOUNTS])
+
+    def total(self) -> int:
+        """The total of its accounts."""
+        ((total,),) = self._db.execute("SELECT sum(amount) FROM accounts")
+        return int(total)
+
+    def identity(self) -> str:
+        """Created with the file."""
+        return self._keep("identity", "")
+
+    def join(self, cluster: str) -> None:
+        """Ignored: a simulation has only one cluster."""
+        self._keep("cluster", cluster)
+
+    def prepare(self, txid: TxId, payload: Payload) -> Vote:
+        """Change the account now."""
+        state, before = self._look(txid)
+        match TABLE[state, Ask.PREPARE].action:
+            case Action.REFUSE:
+                return Vote.no(table.refusal(state, txid))
+            case Action.VOTE_AGAIN if before != payload:
+                return Vote.no(table.other_payload(txid))
+            case Action.VOTE:
+                match payload:
+                    case {"name": str(name), "amount": int(amount)}:
+                        if self._amount(name) + amount < 0:
+                            return Vote.no(f"{name} has less than {-amount}")
+                        with self._transaction():
+                            self._move(name, amount)
+                            self._note(txid, BranchState.PREPARED, payload)
+                    case _:
+                        return Vote.no("write a name and an amount")
+        return Vote.yes({"moved": abs(payload["amount"])})
+
+    def commit(self, txid: TxId) -> None:
+        """Nothing is left to do."""
+        state, _ = self._look(txid)
+        if TABLE[state, Ask.COMMIT].action is Action.NOT_PREPARED:
+            raise NotPrepared(table.not_prepared(state, txid))
+        self._note(txid, BranchState.COMMITTED)
+
+    def abort(self, txid: TxId) -> None:
+        """Change the account back."""
+        state, payload = self._look(txid)
+        action = TABLE[state, Ask.ABORT].action
+        if action is Action.ALREADY_COMMITTED:
+            raise AlreadyCommitted(table.already_committed(txid))
+        with self._transaction():
+            if action is Action.UNDO:
+                self._move(payload["name"], -payload["amount"])
+            self._note(txid, BranchState.ABORTED)
+
+    def prepared(self) -> Collection[TxId]:
+        """The steps that may still be undone."""
+        return [TxId.parse(txid) for (txid,) in self._db.execute("SELECT txid FROM branches WHERE state = 'prepared'")]
+
+    def close(self) -> None:
+        """Close the file."""
+        self._db.close()
+
+    @contextmanager
+    def _transaction(self) -> Iterator[None]:
+        self._db.execute("BEGIN IMMEDIATE")
+        try:
+            yield
+        except BaseException:
+            self._db.execute("ROLLBACK")
+            raise
+        self._db.execute("COMMIT")
+
+    def _keep(self, name: str, value: str) -> str:
+        """Store the value unless there is one. Returns the stored value."""
+        self._db.execute("INSERT OR IGNORE INTO own VALUES (?, ?)", (name, value))
+        return str(self._db.execute("SELECT value FROM own WHERE name = ?", (name,)).fetchone()[0])
+
+    def _look(self, txid: TxId) -> tuple[BranchState, Any]:
+        row = self._db.execute("SELECT state, payload FROM branches WHERE txid = ?", (str(txid),)).fetchone()
+        return (BranchState.UNKNOWN, None) if row is None else (BranchState(row[0]), json.loads(row[1]))
+
+    def _note(self, txid: TxId, state: BranchState, payload: Payload = None) -> None:
+        self._db.execute("REPLACE INTO branches VALUES (?, ?, ?)", (str(txid), state.value, json.dumps(payload)))
+
+    def _amount(self, name: str) -> int:
+        return int(self._db.execute("SELECT amount FROM accounts WHERE name = ?", (name,)).fetchone()[0])
+
+    def _move(self, name: str, amount: int) -> None:
+        """Change the balance. It can become negative, because others may have spent an amount that is now taken back."""
+        self._db.execute("UPDATE accounts SET amount = amount + ? WHERE name = ?", (amount, name))
+
+
+def steps(banks: Sequence[str], rng: random.Random) -> dict[str, Payload]:
+    """From one bank to another, or to two, with the second step going through the first of them."""
+    chosen = rng.sample(list(banks), k=min(len(banks), rng.choice((2, 2, 3))))
+    amount = rng.randrange(1, 120)
+    first, *middle, last = chosen
+    made: dict[str, Payload] = {first: {"name": rng.choice(_ACCOUNTS), "amount": -amount}}
+    for bank in middle:
+        made[bank] = {"name": rng.choice(_ACCOUNTS), "amount": 0}
+    return {**made, last: {"name": rng.choice(_ACCOUNTS), "amount": {"$result": f"{first}.moved"}}}
+
+
+def audit(participants: Mapping[str, Participant]) -> str:
+    """Check that the banks hold the original total."""
+    banks = [made for made in participants.values() if isinstance(made, SteppingBank)]
+    total, expected = sum(bank.total() for bank in banks), len(banks) * len(_ACCOUNTS) * _OPENING
+    return "" if total == expected else f"the banks hold {total}, and had {expected}"
+
+
+settings: Final = Settings(
+    participants={f"bank-{letter}": SteppingBank for letter in "abc"},
+    instances={},
+    payloads=steps,
+    audit=audit,
+    sagas=True,
+    databases=0.0,
+)

@@ -1,0 +1,215 @@
+"""Runs many seeds of a recipe on all cores (pool.py). Each seed gets exactly one result, even if the simulation raises."""
+
+from __future__ import annotations
+
+import math
+import time
+import traceback
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import asdict, dataclass, field
+from functools import cache, partial
+from typing import Any
+
+from raftcoord.errors import check
+from raftcoord.tools.sim.faults import KINDS
+from raftcoord.tools.sim.liveness import LIVENESS_S
+from raftcoord.tools.sim.loop import Killed
+from raftcoord.tools.sim.pool import SEED_S_MAX, Ended, SeedJob, run_seeds
+from raftcoord.tools.sim.recipe import Recipe
+from raftcoord.tools.sim.simulation import Settings, Simulation
+
+
+def hunt(
+    recipe: Recipe, seeds: Sequence[int], *, workers: int | None = None, seed_s_max: float = SEED_S_MAX
+) -> Iterator[SeedResult]:
+    """Run every seed and yield each result as it arrives.
+
+    ``workers``: number of processes, one per core if None. ``seed_s_max``: longest wall time of one seed (s). Raises
+    ConfigError before the first run if the recipe is invalid.
+    """
+    recipe.check()
+    job = SeedJob(partial(_run, recipe), recipe.around, recipe.surroundings)
+    return _results(run_seeds(job, seeds, workers=workers, seed_s_max=seed_s_max))
+
+
+def _results(ended: Iterator[Ended]) -> Iterator[SeedResult]:
+    with closing(ended):  # type: ignore[type-var]
+        for seed, result, failure in ended:
+            yield SeedResult(seed, failure=failure) if failure else SeedResult(**result)
+
+
+_settings = cache(Recipe.made)
+
+
+def _run(recipe: Recipe, seed: int) -> dict[str, Any]:
+    return asdict(run_one(seed, _settings(recipe)))
+
+
+def run_one(seed: int, settings: Settings) -> SeedResult:
+    """Run one seed in this process. An exception becomes part of the result."""
+    began = time.perf_counter()
+    try:
+        report = Simulation(seed, settings).run()
+    except (Exception, Killed) as error:
+        where = traceback.extract_tb(error.__traceback__)[-1]
+        what = f"raised {type(error).__name__}: {error} ({where.filename}:{where.lineno})"
+        return SeedResult(seed, failure=what, wall_s=time.perf_counter() - began)
+    broken = report.violation
+    return SeedResult(
+        seed,
+        invariant="" if broken is None else broken.invariant,
+        what="" if broken is None else broken.what,
+        txid="" if broken is None or broken.txid is None else str(broken.txid),
+        digest=report.digest,
+        virtual_s=report.virtual_s,
+        wall_s=report.wall_s,
+        settled_s=report.settled_s,
+        injected=report.injected,
+        outcomes=report.outcomes,
+        states=report.states,
+    )
+
+
+# -- the results together ----------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class SeedResult:
+    """The result of one seed. ``invariant``: the broken promise, or ""; ``failure``: the reason for a missing verdict, or ""."""
+
+    seed: int
+    invariant: str = ""
+    what: str = ""
+    txid: str = ""
+    failure: str = ""
+    digest: int = 0
+    virtual_s: float = 0.0
+    wall_s: float = 0.0
+    settled_s: float = 0.0
+    injected: Mapping[str, int] = field(default_factory=dict)
+    outcomes: Mapping[str, int] = field(default_factory=dict)
+    states: Mapping[str, int] = field(default_factory=dict)
+
+    @property
+    def held(self) -> bool:
+        """Whether the seed kept every promise."""
+        return not self.invariant and not self.failure
+
+
+class Summary:
+    """Adds up the results of a hunt. Their order does not matter, and no error is left out."""
+
+    def __init__(self) -> None:
+        self.seeds = 0
+        self.broken: list[SeedResult] = []
+        """The seeds that broke a promise."""
+        self.failed: list[SeedResult] = []
+        """The seeds without a verdict: the simulation raised an exception, died or took too long."""
+        self.injected: Counter[str] = Counter()
+        self.outcomes: Counter[str] = Counter()
+        self.states: Counter[str] = Counter()
+        self.virtual_s = 0.0
+        self.wall_s = 0.0
+        """The total time of all simulations, in all processes (s)."""
+        self.digest = 0
+        """A digest of all digests. If it differs between two hunts over the same seeds, they ran different simulations."""
+        self._settled: list[float] = []
+
+    def add(self, result: SeedResult) -> None:
+        """Count one more seed."""
+        self.seeds += 1
+        if result.failure:
+            self.failed.append(result)
+        elif result.invariant:
+            self.broken.append(result)
+        else:
+            self._settled.append(result.settled_s)
+        self.injected.update(result.injected)
+        self.outcomes.update(result.outcomes)
+        self.states.update(result.states)
+        self.virtual_s += result.virtual_s
+        self.wall_s += result.wall_s
+        self.digest ^= result.digest ^ (result.seed * 0x9E3779B1 & 0xFFFFFFFF)
+
+    @property
+    def decisions(self) -> int:
+        """The number of decided transactions."""
+        return self.states["decisions"]
+
+    @property
+    def held(self) -> bool:
+        """Whether all seeds kept every promise."""
+        return not self.broken and not self.failed
+
+    @property
+    def verdict(self) -> str:
+        """The result in one line."""
+        seeds = "1 seed" if self.seeds == 1 else f"{self.seeds:,} seeds"
+        failed = "; ".join(f"seed {each.seed} {each.failure}" for each in _sorted(self.failed)[:3])
+        if self.broken:
+            first = _sorted(self.broken)[0]
+            about = f" of {first.txid}" if first.txid else ""
+            also = f"; without a verdict: {len(self.failed)}" if failed else ""
+            return f"BROKEN: {len(self.broken)} of {seeds}; seed {first.seed}: {first.invariant}{about}: {first.what}{also}"
+        if failed:
+            return f"FAILED: {len(self.failed)} of {seeds} came to no verdict: {failed}"
+        return f"HELD: {seeds}, {self.decisions:,} decisions, every promise kept" if self.seeds else "nothing was run"
+
+    def parts(self) -> dict[str, int]:
+        """The number of seeds for each kind of result. Each seed counts once."""
+        parts = {"held": len(self._settled), "broken": len(self.broken), "without a verdict": len(self.failed)}
+        check(sum(parts.values()) == self.seeds, f"{self.seeds} seeds are not {parts}")
+        return {name: count for name, count in parts.items() if count or name == "held"}
+
+    @property
+    def by_invariant(self) -> dict[str, list[int]]:
+        """For each broken promise, the seeds that broke it."""
+        found: dict[str, list[int]] = {}
+        for result in _sorted(self.broken):
+            found.setdefault(result.invariant, []).append(result.seed)
+        return dict(sorted(found.items()))
+
+    @property
+    def unseen(self) -> list[str]:
+        """The kinds of faults that did not occur."""
+        return [kind for kind in KINDS if not self.injected[kind]]
+
+    def settled(self) -> dict[str, float]:
+        """The time after the last fault until nothing was in doubt (virtual s). The limit is LIVENESS_S."""
+        ordered = sorted(self._settled)
+        if not ordered:
+            return {}
+        at = {"p50": 0.5, "p99": 0.99, "max": 1.0}
+        return {name: round(ordered[math.ceil(share * len(ordered)) - 1], 3) for name, share in at.items()}
+
+    def to_json(self) -> dict[str, Any]:
+        """The summary as a JSON object."""
+        return {
+            "held": self.held,
+            "verdict": self.verdict,
+            "seeds": self.seeds,
+            "seeds_held": len(self._settled),
+            "seeds_broken": len(self.broken),
+            "seeds_without_a_verdict": len(self.failed),
+            "violations": self.by_invariant,
+            "failures": {str(each.seed): each.failure for each in _sorted(self.failed)},
+            "injected": _ordered(self.injected, list(KINDS)),
+            "outcomes": _ordered(self.outcomes),
+            "states": _ordered(self.states),
+            "decisions": self.decisions,
+            "settled_s": self.settled(),
+            "liveness_s": LIVENESS_S,
+            "virtual_s": round(self.virtual_s, 3),
+            "digest": f"{self.digest:08x}",
+        }
+
+
+def _sorted(results: Sequence[SeedResult]) -> list[SeedResult]:
+    return sorted(results, key=lambda result: result.seed)
+
+
+def _ordered(counted: Counter[str], first: Sequence[str] = ()) -> dict[str, int]:
+    names = [name for name in first if counted[name]]
+    return {name: counted[name] for name in (*names, *sorted(set(counted) - set(names)))}

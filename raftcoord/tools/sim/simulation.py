@@ -1,0 +1,264 @@
+"""Runs one simulation: takes a seed and returns a report.
+
+faults     clients work, the planned faults occur, and every step is checked (invariants.py)
+healing    the faults stop. Within LIVENESS_S, every decision must be complete and nothing in doubt
+audit      all ledgers are equal, the total of the money is unchanged, and the answers fit one history
+"""
+
+from __future__ import annotations
+
+import gc
+import shutil
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from raftcoord.telemetry.events import Observer, Observers
+from raftcoord.tools.sim import malformed_peers
+from raftcoord.tools.sim.banks import bank, conserved, transfers, vault
+from raftcoord.tools.sim.database_world import DatabaseWorld
+from raftcoord.tools.sim.events import Began, See, listening, observers
+from raftcoord.tools.sim.fault import Fault
+from raftcoord.tools.sim.faults import KINDS, draw, draw_for_databases, draw_for_services
+from raftcoord.tools.sim.invariants import CLOCKS_WITHIN_S, Invariants
+from raftcoord.tools.sim.liveness import Cast, Healing
+from raftcoord.tools.sim.lock_programs import NAMES, Lockers
+from raftcoord.tools.sim.loop import SimLoop
+from raftcoord.tools.sim.machines import serving
+from raftcoord.tools.sim.nemesis import Nemesis
+from raftcoord.tools.sim.node_checks import NodeChecks
+from raftcoord.tools.sim.small_limits import SmallLimits, one_machine, small_limits
+from raftcoord.tools.sim.synced_disks import Violation
+from raftcoord.tools.sim.workload import Audit, MakePayloads, Workload
+from raftcoord.tools.sim.world import MakeParticipant, World
+
+__all__ = ["Report", "Settings", "Simulation"]
+
+BANKS: Final[Mapping[str, MakeParticipant]] = {"bank-a": bank, "bank-b": bank, "bank-c": bank, "vault": vault}
+INSTANCES: Final = {"vault": 2}
+
+
+@dataclass(frozen=True)
+class Settings:
+    """``duration_s``: how long faults occur (virtual s); ``kinds``: the kinds of faults; ``gap_s``: pause between two requests
+    of a client.
+
+    ``participants``: the function that creates each participant, by name; ``payloads(names, rng)``: the branches of a
+    transaction; ``audit(participants)``: returns the error that it finds at the end, or "".
+    """
+
+    nodes: int = 3
+    clients: int = 3
+    duration_s: float = 8.0
+    gap_s: float = 0.35
+    kinds: tuple[str, ...] = tuple(KINDS)
+    participants: Mapping[str, MakeParticipant] = field(default_factory=lambda: dict(BANKS))
+    payloads: MakePayloads = transfers
+    audit: Audit = conserved
+    instances: Mapping[str, int] = field(default_factory=lambda: dict(INSTANCES))
+    """The number of instances of a participant, if not one. They share a directory, which survives all crashes."""
+    sagas: bool = False
+    """Whether clients submit each transaction as a saga (sagas.py)."""
+    services: tuple[str, ...] = ()
+    """The participants that are services over HTTP (over_http.py)."""
+    locks: int = 0
+    """The number of programs that take locks (locks.py). With one or more, transactions name locks, too."""
+    databases: float = 0.25
+    """The share of seeds with databases (database_world.py)."""
+    readers: int = 0
+    """The number of programs that read both databases in one snapshot (snapshots.py)."""
+
+    @property
+    def machines(self) -> list[str]:
+        """The machines of the participants."""
+        return list(serving(self.participants, self.instances))
+
+
+@dataclass
+class Report:
+    """The result of one simulation. ``violation`` None: it kept every promise."""
+
+    seed: int
+    plan: list[Fault]
+    violation: Violation | None = None
+    digest: int = 0
+    virtual_s: float = 0.0
+    wall_s: float = 0.0
+    settled_s: float = 0.0
+    """Virtual seconds from the last fault until nothing was in doubt."""
+    injected: dict[str, int] = field(default_factory=dict)
+    outcomes: dict[str, int] = field(default_factory=dict)
+    states: dict[str, int] = field(default_factory=dict)
+    timeline: list[str] = field(default_factory=list)
+
+    @property
+    def held(self) -> bool:
+        """Whether the simulation kept every promise."""
+        return self.violation is None
+
+
+class Simulation:
+    """One run of one seed. ``plan`` None: draw it from the seed. ``trace``: add a timeline to the report."""
+
+    def __init__(
+        self, seed: int, settings: Settings, *, plan: Sequence[Fault] | None = None, trace: bool = False
+    ) -> None:
+        self._seed = seed
+        self._trace = trace
+        self._settings = settings
+        self._plan = plan
+        self._observers: list[See] = []
+
+    def observe(self, see: See) -> None:
+        """Pass all events of the run to ``see`` (events.py). Call it before ``run``."""
+        self._observers.append(see)
+
+    def run(self) -> Report:
+        """Run the simulation. The same Python, seed, settings and plan give the same report, except for ``wall_s``."""
+        if self._trace:
+            from raftcoord.tools.sim.timeline import Traced
+
+            return Traced(self._seed, self._settings, self._plan).report
+        began = time.perf_counter()
+        events = observers()
+        with apart(events if self._observers else None) as root:
+            report = self._run(root, small_limits(self._seed), events)
+        report.wall_s = time.perf_counter() - began
+        return report
+
+    def _run(self, root: Path, chosen: SmallLimits, events: Observers) -> Report:
+        settings = self._settings
+        report = Report(self._seed, [])
+        malformed_peers.executed.clear()
+        names = [f"n{number}" for number in range(1, settings.nodes + 1)]
+
+        def violated(violation: Violation) -> None:
+            report.violation = violation
+            world.loop.stop()
+
+        invariants = Invariants(names, settings.participants, violated, events)
+        world = World(
+            self._seed,
+            root,
+            invariants,
+            lambda what: invariants.violate("no unhandled error", what),
+            nodes=settings.nodes,
+            participants={
+                name: partial(bank, lock_waiters_max=chosen.lock_waiters_max) if make is bank else make
+                for name, make in settings.participants.items()
+            },
+            instances=settings.instances,
+            small_limits=chosen,
+            events=events,
+        )
+        for see in self._observers:
+            events.attach(_shown(world.loop, see))
+        invariants.locking = frozenset(name for name, make in settings.participants.items() if make in (bank, vault))
+        invariants.sagas = settings.sagas
+        invariants.retention_ms = world.config.retention_ms
+        invariants.clocks = lambda reader: world.clocks(reader, CLOCKS_WITHIN_S)
+        timing = world.config.timing
+        election = (timing.election_ms_min / 1000, timing.election_ms_max / 1000)
+        invariants.node_checks = NodeChecks(names, invariants.must, lambda: world.loop.now, election, chosen.node)
+        if events.wanted:
+            events.tell(Began(str(root)))
+        has_databases = world.rng("databases").random() < settings.databases
+        calls = partial(settings.payloads, world.banks)
+        databases = DatabaseWorld(world, invariants, settings.readers, calls) if has_databases else None
+        plan = self._plan
+        if plan is None:
+            plan = draw(world.rng("plan"), names, list(world.serves), settings.duration_s, settings.kinds)
+            if databases is not None:
+                rng = world.rng("plan of databases")
+                plan = sorted(
+                    [*plan, *draw_for_databases(rng, databases.resolvers, settings.duration_s, settings.kinds)]
+                )
+            if settings.services:
+                rng = world.rng("plan of services")
+                plan = sorted([*plan, *draw_for_services(rng, settings.services, settings.duration_s, settings.kinds)])
+        report.plan = list(plan)
+        if databases is not None:
+            databases.living.plan = plan
+        nemesis = Nemesis(world, plan, databases)
+        workload = Workload(world, invariants, settings.payloads, settings.audit, settings.clients, settings.gap_s)
+        workload.sagas = settings.sagas
+        lockers = Lockers(world, invariants, settings.locks) if settings.locks else None
+        workload.locks = NAMES if settings.locks else ()
+        try:
+            self._live(Cast(world, invariants, nemesis, workload, databases, lockers), report)
+        finally:
+            report.injected = dict(nemesis.injected)
+            report.outcomes = workload.outcomes | ({} if databases is None else databases.outcomes)
+            if lockers is not None:
+                report.outcomes |= lockers.outcomes
+            report.states = _states(world, invariants) | ({} if databases is None else databases.states)
+            report.virtual_s = world.loop.now
+            report.digest = world.network.digest
+            world.close()
+        return report
+
+    def _live(self, cast: Cast, report: Report) -> None:
+        world, workload, databases, end = cast.world, cast.workload, cast.databases, self._settings.duration_s
+        world.run(world.start_all)
+        world.run(workload.start)
+        if databases is not None:
+            world.run(databases.start)
+        if cast.lockers is not None:
+            world.run(cast.lockers.start)
+        world.loop.run_until(end)
+        if report.violation is not None:
+            return
+        world.log("world", "the faults stop")
+        world.run(cast.nemesis.heal)
+        workload.stop()
+        if cast.lockers is not None:
+            cast.lockers.stop()
+        healing = Healing(cast, end)
+        report.settled_s = healing.settle()
+        if report.violation is None:
+            healing.audit()
+
+
+def _shown(loop: SimLoop, see: See) -> Observer:
+    return lambda event: see(loop.now, loop.current.name, event)
+
+
+def _states(world: World, invariants: Invariants) -> dict[str, int]:
+    """The situations that occurred. A hunt that reaches few of them proves little."""
+    return {
+        "leaders elected": len(invariants.leaders),
+        "entries committed": len(invariants.log) - 2,
+        "decisions": invariants.decisions_committed,
+        "copies installed": invariants.copies_installed,
+        "lives of nodes": sum(world.machines[name].lives for name in world.nodes),
+        "lives of participants": sum(world.machines[name].lives for name in world.serves),
+        "moves of the horizon": invariants.horizon.retirements,
+        "messages heard twice": world.mischief.repeated,
+        "chunks of copies damaged": world.mischief.flipped,
+        **{f"killed at {label}": count for label, count in sorted(world.points.passed.items())},
+    }
+
+
+@contextmanager
+def apart(events: Observers | None) -> Iterator[Path]:
+    """A context in which a run depends on nothing but its seed. Yields an empty directory for its files.
+
+    ``events``: receives the log of the product; None: nothing is logged.
+    """
+    # In memory, if possible: the disks are simulated, so the files need no sync.
+    memory = "/dev/shm" if Path("/dev/shm").is_dir() else None
+    root = Path(tempfile.mkdtemp(prefix="raftcoord-sim-", dir=memory))
+    was_enabled = gc.isenabled()
+    gc.disable()  # the garbage collector would release objects at unpredictable times
+    try:
+        with one_machine(), listening(events):
+            yield root
+    finally:
+        shutil.rmtree(root, ignore_errors=True)
+        if was_enabled:
+            gc.enable()

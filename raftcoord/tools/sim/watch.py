@@ -1,0 +1,163 @@
+"""Shows the checks (invariants.py) what the real nodes and participants do, step by step.
+
+``point(label)`` marks a moment at which a process can be killed:
+
+    node          before-stage, after-stage, before-sync, in-sync, after-sync, before-apply, after-apply
+    participant   before-prepare, after-prepare, before-commit, after-commit
+    any           before-send-KIND, after-send-KIND (network.py; KIND is peer, participant or reply)
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from raftcoord.consensus.consensus import Consensus
+from raftcoord.errors import StorageError
+from raftcoord.node.node import Node
+from raftcoord.participants.interface import Participant, Prepare, Reply, Request
+from raftcoord.telemetry.events import (
+    Applied,
+    Applying,
+    Asking,
+    LedgerCopied,
+    LinkChanged,
+    MessageReceived,
+    Observers,
+    Proposed,
+    Sending,
+    Submitting,
+    Turned,
+    Turning,
+)
+from raftcoord.tools.sim.events import AtNode
+from raftcoord.tools.sim.services import ServedOverHttp
+from raftcoord.types import Payload, TxId, Vote
+
+if TYPE_CHECKING:
+    from raftcoord.tools.sim.invariants import Invariants
+
+Point = Callable[[str], None]
+
+
+_MOMENTS: Final = {Turning: "before-stage", Applying: "before-apply", Applied: "after-apply"}
+
+
+class NodeWindow:
+    """An observer of a node. It reports each event to ``watcher`` and then to ``events``, and calls ``point`` at labelled
+    moments.
+
+    The order matters, because ``point`` can end the process. ``broken`` receives exceptions of the watcher, which would
+    otherwise be lost among the observers.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        consensus: Consensus,
+        watcher: Invariants,
+        events: Observers,
+        point: Point,
+        broken: Callable[[str], None],
+    ) -> None:
+        name, now = node.config.name, asyncio.get_running_loop().time
+        self._name = name
+        self._events = events
+        self._point = point
+        self._broken = broken
+
+        def look(event: object) -> None:
+            watcher.on_step(name, consensus.group, now())
+            if stuck := node.delivery.idle_in_flight:
+                broken(f"{name} has nothing to deliver, and counts deliveries under way: {stuck}")
+
+        def begun(txid: TxId) -> None:
+            known = txid in node.transactions.running or consensus.ledger.decision(txid) is not None
+            watcher.on_begun(name, txid, known)
+
+        self._shown: dict[type, Callable[[Any], None]] = {
+            Turned: look,
+            Applied: look,
+            Sending: lambda event: watcher.on_messages(name, consensus.group, event.messages),
+            MessageReceived: lambda event: watcher.on_heard(name, event.sender, event.message),
+            LinkChanged: lambda event: watcher.on_link(name, event.peer, event.up),
+            Proposed: lambda event: watcher.on_proposed(name, event.command),
+            LedgerCopied: lambda event: watcher.on_copied(name, consensus.group),
+            Submitting: lambda event: begun(event.txid),
+            Asking: lambda event: watcher.on_asking(
+                name, event.txid, event.branch, consensus.ledger.decision(event.txid) is not None
+            ),
+        }
+
+    def __call__(self, event: object) -> None:
+        """Receive an event of the node."""
+        kind = type(event)
+        show = self._shown.get(kind)
+        if show is not None:
+            try:
+                show(event)
+            except Exception as error:
+                self._broken(f"an observer failed on {event!r:.200}: {error!r}")
+        if self._events.wanted:
+            self._events.tell(AtNode(self._name, event))
+        label = _MOMENTS.get(kind)
+        if label is not None:
+            self._point(label)
+
+
+class WatchedParticipant(Participant):
+    """Wraps a participant and reports what it does."""
+
+    def __init__(self, name: str, real: Participant, point: Point, watcher: Invariants) -> None:
+        self.real = real
+        self._state = real.state if isinstance(real, ServedOverHttp) else real  # the state that the checks inspect
+        self._name = name
+        self._point = point
+        self._watcher = watcher
+
+    def identity(self) -> str:
+        return self.real.identity()
+
+    def join(self, cluster: str) -> None:
+        self.real.join(cluster)
+
+    def prepare(self, txid: TxId, payload: Payload) -> Vote:
+        return self.real.prepare(txid, payload)
+
+    def commit(self, txid: TxId) -> None:
+        self.real.commit(txid)
+
+    def abort(self, txid: TxId) -> None:
+        self.real.abort(txid)
+
+    def prepared(self) -> Collection[TxId]:
+        """As the real one. After a failure of the disk, this shows which requests took effect."""
+        found = self.real.prepared()
+        self._watcher.on_answered(self._name, (), self._state.prepared())
+        return found
+
+    def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
+        """As the real one, with a labelled moment before and after."""
+        self._watcher.on_asked(self._name, batch)
+        if self._state is not self.real:  # a service may have finished long before its answer arrives
+            self._watcher.on_failed_batch(self._name, batch)
+        kinds = sorted({"prepare" if isinstance(request, Prepare) else "commit" for request in batch})
+        for kind in kinds:
+            self._point(f"before-{kind}")
+        try:
+            replies = self.real.run(batch)
+        except StorageError:
+            self._watcher.on_failed_batch(self._name, batch)
+            raise
+        if replies:
+            self._watcher.on_answered(self._name, replies, self._state.prepared())
+        for kind in kinds:
+            self._point(f"after-{kind}")
+        return replies
+
+    def due_ms(self) -> int | None:
+        return self.real.due_ms()
+
+    def close(self) -> None:
+        self.real.close()

@@ -1,0 +1,364 @@
+"""The clients of a simulation. They transfer money between banks, and make the mistakes of careless or unlucky programs.
+
+They repeat requests, ask for an ABORT during a commit, give up early, run the first phase themselves, and name participants
+that do not exist. ``records`` has every request and answer, for the check of the history.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.client.transport.deadlines import GRACE_S
+from raftcoord.errors import InDoubt, LocalProtocolError, Overloaded, RaftcoordError, Unavailable
+from raftcoord.participants.interface import Participant
+from raftcoord.tools.history.operations import CallKind, RecordedCall
+from raftcoord.tools.sim.banks import sharing
+from raftcoord.tools.sim.events import note
+from raftcoord.tools.sim.invariants import Invariants
+from raftcoord.tools.sim.loop import Process
+from raftcoord.tools.sim.world import World
+from raftcoord.types import Payload, TxId, Verdict
+
+MakePayloads = Callable[[Sequence[str], random.Random], Mapping[str, Payload]]
+Audit = Callable[[Mapping[str, Participant]], str]
+
+_RECENT: Final = 24
+_NEAR_MS: Final = 1_000
+"""The largest distance between the horizon and the transactions that a client asks about (ms)."""
+
+_LATE_S: Final = 2.0
+"""How long after the timeout and the grace period a client may still wait for a suspended node, and for its identity (s)."""
+
+_OWN_BRANCHES: Final = ("pg", "my")
+"""The branches of a client that runs the first phase itself."""
+
+
+class Workload:
+    """The clients of a simulation. ``gap_s``: normal pause between two requests of a client (s). For the rest, see Settings."""
+
+    def __init__(
+        self, world: World, invariants: Invariants, payloads: MakePayloads, audit: Audit, clients: int, gap_s: float
+    ) -> None:
+        self.audit = audit
+        self._payloads = payloads
+        self.records: list[RecordedCall] = []
+        """Every request with its result. Times are positions in the order of events, so that equal virtual times do not count
+        as concurrent.
+        """
+        self._events = 0
+        self.outcomes: dict[str, int] = {}
+        self.sagas = False
+        """Whether clients submit sagas."""
+        self.locks: tuple[str, ...] = ()
+        """The locks that transactions use, a few in each."""
+        self._world = world
+        self._invariants = invariants
+        self._gap_s = gap_s
+        self._recent: deque[TxId] = deque(maxlen=_RECENT)
+        self._sent_at_once: list[TxId] = []
+        self._stopped = False
+        self._open = 0
+        self._finishing = False
+        self._names = [f"c{number}" for number in range(1, clients + 1)]
+        world.clients = list(self._names)
+
+    def start(self) -> None:
+        """Start the clients."""
+        for name in self._names:
+            process, client = self._world.client(name)
+            process.spawn(self._live(name, process, client, self._world.rng(f"{name} work")), "work")
+
+    def stop(self) -> None:
+        """Send no new requests."""
+        self._stopped = True
+
+    def finish(self) -> None:
+        """Complete the decisions that callers left unfinished, as a restarted program must."""
+        if not self.idle or self._finishing:
+            return
+        left = [txid for txid in self._invariants.model.outstanding if self._is_ours(txid)]
+        if left:
+            self._finishing = True
+            process, client = self._world.client("finisher")
+            process.spawn(self._complete_all(client, left), "finish")
+
+    def _is_ours(self, txid: TxId) -> bool:
+        return bool(self._invariants.model.outstanding[txid] & set(_OWN_BRANCHES))
+
+    async def _complete_all(self, client: AsyncClient, txids: list[TxId]) -> None:
+        for txid in txids:
+            await self.complete(client, txid, 5.0)
+        self._finishing = False
+
+    @property
+    def idle(self) -> bool:
+        """Whether all requests have ended."""
+        return self._stopped and not self._open
+
+    async def _live(self, name: str, process: Process, client: AsyncClient, rng: random.Random) -> None:
+        often = (
+            self._transfer,
+            self._transfer,
+            self._transfer,
+            self._transfer,
+            self._drive,
+            self._drive,
+            self._ask,
+            self._ask,
+        )
+        kinds = (*often, self._repeat, self._repeat, self._mistake, self._burst, self._ask_at_the_horizon)
+        while True:
+            await asyncio.sleep(rng.expovariate(1 / self._gap_s))
+            if self._stopped:
+                return
+            task = process.spawn(self._counted(rng.choice(kinds)(name, client, rng)), "request")
+            if rng.random() < (0.3 if self.locks else 0.05):  # the program dies and does not wait for the answer
+                await asyncio.sleep(rng.random() * 0.02)
+                task.cancel()
+            elif rng.random() < 0.7:
+                await asyncio.wait((task,))
+
+    async def _counted(self, work: Awaitable[None]) -> None:
+        self._open += 1
+        try:
+            await work
+        finally:
+            self._open -= 1
+
+    # -- what they do --------------------------------------------------------------------------------------------------
+
+    async def _transfer(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+        txid = self._mint(name, rng)
+        payloads = self._payloads(self._world.banks, rng)
+        self._invariants.submitted[txid] = tuple(payloads)
+        await self._submit(name, client, rng, txid, payloads)
+
+    async def _submit(
+        self, name: str, client: AsyncClient, rng: random.Random, txid: TxId, payloads: Mapping[str, Payload]
+    ) -> None:
+        wait = "completed" if rng.random() < 0.2 else "decided"
+        timeout = rng.uniform(0.2, 3.0)
+        submit: Any = client.saga if self.sagas else client.submit
+        how: dict[str, Any] = {"timeout": timeout, "txid": txid, "wait": wait}
+        if self.locks and rng.random() < 0.7:
+            how["locks"] = rng.sample(self.locks, rng.choice((1, 1, 2)))
+            self._invariants.locks[txid] = frozenset(how["locks"])
+            if txid[-1] % 2:
+                payloads = self._fenced(payloads, how["locks"])
+        outcome = await self._request(name, "submit", txid, None, timeout, lambda: submit(payloads, **how))
+        if outcome is not None and outcome.committed:
+            self._invariants.on_submitted(name, txid, payloads)
+
+    def _fenced(self, payloads: Mapping[str, Payload], locks: Sequence[str]) -> dict[str, Payload]:
+        """The same payloads with fencing by ``locks``. The token is not known yet."""
+        fences = [{"op": "fence", "key": lock, "token": {"$lock": "token"}} for lock in locks]
+        banks = self._invariants.locking
+        return {name: [*fences, *payload] if name in banks else payload for name, payload in payloads.items()}
+
+    async def _drive(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+        txid = self._mint(name, rng)
+        verdict = Verdict.COMMIT if rng.random() < 0.7 else Verdict.ABORT
+        if rng.random() < 0.5:
+            await asyncio.sleep(rng.random() * 0.05)  # the first phase, during which others can ask for an ABORT
+        await self._decide(name, client, txid, verdict, rng.uniform(0.2, 3.0), rng)
+
+    async def _decide(
+        self, name: str, client: AsyncClient, txid: TxId, verdict: Verdict, timeout: float, rng: random.Random
+    ) -> None:
+        branches = _OWN_BRANCHES if verdict is Verdict.COMMIT else ()
+        outcome = await self._request(
+            name, "decide", txid, verdict, timeout, lambda: client.decide(txid, verdict, branches, timeout=timeout)
+        )
+        if outcome is not None and outcome.committed:
+            await asyncio.sleep(rng.random() * 0.5)
+            await self.complete(client, txid, 2.0)
+
+    async def _burst(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+        """Make many decisions in such quick succession that the ledger is not stored in between, or several at once."""
+        if rng.random() < 0.7:
+            await self._at_once(name, client, rng)
+            return
+        for _ in range(rng.randrange(5, 30)):
+            asyncio.get_running_loop().create_task(
+                self._counted(self._one_of_many(name, client, self._mint(name, rng)))
+            )
+            await asyncio.sleep(rng.uniform(0.0005, 0.003))
+
+    async def _at_once(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+        """Send several COMMITs in one write, so that the node proposes them together (node/decisions.py).
+
+        One txid may occur twice, or may have been sent before. Another program may propose ABORT for one at the same time.
+        """
+        txids = [self._mint(name, rng)]  # only one counts as recent, so that they do not displace the transfers
+        txids += [TxId.new(txids[0].ms, rng.randbytes(10)) for _ in range(rng.randrange(2, 8))]
+        rng.shuffle(txids)
+        if rng.random() < 0.3:
+            again = rng.choice(self._sent_at_once if self._sent_at_once and rng.random() < 0.3 else txids)
+            self._invariants.on_reuse(again)
+            txids.insert(rng.randrange(len(txids)), again)
+        self._sent_at_once.append(rng.choice(txids))
+        timeout = rng.uniform(0.2, 3.0)
+        async with self._world.another_client(rng.choice(self._world.nodes)) as other:
+            asked = [(name, client, txid, Verdict.COMMIT) for txid in txids]
+            if rng.random() < 0.5:
+                with suppress(RaftcoordError):
+                    await other.cluster_id(timeout=0.2)  # connect first, or the ABORT would always come too late
+                asked.insert(0, ("another", other, rng.choice(txids), Verdict.ABORT))
+            await asyncio.gather(*[self._decide(*each, timeout, rng) for each in asked])
+
+    async def _one_of_many(self, name: str, client: AsyncClient, txid: TxId) -> None:
+        await self._request(
+            name,
+            "decide",
+            txid,
+            Verdict.ABORT,
+            1.0,
+            lambda: client.decide(txid, Verdict.ABORT, reason="a batch", timeout=1.0),
+        )
+
+    async def complete(
+        self, client: AsyncClient, txid: TxId, timeout: float, branches: Sequence[str] | None = _OWN_BRANCHES
+    ) -> None:
+        """Mark the caller's own branches as complete. ``branches`` None: all of them."""
+        self._invariants.completed_by_caller.update((txid, branch) for branch in branches or _OWN_BRANCHES)
+        with suppress(RaftcoordError):
+            await client.complete(txid, branches, timeout=timeout)
+
+    async def _ask(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+        if not self._recent:
+            return
+        txid = rng.choice(self._recent)
+        if rng.random() < 0.1:  # also for a transaction that is not decided or has other branches
+            await self.complete(client, txid, 1.0, ("elsewhere",))
+            return
+        timeout = rng.uniform(0.2, 3.0)
+        if rng.random() < 0.4:
+            await self._request(name, "resolve", txid, None, timeout, lambda: client.resolve(txid, timeout=timeout))
+        else:
+            await self._request(name, "status", txid, None, timeout, lambda: client.status(txid, timeout=timeout))
+
+    async def _ask_at_the_horizon(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+        """Ask about transactions just below or above the horizon."""
+        horizon_ms = self._invariants.horizon.ms
+        if not horizon_ms:
+            return
+        ahead_ms = rng.randrange(-60, 120)
+        if ahead_ms % 3 == 0:  # the first millisecond above the horizon
+            ahead_ms = 0
+        txid = TxId.new(horizon_ms + ahead_ms, rng.randbytes(10))
+        near = [known for known in self._recent if abs(known.ms - horizon_ms) < _NEAR_MS]
+        if near and rng.random() < 0.5:
+            txid = min(near, key=lambda known: abs(known.ms - horizon_ms))
+        if rng.random() < 0.3:
+            await self._request(name, "resolve", txid, None, 1.0, lambda: client.resolve(txid, timeout=1.0))
+        else:
+            await self._request(name, "status", txid, None, 1.0, lambda: client.status(txid, timeout=1.0))
+
+    async def _repeat(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+        """Use a txid again, at another node and with another payload. It must not run twice."""
+        submitted = [txid for txid in self._recent if txid in self._invariants.submitted]
+        if not submitted or rng.random() < 0.5:
+            await self._twins(name, client, rng)
+            return
+        txid = rng.choice(submitted[-3:])
+        self._invariants.on_reuse(txid)
+        await self._submit_elsewhere(rng, txid, self._payloads(self._world.banks, rng))
+
+    async def _twins(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+        """Two programs submit under one txid at once, possibly to different participants. At most one COMMIT can result."""
+        txid = self._mint(name, rng)
+        self._invariants.on_reuse(txid)
+        payloads = self._payloads(self._world.banks, rng)
+        kind = rng.random()
+        theirs = payloads if kind < 0.3 else self._payloads(self._world.banks, rng)
+        if kind > 0.6:
+            theirs = sharing(payloads, self._world.banks, rng) or theirs
+        other = asyncio.get_running_loop().create_task(self._submit_elsewhere(rng, txid, theirs))
+        await self._submit(name, client, rng, txid, payloads)
+        await other
+
+    async def _submit_elsewhere(self, rng: random.Random, txid: TxId, payloads: Mapping[str, Payload]) -> None:
+        async with self._world.another_client(rng.choice(self._world.nodes)) as other:
+            await self._submit("another", other, rng, txid, payloads)
+
+    async def _mistake(self, name: str, client: AsyncClient, rng: random.Random) -> None:
+        """A caller decides for a participant that never prepared. The ledger must record this damage."""
+        if rng.random() < 0.8:
+            return
+        txid = self._mint(name, rng)
+        self._invariants.careless.add(txid)
+        branches = (rng.choice(self._world.banks),)
+        await self._request(
+            name,
+            "decide",
+            txid,
+            Verdict.COMMIT,
+            2.0,
+            lambda: client.decide(txid, Verdict.COMMIT, branches, timeout=2.0),
+        )
+
+    # -- recording -----------------------------------------------------------------------------------------------------
+
+    async def _request(
+        self,
+        name: str,
+        kind: str,
+        txid: TxId,
+        asked: Verdict | None,
+        timeout: float,
+        send: Callable[[], Awaitable[Any]],
+    ) -> Any:
+        """Returns the result of ``send``, or None if it raises an error. ``timeout``: the timeout of the request (s)."""
+        since, began = len(self._invariants.log) - 1, self._world.loop.now
+        operation = RecordedCall(name, CallKind(kind), txid, self._event(), asked)
+        self.records.append(operation)
+        answer = None
+        self._note(name, f"asks: {kind}{f' {asked.name}' if asked is not None else ''}", txid)
+        try:
+            answer = await send()
+            outcome = str(answer.state)
+            self._note(name, f"receives: {answer.state} (term {answer.term}, index {answer.index})", txid)
+            operation.complete(self._event(), answer.state, answer.term, answer.index)
+            self._invariants.on_answer(name, txid, answer.state, answer.term, answer.index, since)
+        except (Unavailable, Overloaded, LocalProtocolError) as error:
+            outcome = type(error).__name__
+            self._note(name, f"receives: {outcome}: {error}", txid)
+            if kind in ("status", "resolve") and isinstance(error, LocalProtocolError):
+                self._invariants.on_hidden(name, txid, str(error), since)
+            if kind != "decide" or not isinstance(error, LocalProtocolError):
+                operation.not_attempted(self._event())
+                if kind == "submit" or asked is Verdict.COMMIT:  # after a refused ABORT, another program may commit
+                    self._invariants.on_untouched(txid)
+        except InDoubt as error:
+            outcome = "InDoubt"
+            self._note(name, f"receives: {outcome}: {error}", txid)
+        except asyncio.CancelledError:
+            outcome = "gave up"
+            self._note(name, f"gives up: {kind}", txid)
+        self.outcomes[f"{kind} {outcome}"] = self.outcomes.get(f"{kind} {outcome}", 0) + 1
+        took = self._world.loop.now - began
+        in_time = took <= timeout + GRACE_S + _LATE_S
+        what = f"{name} has waited {took:.2f} s for its {kind}, whose timeout was {timeout:.2f} s"
+        self._invariants.must(in_time, "late", what, txid)
+        return answer
+
+    def _note(self, name: str, what: str, txid: TxId) -> None:
+        """Record a request of a client, and its answer."""
+        note(self._world.events, name, what, txid)
+
+    def _event(self) -> int:
+        self._events += 1
+        return self._events
+
+    def _mint(self, name: str, rng: random.Random) -> TxId:
+        """A txid from the clock of that client's machine."""
+        ahead_ms = self._world.machines[name].offset_ms
+        txid = TxId.new(self._world.now_ms + ahead_ms, rng.randbytes(10))
+        self._recent.append(txid)
+        return txid

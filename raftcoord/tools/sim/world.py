@@ -1,0 +1,400 @@
+"""The environment of one simulation: machines with clocks and disks, and the processes that run on them.
+
+Nodes, participants and clients are the real ones. A machine outlives its processes: each life of a node or participant starts
+from the files that survived the previous one (disk.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn
+
+from raftcoord import limits
+from raftcoord._internal.env import Env
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.client.transport.link import NodeAddress
+from raftcoord.config import Address, Config, NodeConfig, Timing
+from raftcoord.errors import CorruptionError, RaftcoordError, StorageError
+from raftcoord.node.node import Node
+from raftcoord.participants.interface import Participant, ParticipantFailed
+from raftcoord.participants.worker import Worker
+from raftcoord.telemetry.events import Observers
+from raftcoord.tools.sim import operators
+from raftcoord.tools.sim.disk import SimDisk, SimNodeDb, SimRunner, image_of_participant
+from raftcoord.tools.sim.events import Born, note
+from raftcoord.tools.sim.loop import Killed, Process, SimLoop
+from raftcoord.tools.sim.machines import Machine, Mischief, Points, SufferingConsensus, serving
+from raftcoord.tools.sim.network import End, Network
+from raftcoord.tools.sim.small_limits import SmallLimits
+from raftcoord.tools.sim.watch import NodeWindow, WatchedParticipant
+from raftcoord.types import NodeName
+
+if TYPE_CHECKING:
+    from raftcoord.tools.sim.invariants import Invariants
+
+EPOCH_MS: Final = 1_700_000_000_000
+"""The wall time at the beginning of every simulation (ms)."""
+
+CLUSTER: Final = "sim"
+_RESTART_S: Final = 0.2
+"""How soon a participant that ended is started again (s)."""
+
+_SYNC_S: Final = 0.0005
+"""The normal duration of a sync (s)."""
+
+_PEER_PORT: Final = 7401
+_CLIENT_PORT: Final = 7501
+
+MakeParticipant = Callable[[Path, Env], Participant]
+"""Creates a participant with its files in that directory, which outlives it, and with that clock and random generator."""
+
+
+class SimConfig(Config):
+    """A configuration with a retention of seconds, so that finished transactions are forgotten during a simulation."""
+
+    retention_ms_min: ClassVar[int] = 1
+
+
+class World:
+    """``root``: an empty directory for the files of this simulation."""
+
+    def __init__(
+        self,
+        seed: int,
+        root: Path,
+        watcher: Invariants,
+        on_error: Callable[[str], None],
+        *,
+        nodes: int,
+        participants: dict[str, MakeParticipant],
+        instances: Mapping[str, int] | None = None,
+        small_limits: SmallLimits,
+        events: Observers,
+    ) -> None:
+        self.seed = seed
+        self.small_limits = small_limits
+        self.loop = SimLoop(self.rng("loop"), self._unhandled)  # type: ignore[abstract]
+        self.network = Network(self.loop, self.rng("network"))
+        self.points = Points()
+        armed = self.points.armed
+        self.network.on_write = lambda end, data: self._at_write("before-send", end) if armed else None
+        self.network.after_write = lambda end, data: self._at_write("after-send", end) if armed else None
+        self.waiting: set[str] = set()
+        """Machines that are not switched on yet."""
+        self.changing: set[str] = set()
+        """Nodes that an operator is removing, and has not added again yet."""
+        self.removed: set[str] = set()
+        """Nodes whose removal an operator has ever started."""
+        self.watcher = watcher
+        self.sync_s = _SYNC_S
+        self.mischief = Mischief(self.rng("mischief"))
+        self.events = events
+        self._root = root
+        self.broken = on_error
+        """Reports a violation that is not among the invariants."""
+        self._participants = participants
+        names = [NodeName(f"n{number}") for number in range(1, nodes + 1)]
+        members = tuple(
+            NodeConfig(name, Address(f"127.0.0.{at}", _PEER_PORT), Address(f"127.0.0.{at}", _CLIENT_PORT), root / name)
+            for at, name in enumerate(names, 1)
+        )
+        self.config = SimConfig(CLUSTER, members, Timing(), small_limits.retention_ms or limits.RETENTION_MS_DEFAULT)
+        self.serves = serving(participants, instances or {})
+        """The participant name that each machine serves."""
+        self.machines = {name: Machine(name, root) for name in (*names, *self.serves)}
+        self.nodes = list(map(str, names))
+        self.banks = list(participants)
+        self.clients: list[str] = []
+        self.ahead_max_ms = 0
+        """The largest time that any clock was ever ahead (ms)."""
+
+    @property
+    def now_ms(self) -> int:
+        """The wall time of a clock that is right (ms)."""
+        return EPOCH_MS + int(self.loop.now * 1000)
+
+    def log(self, who: str, what: str) -> None:
+        """Record an action of a process, or an event that affects it."""
+        note(self.events, who, what, aloud=True)
+
+    def rng(self, purpose: str) -> random.Random:
+        """A separate random generator for each purpose, so that they do not influence each other."""
+        return random.Random(f"{self.seed}/{purpose}")
+
+    # -- lives ---------------------------------------------------------------------------------------------------------
+
+    def start(self, name: str) -> None:
+        """Start the process of a machine that has none."""
+        machine = self.machines[name]
+        if machine.runs or name in self.waiting:
+            return
+        machine.lives += 1
+        process = machine.process = Process(
+            self.loop, name, clock_offset_s=machine.clock_offset_s, clock_rate=machine.clock_rate
+        )
+        self.network.lit(name)
+        directory = self._directory(name, machine.lives)
+        machine.directory = directory
+        env = self.env(machine)
+        self.log(name, f"starts (life {machine.lives})")
+        with self.loop.acting(process):
+            if name in self.serves:
+                self._start_participant(machine, process, directory, env)
+            else:
+                self._start_node(machine, process, directory, env)
+
+    def start_all(self) -> None:
+        """Start all nodes and participants."""
+        for name in (*self.nodes, *self.serves):
+            self.start(name)
+
+    def _start_node(self, machine: Machine, process: Process, directory: Path, env: Env) -> None:
+        name = NodeName(machine.name)
+        machine.faulty = False
+        disk = SimDisk(directory, machine.disk if directory.exists() else None)
+        try:
+            db = SimNodeDb.open(
+                directory,
+                cluster_name=CLUSTER,
+                node=name,
+                entropy=self.rng(f"{name} {machine.lives} identity").randbytes,
+                bounds=self.small_limits.node,
+                disk=disk.journal,
+            )
+        except CorruptionError as error:
+            process.kill()
+            machine.lives -= 1  # the next life uses the same files
+            self.log(name, f"refuses to start: {error}")
+            self.watcher.on_halt(name, error, expected=machine.damaged)
+            return
+        machine.db, machine.disk = db, disk
+        db.disk = disk
+        disk.on_synced = lambda write: self.watcher.on_stored(name, write)
+        disk.on_failed = lambda write: self.watcher.on_failed(name, write)
+        disk.on_installed = lambda info: self.watcher.on_installed(name, info.index, info.term)
+
+        def halt(error: Exception) -> NoReturn:
+            self._halted(machine, process, error)
+
+        point = disk.journal.point = self._point_of(process)
+        rng = self.rng(f"{name} {machine.lives} disk")
+        machine.runner = runner = SimRunner(self.loop, process, rng, self.sync_s, point, quick_share=0.3)
+        config = self._config_of(directory, machine.names)
+        machine.consensus = SufferingConsensus(
+            config, name, db, env, on_halt=halt, runner=runner, bounds=self.small_limits.node
+        )
+        machine.consensus.mischief = self.mischief
+        machine.node = Node(config, name, machine.consensus, db, env, on_halt=halt, bounds=self.small_limits.node)
+        window = NodeWindow(machine.node, machine.consensus, self.watcher, self.events, point, self.broken)
+        machine.node.events.attach(window, holds=True)  # no virtual time passes while it observes
+        if self.events.wanted:
+            self.events.tell(Born(name, machine.consensus.applied_index))
+        self.watcher.on_born(name, db, machine.consensus)
+        process.spawn(operators.start(self, machine), "start")
+
+    def _config_of(self, directory: Path, names: tuple[str, ...] | None) -> Config:
+        config = self.config if names is None else operators.config_of(self.config, names)
+        return replace(
+            config, nodes=tuple(replace(node, data_dir=directory.parent / node.name) for node in config.nodes)
+        )
+
+    def _start_participant(self, machine: Machine, process: Process, directory: Path, env: Env) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
+        name = self.serves[machine.name]
+        machine.participant = self._participants[name](directory, env)
+        watched = WatchedParticipant(name, machine.participant, self._point_of(process), self.watcher)
+        addresses = [node.client for node in self.config.nodes]
+        machine.worker = Worker(watched, name, addresses, env)
+        process.spawn(self._serve(machine.name, machine.worker), "worker")
+
+    async def _serve(self, name: str, worker: Worker) -> None:
+        """Run a participant. When it ends because of an error, its operator starts it again."""
+        try:
+            await worker.run()
+        except (StorageError, ParticipantFailed) as error:
+            self.log(name, f"ends: {error}")
+            self.loop.after(_RESTART_S, self.start, name)
+            self.kill(name)
+            raise Killed from None
+        except RaftcoordError as error:
+            self.broken(f"{name}: its worker ended: {error!r}")
+
+    def client(self, name: str, at: str = "", prefer: str = "") -> tuple[Process, AsyncClient]:
+        """Start a process with the real client. ``at``: the only node that it knows; all nodes if empty.
+
+        ``prefer``: as for AsyncClient; chosen at random if empty.
+        """
+        machine = self.machines.setdefault(name, Machine(name, self._root))
+        machine.lives += 1
+        machine.process = Process(self.loop, name, clock_offset_s=machine.clock_offset_s, clock_rate=machine.clock_rate)
+        nodes = [node for node in self.config.nodes if at in ("", node.name)]
+        endpoints = [NodeAddress(node.client.host, node.client.port, node.name) for node in nodes]
+        if not prefer:
+            # This sends requests to followers too, which then coordinate.
+            prefer = self.rng(f"{name} prefers").choice(("leader", "any"))
+        env = self.env(machine)
+        return machine.process, AsyncClient(endpoints, cluster_name=CLUSTER, name=name, env=env, prefer=prefer)
+
+    def another_client(self, at: str) -> AsyncClient:
+        """A further client in the current process, connected to one node. Use it with ``async with``."""
+        node = self.config.node(at)
+        machine = self.machines.setdefault("another", Machine("another", self._root))
+        machine.lives += 1
+        endpoint = NodeAddress(node.client.host, node.client.port, node.name)
+        return AsyncClient([endpoint], cluster_name=CLUSTER, name="another", env=self.env(machine))
+
+    def env(self, machine: Machine) -> Env:
+        """The clock and the random generator for this life."""
+        return Env(
+            lambda: self._true_ms(machine) + machine.offset_ms,
+            self.rng(f"{machine.name} {machine.lives}"),
+            self.small_limits.clocks,
+            lambda: self.small_limits.busy_s(self.loop.now),
+            lambda: self._true_ms(machine) / 1000,
+        )
+
+    def _true_ms(self, machine: Machine) -> int:
+        """The time that the clock of a machine would show without any change (ms)."""
+        process = machine.process
+        local = process.local(self.loop.now) if process is not None else self.loop.now
+        return EPOCH_MS + int((local - machine.clock_offset_s) * 1000)
+
+    def set_clock(self, name: str, offset_ms: int) -> None:
+        """Set the wall clock of a machine ahead by ``offset_ms``."""
+        machine = self.machines[name]
+        machine.were_ms.append((self.loop.now, machine.offset_ms))
+        self.ahead_max_ms = max(self.ahead_max_ms, offset_ms)
+        machine.offset_ms = offset_ms
+
+    def clocks(self, reader: str, within_s: float) -> list[int]:
+        """The latest time that ``reader`` may assume for the clock of each node (ms), whether that node is running or not.
+
+        An earlier setting counts if ``reader`` may have read a message of that period within ``within_s`` on its own clock.
+        """
+        read_since = self.loop.now - within_s / self.machines[reader].clock_rate
+        since = {name: self.network.sent_since(name, reader, read_since) for name in self.nodes}
+        return [self._true_ms(self.machines[name]) + self.machines[name].ahead_ms(at) for name, at in since.items()]
+
+    def kill(self, name: str, *, power_cut: bool = False) -> bool:
+        """End the process at once. ``power_cut``: unsynced data is lost, and the other machines get no notice."""
+        machine = self.machines[name]
+        process = machine.process
+        if process is None or not process.alive:
+            return False
+        self.log(name, "loses its power" if power_cut else "is killed")
+        process.kill()
+        self.network.killed(process, dark=power_cut)
+        target = self.next_directory(name)
+        if machine.db is not None and machine.disk is not None:
+            machine.disk.image(target, self.rng(f"{name} {machine.lives} image"), power_cut=power_cut)
+            machine.db.abandon()
+            machine.db = machine.node = machine.consensus = None
+        elif machine.participant is not None:
+            rng = self.rng(f"{name} {machine.lives} image")
+            if target != machine.directory:
+                image_of_participant(machine.participant, machine.directory, target, rng, power_cut=power_cut)
+            with suppress(Exception):
+                machine.participant.close()
+            machine.participant = machine.worker = None
+        return True
+
+    def pause(self, name: str) -> None:
+        """As SIGSTOP."""
+        process = self.machines[name].process
+        if process is not None and process.alive:
+            self.log(name, "is paused")
+            process.paused = True
+
+    def resume(self, name: str) -> None:
+        """As SIGCONT."""
+        process = self.machines[name].process
+        if process is not None and process.alive and process.paused:
+            self.log(name, "continues")
+            process.resume()
+
+    def wiped(self, name: str, *, removed: bool = False) -> None:
+        """The disk of a machine without a process is empty now. ``removed``: the node is no longer a member."""
+        self.log(name, "is emptied" if removed else "has lost its disk")
+        self.watcher.on_wiped(name, removed=removed)
+
+    def next_directory(self, name: str) -> Path:
+        """The directory for the next life of a machine without a process."""
+        return self._directory(name, self.machines[name].lives + 1)
+
+    def _directory(self, name: str, life: int) -> Path:
+        serves = self.serves.get(name)
+        if serves is not None and list(self.serves.values()).count(serves) > 1:
+            return self._root / serves  # the shared state of its instances is on another machine
+        return self._root / f"{name}.{life}" / name
+
+    # -- what goes wrong -----------------------------------------------------------------------------------------------
+
+    def _point_of(self, process: Process) -> Callable[[str], None]:
+        armed = self.points.armed
+
+        def point(label: str) -> None:
+            if armed:
+                self.at_point(process, label)
+
+        return point
+
+    def at_point(self, process: Process, label: str) -> None:
+        """``process`` has reached the moment ``label``, and may be killed there."""
+        armed = self.points.armed
+        key = (process.name, label)
+        if not armed or key not in armed or not process.alive:
+            return
+        left, power_cut = armed[key]
+        if left > 0:
+            armed[key] = (left - 1, power_cut)
+            return
+        del armed[key]
+        self.points.passed[label] = self.points.passed.get(label, 0) + 1
+        self.log(process.name, f"reaches {label}")
+        self.kill(process.name, power_cut=power_cut)
+        raise Killed
+
+    def _at_write(self, moment: str, end: End) -> None:
+        kind = "peer" if end.role.endswith(str(_PEER_PORT)) else "reply"
+        if kind == "reply" and end.other.process.name in self.serves:
+            kind = "participant"
+        self.at_point(end.process, f"{moment}-{kind}")
+
+    def _halted(self, machine: Machine, process: Process, error: Exception) -> NoReturn:
+        self.log(machine.name, f"halts: {error}")
+        expected = isinstance(error, StorageError) and machine.faulty
+        self.watcher.on_halt(machine.name, error, expected=expected)
+        self.kill(machine.name)
+        raise Killed
+
+    def _unhandled(self, process: Process | None, error: BaseException | None, message: str) -> None:
+        name = process.name if process is not None else "?"
+        if not isinstance(error, RaftcoordError) or name not in self.serves:
+            self.broken(f"{name}: {message}: {error!r}")
+
+    def run(self, what: Callable[[], Any]) -> None:
+        """Run code of the simulation itself, outside of ``run_until``."""
+        asyncio._set_running_loop(self.loop)
+        try:
+            what()
+        finally:
+            asyncio._set_running_loop(None)
+
+    def close(self) -> None:
+        """The simulation is over: close all files."""
+        for name in (*self.nodes, *self.serves):
+            machine = self.machines[name]
+            if machine.db is not None:
+                machine.db.abandon()
+            if machine.participant is not None:
+                with suppress(Exception):
+                    machine.participant.close()
+        for service in self.network.services.values():
+            service.state.close()
+        self.loop.finish()
+        self.loop.drop()
