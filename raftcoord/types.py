@@ -431,7 +431,9 @@ class TicketState(enum.IntEnum):
 class Cause(enum.Enum):
     """The labels of the metric raftcoord_aborts_total that exist from the start of a node. Programs use AbortCause."""
 
-    NO_VOTE = "voted_no"
+    VOTED_NO = "voted_no"
+    NO_VOTE = VOTED_NO
+    """The former name of VOTED_NO."""
     SILENCE = "no_answer"
     LOST = "connection_lost"
     ABSENT = "not_connected"

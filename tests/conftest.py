@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 from support.servers import SharedServers, initialized_once
 
-from raftcoord.databases.database import NotHere
+from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.errors import ConfigError
 from raftcoord.tools.database_servers import DatabaseServer
 
@@ -85,9 +85,9 @@ def _skipping() -> Iterator[Any]:
     """Skip the test if a database server is missing, even if the tested code has turned that into a ConfigError."""
     try:
         return (yield)
-    except (NotHere, ConfigError) as error:
-        absent = error if isinstance(error, NotHere) else error.__context__
-        if not isinstance(absent, NotHere):
+    except (ServerNotInstalled, ConfigError) as error:
+        absent = error if isinstance(error, ServerNotInstalled) else error.__context__
+        if not isinstance(absent, ServerNotInstalled):
             raise
         pytest.skip(f"{NOT_TESTED}{absent.server}: {absent}")
 

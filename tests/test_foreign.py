@@ -9,27 +9,27 @@ from contextlib import suppress
 import pytest
 
 from raftcoord import limits
-from raftcoord._internal.sanitize import OneLine, RateLimitedLogger, is_printable, shown
+from raftcoord._internal.sanitize import OneLine, RateLimitedLogger, is_printable, sanitize
 
 FORGED = "gone\n2026-01-01 CRITICAL raftcoord.node: all is lost\x1b[2J\x1b]0;pwned\x07\r\u202e\x9b1m\x00"
 
 
 @pytest.mark.parametrize("said", [FORGED, "\x1b[31m" * 10, "\u2028", "\udcff", b"\n\x1b", ValueError("a\nb")])
 def test_unprintable_characters_are_escaped(said: object) -> None:
-    line = shown(said)
+    line = sanitize(said)
     assert line.isprintable()
     assert "\n" not in line
 
 
 def test_printable_text_stays_the_same() -> None:
-    assert shown("zu spät ... 口座 \U0001f4a5") == "zu spät ... 口座 \U0001f4a5"
+    assert sanitize("zu spät ... 口座 \U0001f4a5") == "zu spät ... 口座 \U0001f4a5"
 
 
 def test_a_text_is_cut_at_its_limit() -> None:
     most = limits.FOREIGN_LENGTH_MAX
-    assert shown("x" * most) == "x" * most
-    assert shown("x" * (most + 1)) == "x" * most + " ..."
-    assert len(shown("\x1b" * most)) == most + len(" ...")
+    assert sanitize("x" * most) == "x" * most
+    assert sanitize("x" * (most + 1)) == "x" * most + " ..."
+    assert len(sanitize("\x1b" * most)) == most + len(" ...")
 
 
 def written(record: logging.LogRecord | None = None) -> tuple[logging.Logger, io.StringIO]:
@@ -93,7 +93,7 @@ def test_similar_lines_are_rate_limited_and_the_rest_is_counted(caplog: pytest.L
 )
 def test_joiners_are_printable_where_they_shape_letters(name: str) -> None:
     assert is_printable(name)
-    assert shown(name) == name
+    assert sanitize(name) == name
 
 
 @pytest.mark.parametrize(

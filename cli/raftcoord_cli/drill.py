@@ -16,7 +16,7 @@ from raftcoord_cli.reports import DRILL_COLUMNS, EventPrinter, report_text, show
 from raftcoord_cli.tables import Column, PrintedTable, table_of
 
 if TYPE_CHECKING:
-    from raftcoord.tools.demos.interactive import HeldDemo
+    from raftcoord.tools.demos.interactive import InteractiveDemo
     from raftcoord.tools.drills.series import SeriesRow
 
 _SEED: Final = click.option("--seed", type=int, help="Chooses the orders, the victims and the times. [default: 1]")
@@ -319,7 +319,7 @@ def _joined_table(rows: Iterable[tuple[str, SeriesRow]]) -> PrintedTable:
     return table_of([Column("file", wrap=True), *DRILL_COLUMNS], ((file, *row) for file, row in rows))
 
 
-def _show_held(held: HeldDemo, output: Output, printer: EventPrinter) -> None:
+def _show_held(held: InteractiveDemo, output: Output, printer: EventPrinter) -> None:
     """Print the address of the dashboard. For programs it goes to stderr, because the result goes to stdout."""
     if output.as_json:
         click.echo(json.dumps(held._asdict()), err=True)

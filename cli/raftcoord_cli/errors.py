@@ -201,6 +201,6 @@ def _detail(error: BaseException) -> dict[str, Any]:
 
 
 def _one_line(text: object) -> str:
-    from raftcoord._internal.sanitize import shown
+    from raftcoord._internal.sanitize import sanitize
 
-    return shown(" ".join(str(text).split()), _MESSAGE_LENGTH_MAX)
+    return sanitize(" ".join(str(text).split()), _MESSAGE_LENGTH_MAX)

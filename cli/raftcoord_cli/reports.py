@@ -201,14 +201,14 @@ def show_series(series: SeriesReport, output: Output) -> int:
 
 def show_plan(plan: SeriesPlan, output: Output) -> int:
     """Print the steps of drills without running them. Returns the exit code."""
-    shown = plan.to_json()
+    value = plan.to_json()
     blocks = []
-    for drill in shown["would_run"]:
+    for drill in value["would_run"]:
         steps = [f"  {number:>3}  {step}" for number, step in enumerate(drill["steps"], 1)]
         claim = [f"  claim: {drill['claim']}"] if drill["claim"] else []
         blocks.append("\n".join([f"{drill['drill']}: {drill['summary']}", *claim, *steps, f"  {drill['command']}"]))
-    blocks += [f"left out: {each['drill']}: {each['why']}" for each in shown["left_out"]]
-    output.result(shown, "\n\n".join(blocks))
+    blocks += [f"left out: {each['drill']}: {each['why']}" for each in value["left_out"]]
+    output.result(value, "\n\n".join(blocks))
     return 0
 
 
@@ -282,9 +282,9 @@ class ProgressBar:
 
 def safe(text: str) -> str:
     """``text`` on one line, without control characters. Other programs may have written it."""
-    from raftcoord._internal.sanitize import shown
+    from raftcoord._internal.sanitize import sanitize
 
-    return shown(text, _LINE_MAX)
+    return sanitize(text, _LINE_MAX)
 
 
 def why_text(found: Why) -> str:

@@ -150,10 +150,10 @@ def _value(outcome: Outcome) -> dict[str, Any]:
 
 def _text(outcome: Outcome, shorten: Callable[[str], str] = str) -> str:
     """``shorten``: returns the text for a reason."""
-    from raftcoord._internal.sanitize import shown
+    from raftcoord._internal.sanitize import sanitize
 
-    by = f" by {shown(outcome.branch)}" if outcome.branch else ""
-    why = "" if outcome.committed else f": {shorten(shown(outcome.reason))}"
+    by = f" by {sanitize(outcome.branch)}" if outcome.branch else ""
+    why = "" if outcome.committed else f": {shorten(sanitize(outcome.reason))}"
     return f"{outcome.state} {outcome.txid} (term {outcome.term}, index {outcome.index}){by}{why}"
 
 
@@ -266,7 +266,7 @@ def _submit_all(lines: _Lines, how: dict[str, Any], config: Config, output: Outp
 
 def _ending(line: _Line, result: Outcome | NoOutcome, shorten: Callable[[str], str]) -> tuple[int, dict[str, Any], str]:
     """The result of a line: its exit code, the JSON value, and the text. ``shorten``: returns the text for a reason."""
-    from raftcoord._internal.sanitize import shown
+    from raftcoord._internal.sanitize import sanitize
     from raftcoord.types import Outcome
 
     if isinstance(result, Outcome):
@@ -274,7 +274,7 @@ def _ending(line: _Line, result: Outcome | NoOutcome, shorten: Callable[[str], s
     error = result.error
     code = exit_code(error)
     told = {"kind": type(error).__name__, "message": str(error), "exit_code": code}
-    return code, {"txid": str(line.txid), "error": told}, f"{_CALLED[code]}: {shorten(shown(error, 1000))}"
+    return code, {"txid": str(line.txid), "error": told}, f"{_CALLED[code]}: {shorten(sanitize(error, 1000))}"
 
 
 def _summary(ended: Counter[int], count: int | None) -> str:

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from raftcoord._internal.sanitize import shown as safe
+from raftcoord._internal.sanitize import sanitize
 from raftcoord.api.times import span_text
 from raftcoord_cli.options import Output, console, when
 
@@ -137,7 +137,7 @@ class TopScreen:
             ago = span_text(self.now_ms - row["at_ms"])
             txid = str(row["txid"])
             txid = txid if width >= _WHOLE_TXIDS_FROM else f"\N{HORIZONTAL ELLIPSIS}{txid[-6:]}"
-            line = Text(safe(f"{txid}  {row['state'].name:<9}  {ago:>7}  {about}", _LINE_MAX), no_wrap=True)
+            line = Text(sanitize(f"{txid}  {row['state'].name:<9}  {ago:>7}  {about}", _LINE_MAX), no_wrap=True)
             line.truncate(width, overflow="ellipsis")
             line.stylize("reverse" if number == chosen else "yellow" if row["outstanding"] else "")
             lines.append(line)
@@ -149,13 +149,15 @@ class TopScreen:
         if self.why is None or str(self.why.txid) != self.opened:
             return [Text(f"asking the nodes about {self.opened}")]
         lines = [Text(f"transaction {self.opened}", "bold"), Text()]
-        lines += [Text(safe(sentence, _LINE_MAX)) for sentence in self.why.sentences]
+        lines += [Text(sanitize(sentence, _LINE_MAX)) for sentence in self.why.sentences]
         lines.append(Text())
         for moment in self.why.timeline:
             lines.append(
-                Text(f"{when(moment.at_ms)[11:]}  {safe(moment.node or '-', 40):<4}  {safe(moment.text, _LINE_MAX)}")
+                Text(
+                    f"{when(moment.at_ms)[11:]}  {sanitize(moment.node or '-', 40):<4}  {sanitize(moment.text, _LINE_MAX)}"
+                )
             )
-        return [*lines, Text(), *(Text(safe(line, _LINE_MAX), "dim") for line in self.why.unknown)]
+        return [*lines, Text(), *(Text(sanitize(line, _LINE_MAX), "dim") for line in self.why.unknown)]
 
 
 def keys_in(typed: bytes) -> list[str]:

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftcoord._internal.sanitize import shown
+from raftcoord._internal.sanitize import sanitize
 from raftcoord.api.leader import Leader, leader_among, not_voting, waiting
 from raftcoord.api.problems import ProblemKind, problems_of
 from raftcoord.api.times import quantile_ms, span_text
@@ -63,7 +63,7 @@ class View:
                 nodes.append(
                     {"name": name, "reachable": False, "member": self._is_member(name), "why": self._why(name, status)}
                 )
-        shown = {
+        value = {
             "cluster": self.cluster,
             "leader": leader.name if leader else None,
             "term": leader.term if leader else None,
@@ -71,7 +71,7 @@ class View:
             "problems": [problem.to_json() for problem in problems_of(self.answers)],
             **({} if self.pace is None else {"pace": self.pace._asdict()}),
         }
-        return shown if self.resolver is None else {**shown, "resolver": self.resolver or None}
+        return value if self.resolver is None else {**value, "resolver": self.resolver or None}
 
     def shown(self) -> Group:
         """For people: a table, and lines about problems below it."""
@@ -88,7 +88,7 @@ class View:
             names_of.setdefault(why, []).append(name)
         grouped = [(", ".join(names), why) for why, names in names_of.items()]
         lines = [
-            Text(shown(f"{name}: {why}", _LINE_LENGTH_MAX), style="red")
+            Text(sanitize(f"{name}: {why}", _LINE_LENGTH_MAX), style="red")
             for name, why in [*unreachable, *grouped, *not_members.items()]
         ]
         if unreachable:
@@ -101,7 +101,7 @@ class View:
             lines.append(Text(f"next: {repair}"))
         lines += self._warnings()
         problems = problems_of(self.answers)
-        lines += [Text(shown(problem.text, _LINE_LENGTH_MAX), "red") for problem in problems]
+        lines += [Text(sanitize(problem.text, _LINE_LENGTH_MAX), "red") for problem in problems]
         has_none = any(problem.kind is ProblemKind.NO_RESOLVER for problem in problems)
         if self.resolver or (self.resolver is not None and not has_none):
             lines.append(_resolver_line(self.resolver, self._reported_ms()))
@@ -139,7 +139,7 @@ class View:
             which = " ".join(f"node:{name}" for name in late)
             what = f"certificates expire within 30 days: {', '.join(late)}"
             yield Text(f"{what} (raftcoord certs issue {which})", "yellow")
-        releases = {name: shown(status.get("version", "unknown")) for name, status in statuses.items()}
+        releases = {name: sanitize(status.get("version", "unknown")) for name, status in statuses.items()}
         if len(set(releases.values())) > 1:
             each = ", ".join(f"{name} {release}" for name, release in releases.items())
             yield Text(f"the nodes run different releases: {each}", "yellow")
@@ -207,10 +207,15 @@ class View:
         for name, status in self.answers.items():
             if isinstance(status, dict):
                 numbers = (status[key] for key in ("term", "commit_index", "applied_index", "open", "running"))
-                connected = ", ".join(map(shown, status["participants"])) or "-"
+                connected = ", ".join(map(sanitize, status["participants"])) or "-"
                 style = "bold" if status["role"] == "leader" else ""
                 table.add(
-                    name, shown(status["role"]), *map(str, numbers), _span(status["uptime_s"]), connected, style=style
+                    name,
+                    sanitize(status["role"]),
+                    *map(str, numbers),
+                    _span(status["uptime_s"]),
+                    connected,
+                    style=style,
                 )
             else:
                 away = "unreachable" if self._is_member(name) is not False else "not a member"
@@ -224,7 +229,7 @@ class View:
             return f"{leader.name} leads in term {leader.term}"
         awaited = "; ".join(f"{name} {why}" for name, why in waiting(self.answers).items())
         reachable = f"no leader, {len(self._answering())} of {len(self.answers)} nodes reachable"
-        return f"{reachable}; {shown(awaited, _LINE_LENGTH_MAX)}" if awaited else reachable
+        return f"{reachable}; {sanitize(awaited, _LINE_LENGTH_MAX)}" if awaited else reachable
 
     def _why(self, name: str, error: object) -> str:
         return f"paused; to continue: raftcoord node resume {name}" if name in self.held else str(error)

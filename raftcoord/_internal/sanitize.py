@@ -41,7 +41,7 @@ def _joins(before: str, after: str) -> bool:
     return all(sides) and [unicodedata.bidirectional(side) for side in sides] in (["AL", "AL"], ["NSM", "AL"])
 
 
-def shown(text: object, length_max: int = limits.FOREIGN_LENGTH_MAX) -> str:
+def sanitize(text: object, length_max: int = limits.FOREIGN_LENGTH_MAX) -> str:
     """``text`` on one line, cut at ``length_max`` characters. Characters that are not printable are escaped."""
     whole = text if type(text) is str else str(text)
     made = whole[:length_max]
@@ -91,8 +91,8 @@ def shown_lines(text: str) -> str:
     """
     first, *others = text[: limits.LOG_RECORD_LENGTH_MAX].split("\n")
     lines = [
-        shown(first, limits.LOG_RECORD_LENGTH_MAX),
-        *(f"| {shown(line, limits.LOG_RECORD_LENGTH_MAX)}" for line in others),
+        sanitize(first, limits.LOG_RECORD_LENGTH_MAX),
+        *(f"| {sanitize(line, limits.LOG_RECORD_LENGTH_MAX)}" for line in others),
     ]
     return "\n".join(lines) + (_CUT if len(text) > limits.LOG_RECORD_LENGTH_MAX else "")
 
@@ -126,7 +126,7 @@ class RateLimitedLogger:
         left_out = self._kinds.setdefault(line, _TokenBucket(self._clock())).take(self._clock())
         if left_out is None:
             return
-        made = tuple(arg if isinstance(arg, (int, float)) else shown(arg) for arg in args)
+        made = tuple(arg if isinstance(arg, (int, float)) else sanitize(arg) for arg in args)
         if left_out:
             self._log.log(level, line + " (%d similar lines were left out)", *made, left_out)
         else:

@@ -111,7 +111,7 @@ _Lease = Annotated[str, fields.IDENTITY]
 # -- requests -----------------------------------------------------------------------------------------------------
 
 
-class ToLock(NamedTuple):
+class LockRequest(NamedTuple):
     """Take locks together, or keep waiting for them. ``lease``, ``number``: of the ticket; ``flow``: the thread or task
     that waits.
 
@@ -133,14 +133,14 @@ class ToLock(NamedTuple):
     is_transaction: Annotated[bool, _IS_TRANSACTION] = False
 
 
-class ToUnlock(NamedTuple):
+class UnlockRequest(NamedTuple):
     """Release locks. The answer names tickets that had lost their locks before. The next renewal must not name these."""
 
     lease: _Lease
     numbers: Annotated[tuple[int, ...], _NUMBERS]
 
 
-class ToRenew(NamedTuple):
+class RenewRequest(NamedTuple):
     """Renew a lease. Of its tickets with a number below ``below``, only those in ``numbers`` are kept."""
 
     lease: _Lease
@@ -155,7 +155,7 @@ class LockListing(NamedTuple):
     name: Annotated[str | None, fields.optional(_NAME)] = None
 
 
-class ToBreakLock(NamedTuple):
+class BreakLockRequest(NamedTuple):
     """Take a lock away from its holders."""
 
     name: Annotated[str, _NAME]

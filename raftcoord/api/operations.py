@@ -24,14 +24,14 @@ from raftcoord.api.locks import (
     LOCK_ANSWERS,
     LOCK_NAMES,
     LOCK_ROWS,
+    BreakLockRequest,
     LockListing,
-    ToBreakLock,
-    ToLock,
-    ToRenew,
-    ToUnlock,
+    LockRequest,
+    RenewRequest,
+    UnlockRequest,
 )
 from raftcoord.api.payloads import digest_of
-from raftcoord.api.problems import ToReport
+from raftcoord.api.problems import ReportRequest
 from raftcoord.api.tracing import TRACE as TRACE_ANSWER
 from raftcoord.api.watches import WATCH_PAGE
 from raftcoord.errors import AbortCause, LocalProtocolError
@@ -163,24 +163,24 @@ _Why = Annotated[str, fields.REASON]
 _Participant = Annotated[str, fields.PARTICIPANT]
 
 
-class Nothing(NamedTuple):
+class EmptyRequest(NamedTuple):
     """No parameters."""
 
 
-class OfTxid(NamedTuple):
+class TxidRequest(NamedTuple):
     """Get information about one transaction."""
 
     txid: _Txid
 
 
-class OfBranch(NamedTuple):
+class BranchRequest(NamedTuple):
     """Get information about one branch of a transaction."""
 
     txid: _Txid
     branch: _Branch
 
 
-class ToDecide(NamedTuple):
+class DecideRequest(NamedTuple):
     """Propose an outcome. ``branches``: those that must carry it out; ``reason``: of an abort, "" for a commit.
 
     ``cause``: of an abort, for programs; ``branch``: the one that caused it; ``code``: the code of that branch's no vote.
@@ -196,7 +196,7 @@ class ToDecide(NamedTuple):
     code: Annotated[str | None, fields.optional(fields.CODE)] = None
 
 
-class ToSubmit(NamedTuple):
+class SubmitRequest(NamedTuple):
     """Run a transaction. ``wait``: until it is "decided" or "completed". ``digest``: of the payloads, if the request may be
     repeated.
 
@@ -214,7 +214,7 @@ class ToSubmit(NamedTuple):
     flow: Annotated[int, FLOW] = 0
 
 
-class ToRunSaga(NamedTuple):
+class SagaRequest(NamedTuple):
     """Run a saga: its steps in order. The other parameters are those of a transaction."""
 
     txid: _Txid
@@ -227,14 +227,14 @@ class ToRunSaga(NamedTuple):
 def digested(request: Any) -> Any:
     """``request`` with the digest of its payloads. For callers that choose the txid and may repeat the request."""
     match request:
-        case ToSubmit(digest=""):
+        case SubmitRequest(digest=""):
             return request._replace(digest=digest_of(request.payloads))
-        case ToRunSaga(digest=""):
+        case SagaRequest(digest=""):
             return request._replace(digest=digest_of(list(request.steps.items())))
     return request
 
 
-class ToCall(NamedTuple):
+class CallRequest(NamedTuple):
     """Ask a participant to prepare a branch of a transaction that the caller decides.
 
     ``held_ms``: how long the participant waits for the outcome before it asks for it. ``timeout_ms``: how long to wait for
@@ -248,13 +248,13 @@ class ToCall(NamedTuple):
     timeout_ms: Annotated[int, fields.TIMEOUT_MS]
 
 
-class ToReportAlive(NamedTuple):
+class HeartbeatRequest(NamedTuple):
     """Report that the program of these transactions is alive, so that the resolver does not abort them for a second."""
 
     txids: Annotated[tuple[TxId, ...], fields.TXIDS]
 
 
-class ToTakeBack(NamedTuple):
+class TakeBackRequest(NamedTuple):
     """Abort the branches of called ``participants``, and wait until they have. The caller must not name them in a COMMIT."""
 
     txid: _Txid
@@ -262,7 +262,7 @@ class ToTakeBack(NamedTuple):
     timeout_ms: _Timeout
 
 
-class ToFinish(NamedTuple):
+class FinishRequest(NamedTuple):
     """Wait until called ``participants`` have carried out the outcome. An undecided transaction is aborted."""
 
     txid: _Txid
@@ -270,7 +270,7 @@ class ToFinish(NamedTuple):
     timeout_ms: _Timeout
 
 
-class ToResolve(NamedTuple):
+class ResolveRequest(NamedTuple):
     """Get the outcome of a transaction, and abort it if it is undecided.
 
     ``digest``: of the payloads, to make sure that the outcome belongs to the same transaction; "": any.
@@ -281,7 +281,7 @@ class ToResolve(NamedTuple):
     digest: Annotated[str, fields.DIGEST] = ""
 
 
-class ToResolveBranch(NamedTuple):
+class ResolveBranchRequest(NamedTuple):
     """Get the outcome that a prepared branch must carry out, and abort the transaction if it is undecided."""
 
     txid: _Txid
@@ -289,14 +289,14 @@ class ToResolveBranch(NamedTuple):
     timeout_ms: _Timeout
 
 
-class ToAwait(NamedTuple):
+class AwaitRequest(NamedTuple):
     """Wait up to ``timeout_ms`` for the outcome of a transaction. Changes nothing."""
 
     txid: _Txid
     timeout_ms: _Timeout
 
 
-class ToWatch(NamedTuple):
+class WatchRequest(NamedTuple):
     """Get the outcomes recorded after log index ``after``, of txids that begin with ``prefix``. Waits up to ``timeout_ms``
     for one.
 
@@ -308,7 +308,7 @@ class ToWatch(NamedTuple):
     timeout_ms: _Timeout
 
 
-class ToListInFlight(NamedTuple):
+class InFlightRequest(NamedTuple):
     """List COMMITs that some of ``branches`` may have carried out and others not: those that are open on this node.
 
     With ``after``, list those that were recorded after that log index and before now.
@@ -318,7 +318,7 @@ class ToListInFlight(NamedTuple):
     branches: Annotated[tuple[str, ...], fields.BRANCHES]
 
 
-class ToPauseCommits(NamedTuple):
+class PauseCommitsRequest(NamedTuple):
     """Pause new COMMITs over two or more of ``branches``, so that a reader can begin in all of these databases.
 
     ``reader``: a random id of this read. Without ``branches``, end the pause. Returns how long the pause may last (ms); 0:
@@ -329,7 +329,7 @@ class ToPauseCommits(NamedTuple):
     branches: Annotated[tuple[str, ...], fields.BRANCHES]
 
 
-class ToComplete(NamedTuple):
+class CompleteRequest(NamedTuple):
     """Report that ``branches`` have carried out the outcome; None: all of them."""
 
     txid: _Txid
@@ -344,7 +344,7 @@ class Listing(NamedTuple):
     before: Annotated[TxId | None, fields.optional(fields.TXID)] = None
 
 
-class ActListing(NamedTuple):
+class AuditLogListing(NamedTuple):
     """List the actions of operators: the newest ``limit`` whose key is below ``before``."""
 
     limit: Annotated[int, fields.up_to(limits.ROWS_MAX)] = 100
@@ -374,7 +374,7 @@ class PostponedOutcome(NamedTuple):
     what: Annotated[str, fields.WHAT]
 
 
-class ToAcknowledge(NamedTuple):
+class AcknowledgeRequest(NamedTuple):
     """Acknowledge the damage of a branch. ``who``: the name of the operator."""
 
     txid: _Txid
@@ -382,7 +382,7 @@ class ToAcknowledge(NamedTuple):
     who: _Who
 
 
-class ToAcknowledgeAll(NamedTuple):
+class AcknowledgeAllRequest(NamedTuple):
     """Acknowledge all damage of ``branch`` (None: of any branch) that was reported up to ``upto_ms``."""
 
     branch: Annotated[str | None, fields.optional(fields.BRANCH)]
@@ -390,7 +390,7 @@ class ToAcknowledgeAll(NamedTuple):
     who: _Who
 
 
-class ToClose(NamedTuple):
+class CloseRequest(NamedTuple):
     """Close branches that will never come back."""
 
     branches: Annotated[BranchesByTxid, fields.BRANCHES_BY_TXID]
@@ -398,7 +398,7 @@ class ToClose(NamedTuple):
     why: Annotated[str, fields.WHY]
 
 
-class ToRecordOutcome(NamedTuple):
+class RecordOutcomeRequest(NamedTuple):
     """Record the outcome of a transaction whose decision was lost. ``branches``: those that must still carry out a COMMIT."""
 
     txid: _Txid
@@ -408,7 +408,7 @@ class ToRecordOutcome(NamedTuple):
     why: Annotated[str, fields.WHY]
 
 
-class ToChangeMembers(NamedTuple):
+class ChangeMembersRequest(NamedTuple):
     """Add, remove or replace a node. ``step``: "add", "remove" or "replace"."""
 
     step: Annotated[str, fields.STEP]
@@ -416,13 +416,13 @@ class ToChangeMembers(NamedTuple):
     why: _Why = ""
 
 
-class ToRaiseVersion(NamedTuple):
+class RaiseVersionRequest(NamedTuple):
     """Raise the cluster to the newest version of the leader's release."""
 
     why: _Why = ""
 
 
-class ToLowerHorizon(NamedTuple):
+class LowerHorizonRequest(NamedTuple):
     """Lower a horizon that wrong clocks have moved into the future.
 
     ``after_ms``: the latest time (Unix, ms) for which a wrong clock has made txids; 0: there was none.
@@ -439,7 +439,7 @@ class ParticipantListing(NamedTuple):
     after: Annotated[str, fields.PARTICIPANT] = ""
 
 
-class ToReplaceParticipant(NamedTuple):
+class ReplaceParticipantRequest(NamedTuple):
     """Accept a new state for a participant. ``identity``: of the new state; None: the one that was refused."""
 
     name: _Participant
@@ -448,7 +448,7 @@ class ToReplaceParticipant(NamedTuple):
     why: _Why = ""
 
 
-class ToForgetParticipant(NamedTuple):
+class ForgetParticipantRequest(NamedTuple):
     """Forget a participant that no longer exists."""
 
     name: _Participant
@@ -461,74 +461,78 @@ class ToForgetParticipant(NamedTuple):
 _OBSERVER, _CLIENT, _OPERATOR = Role.OBSERVER, Role.CLIENT, Role.OPERATOR
 _PARTICIPANT, _RESOLVER = Role.PARTICIPANT, Role.RESOLVER
 
-DECIDE: Final = Operation("decide", ToDecide, answers.SETTLED, _named("decide", _CLIENT), settles=True)
+DECIDE: Final = Operation("decide", DecideRequest, answers.SETTLED, _named("decide", _CLIENT), settles=True)
 SUBMIT: Final = Operation(
-    "submit", ToSubmit, answers.SETTLED, _named("submit", _CLIENT), repeatable=False, settles=True
+    "submit", SubmitRequest, answers.SETTLED, _named("submit", _CLIENT), repeatable=False, settles=True
 )
-SAGA: Final = Operation("saga", ToRunSaga, answers.SETTLED, _named("saga", _CLIENT), repeatable=False, settles=True)
-CALL: Final = Operation("call", ToCall, answers.VOTE, _named("call", _CLIENT), repeatable=False, settles=True)
-ALIVE: Final = Operation("alive", ToReportAlive, answers.DONE, _named("alive", _CLIENT))
-TAKE_BACK: Final = Operation("take_back", ToTakeBack, answers.DONE, _named("take_back", _CLIENT))
-FINISH: Final = Operation("finish", ToFinish, answers.DONE, _named("finish", _CLIENT))
-STATUS: Final = Operation("status", OfTxid, answers.KNOWN, _named("status", _OBSERVER), reads=True)
+SAGA: Final = Operation("saga", SagaRequest, answers.SETTLED, _named("saga", _CLIENT), repeatable=False, settles=True)
+CALL: Final = Operation("call", CallRequest, answers.VOTE, _named("call", _CLIENT), repeatable=False, settles=True)
+ALIVE: Final = Operation("alive", HeartbeatRequest, answers.DONE, _named("alive", _CLIENT))
+TAKE_BACK: Final = Operation("take_back", TakeBackRequest, answers.DONE, _named("take_back", _CLIENT))
+FINISH: Final = Operation("finish", FinishRequest, answers.DONE, _named("finish", _CLIENT))
+STATUS: Final = Operation("status", TxidRequest, answers.KNOWN, _named("status", _OBSERVER), reads=True)
 STATUS_OF_BRANCH: Final = Operation(
-    "status_of_branch", OfBranch, answers.KNOWN, _named("status", _PARTICIPANT), reads=True
+    "status_of_branch", BranchRequest, answers.KNOWN, _named("status", _PARTICIPANT), reads=True
 )
-RESOLVE: Final = Operation("resolve", ToResolve, answers.SETTLED, _named("resolve", _CLIENT), settles=True)
+RESOLVE: Final = Operation("resolve", ResolveRequest, answers.SETTLED, _named("resolve", _CLIENT), settles=True)
 RESOLVE_BRANCH: Final = Operation(
     "resolve_branch",
-    ToResolveBranch,
+    ResolveBranchRequest,
     answers.SETTLED,
     {**_named("resolve_branch", _CLIENT, _RESOLVER), _PARTICIPANT: "resolve"},
     settles=True,
 )
-AWAIT: Final = Operation("await", ToAwait, answers.KNOWN, _named("await", _OBSERVER), reads=True)
-WATCH: Final = Operation("watch", ToWatch, WATCH_PAGE, _named("watch", _OBSERVER), reads=True)
-IN_FLIGHT: Final = Operation("in_flight", ToListInFlight, WATCH_PAGE, _named("in_flight", _OBSERVER), reads=True)
-PAUSE_COMMITS: Final = Operation("pause_commits", ToPauseCommits, answers.PAUSED, _named("pause_commits", _CLIENT))
-COMPLETE: Final = Operation("complete", ToComplete, answers.DONE, _named("complete", _CLIENT, _RESOLVER))
-NODE: Final = Operation("node", Nothing, answers.STATUS, _named("node", _OBSERVER), any_cluster=True, reads=True)
+AWAIT: Final = Operation("await", AwaitRequest, answers.KNOWN, _named("await", _OBSERVER), reads=True)
+WATCH: Final = Operation("watch", WatchRequest, WATCH_PAGE, _named("watch", _OBSERVER), reads=True)
+IN_FLIGHT: Final = Operation("in_flight", InFlightRequest, WATCH_PAGE, _named("in_flight", _OBSERVER), reads=True)
+PAUSE_COMMITS: Final = Operation("pause_commits", PauseCommitsRequest, answers.PAUSED, _named("pause_commits", _CLIENT))
+COMPLETE: Final = Operation("complete", CompleteRequest, answers.DONE, _named("complete", _CLIENT, _RESOLVER))
+NODE: Final = Operation("node", EmptyRequest, answers.STATUS, _named("node", _OBSERVER), any_cluster=True, reads=True)
 TRANSACTIONS: Final = Operation("txns", Listing, answers.ROWS, _named("txns", _OBSERVER), as_map=True, reads=True)
-FINISHED: Final = Operation("finished", Nothing, answers.FINISHED_SPAN, _named("finished", _OBSERVER), reads=True)
-SHOW: Final = Operation("show", OfTxid, answers.ROW_OR_NONE, _named("show", _OBSERVER), reads=True)
-TRACE: Final = Operation("trace", OfTxid, TRACE_ANSWER, _named("trace", _OBSERVER), reads=True)
+FINISHED: Final = Operation("finished", EmptyRequest, answers.FINISHED_SPAN, _named("finished", _OBSERVER), reads=True)
+SHOW: Final = Operation("show", TxidRequest, answers.ROW_OR_NONE, _named("show", _OBSERVER), reads=True)
+TRACE: Final = Operation("trace", TxidRequest, TRACE_ANSWER, _named("trace", _OBSERVER), reads=True)
 DAMAGES: Final = Operation(
     "damages", DamageListing, answers.DAMAGES, _named("damages", _OBSERVER), as_map=True, reads=True
 )
 REPORT_DAMAGE: Final = Operation(
     "report_damage", DamageReport, answers.DONE, _named("report_damage", _CLIENT, _RESOLVER)
 )
-REPORT: Final = Operation("report", ToReport, answers.DONE, _named("report", _CLIENT, _RESOLVER, _PARTICIPANT))
+REPORT: Final = Operation("report", ReportRequest, answers.DONE, _named("report", _CLIENT, _RESOLVER, _PARTICIPANT))
 POSTPONED: Final = Operation("postponed", PostponedOutcome, answers.DONE, _named("postponed", _PARTICIPANT))
-ACTS: Final = Operation("acts", ActListing, answers.ACT_ROWS, _named("acts", _OBSERVER), as_map=True, reads=True)
-ACKNOWLEDGE: Final = Operation("acknowledge", ToAcknowledge, answers.DAMAGE, _named("acknowledge", _OPERATOR))
+ACTS: Final = Operation("acts", AuditLogListing, answers.ACT_ROWS, _named("acts", _OBSERVER), as_map=True, reads=True)
+ACKNOWLEDGE: Final = Operation("acknowledge", AcknowledgeRequest, answers.DAMAGE, _named("acknowledge", _OPERATOR))
 ACKNOWLEDGE_ALL: Final = Operation(
-    "acknowledge_all", ToAcknowledgeAll, answers.ACKNOWLEDGED, _named("acknowledge_all", _OPERATOR)
+    "acknowledge_all", AcknowledgeAllRequest, answers.ACKNOWLEDGED, _named("acknowledge_all", _OPERATOR)
 )
-CLOSE: Final = Operation("close", ToClose, answers.CLOSED, _named("close", _OPERATOR))
+CLOSE: Final = Operation("close", CloseRequest, answers.CLOSED, _named("close", _OPERATOR))
 RECORD_OUTCOME: Final = Operation(
-    "record_outcome", ToRecordOutcome, answers.SETTLED, _named("record_outcome", _OPERATOR), settles=True
+    "record_outcome", RecordOutcomeRequest, answers.SETTLED, _named("record_outcome", _OPERATOR), settles=True
 )
 CHANGE_MEMBERS: Final = Operation(
-    "change_members", ToChangeMembers, answers.RECORD, _named("change_members", _OPERATOR)
+    "change_members", ChangeMembersRequest, answers.RECORD, _named("change_members", _OPERATOR)
 )
-LOWER_HORIZON: Final = Operation("lower_horizon", ToLowerHorizon, answers.RECORD, _named("lower_horizon", _OPERATOR))
-RAISE_VERSION: Final = Operation("raise_version", ToRaiseVersion, answers.RECORD, _named("raise_version", _OPERATOR))
+LOWER_HORIZON: Final = Operation(
+    "lower_horizon", LowerHorizonRequest, answers.RECORD, _named("lower_horizon", _OPERATOR)
+)
+RAISE_VERSION: Final = Operation(
+    "raise_version", RaiseVersionRequest, answers.RECORD, _named("raise_version", _OPERATOR)
+)
 PARTICIPANTS: Final = Operation(
     "participants", ParticipantListing, answers.PARTICIPANTS, _named("participants", _OBSERVER), reads=True
 )
 REPLACE_PARTICIPANT: Final = Operation(
-    "replace_participant", ToReplaceParticipant, answers.RECORD, _named("replace_participant", _OPERATOR)
+    "replace_participant", ReplaceParticipantRequest, answers.RECORD, _named("replace_participant", _OPERATOR)
 )
 FORGET_PARTICIPANT: Final = Operation(
-    "forget_participant", ToForgetParticipant, answers.RECORD, _named("forget_participant", _OPERATOR)
+    "forget_participant", ForgetParticipantRequest, answers.RECORD, _named("forget_participant", _OPERATOR)
 )
-LOCK: Final = Operation("lock", ToLock, LOCK_ANSWER, _named("lock", _CLIENT))
-UNLOCK: Final = Operation("unlock", ToUnlock, LOCK_ANSWERS, _named("unlock", _CLIENT))
-RENEW: Final = Operation("renew", ToRenew, LOCK_ANSWERS, _named("renew", _CLIENT))
+LOCK: Final = Operation("lock", LockRequest, LOCK_ANSWER, _named("lock", _CLIENT))
+UNLOCK: Final = Operation("unlock", UnlockRequest, LOCK_ANSWERS, _named("unlock", _CLIENT))
+RENEW: Final = Operation("renew", RenewRequest, LOCK_ANSWERS, _named("renew", _CLIENT))
 LOCKS: Final = Operation("locks", LockListing, LOCK_ROWS, _named("locks", _OBSERVER), as_map=True, reads=True)
 BREAK_LOCK: Final = Operation(
-    "break_lock", ToBreakLock, answers.DONE, _named("break_lock", _OPERATOR), repeatable=False
+    "break_lock", BreakLockRequest, answers.DONE, _named("break_lock", _OPERATOR), repeatable=False
 )
 """Not repeatable, because the second request could take the lock from its next holder."""
 

@@ -25,7 +25,7 @@ _NONE_SEEN: Final = (
 )
 
 
-class ToReport(NamedTuple):
+class ReportRequest(NamedTuple):
     """Report the state of the database of a branch. Resolvers and participants send this.
 
     ``reporter``: a random id of the process; ``trouble``: why it cannot use the database, or "", and for how long;
@@ -45,7 +45,7 @@ class ToReport(NamedTuple):
 class ReceivedReport(NamedTuple):
     """A report, and how long ago a node received it (ms)."""
 
-    report: ToReport
+    report: ReportRequest
     ago_ms: int
 
     def write(self) -> dict[str, Any]:
@@ -108,7 +108,7 @@ def _newest(answering: Iterable[NodeStatus]) -> dict[str, list[ReceivedReport]]:
             case {"branch": str(branch), "reporter": str(reporter), "ago_ms": int(ago_ms)}:
                 known = found.get((branch, reporter))
                 if known is None or ago_ms < known.ago_ms:
-                    report = ToReport(**{name: row[name] for name in ToReport._fields if name in row})
+                    report = ReportRequest(**{name: row[name] for name in ReportRequest._fields if name in row})
                     found[branch, reporter] = ReceivedReport(report, ago_ms)
     by_branch: dict[str, list[ReceivedReport]] = {}
     for (branch, _), each in found.items():
@@ -116,7 +116,7 @@ def _newest(answering: Iterable[NodeStatus]) -> dict[str, list[ReceivedReport]]:
     return by_branch
 
 
-def _live(received: Iterable[ReceivedReport]) -> list[ToReport]:
+def _live(received: Iterable[ReceivedReport]) -> list[ReportRequest]:
     return [each.report for each in received if each.ago_ms < limits.REPORT_SILENT_MS]
 
 
@@ -165,7 +165,7 @@ def _of_databases(resources: Iterable[str], received: Mapping[str, list[Received
             yield Problem(ProblemKind.LEFT_PREPARED, [name], what, why, todo, "raftcoord resource ls")
 
 
-def _unreachable(who: str, name: str, report: ToReport) -> Problem:
+def _unreachable(who: str, name: str, report: ReportRequest) -> Problem:
     what = f"{who} had no access to {name} for {span_text(report.trouble_ms)}."
     return Problem(
         ProblemKind.UNREACHABLE,

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from raftcoord import limits
 from raftcoord._internal.env import Env
-from raftcoord._internal.sanitize import shown
+from raftcoord._internal.sanitize import sanitize
 from raftcoord.api import fields, operations
 from raftcoord.api.answers import ActRow, DamagePage, DamageRow, NodeStatus, Page, ParticipantRow, Row
 from raftcoord.api.explain import Why, explained
@@ -32,15 +32,15 @@ from raftcoord.api.tracing import Trace
 from raftcoord.api.watches import OutcomesMissed, WatchedOutcome, WatchPosition
 from raftcoord.client.batch import CONCURRENCY, Submissions, Transactions
 from raftcoord.client.locks import TTL_S, AsyncLock, ClientLocks
-from raftcoord.client.transport.acks import Completing
+from raftcoord.client.transport.acks import AsyncAckBatcher
 from raftcoord.client.transport.async_link import AsyncLink
 from raftcoord.client.transport.blocking_link import BlockingLink, ThreadRuntime
 from raftcoord.client.transport.deadlines import ATTEMPTS, GRACE_S, TIMEOUT_S, Deadlines
-from raftcoord.client.transport.leader import LEADER, Following, is_following
+from raftcoord.client.transport.leader import LEADER, LeaderTracker, is_following
 from raftcoord.client.transport.link import ClusterIdentity, Link, NodeAddress
 from raftcoord.client.transport.nodes import Nodes
-from raftcoord.client.transport.requests import Rules, as_answer
-from raftcoord.client.transport.runtime import Planned
+from raftcoord.client.transport.requests import RequestExecutor, as_answer
+from raftcoord.client.transport.runtime import Timer
 from raftcoord.client.transport.side_channel import SideChannel
 from raftcoord.client.txn.context import warn_inside
 from raftcoord.errors import AbortCause, ConfigError, LocalProtocolError, RaftcoordError, Unavailable
@@ -134,7 +134,7 @@ class AsyncClient:
             raise not_an_address("AsyncClient")
         self._endpoints = tuple(endpoints)
         self._keyring = keyring
-        self._name = name = shown(name or program_name())  # the name of a file may have what no text has
+        self._name = name = sanitize(name or program_name())  # the name of a file may have what no text has
         self.resources = frozenset(resources)
         self.grace = fields.grace(grace)
         self._follows = is_following(prefer)
@@ -148,12 +148,12 @@ class AsyncClient:
         self._locking = ClientLocks(self.ask, env, name)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._nodes = Nodes(ClusterIdentity(cluster_name, cluster_id, source), self._rng)
-        self._rules = Rules(self._nodes, self._mint)
+        self._rules = RequestExecutor(self._nodes, self._mint)
         self._links: Sequence[AsyncLink]
         self._runtime: _LoopRuntime
         self._deadlines: Deadlines
-        self._completing: Completing
-        self._following: Following | None = None
+        self._completing: AsyncAckBatcher
+        self._following: LeaderTracker | None = None
         self._closed = False
         self._supervisor: LocalSupervisor | None = None
         self._side_runtime = ThreadRuntime()
@@ -231,10 +231,10 @@ class AsyncClient:
         name: str = "",
     ) -> Self:
         """See Client.local. It takes up to a few seconds when it has to start the node: call it before the event loop runs."""
-        from raftcoord.processes.autostart import started
+        from raftcoord.processes.autostart import ensure_running
         from raftcoord.processes.supervisor import LocalSupervisor
 
-        config = started(directory, resources)
+        config = ensure_running(directory, resources)
         assert config.path is not None
         client = cls.from_config(config, name=name)
         client._supervisor = supervisor = LocalSupervisor(config.path)
@@ -865,12 +865,12 @@ class AsyncClient:
         """The same, at that node only, once."""
         return await self._rules_here().ask_at(link, deadline, operation, *given)
 
-    def _rules_here(self) -> Rules:
+    def _rules_here(self) -> RequestExecutor:
         """The rules, in the running loop."""
         self._bind(asyncio.get_running_loop())
         return self._rules
 
-    async def _bring(self, wanted: Callable[[Rules], Coroutine[Any, Any, _T]]) -> _T:
+    async def _bring(self, wanted: Callable[[RequestExecutor], Coroutine[Any, Any, _T]]) -> _T:
         """The result of a request by the rules, for the synchronous client."""
         return await wanted(self._rules_here())
 
@@ -886,9 +886,9 @@ class AsyncClient:
         if self._supervisor is not None:
             self._supervisor.start()  # the client may have been made before a fork
         self._deadlines = Deadlines(loop)
-        self._completing = Completing(loop, self.complete)
+        self._completing = AsyncAckBatcher(loop, self.complete)
         self._runtime = _LoopRuntime(loop)
-        self._following = Following(self._nodes) if self._follows else None
+        self._following = LeaderTracker(self._nodes) if self._follows else None
         parts = (self._nodes.cluster, self._clocks, self._following, self._keyring, self._deadlines, self._name)
         self._links = [AsyncLink(each, *parts) for each in self._endpoints]
         self._nodes.begin(self._links, self._runtime)
@@ -914,7 +914,7 @@ class _LoopRuntime:
     async def rest(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    def later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> Planned:
+    def later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> Timer:
         return self._loop.call_later(seconds, self._begin, work)
 
     def _begin(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:

@@ -14,7 +14,7 @@ from copy import deepcopy
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from raftcoord.api import fields
-from raftcoord.client.txn.locks import TaskFlow
+from raftcoord.client.txn.locks import LockOwner
 from raftcoord.errors import LocalProtocolError, RaftcoordError
 from raftcoord.types import NoOutcome, Outcome, Payload, TxId
 
@@ -67,7 +67,7 @@ class Submissions:
             await asyncio.gather(*begun, return_exceptions=True)
 
     def results_from(
-        self, background: Background, transactions: Transactions, flow: TaskFlow
+        self, background: Background, transactions: Transactions, flow: LockOwner
     ) -> Iterator[Outcome | NoOutcome]:
         """The results, for the synchronous client. ``flow``: that of the calling thread."""
         begun: deque[Future[Outcome | NoOutcome]] = deque()
@@ -97,7 +97,7 @@ class Submissions:
         if failed is not None:
             raise failed
 
-    async def _submit(self, item: Any, flow: TaskFlow) -> Outcome | NoOutcome:
+    async def _submit(self, item: Any, flow: LockOwner) -> Outcome | NoOutcome:
         """``flow``: the thread or task that waits for the result."""
         txid, payloads, *locks = item if isinstance(item, tuple) and len(item) in (2, 3) else (None, item)
         submit: Any = self._client.saga if isinstance(payloads, list) else self._client.submit

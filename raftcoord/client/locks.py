@@ -22,11 +22,11 @@ from weakref import WeakKeyDictionary
 
 from raftcoord import limits
 from raftcoord._internal.env import Env
-from raftcoord._internal.sanitize import shown
+from raftcoord._internal.sanitize import sanitize
 from raftcoord.api import fields, operations
 from raftcoord.api.locks import LockAnswer, lock_names
 from raftcoord.client.transport.runtime import OneProcess
-from raftcoord.client.txn.locks import TaskFlow, TransactionLocks
+from raftcoord.client.txn.locks import LockOwner, TransactionLocks
 from raftcoord.errors import Deadlock, LocalProtocolError, LockLost, NotLocked, Overloaded, RaftcoordError, Unavailable
 from raftcoord.types import TicketState
 
@@ -60,7 +60,7 @@ class AsyncLock:
         self._until = 0.0
         self._why = ""
         self._pid = os.getpid()
-        self._flow: TaskFlow
+        self._flow: LockOwner
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {', '.join(self.names)}{'' if self._token else ', not held'}>"
@@ -95,7 +95,7 @@ class AsyncLock:
     def _lost(self, why: str) -> LockLost:
         return LockLost(f"the lock {', '.join(self.names)} is lost, and another program may hold it: {why}")
 
-    async def acquire(self, flow: TaskFlow | None = None) -> Self:
+    async def acquire(self, flow: LockOwner | None = None) -> Self:
         """Wait for the lock. Raises NotLocked if that takes longer than its timeout, and Deadlock.
 
         ``flow``: the thread or task that waits; None: the running task.
@@ -126,7 +126,7 @@ class AsyncLock:
                 raise NotLocked(f"the lock {names} was not free in {self._timeout:g} s: {answer.why}")
         return self
 
-    async def _wait(self, flow: TaskFlow, deadline: float) -> LockAnswer:
+    async def _wait(self, flow: LockOwner, deadline: float) -> LockAnswer:
         """The state of the ticket, when it no longer waits or at the deadline.
 
         A node answers after some seconds, so this asks again.
@@ -229,7 +229,7 @@ class _Lease:
         self._go_on()
         return self._next - 1
 
-    def held_by(self, flow: TaskFlow) -> Iterator[str]:
+    def held_by(self, flow: LockOwner) -> Iterator[str]:
         """The names of the locks that ``flow`` holds. Any thread may call it."""
         for lock in tuple(self._locks.values()):
             if lock.held and lock._flow is flow:
@@ -246,7 +246,7 @@ class _Lease:
         if self._renewing is None and not self._is_closed:
             self._renewing = asyncio.get_running_loop().create_task(self._renew(), name="renew a lease")
 
-    async def leave(self, number: int, flow: TaskFlow) -> str:
+    async def leave(self, number: int, flow: LockOwner) -> str:
         """Release the ticket. Returns the reason if the cluster has reported it as lost, otherwise "".
 
         Tickets that are released in the same pass of the event loop share one request.
@@ -283,7 +283,7 @@ class _Lease:
             leaving.lost.set_result(lost)
         return lost
 
-    def abandon(self, number: int, flow: TaskFlow) -> None:
+    def abandon(self, number: int, flow: LockOwner) -> None:
         """The cluster may have this ticket, and it is not needed: renew now, which clears it.
 
         ``flow`` gets another number, so that it does not seem to wait for itself until then.
@@ -364,9 +364,9 @@ class ClientLocks:
         self.ask = ask
         self.env = env
         self.now: Final = env.steady_s
-        self.program: Final = shown(program)[: limits.WHO_LENGTH_MAX].strip() or "client"
+        self.program: Final = sanitize(program)[: limits.WHO_LENGTH_MAX].strip() or "client"
         self._leases: dict[int, _Lease] = {}
-        self._flows: WeakKeyDictionary[asyncio.Task[Any], TaskFlow] = WeakKeyDictionary()
+        self._flows: WeakKeyDictionary[asyncio.Task[Any], LockOwner] = WeakKeyDictionary()
 
     def lease(self, ttl: float) -> _Lease:
         """The lease for locks with this ttl (s)."""
@@ -376,14 +376,14 @@ class ClientLocks:
         ttl_ms = fields.milliseconds(ttl)
         return self._leases.get(ttl_ms) or self._leases.setdefault(ttl_ms, _Lease(self, ttl_ms))  # from any thread
 
-    def flow(self) -> TaskFlow:
+    def flow(self) -> LockOwner:
         """The flow of the running task."""
         task = asyncio.current_task()
         if task is None:
             raise LocalProtocolError("take a lock in a task of the event loop")
-        return self._flows.setdefault(task, TaskFlow(self.new_number()))
+        return self._flows.setdefault(task, LockOwner(self.new_number()))
 
-    def of_transaction(self, names: Iterable[str], flow: TaskFlow | None = None) -> TransactionLocks | None:
+    def of_transaction(self, names: Iterable[str], flow: LockOwner | None = None) -> TransactionLocks | None:
         """The locks that a transaction names; None if it names none.
 
         ``flow``: that of the transaction; None: the running task's.
@@ -392,7 +392,7 @@ class ClientLocks:
             return None
         return TransactionLocks(names, self.program, flow or self.flow(), self.new_number)
 
-    def work_for(self, flow: TaskFlow, names: Iterable[str]) -> None:
+    def work_for(self, flow: LockOwner, names: Iterable[str]) -> None:
         """The running task is about to take ``names`` for a transaction that ``flow`` waits for.
 
         If ``flow`` holds one of them, that is a deadlock. The nodes detect it because the task then uses the same flow.
@@ -484,11 +484,11 @@ class Lock(OneProcess):
             raise
 
 
-_flow: ContextVar[tuple[int, int, TaskFlow] | None] = ContextVar("raftcoord_flow", default=None)
+_flow: ContextVar[tuple[int, int, LockOwner] | None] = ContextVar("raftcoord_flow", default=None)
 """The flow of a thread, with the process and the thread that it belongs to."""
 
 
-def flow_of_thread() -> TaskFlow:
+def flow_of_thread() -> LockOwner:
     """The flow of the calling thread.
 
     Frameworks run each request in a copy of the context, and give its thread to the next request while it still holds a lock.
@@ -496,6 +496,6 @@ def flow_of_thread() -> TaskFlow:
     """
     here, found = (os.getpid(), threading.get_ident()), _flow.get()
     if found is None or found[:2] != here:
-        found = (*here, TaskFlow(secrets.randbits(62) + 1))
+        found = (*here, LockOwner(secrets.randbits(62) + 1))
         _flow.set(found)
     return found[2]

@@ -31,12 +31,12 @@ from raftcoord.client.asynchronous import RELEASED_POLL_S, WATCH_S, AsyncClient,
 from raftcoord.client.background import Background
 from raftcoord.client.batch import CONCURRENCY, Submissions, Transactions
 from raftcoord.client.locks import TTL_S, Lock, flow_of_thread
-from raftcoord.client.transport.acks import CompletionReport, ThreadCompleting
+from raftcoord.client.transport.acks import Ack, AckBatcher
 from raftcoord.client.transport.blocking_link import BlockingLink, ThreadRuntime
 from raftcoord.client.transport.deadlines import ATTEMPTS, GRACE_S, TIMEOUT_S
-from raftcoord.client.transport.leader import LEADER, Following
+from raftcoord.client.transport.leader import LEADER, LeaderTracker
 from raftcoord.client.transport.nodes import Nodes
-from raftcoord.client.transport.requests import Rules
+from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.context import warn_inside
 from raftcoord.client.txn.locks import TransactionLocks
@@ -79,10 +79,10 @@ class Client:
         self._closed = False
         self._busy: set[int] = set()  # threads that use the shared connections
         self._notice_at = 0.0
-        self._completing = ThreadCompleting(self._report, self._listen)
+        self._completing = AckBatcher(self._report, self._listen)
         cluster = asynchronous._nodes.cluster  # shared: either client may receive the id of the cluster first
         self._nodes = Nodes(cluster, asynchronous._rng)
-        self._following = Following(self._nodes) if asynchronous._follows else None
+        self._following = LeaderTracker(self._nodes) if asynchronous._follows else None
         keyring = asynchronous._keyring
         parts = (
             cluster,
@@ -94,7 +94,7 @@ class Client:
         )
         self._links = [BlockingLink(each, *parts) for each in asynchronous._endpoints]
         self._nodes.begin(self._links, ThreadRuntime(self._busily))
-        self._rules = Rules(self._nodes, TxId.new)
+        self._rules = RequestExecutor(self._nodes, TxId.new)
         self._events = Observers(monotonic)
         self._side_channel = asynchronous._side_channel
 
@@ -668,7 +668,7 @@ class Client:
 
     # -- how it is done -------------------------------------------------------------------------------------------
 
-    def _bring(self, wanted: Callable[[Rules], Coroutine[Any, Any, _T]]) -> _T:
+    def _bring(self, wanted: Callable[[RequestExecutor], Coroutine[Any, Any, _T]]) -> _T:
         """The result of a request over the shared connections."""
         self._check_usable()
         return self._carry(wanted)
@@ -678,7 +678,7 @@ class Client:
         self._check_usable()
         return self._background.run(call)
 
-    def _carry(self, wanted: Callable[[Rules], Coroutine[Any, Any, _T]]) -> _T:
+    def _carry(self, wanted: Callable[[RequestExecutor], Coroutine[Any, Any, _T]]) -> _T:
         me = threading.get_ident()
         if me in self._busy:
             # A signal handler or a finalizer interrupts a request of this thread, and must not wait for it.
@@ -734,6 +734,6 @@ class Client:
     def _listen(self, conn: SharedConnection, seconds: float) -> None:
         self._busily(lambda: conn.listen(seconds))
 
-    def _report(self, done: CompletionReport, seconds: float) -> None:
+    def _report(self, done: Ack, seconds: float) -> None:
         with suppress(RaftcoordError):  # the transaction stays open, and the resolver completes it
             self._carry(lambda rules: rules.ask(operations.COMPLETE, (done.txid, done.branches), seconds))

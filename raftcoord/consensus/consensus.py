@@ -23,8 +23,8 @@ from raftcoord.consensus.identity import Identities, PlaceInFile, not_taken_over
 from raftcoord.consensus.membership import RESIGNATION, MembershipChanges, MembershipRequest
 from raftcoord.consensus.peers import Peers
 from raftcoord.consensus.proposals import AllDone, BarrierDone, Done
-from raftcoord.consensus.pysyncobj.patches import Guarded
-from raftcoord.consensus.snapshot_transfer import CopyInstaller, CopySender
+from raftcoord.consensus.pysyncobj.patches import PatchedRaft
+from raftcoord.consensus.snapshot_transfer import SnapshotInstaller, SnapshotSender
 from raftcoord.consensus.sync_thread import Runner, SyncThread
 from raftcoord.consensus.wire import size_of
 from raftcoord.core.commands import SINCE, check_version, encode_decisions
@@ -133,8 +133,8 @@ class Consensus:
             self._timing.heartbeat / 2,
             self.events,
         )
-        self._copy_sender = CopySender(db, self._directory, name, self._peers, bounds)
-        self._copy_installer = CopyInstaller(db, self._directory, name, lambda: self._group, self._copied)
+        self._copy_sender = SnapshotSender(db, self._directory, name, self._peers, bounds)
+        self._copy_installer = SnapshotInstaller(db, self._directory, name, lambda: self._group, self._copied)
         self._unread_bytes = 0  # of entries that arrived since the last step, while the disk was busy
         self._reported_leader: tuple[int | None, int] = (
             None,
@@ -154,7 +154,7 @@ class Consensus:
         now, rng = self._loop.time(), self._env.rng
         boot = rng.getrandbits(63)
         return Group(
-            Guarded(stored.node_uuid.hex(), log_of(stored), self._timing, rng, now, self._bounds),
+            PatchedRaft(stored.node_uuid.hex(), log_of(stored), self._timing, rng, now, self._bounds),
             start_of(stored),
             boot,
             now,
@@ -333,7 +333,7 @@ class Consensus:
         self._host.enqueue(lambda now: group.raft.measured(node, round_trip_s))
 
     def on_copy(self, node: int, step: str, params: list[Any], reply: Callable[[Any], None]) -> None:
-        """Process a step of a copy of the ledger that the leader sends. See ``CopyInstaller.receive``."""
+        """Process a step of a copy of the ledger that the leader sends. See ``SnapshotInstaller.receive``."""
         self._copy_installer.receive(node, step, params, reply)
         if self._copy_installer.is_due:
             self._host.wake()

@@ -44,7 +44,7 @@ from raftcoord.consensus.entries import (
 )
 from raftcoord.consensus.proposals import BarrierDone, Batch, Done, Proposals
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.tables.horizon import Lower
+from raftcoord.core.tables.horizon import LowerHorizon
 from raftcoord.core.tables.members import Members, encode, follows
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import Halt, NotKnown, RaftcoordError, Unavailable, check
@@ -182,7 +182,7 @@ class Group:
         with FORGOTTEN before the command is applied, so no later read barrier may overtake the command in the log.
         Therefore the leader appends it before the entries that peers forwarded, and in this term or never.
         """
-        self.proposals.propose(command, deadline, done, self.raft.term if type(command) is Lower else None)
+        self.proposals.propose(command, deadline, done, self.raft.term if type(command) is LowerHorizon else None)
 
     def barrier(self, deadline: float, done: BarrierDone) -> None:
         """Call ``done((term, index))`` when this node has applied everything that was committed before this call."""

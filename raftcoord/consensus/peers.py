@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftcoord import __version__, limits
 from raftcoord._internal.env import Env
-from raftcoord._internal.sanitize import shown
+from raftcoord._internal.sanitize import sanitize
 from raftcoord.config import Address, Config
 from raftcoord.consensus import wire
 from raftcoord.consensus.engine import Message
@@ -195,7 +195,7 @@ class Peers:
         try:
             dialer = self._dialer(name, address)
         except ConfigError as error:  # the address came from another node, and must not halt this one
-            log.error("%s: node %s cannot be dialed until cluster.yaml names it: %s", self._name, name, shown(error))
+            log.error("%s: node %s cannot be dialed until cluster.yaml names it: %s", self._name, name, sanitize(error))
             return
         self._found_at[name], self._dialers[name] = address, dialer
         dialer.start()
@@ -456,7 +456,7 @@ class Peers:
         except ConfigError as error:
             if self._logged_reason.get(name) != str(error):
                 self._logged_reason[name] = str(error)
-                log.warning("%s: closed the connection to node %s: %s", self._name, name, shown(error))
+                log.warning("%s: closed the connection to node %s: %s", self._name, name, sanitize(error))
             conn.close(str(error))
             return
         self._logged_reason.pop(name, None)

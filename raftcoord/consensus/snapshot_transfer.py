@@ -19,7 +19,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from raftcoord._internal.sanitize import shown
+from raftcoord._internal.sanitize import sanitize
 from raftcoord.consensus.engine import NUMBER_MAX, check_copy
 from raftcoord.consensus.group import Group, ledger_of
 from raftcoord.consensus.host import DiskJob
@@ -44,7 +44,7 @@ _NUMBERS: Final = re.compile(r"[0-9][0-9,]*")
 log: Final = logging.getLogger("raftcoord.consensus")
 
 
-class CopySender:
+class SnapshotSender:
     """Sends copies of the ledger from the leader, at most one to each peer at a time. ``name``: this node's name, for
     the log.
     """
@@ -132,7 +132,7 @@ class CopySender:
                 "%s: sending a copy of the ledger to node %s failed: %s; the next attempt follows within a minute",
                 self._name,
                 peer,
-                shown(why),
+                sanitize(why),
             )
 
 
@@ -157,7 +157,7 @@ def _is_number(value: object) -> bool:
     return type(value) is int and 0 <= value <= NUMBER_MAX
 
 
-class CopyReceiver:
+class SnapshotReceiver:
     """The copy that this node is receiving, at most one."""
 
     def __init__(self, directory: Path) -> None:
@@ -226,7 +226,7 @@ class CopyReceiver:
         return self._info
 
 
-class CopyInstaller:
+class SnapshotInstaller:
     """Receives a copy from the leader, and replaces the ledger of ``group()`` with it. Then it calls ``installed``."""
 
     def __init__(
@@ -236,7 +236,7 @@ class CopyInstaller:
         self._name = name
         self._group = group
         self._on_installed = installed
-        self._incoming = CopyReceiver(directory)
+        self._incoming = SnapshotReceiver(directory)
         self._complete: tuple[SnapshotInfo, Path, Callable[[Any], None]] | None = None
 
     @property

@@ -29,7 +29,7 @@ from raftcoord._internal.abort_reasons import LOST_CODE, LOST_REASON, cause_of, 
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Complete, Decide, DecideResult
-from raftcoord.core.tables.lost_range import Fill
+from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.core.tables.table import Command
 from raftcoord.core.tables.version import DIGESTS
 from raftcoord.errors import (
@@ -81,7 +81,7 @@ class AppliedState(Protocol):
 _make_status: Final = maker(TxnStatus)
 
 
-class Confirm(NamedTuple):
+class ReadBarrier(NamedTuple):
     """Read barrier: apply everything that was committed before now."""
 
 
@@ -92,7 +92,7 @@ class Propose(NamedTuple):
 
 
 _T = TypeVar("_T")
-Question = Generator[Confirm | Propose, Any, _T]
+Question = Generator[ReadBarrier | Propose, Any, _T]
 
 # -- what is known ------------------------------------------------------------------------------------------------
 
@@ -203,7 +203,7 @@ NOT_THE_LATEST: Final = (
 def confirmed(otherwise: str) -> Question[tuple[int, int]]:
     """Pass a read barrier and return its (term, index). Raises Unavailable with the text ``otherwise``."""
     try:
-        reached: tuple[int, int] = yield Confirm()
+        reached: tuple[int, int] = yield ReadBarrier()
     except Unavailable:
         raise Unavailable(otherwise) from None
     return reached
@@ -270,7 +270,7 @@ def record(
                 "branches by hand"
             )
         try:
-            result: DecideResult = yield Propose(Fill(txid, verdict, branches, who, why, now_ms))
+            result: DecideResult = yield Propose(RecordLostOutcome(txid, verdict, branches, who, why, now_ms))
         except NotKnown:
             raise InDoubt(txid, FATE_UNKNOWN) from None
         known = status_of_result(txid, result, applied)

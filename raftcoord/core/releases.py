@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from raftcoord import limits
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.outcome_queries import AppliedState, Propose, Question
-from raftcoord.core.tables.version import NEWEST, OLDEST, Raise
+from raftcoord.core.tables.version import NEWEST, OLDEST, RaiseVersion
 from raftcoord.errors import ConfigError, NotKnown, NotYet, Unavailable
 from raftcoord.types import NodeName
 
@@ -97,7 +97,7 @@ def raise_version(applied: AppliedState, others: Mapping[NodeName, NodeRelease |
             )
     if was < NEWEST:
         try:
-            yield Propose(Raise(NEWEST))
+            yield Propose(RaiseVersion(NEWEST))
         except NotKnown:
             raise Unavailable(
                 "no majority has confirmed the new version in time; run `raftcoord upgrade` again, that is safe"

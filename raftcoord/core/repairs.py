@@ -33,7 +33,7 @@ from raftcoord.core.outcome_queries import (
 from raftcoord.core.tables.audit_log import OperatorAct
 from raftcoord.core.tables.damages import Damage, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete
-from raftcoord.core.tables.horizon import Lower, is_lowering
+from raftcoord.core.tables.horizon import LowerHorizon, is_lowering
 from raftcoord.core.tables.table import Done
 from raftcoord.errors import InDoubt, LocalProtocolError, NotKnown, NotYet, Overloaded, Unavailable
 from raftcoord.limits import ClockBounds
@@ -212,7 +212,7 @@ def lower_horizon(
     after_ms: int,
     now_ms: int,
     clocks: ClockBounds,
-) -> Question[Lower]:
+) -> Question[LowerHorizon]:
     """Lower a horizon that wrong clocks have moved into the future. Runs at the leader; returns the recorded command.
 
     While the horizon is in the future, every new txid is refused, and finished transactions are forgotten at once. Without
@@ -258,7 +258,7 @@ def lower_horizon(
             f"an open decision was made by a clock that showed {late_ms} ms (Unix time), ahead of all nodes, and others may have "
             "been, too; give a time after it, or let that decision complete. Nothing was changed"
         )
-    command = Lower(was_ms, horizon_ms, who, now_ms)
+    command = LowerHorizon(was_ms, horizon_ms, who, now_ms)
     try:
         done: Done = yield Propose(command)
     except NotKnown:

@@ -120,7 +120,7 @@ class Checks(abc.ABC):
         return {}
 
 
-class ByHand(NamedTuple):
+class NativeTpcSql(NamedTuple):
     """Two-phase commit without raftcoord, for benchmarks. ``{}`` in the SQL is the name of the branch."""
 
     begin: tuple[str, ...]
@@ -133,7 +133,7 @@ class ByHand(NamedTuple):
     """Arguments for ``cursor.execute`` of the first driver."""
 
 
-class OwnWork(NamedTuple):
+class ParticipantSql(NamedTuple):
     """How a participant uses a database that holds its state."""
 
     begin: str = "BEGIN"
@@ -143,7 +143,7 @@ class OwnWork(NamedTuple):
     """The type of a long text."""
 
 
-class OutboxWords(NamedTuple):
+class OutboxSql(NamedTuple):
     """SQL for the outbox (raftcoord/outbox/). Values for ``{}`` are checked."""
 
     text: Callable[[str], str] = lambda text: f"CAST(X'{text.encode().hex()}' AS TEXT)"
@@ -181,13 +181,13 @@ class Statements:
     """Text after the columns in CREATE TABLE, so that the table supports rollback."""
     create: Callable[[str], str] | None = None
     """Creates a database with a name of [a-z0-9_-]. None: connecting creates it."""
-    by_hand: ByHand | None = None
+    by_hand: NativeTpcSql | None = None
     """None: the database cannot prepare transactions by itself."""
-    own: OwnWork = field(default_factory=OwnWork)
-    outbox: OutboxWords = field(default_factory=OutboxWords)
+    own: ParticipantSql = field(default_factory=ParticipantSql)
+    outbox: OutboxSql = field(default_factory=OutboxSql)
 
 
-class NotHere(Exception):
+class ServerNotInstalled(Exception):
     """The binaries of ``server`` are not installed."""
 
     def __init__(self, what: str, server: str = "a database server") -> None:
@@ -221,7 +221,7 @@ class ServerKind:
     """Temporary servers for tests, demos and benchmarks."""
 
     find: Callable[[], object]
-    """Raises NotHere if the server is not installed."""
+    """Raises ServerNotInstalled if the server is not installed."""
     recipe: Callable[[Path, int, bool, Mapping[str, str]], ServerRecipe]
     """Arguments: the directory, the port, whether commits are synced to disk, and the server's settings."""
     with_replicas: Mapping[str, str] = field(default_factory=dict)

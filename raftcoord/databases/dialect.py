@@ -19,9 +19,9 @@ from raftcoord.databases.owners import Marks, Owner
 from raftcoord.databases.steps import (
     INIT,
     BranchEnded,
-    Effect,
+    BranchStatus,
+    CannotPrepare,
     Holders,
-    NotPossible,
     NotSetUp,
     PreparedHere,
     PrimaryTimeline,
@@ -68,7 +68,7 @@ class Dialect(abc.ABC):
     def begin(self, gid: Gid, *, checked: bool) -> Steps[Marks]:
         """Start the branch, and return the state of the table of markers.
 
-        ``checked``: this connection already had a branch of this resource. Raises NotPossible, with what to change; the
+        ``checked``: this connection already had a branch of this resource. Raises CannotPrepare, with what to change; the
         connection is then as it was before.
         """
 
@@ -77,7 +77,7 @@ class Dialect(abc.ABC):
         return AbortCause.OTHER
 
     def has_only_read(self, gid: Gid) -> Steps[bool]:
-        """Whether the branch certainly has nothing to commit. Raises NotPossible or BranchEnded."""
+        """Whether the branch certainly has nothing to commit. Raises CannotPrepare or BranchEnded."""
         yield from ()
         return False
 
@@ -88,18 +88,18 @@ class Dialect(abc.ABC):
 
     @abc.abstractmethod
     def prepare(self, gid: Gid, *, marks: bool, place: str = "") -> Steps[None]:
-        """Prepare the branch, and prove that it is prepared. Raises NotPossible or BranchEnded.
+        """Prepare the branch, and prove that it is prepared. Raises CannotPrepare or BranchEnded.
 
         ``marks``: write a marker. ``place``: fail unless the connection uses the database with that prefix (see ``place``).
         """
 
-    def commit_prepared_here(self, gid: Gid) -> Steps[Effect]:
+    def commit_prepared_here(self, gid: Gid) -> Steps[BranchStatus]:
         """Commit on the session that prepared the branch."""
         return (yield from self.commit_prepared(gid))
 
     @abc.abstractmethod
     def commit_one_phase(self, gid: Gid, within_s: float) -> Steps[None]:
-        """Commit a branch that was not prepared, if ``commits_alone``. Raises NotPossible or BranchEnded if it was rolled back.
+        """Commit a branch that was not prepared, if ``commits_alone``. Raises CannotPrepare or BranchEnded if it was rolled back.
 
         After ConnectionLost it may be committed. The client waits for ``within_s``, so the database must not commit it later than
         that.
@@ -120,11 +120,11 @@ class Dialect(abc.ABC):
         """Whether the branch is listed as prepared in this database."""
 
     @abc.abstractmethod
-    def commit_prepared(self, gid: Gid) -> Steps[Effect]:
+    def commit_prepared(self, gid: Gid) -> Steps[BranchStatus]:
         """Commit a prepared branch, and return its state afterwards."""
 
     @abc.abstractmethod
-    def rollback_prepared(self, gid: Gid) -> Steps[Effect]:
+    def rollback_prepared(self, gid: Gid) -> Steps[BranchStatus]:
         """Roll back a prepared branch, and return its state afterwards. COMMITTED means damage."""
 
     def holders(self, gids: Sequence[Gid]) -> Steps[Holders | None]:
@@ -148,10 +148,10 @@ class Dialect(abc.ABC):
         yield from ()
         return None
 
-    def proof(self, gid: Gid) -> Steps[Effect]:
+    def proof(self, gid: Gid) -> Steps[BranchStatus]:
         """The state of a branch. The marker is read last: a branch that is committed between the two statements then has one."""
         if (yield from self.is_prepared(gid)):
-            return Effect.PREPARED
+            return BranchStatus.PREPARED
         return (yield from self.mark_of(gid))
 
     # -- markers ------------------------------------------------------------------------------------------------------
@@ -164,12 +164,12 @@ class Dialect(abc.ABC):
     def is_without_marks(self, error: SqlError) -> Steps[bool]:
         """Whether a statement on the table of markers failed because the table does not exist."""
 
-    def mark_of(self, gid: Gid) -> Steps[Effect]:
+    def mark_of(self, gid: Gid) -> Steps[BranchStatus]:
         """The state of a branch that is known to be no longer prepared."""
         found = yield from self._find(f"SELECT 1 FROM {self.marks} WHERE gid = '{gid}'")
         if found is None:
-            return Effect.UNKNOWN
-        return Effect.COMMITTED if found.rows else Effect.ABSENT
+            return BranchStatus.UNKNOWN
+        return BranchStatus.COMMITTED if found.rows else BranchStatus.ABSENT
 
     def marked(self, gids: Sequence[Gid]) -> Steps[frozenset[str]]:
         """Those of ``gids`` that have a marker, as text. None have one if there is no table."""
@@ -252,7 +252,7 @@ class Dialect(abc.ABC):
     # -- snapshots ----------------------------------------------------------------------------------------------------
 
     def see(self, gid: Gid) -> Steps[None]:
-        """Start a read-only transaction that sees the gid's resource as it is at one moment. Raises NotPossible."""
+        """Start a read-only transaction that sees the gid's resource as it is at one moment. Raises CannotPrepare."""
         try:
             for statement in self.seeing:  # noqa: UP028 - results are sent back, and a tuple does not take them
                 yield statement
@@ -260,11 +260,11 @@ class Dialect(abc.ABC):
             found = yield Statement(f"SELECT gid, {self.is_replica} FROM {self.marks} WHERE {NAMING}", reads=True)
         except SqlError as error:
             why = f"{error}; if the table of markers is missing, run: {INIT} {gid.branch}"
-            raise NotPossible(why, self.cause_of(error)) from error.__cause__
+            raise CannotPrepare(why, self.cause_of(error)) from error.__cause__
         if owners.check(owners.read(found.rows), gid) is not Marks.NAMED:
             raise NotSetUp(f"its table of markers does not have the name of this resource; run: {INIT} {gid.branch}")
         if any(is_replica for _, is_replica in found.rows):
-            raise NotPossible(
+            raise CannotPrepare(
                 "the server is a replica or read-only, and may be behind; connect to the primary",
                 AbortCause.UNAVAILABLE,
             )

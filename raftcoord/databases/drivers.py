@@ -16,7 +16,7 @@ from raftcoord import limits
 from raftcoord.databases import registry
 from raftcoord.databases.database import Database, Driver
 from raftcoord.databases.hosts import DatabaseHost
-from raftcoord.databases.session import AsyncDriverSession, Base, DriverSession
+from raftcoord.databases.session import AsyncDriverSession, BaseSession, DriverSession
 from raftcoord.databases.steps import ConnectionLost, LoginRefused, SqlError
 from raftcoord.databases.timeouts import KEEPALIVE_OPTIONS, keep_alive
 from raftcoord.errors import ConfigError, LocalProtocolError
@@ -53,12 +53,12 @@ def async_session(connection: Any, branch: Branch) -> AsyncDriverSession | Drive
     return made
 
 
-def session_of_either_kind(connection: Any, branch: Branch) -> Base:
+def session_of_either_kind(connection: Any, branch: Branch) -> BaseSession:
     """The session for a synchronous or asynchronous ``connection``. Raises LocalProtocolError if its type is not supported."""
     driver = _driver(connection)
     if driver is None:
         raise _unsupported(connection, branch, None, "")
-    made: Base = _new_session(driver, connection, branch)
+    made: BaseSession = _new_session(driver, connection, branch)
     return made
 
 

@@ -22,7 +22,7 @@ from typing import Final
 from raftcoord import limits
 from raftcoord.databases.database import Database
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import NotPossible, Result, SqlError, Statement, Steps
+from raftcoord.databases.steps import CannotPrepare, Result, SqlError, Statement, Steps
 from raftcoord.errors import AbortCause
 
 TABLE: Final = "rc_fences"
@@ -47,14 +47,14 @@ def moved(database: Database, name: str, token: int, mark: int, place: str = "")
     except SqlError as error:
         if error.code in database.statements.taken:
             why = f"another transaction used the fence {name!r} for the first time at the same moment; try again"
-            raise NotPossible(why, AbortCause.SERIALIZATION) from error.__cause__
+            raise CannotPrepare(why, AbortCause.SERIALIZATION) from error.__cause__
         cause = database.dialect.cause_of(error)
         fix = (
             ""
             if cause.retryable
             else "; if the table of fences is missing, create it with: raftcoord lock init RESOURCE"
         )
-        raise NotPossible(f"its fence cannot be updated: {error}{fix}", cause) from error.__cause__
+        raise CannotPrepare(f"its fence cannot be updated: {error}{fix}", cause) from error.__cause__
     return token
 
 

@@ -20,7 +20,7 @@ from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.steps import NotPossible, NotSetUp, text_of
+from raftcoord.databases.steps import CannotPrepare, NotSetUp, text_of
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.types import checked_branch, checked_cluster_id
 
@@ -68,12 +68,12 @@ def read(rows: Iterable[tuple[Any, ...]]) -> frozenset[Owner]:
 
 
 def check(owners: frozenset[Owner], gid: Gid) -> Marks:
-    """Check that a branch ``gid`` may begin in a database of ``owners``. Raises NotPossible or NotSetUp if not."""
+    """Check that a branch ``gid`` may begin in a database of ``owners``. Raises CannotPrepare or NotSetUp if not."""
     ours = sorted(owner.name for owner in owners if owner.cluster == gid.cluster)
     if gid.branch in ours:
         return Marks.NAMED
     if ours:
-        raise NotPossible(
+        raise CannotPrepare(
             f"the connection leads to the database of resource {ours[0]!r}, but was enlisted as {gid.branch!r}; enlist it as "
             f"{ours[0]!r}, or connect to the database of {gid.branch!r}. If both resources use this database, give both the same "
             f"url in cluster.yaml, and run: raftcoord resource init {gid.branch}"

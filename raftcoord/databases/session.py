@@ -25,7 +25,7 @@ _T = TypeVar("_T")
 NO_BRANCH: Final = Branch("resource")
 
 
-class Base(abc.ABC):
+class BaseSession(abc.ABC):
     """For synchronous and asynchronous sessions."""
 
     database: Database
@@ -77,7 +77,7 @@ class Base(abc.ABC):
         return self.is_in_transaction()
 
     def check_work(self) -> None:  # noqa: B027 - only SQLite needs it
-        """Raise NotPossible if the program worked on the branch in a way that prepare would not notice."""
+        """Raise CannotPrepare if the program worked on the branch in a way that prepare would not notice."""
 
     def check_held(self) -> None:  # noqa: B027 - only where the program can commit the branch itself
         """Raise BranchEnded if the program closed the connection, because it may have committed before."""
@@ -106,7 +106,7 @@ class Base(abc.ABC):
         return LocalProtocolError(f"branch {self.branch!r}: the connection {what}; {fix}. Nothing was changed")
 
 
-class DriverSession(Base):
+class DriverSession(BaseSession):
     """A synchronous session."""
 
     answer_s: float | None = None
@@ -198,7 +198,7 @@ class OverlappingSession(DriverSession):
         return self.answer(self._started[1])
 
 
-class AsyncDriverSession(Base):
+class AsyncDriverSession(BaseSession):
     """An asynchronous session."""
 
     overlaps = True

@@ -6,7 +6,7 @@ drivers, the client and the resolver.
 
 - SqlError means that the database refused the statement. It has the SQLSTATE or error number; protocols never decide by the text.
 - ConnectionLost means that it is not known whether the statement was executed.
-- The ``__cause__`` of both, and of a NotPossible that they lead to, is the driver's exception. Errors of connecting have none,
+- The ``__cause__`` of both, and of a CannotPrepare that they lead to, is the driver's exception. Errors of connecting have none,
   because a driver may quote the URL with its password.
 - Any other exception, such as Ctrl-C or a cancellation, closes the generator and is raised to the caller, who then closes the
   connection. So a protocol cleans up only after a RaftcoordError: no statement that it yields later would be executed.
@@ -136,7 +136,7 @@ class NeverSent(ConnectionLost):
     """The connection was already closed, so the last statement was not executed."""
 
 
-class NotPossible(RaftcoordError):
+class CannotPrepare(RaftcoordError):
     """A branch cannot be prepared, for the given reason. Its changes are gone once it is rolled back.
 
     REFUSED is final. A fault that can pass needs another ``cause``.
@@ -147,15 +147,15 @@ class NotPossible(RaftcoordError):
         self.cause = cause
 
 
-class Unpreparable(NotPossible):
+class Unpreparable(CannotPrepare):
     """The branch contains something that cannot be prepared. A branch that has only read need not be prepared."""
 
 
-class NotSetUp(NotPossible):
+class NotSetUp(CannotPrepare):
     """The database is not set up for branches. An operator can fix that."""
 
 
-class Occupied(NotPossible):
+class Occupied(CannotPrepare):
     """Another transaction is in the way. The same work may succeed later."""
 
     def __init__(self, why: str, cause: AbortCause = AbortCause.LOCKED) -> None:
@@ -174,7 +174,7 @@ CLOSED: Final = (
 """Messages for BranchEnded."""
 
 
-class Effect(enum.Enum):
+class BranchStatus(enum.Enum):
     """The state of a branch, as the database shows it."""
 
     COMMITTED = "committed"

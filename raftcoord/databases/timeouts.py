@@ -168,7 +168,7 @@ class RunningTimer(Protocol):
         """Do not call it."""
 
 
-class Patience:
+class StatementWatchdog:
     """``within`` for several statements in a row, to a few sessions. Call ``let_go`` after the last one."""
 
     def __init__(self) -> None:

@@ -38,7 +38,7 @@ from zope.interface import implementer
 
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
-from raftcoord.client.txn.retry import _may_pass
+from raftcoord.client.txn.retry import is_retryable
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.common import roll_back, synchronous_client
@@ -163,7 +163,7 @@ class DataManager:
 
     def should_retry(self, error: Exception) -> bool:
         """For ``manager.attempts()``: whether ``Client.run`` would retry after ``error``. False for InDoubt."""
-        self._is_retried = _may_pass(error)
+        self._is_retried = is_retryable(error)
         return self._is_retried
 
     def savepoint(self) -> _Savepoint:

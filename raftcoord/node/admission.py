@@ -30,9 +30,9 @@ from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.participants import Bind, Binding
 from raftcoord.errors import LocalProtocolError, NotKnown, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
-from raftcoord.node.replication import Agreement, try_propose
+from raftcoord.node.replication import ReplicatedLedger, try_propose
 from raftcoord.node.sessions import Sessions
-from raftcoord.node.timers import Alarms
+from raftcoord.node.timers import TimerQueue
 
 log: Final = logging.getLogger("raftcoord.node")
 
@@ -42,7 +42,9 @@ ABSENT_SHOWN: Final = 20
 class Admission:
     """Admits participants at one node, and lets operators change the bindings."""
 
-    def __init__(self, agreement: Agreement, sessions: Sessions, alarms: Alarms, env: Env, bounds: NodeBounds) -> None:
+    def __init__(
+        self, agreement: ReplicatedLedger, sessions: Sessions, alarms: TimerQueue, env: Env, bounds: NodeBounds
+    ) -> None:
         self._bounds: Final = bounds
         self._agreement = agreement
         self._sessions = sessions

@@ -11,7 +11,7 @@ from raftcoord.api.operations import Operation
 from raftcoord.api.times import clock_text
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.audit_log import Acts
-from raftcoord.core.tables.lost_range import Fill
+from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.types import Verdict
 
 
@@ -41,7 +41,7 @@ def _closed(asked: Any, count: int, ledger: Ledger) -> str:
 
 
 def _recorded(asked: Any, done: Any, _: Ledger) -> str:
-    own = Fill(asked.txid, asked.verdict, asked.branches, asked.who, asked.why, 0)
+    own = RecordLostOutcome(asked.txid, asked.verdict, asked.branches, asked.who, asked.why, 0)
     return f"outcome of {asked.txid} recorded: {done.state}" if done.reason == own.decision.reason else ""
 
 

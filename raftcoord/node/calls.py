@@ -17,7 +17,7 @@ from raftcoord import limits
 from raftcoord._internal.abort_reasons import no_vote, not_connected, too_late
 from raftcoord._internal.env import Env
 from raftcoord.api import operations
-from raftcoord.api.operations import ToCall, ToFinish, ToTakeBack
+from raftcoord.api.operations import CallRequest, FinishRequest, TakeBackRequest
 from raftcoord.api.payloads import checked_result
 from raftcoord.core import outcome_queries
 from raftcoord.errors import (
@@ -32,9 +32,9 @@ from raftcoord.errors import (
 )
 from raftcoord.node.callers import Caller, OnAnswer, own_words
 from raftcoord.node.handlers import NOT_ATTEMPTED, RequestHandlers
-from raftcoord.node.replication import Agreement, ask
-from raftcoord.node.sessions import NoVote, Sessions
-from raftcoord.node.timers import Alarms
+from raftcoord.node.replication import ReplicatedLedger, ask
+from raftcoord.node.sessions import Sessions, VoteUnknown
+from raftcoord.node.timers import TimerQueue
 from raftcoord.node.transactions import Transactions
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError
@@ -50,11 +50,11 @@ class ParticipantCalls:
 
     def __init__(
         self,
-        agreement: Agreement,
+        agreement: ReplicatedLedger,
         sessions: Sessions,
         transactions: Transactions,
         handlers: RequestHandlers,
-        alarms: Alarms,
+        alarms: TimerQueue,
         env: Env,
     ) -> None:
         self._agreement = agreement
@@ -69,14 +69,14 @@ class ParticipantCalls:
         handlers.add(operations.TAKE_BACK, self._take_back)
         handlers.add(operations.FINISH, self._finish)
 
-    def _call(self, request: ToCall, caller: Caller, answer: OnAnswer) -> None:
+    def _call(self, request: CallRequest, caller: Caller, answer: OnAnswer) -> None:
         begin = partial(self._begin, request, answer)
         if request.txid.ms >= self._agreement.ledger.horizon_ms:
             begin()
         else:
             self._handlers.after_read_barrier(NOT_ATTEMPTED, begin, answer, request.timeout_ms)
 
-    def _begin(self, request: ToCall, answer: OnAnswer) -> None:
+    def _begin(self, request: CallRequest, answer: OnAnswer) -> None:
         outcome_queries.check_new(
             self._agreement, request.txid, self._transactions.running, self._env.wall_ms(), self._env.clocks
         )
@@ -85,7 +85,7 @@ class ParticipantCalls:
         waits_until = now + min(limits.CONNECT_WAIT_MS, request.timeout_ms // 2) / 1000
         self._ask(request, waits_until, now + request.timeout_ms / 1000, answer)
 
-    def _ask(self, request: ToCall, waits_until: float, until: float, answer: OnAnswer) -> None:
+    def _ask(self, request: CallRequest, waits_until: float, until: float, answer: OnAnswer) -> None:
         name, now = request.participant, self._alarms.time()
         session = self._sessions.pick(name)
         if session is None:
@@ -115,22 +115,22 @@ class ParticipantCalls:
         except LocalProtocolError as error:  # not sent
             pending.end(error)
 
-    def _voted(self, pending: _Pending, vote: Vote | NoVote) -> None:
-        if self.is_stopping and isinstance(vote, NoVote):
+    def _voted(self, pending: _Pending, vote: Vote | VoteUnknown) -> None:
+        if self.is_stopping and isinstance(vote, VoteUnknown):
             pending.end(RpcError(codes.NOT_KNOWN, "the node stopped before the participant had voted"))
         else:
             pending.voted(vote)
 
     # -- releasing ------------------------------------------------------------------------------------------------
 
-    def _take_back(self, request: ToTakeBack, caller: Caller, answer: OnAnswer) -> None:
+    def _take_back(self, request: TakeBackRequest, caller: Caller, answer: OnAnswer) -> None:
         txid, names, timeout_ms = request
         decision = self._agreement.ledger.decision(txid)
         if decision is not None and decision.verdict is Verdict.COMMIT and not set(names).isdisjoint(decision.branches):
             raise LocalProtocolError(f"transaction {txid} was committed with that participant; nothing was changed")
         self._deliver(txid, dict.fromkeys(names, Verdict.ABORT), self._alarms.time() + timeout_ms / 1000, answer)
 
-    def _finish(self, request: ToFinish, caller: Caller, answer: OnAnswer) -> None:
+    def _finish(self, request: FinishRequest, caller: Caller, answer: OnAnswer) -> None:
         txid, names, timeout_ms = request
         agreement, until = self._agreement, self._alarms.time() + timeout_ms / 1000
 
@@ -183,18 +183,20 @@ class _Pending:
 
     __slots__ = ("_alarm", "_alarms", "_answer", "_events", "_request")
 
-    def __init__(self, request: ToCall, until: float, alarms: Alarms, told: events.Observers, answer: OnAnswer) -> None:
+    def __init__(
+        self, request: CallRequest, until: float, alarms: TimerQueue, told: events.Observers, answer: OnAnswer
+    ) -> None:
         self._request = request
         self._alarms = alarms
         self._events = told
         self._answer: OnAnswer | None = answer
         self._alarm = alarms.at(until, self._is_late)
 
-    def voted(self, vote: Vote | NoVote) -> None:
+    def voted(self, vote: Vote | VoteUnknown) -> None:
         txid, name, *_ = self._request
         if self._events.transactions_wanted:
-            self._events.tell(events.Voted(txid, name, vote.why if isinstance(vote, NoVote) else vote))
-        if isinstance(vote, NoVote):
+            self._events.tell(events.Voted(txid, name, vote.why if isinstance(vote, VoteUnknown) else vote))
+        if isinstance(vote, VoteUnknown):
             self.end(VoteMissing(txid, no_vote(name, own_words(f"participant {name}", vote.why)), vote.cause))
         elif vote.kind is VoteKind.NO:
             self.end(vote._replace(reason=own_words(f"participant {name}", vote.reason)))

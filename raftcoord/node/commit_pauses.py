@@ -24,8 +24,8 @@ from raftcoord.core.tables.decisions import Decide, Result
 from raftcoord.errors import RaftcoordError
 from raftcoord.limits import NodeBounds
 from raftcoord.node.callers import Caller, OnAnswer
-from raftcoord.node.replication import Agreement
-from raftcoord.node.timers import Alarm, Alarms
+from raftcoord.node.replication import ReplicatedLedger
+from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.types import Verdict
 
 _Done = Callable[[Result | RaftcoordError], None]
@@ -34,7 +34,7 @@ _Done = Callable[[Result | RaftcoordError], None]
 class CommitPauses:
     """The commit pauses of one node, and the decisions held back."""
 
-    def __init__(self, agreement: Agreement, alarms: Alarms, bounds: NodeBounds) -> None:
+    def __init__(self, agreement: ReplicatedLedger, alarms: TimerQueue, bounds: NodeBounds) -> None:
         self._agreement = agreement
         self._alarms = alarms
         self._length_s: Final = bounds.pause_ms_max / 1000
@@ -44,9 +44,9 @@ class CommitPauses:
         """The readers that share the current pause, with their databases. Empty if there is no pause."""
         self._held: list[tuple[Decide, float, _Done]] = []
         self._began = self._rests_until = alarms.time()
-        self._over: Alarm | None = None
+        self._over: Timer | None = None
 
-    def ask(self, request: operations.ToPauseCommits, caller: Caller, answer: OnAnswer) -> None:
+    def ask(self, request: operations.PauseCommitsRequest, caller: Caller, answer: OnAnswer) -> None:
         """Answer with the time for which this reader has a pause (ms), or 0 if it has none."""
         reader, databases = request
         if not databases:
@@ -73,7 +73,7 @@ class CommitPauses:
         return 0 < len(self._readers) < self._readers_max and now <= self._began + self._length_s / 2
 
     def propose(self, command: Decide, deadline: float, done: _Done) -> None:
-        """The same as ``Agreement.propose``, now or after the pause."""
+        """The same as ``ReplicatedLedger.propose``, now or after the pause."""
         if self._readers and self._must_wait(command, deadline):
             self._held.append((command, deadline, done))
         else:

@@ -15,8 +15,8 @@ from raftcoord.core.tables.decisions import Complete, Result
 from raftcoord.core.tables.locks import LockTable
 from raftcoord.errors import RaftcoordError
 from raftcoord.limits import NodeBounds
-from raftcoord.node.replication import Agreement, try_propose
-from raftcoord.node.timers import Alarm, Alarms
+from raftcoord.node.replication import ReplicatedLedger, try_propose
+from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.types import TxId
 
 _DEADLINE_MS: Final = 5_000
@@ -28,12 +28,12 @@ Acks = dict[TxId, set[str]]
 class Completion:
     """The acknowledgements collected by one node."""
 
-    def __init__(self, agreement: Agreement, alarms: Alarms, bounds: NodeBounds) -> None:
+    def __init__(self, agreement: ReplicatedLedger, alarms: TimerQueue, bounds: NodeBounds) -> None:
         self._bounds: Final = bounds
         self._agreement = agreement
         self._alarms = alarms
         self._gathered: Acks = {}
-        self._alarm: Alarm | None = None
+        self._alarm: Timer | None = None
         self._proposing = False
         self._is_awaited = False
         """Whether a transaction that holds locks has all its acknowledgements here."""

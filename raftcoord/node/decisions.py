@@ -37,7 +37,7 @@ from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.node.commit_pauses import CommitPauses
 from raftcoord.node.delivery import Delivery
 from raftcoord.node.handlers import NOT_ATTEMPTED, RequestHandlers
-from raftcoord.node.replication import Agreement
+from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.sessions import Sessions
 from raftcoord.node.transactions import abort_event
 from raftcoord.rpc import frames
@@ -50,12 +50,12 @@ _TIMEOUTS_DIFFER_MAX: Final = 0.05
 _params: Final = itemgetter(3)
 
 
-class DecideRequests:
+class DecideHandler:
     """Answers ``decide``, one request at a time or many together."""
 
     def __init__(
         self,
-        agreement: Agreement,
+        agreement: ReplicatedLedger,
         sessions: Sessions,
         delivery: Delivery,
         pauses: CommitPauses,
@@ -128,7 +128,7 @@ class DecideRequests:
 
     # -- one request ----------------------------------------------------------------------------------------------
 
-    def decide(self, request: operations.ToDecide, caller: Caller, answer: OnAnswer) -> None:
+    def decide(self, request: operations.DecideRequest, caller: Caller, answer: OnAnswer) -> None:
         """Decide one transaction.
 
         FORGOTTEN is an answer only before anything is proposed. Afterwards the ledger may have recorded the proposal.
@@ -154,7 +154,7 @@ class DecideRequests:
 
         self._handlers.after_read_barrier(NOT_ATTEMPTED, propose, answer, request.timeout_ms)
 
-    def _propose(self, request: operations.ToDecide, ledger: Ledger, answer: OnAnswer) -> None:
+    def _propose(self, request: operations.DecideRequest, ledger: Ledger, answer: OnAnswer) -> None:
         txid, verdict, branches, reason, timeout_ms, cause, branch, code = request
 
         def done(result: Result | RaftcoordError) -> None:

@@ -20,16 +20,16 @@ from typing import Final
 
 from raftcoord import limits
 from raftcoord._internal.env import Env
-from raftcoord._internal.sanitize import RateLimitedLogger, shown
+from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
 from raftcoord.core.repairs import too_many_damages
 from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.decisions import Result
 from raftcoord.errors import Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.completion import Completion
-from raftcoord.node.replication import Agreement
+from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.sessions import NotDone, ParticipantSession, Sessions
-from raftcoord.node.timers import Alarm, Alarms
+from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.telemetry.events import Acknowledged, Damaged, Delivering, Postponed
 from raftcoord.types import State, TxId, Verdict
 
@@ -63,7 +63,7 @@ class _Outcome:
         self.verdict = verdict
         self.on_acknowledged: tuple[OnAcknowledged, ...] = ()
         self.session: ParticipantSession | None = None
-        self.alarm: Alarm | None = None
+        self.alarm: Timer | None = None
         self.attempt = 0
         self.failures = 0
         self.is_damaged = False
@@ -75,10 +75,10 @@ class Delivery:
 
     def __init__(
         self,
-        agreement: Agreement,
+        agreement: ReplicatedLedger,
         sessions: Sessions,
         completion: Completion,
-        alarms: Alarms,
+        alarms: TimerQueue,
         env: Env,
         bounds: NodeBounds,
     ) -> None:
@@ -236,7 +236,7 @@ class _Route:
         else:
             events = self._delivery.events
             if events.transactions_wanted:
-                events.tell(Postponed(outcome.txid, self._name, shown(error.message)))
+                events.tell(Postponed(outcome.txid, self._name, sanitize(error.message)))
             doubled = self._bounds.delivery_retry_ms_min * 2 ** min(outcome.failures - 1, 16)
             pause_ms = min(doubled, self._bounds.delivery_retry_ms_max)
             if error.code == "internal" and outcome.failures == 1:
@@ -251,7 +251,7 @@ class _Route:
         outcome.alarm = self._alarms.after(jittered, partial(self._retry, outcome))
 
     def _damaged(self, outcome: _Outcome, error: NotDone) -> None:
-        what = f"told to {_VERB[outcome.verdict]}, it answered {error.code}: {shown(error.message)}"
+        what = f"told to {_VERB[outcome.verdict]}, it answered {error.code}: {sanitize(error.message)}"
         if not outcome.is_damaged:
             outcome.is_damaged = True
             self.damaged += 1

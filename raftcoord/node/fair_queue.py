@@ -31,7 +31,7 @@ from raftcoord.errors import Overloaded, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.callers import OnAnswer
 from raftcoord.node.handlers import OperationHandler
-from raftcoord.node.timers import Alarm, Alarms
+from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.rpc.connection import Connection
 
 if TYPE_CHECKING:
@@ -105,13 +105,13 @@ class Tenant:
 class FairQueue:
     """The tenants of one client port. ``resting``: how many open requests only wait for an event and need no work."""
 
-    def __init__(self, alarms: Alarms, bounds: NodeBounds, resting: Callable[[], int]) -> None:
+    def __init__(self, alarms: TimerQueue, bounds: NodeBounds, resting: Callable[[], int]) -> None:
         self._loop = asyncio.get_running_loop()
         self._alarms = alarms
         self._bounds: Final = bounds
         self._resting = resting
         self._tenants: dict[object, Tenant] = {}
-        self._next_look: Alarm | None = None
+        self._next_look: Timer | None = None
         self._is_start_due = False
         self._is_full = False
 

@@ -17,10 +17,10 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from raftcoord._internal.env import Env
-from raftcoord._internal.sanitize import RateLimitedLogger, shown
+from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
 from raftcoord.api import fields, operations
 from raftcoord.api.answers import ActRow, DamagePage, DamageRow, ManyAcknowledged, NodeStatus, Page, ParticipantRow, Row
-from raftcoord.api.operations import A, ActListing, Operation, R
+from raftcoord.api.operations import A, AuditLogListing, Operation, R
 from raftcoord.api.tracing import Trace
 from raftcoord.core import outcome_queries, repairs
 from raftcoord.core.ledger import Ledger
@@ -39,10 +39,10 @@ from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.node.commit_pauses import CommitPauses
 from raftcoord.node.heartbeats import Heartbeats
 from raftcoord.node.listings import StoredDecisions
-from raftcoord.node.replication import Agreement, ask
+from raftcoord.node.replication import ReplicatedLedger, ask
 from raftcoord.node.sessions import Reports, Sessions
 from raftcoord.node.traces import RememberedTrace, Traces
-from raftcoord.node.transactions import RequestedLocks, SubmitRequest, Transactions
+from raftcoord.node.transactions import RequestedLocks, Submission, Transactions
 from raftcoord.telemetry.events import Postponed, Received, Refused
 from raftcoord.tls.principals import Principal, Role
 from raftcoord.types import NodeName, TxId, TxnStatus, Verdict
@@ -67,7 +67,7 @@ class RequestHandlers:
 
     def __init__(
         self,
-        agreement: Agreement,
+        agreement: ReplicatedLedger,
         stored: StoredDecisions,
         sessions: Sessions,
         admission: Admission,
@@ -184,10 +184,12 @@ class RequestHandlers:
 
     # -- deciding -------------------------------------------------------------------------------------------------
 
-    def _saga(self, request: operations.ToRunSaga, caller: Caller, answer: OnAnswer) -> None:
-        self._submit(operations.ToSubmit(*request), caller, answer, in_order=True)
+    def _saga(self, request: operations.SagaRequest, caller: Caller, answer: OnAnswer) -> None:
+        self._submit(operations.SubmitRequest(*request), caller, answer, in_order=True)
 
-    def _submit(self, request: operations.ToSubmit, caller: Caller, answer: OnAnswer, in_order: bool = False) -> None:
+    def _submit(
+        self, request: operations.SubmitRequest, caller: Caller, answer: OnAnswer, in_order: bool = False
+    ) -> None:
         if request.txid.ms >= self._agreement.ledger.horizon_ms:
             self._begin(request, caller, answer, in_order)
             return
@@ -195,7 +197,7 @@ class RequestHandlers:
         begin = partial(self._begin, request, caller, answer, in_order)
         self.after_read_barrier(NOT_ATTEMPTED, begin, answer, request.timeout_ms)
 
-    def _begin(self, request: operations.ToSubmit, caller: Caller, answer: OnAnswer, in_order: bool) -> None:
+    def _begin(self, request: operations.SubmitRequest, caller: Caller, answer: OnAnswer, in_order: bool) -> None:
         txid, agreement = request.txid, self._agreement
 
         def used(result: DecideResult) -> None:
@@ -218,7 +220,7 @@ class RequestHandlers:
         if self._events.transactions_wanted:
             self._events.tell(Received(txid, caller.who))
         self._transactions.submit(
-            SubmitRequest(
+            Submission(
                 txid,
                 request.payloads,
                 in_order,
@@ -255,13 +257,13 @@ class RequestHandlers:
 
         self._ask(outcome_queries.confirmed(otherwise), confirmed, timeout_ms)
 
-    def _status(self, request: operations.OfTxid, caller: Caller, answer: OnAnswer) -> None:
+    def _status(self, request: operations.TxidRequest, caller: Caller, answer: OnAnswer) -> None:
         self._ask(
             outcome_queries.status(self._agreement, request.txid),
             _mapped(partial(self._with_alive, request.txid), answer),
         )
 
-    def _status_of_branch(self, request: operations.OfBranch, caller: Caller, answer: OnAnswer) -> None:
+    def _status_of_branch(self, request: operations.BranchRequest, caller: Caller, answer: OnAnswer) -> None:
         callers.check_own(caller, request.branch)
         answer = _mapped(self._with_running(request.txid), answer)
         self._ask(outcome_queries.status(self._agreement, request.txid, request.branch), answer)
@@ -278,17 +280,17 @@ class RequestHandlers:
             else known
         )
 
-    def _resolve(self, request: operations.ToResolve, caller: Caller, answer: OnAnswer) -> None:
+    def _resolve(self, request: operations.ResolveRequest, caller: Caller, answer: OnAnswer) -> None:
         who, now_ms = callers.operator(caller), self._env.wall_ms()
         question = outcome_queries.resolve(self._agreement, request.txid, now_ms, who=who, digest=request.digest)
         self._ask(question, answer, request.timeout_ms)
 
-    def _resolve_branch(self, request: operations.ToResolveBranch, caller: Caller, answer: OnAnswer) -> None:
+    def _resolve_branch(self, request: operations.ResolveBranchRequest, caller: Caller, answer: OnAnswer) -> None:
         callers.check_own(caller, request.branch)
         question = outcome_queries.resolve(self._agreement, request.txid, self._env.wall_ms(), request.branch)
         self._ask(question, answer, request.timeout_ms)
 
-    def _complete(self, request: operations.ToComplete, caller: Caller, answer: OnAnswer) -> None:
+    def _complete(self, request: operations.CompleteRequest, caller: Caller, answer: OnAnswer) -> None:
         if caller.name:  # a client may complete every branch
             for branch in request.branches or ("",):
                 callers.check_own(caller, branch)
@@ -309,17 +311,17 @@ class RequestHandlers:
                 "participant %s cannot carry out the outcome of %s yet: %s", branch, str(txid), what
             )
             if self._events.transactions_wanted:
-                self._events.tell(Postponed(txid, branch, shown(what)))
+                self._events.tell(Postponed(txid, branch, sanitize(what)))
         answer(None)
 
-    def _acknowledge(self, request: operations.ToAcknowledge, caller: Caller, answer: OnAnswer) -> None:
+    def _acknowledge(self, request: operations.AcknowledgeRequest, caller: Caller, answer: OnAnswer) -> None:
         self._ask(repairs.acknowledge(self._agreement, *request, self._env.wall_ms()), answer)
 
-    def _acknowledge_all(self, request: operations.ToAcknowledgeAll, caller: Caller, answer: OnAnswer) -> None:
+    def _acknowledge_all(self, request: operations.AcknowledgeAllRequest, caller: Caller, answer: OnAnswer) -> None:
         question = repairs.acknowledge_all(self._agreement, *request, self._env.wall_ms())
         self._ask(question, _mapped(lambda done: ManyAcknowledged(*done), answer))
 
-    def _close(self, request: operations.ToClose, caller: Caller, answer: OnAnswer) -> None:
+    def _close(self, request: operations.CloseRequest, caller: Caller, answer: OnAnswer) -> None:
         self._ask(
             repairs.close(self._agreement, *request, self._env.wall_ms(), lambda name: bool(self._sessions.of(name))),
             answer,
@@ -333,7 +335,7 @@ class RequestHandlers:
 
         self.listings.ask(caller, listings.at_once(read), answer)
 
-    def _list_acts(self, request: ActListing, caller: Caller, answer: OnAnswer) -> None:
+    def _list_acts(self, request: AuditLogListing, caller: Caller, answer: OnAnswer) -> None:
         def read() -> Page[ActRow]:
             portion, before = listings.Portion[ActRow](ActRow._asdict, self._bounds.listing_bytes_max), request.before
             found = (act for act in self._agreement.ledger[Acts].newest() if before is None or act.key < before)
@@ -344,12 +346,12 @@ class RequestHandlers:
 
         self.listings.ask(caller, listings.at_once(read), answer)
 
-    def _record_outcome(self, request: operations.ToRecordOutcome, caller: Caller, answer: OnAnswer) -> None:
+    def _record_outcome(self, request: operations.RecordOutcomeRequest, caller: Caller, answer: OnAnswer) -> None:
         self._ask(outcome_queries.record(self._agreement, *request, self._env.wall_ms()), answer)
 
     # -- operator commands ----------------------------------------------------------------------------------------
 
-    def _change_members(self, request: operations.ToChangeMembers, caller: Caller, answer: OnAnswer) -> None:
+    def _change_members(self, request: operations.ChangeMembersRequest, caller: Caller, answer: OnAnswer) -> None:
         deadline = self._loop.time() + self._bounds.ask_ms / 1000
 
         def changed(result: dict[str, Any] | RaftcoordError) -> None:
@@ -360,12 +362,12 @@ class RequestHandlers:
 
         change_members(self._agreement, self._node, request.step, request.node, deadline, changed)
 
-    def _raise_version(self, request: operations.ToRaiseVersion, caller: Caller, answer: OnAnswer) -> None:
+    def _raise_version(self, request: operations.RaiseVersionRequest, caller: Caller, answer: OnAnswer) -> None:
         if not self._agreement.is_leader:
             raise Unavailable("this node does not lead; ask the leader (raftcoord status)")
         self._ask(raise_version(self._agreement, self._agreement.releases()), answer)
 
-    def _lower_horizon(self, request: operations.ToLowerHorizon, caller: Caller, answer: OnAnswer) -> None:
+    def _lower_horizon(self, request: operations.LowerHorizonRequest, caller: Caller, answer: OnAnswer) -> None:
         agreement, (who, after_ms, _) = self._agreement, request
         if not agreement.is_leader:
             raise Unavailable("this node does not lead; ask the leader (raftcoord status)")
@@ -382,15 +384,19 @@ class RequestHandlers:
                 break
         answer(portion.page)
 
-    def _replace_participant(self, request: operations.ToReplaceParticipant, caller: Caller, answer: OnAnswer) -> None:
+    def _replace_participant(
+        self, request: operations.ReplaceParticipantRequest, caller: Caller, answer: OnAnswer
+    ) -> None:
         self._ask(self._admission.replace(request.name, request.identity, request.who), answer)
 
-    def _forget_participant(self, request: operations.ToForgetParticipant, caller: Caller, answer: OnAnswer) -> None:
+    def _forget_participant(
+        self, request: operations.ForgetParticipantRequest, caller: Caller, answer: OnAnswer
+    ) -> None:
         self._ask(self._admission.forget(request.name, request.who), answer)
 
     # -- status and listings --------------------------------------------------------------------------------------
 
-    def _describe(self, request: operations.Nothing, caller: Caller, answer: OnAnswer) -> None:
+    def _describe(self, request: operations.EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
         agreement = self._agreement
         ledger = agreement.ledger
         status: NodeStatus = {
@@ -424,7 +430,7 @@ class RequestHandlers:
     def _list(self, request: operations.Listing, caller: Caller, answer: OnAnswer) -> None:
         self.listings.ask(caller, listings.decisions(self._stored, request, self._bounds), answer)
 
-    def _list_finished(self, request: operations.Nothing, caller: Caller, answer: OnAnswer) -> None:
+    def _list_finished(self, request: operations.EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
         """Needs a read barrier, because the caller deletes everything that only open transactions need."""
 
         def ask() -> None:
@@ -432,16 +438,16 @@ class RequestHandlers:
 
         self.after_read_barrier(outcome_queries.NOT_THE_LATEST, ask, answer)
 
-    def _show(self, request: operations.OfTxid, caller: Caller, answer: OnAnswer) -> None:
+    def _show(self, request: operations.TxidRequest, caller: Caller, answer: OnAnswer) -> None:
         answer(self._row(request.txid))
 
     def _row(self, txid: TxId) -> Row | None:
         decision = self._agreement.ledger.decision(txid)
         running = self._transactions.running.get(txid)
-        shown = None if decision is None else listings.row(decision)
-        return shown if running is None else {**(shown or listings.undecided_row(txid)), "running": running.show()}
+        row = None if decision is None else listings.row(decision)
+        return row if running is None else {**(row or listings.undecided_row(txid)), "running": running.show()}
 
-    def _trace(self, request: operations.OfTxid, caller: Caller, answer: OnAnswer) -> None:
+    def _trace(self, request: operations.TxidRequest, caller: Caller, answer: OnAnswer) -> None:
         self._traces.recall(request.txid, lambda found: answer(self._traced(request.txid, found)))
 
     def _traced(self, txid: TxId, found: RememberedTrace) -> Trace:
@@ -468,7 +474,7 @@ def _mapped(make: Callable[[Any], Any], answer: OnAnswer) -> OnAnswer:
 
 
 def change_members(
-    agreement: Agreement,
+    agreement: ReplicatedLedger,
     here: str,
     step: str,
     name: str,

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftcoord import limits
-from raftcoord.api.operations import ToReportAlive
+from raftcoord.api.operations import HeartbeatRequest
 from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.types import TxId
 
@@ -27,7 +27,7 @@ class Heartbeats:
         self._started_ms = started_ms
         self._starting_until = time() + _VALID_S
 
-    def take(self, request: ToReportAlive, caller: Caller, answer: OnAnswer) -> None:
+    def take(self, request: HeartbeatRequest, caller: Caller, answer: OnAnswer) -> None:
         """Handle ``alive``."""
         now, valid_until = self._time(), self._valid_until
         for txid in request.txids:

@@ -14,8 +14,8 @@ from typing import Any, Final
 from raftcoord._internal.env import Env
 from raftcoord.api.leader import FOLLOWS, LEADING, Hint, Leader
 from raftcoord.limits import LEADER_FULL, NodeBounds
-from raftcoord.node.replication import Agreement
-from raftcoord.node.timers import Alarms
+from raftcoord.node.replication import ReplicatedLedger
+from raftcoord.node.timers import TimerQueue
 from raftcoord.rpc.connection import Connection
 
 log: Final = logging.getLogger("raftcoord.node")
@@ -47,7 +47,7 @@ class OverloadDetector:
 class LeaderHints:
     """Sends leader hints to clients. Must be created inside the event loop whose load it measures."""
 
-    def __init__(self, agreement: Agreement, alarms: Alarms, env: Env, bounds: NodeBounds) -> None:
+    def __init__(self, agreement: ReplicatedLedger, alarms: TimerQueue, env: Env, bounds: NodeBounds) -> None:
         self._agreement = agreement
         self._alarms = alarms
         self._busy_s = env.busy_s

@@ -19,8 +19,8 @@ from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.locks import Acquire, LockTable, Ticket
 from raftcoord.errors import Overloaded, RaftcoordError, TxidUsed
 from raftcoord.node.callers import OnAnswer
-from raftcoord.node.replication import Agreement
-from raftcoord.node.timers import Alarm, Alarms
+from raftcoord.node.replication import ReplicatedLedger
+from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.telemetry.events import Applied, LedgerCopied
 from raftcoord.types import State, TicketState, TxId
 
@@ -35,17 +35,17 @@ class _LockWaiter(NamedTuple):
 
     is_gone: Callable[[], bool]
     answer: OnAnswer
-    late: Alarm
+    late: Timer
 
 
 class LockQueue:
     """The callers that wait for a lock at one node."""
 
-    def __init__(self, agreement: Agreement, alarms: Alarms) -> None:
+    def __init__(self, agreement: ReplicatedLedger, alarms: TimerQueue) -> None:
         self._agreement = agreement
         self._alarms = alarms
         self._waiting: dict[Key, _LockWaiter] = {}
-        self._due: Alarm | None = None
+        self._due: Timer | None = None
 
     def __len__(self) -> int:
         return len(self._waiting)

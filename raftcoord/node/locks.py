@@ -13,7 +13,15 @@ from raftcoord import limits
 from raftcoord._internal.env import Env
 from raftcoord.api import operations
 from raftcoord.api.answers import Page
-from raftcoord.api.locks import LockAnswer, LockListing, LockRow, ToBreakLock, ToLock, ToRenew, ToUnlock
+from raftcoord.api.locks import (
+    BreakLockRequest,
+    LockAnswer,
+    LockListing,
+    LockRequest,
+    LockRow,
+    RenewRequest,
+    UnlockRequest,
+)
 from raftcoord.core.outcome_queries import Propose, Question, abort_command, check_decidable, confirmed
 from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.locks import Acquire, Break, Expire, Lease, LockTable, Release, Released, Renew, Ticket
@@ -24,8 +32,8 @@ from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.node.handlers import RequestHandlers
 from raftcoord.node.listings import Portion
 from raftcoord.node.lock_queue import LockQueue
-from raftcoord.node.replication import Agreement, ask, try_propose
-from raftcoord.node.timers import Alarms
+from raftcoord.node.replication import ReplicatedLedger, ask, try_propose
+from raftcoord.node.timers import TimerQueue
 from raftcoord.types import TicketState, TxId
 
 log: Final = logging.getLogger("raftcoord.node")
@@ -36,10 +44,10 @@ class LockHandlers:
 
     def __init__(
         self,
-        agreement: Agreement,
+        agreement: ReplicatedLedger,
         queue: LockQueue,
         handlers: RequestHandlers,
-        alarms: Alarms,
+        alarms: TimerQueue,
         env: Env,
         bounds: NodeBounds,
     ) -> None:
@@ -69,7 +77,7 @@ class LockHandlers:
 
     # -- locking and unlocking ------------------------------------------------------------------------------------
 
-    def _lock(self, request: ToLock, caller: Caller, answer: OnAnswer) -> None:
+    def _lock(self, request: LockRequest, caller: Caller, answer: OnAnswer) -> None:
         lease, number, names, shared, program, flow, ttl_ms, timeout_ms, wounds, is_transaction = request
         branches, now_ms = () if is_transaction else None, self._env.wall_ms()
         if is_transaction:
@@ -85,13 +93,13 @@ class LockHandlers:
             lambda: caller.gone,
         )
 
-    def _unlock(self, request: ToUnlock, caller: Caller, answer: OnAnswer) -> None:
+    def _unlock(self, request: UnlockRequest, caller: Caller, answer: OnAnswer) -> None:
         def released(result: Released) -> None:
             answer([LockAnswer(each.number, TicketState(each.state), 0, each.why) for each in result.lost])
 
         self._propose(Release(*request), answer, released)
 
-    def _renew(self, request: ToRenew, caller: Caller, answer: OnAnswer) -> None:
+    def _renew(self, request: RenewRequest, caller: Caller, answer: OnAnswer) -> None:
         def renewed(_: Result) -> None:
             told = [self._queue.state_of((request.lease, number)) for number in request.numbers]
             answer([each for each in told if each.state > TicketState.HELD])
@@ -110,7 +118,7 @@ class LockHandlers:
                 break
         answer(portion.page)
 
-    def _break(self, request: ToBreakLock, caller: Caller, answer: OnAnswer) -> None:
+    def _break(self, request: BreakLockRequest, caller: Caller, answer: OnAnswer) -> None:
         deadline = self._alarms.time() + self._bounds.ask_ms / 1000
         question = self._take_from_holders(*request)
         ask(question, self._agreement, deadline, answer)
@@ -165,7 +173,7 @@ class LeaseExpiry:
     The end of a lease is a proposal. It has no effect if a renewal or a decision is committed first.
     """
 
-    def __init__(self, agreement: Agreement, alarms: Alarms, env: Env, bounds: NodeBounds) -> None:
+    def __init__(self, agreement: ReplicatedLedger, alarms: TimerQueue, env: Env, bounds: NodeBounds) -> None:
         self._agreement = agreement
         self._alarms = alarms
         self._env = env

@@ -33,7 +33,7 @@ from raftcoord.processes import daemon
 from raftcoord.processes.readiness import Progress
 from raftcoord.storage.journal import JOURNAL_DISK, JournalDisk
 from raftcoord.storage.node_db import NodeDb
-from raftcoord.storage.trace_store import PastDb
+from raftcoord.storage.trace_store import TraceStore
 from raftcoord.telemetry.events import Observer
 from raftcoord.tls.keyring import Keyring
 
@@ -247,7 +247,7 @@ async def _serve(
     consensus = Consensus(
         config, config.node(name).name, db, env, on_halt=halt, bounds=overrides.bounds, keyring=keyring
     )
-    past = PastDb(db.directory, config.past_mib << 20, env.wall_ms()) if config.past_mib else None
+    past = TraceStore(db.directory, config.past_mib << 20, env.wall_ms()) if config.past_mib else None
     node = Node(config, name, consensus, db, env, on_halt=halt, bounds=overrides.bounds, trust=trust, past=past)
 
     def check_proven() -> None:

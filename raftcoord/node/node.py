@@ -20,7 +20,7 @@ from raftcoord.node.admission import Admission
 from raftcoord.node.calls import ParticipantCalls
 from raftcoord.node.commit_pauses import CommitPauses
 from raftcoord.node.completion import Completion
-from raftcoord.node.decisions import DecideRequests
+from raftcoord.node.decisions import DecideHandler
 from raftcoord.node.delivery import Delivery
 from raftcoord.node.fair_queue import FairQueue
 from raftcoord.node.handlers import RequestHandlers
@@ -30,16 +30,16 @@ from raftcoord.node.lock_queue import LockQueue
 from raftcoord.node.locks import LeaseExpiry, LockHandlers
 from raftcoord.node.port_rpc import ClientPort
 from raftcoord.node.recovery import Recovery
-from raftcoord.node.replication import Agreement
+from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.retention import Founder, Retirement
 from raftcoord.node.sessions import Sessions
-from raftcoord.node.timers import Alarms
+from raftcoord.node.timers import TimerQueue
 from raftcoord.node.traces import TraceHistory, Traces
 from raftcoord.node.transactions import Transactions
 from raftcoord.node.trust import Trust
 from raftcoord.node.watches import OutcomeWatchers
 from raftcoord.rpc.server import Server, listen
-from raftcoord.storage.trace_store import PastDb
+from raftcoord.storage.trace_store import TraceStore
 from raftcoord.telemetry import tracing
 
 LEAVE_S: Final = 1.0
@@ -61,14 +61,14 @@ class Node:
         self,
         config: Config,
         name: str,
-        consensus: Agreement,
+        consensus: ReplicatedLedger,
         stored: StoredDecisions,
         env: Env,
         *,
         on_halt: Callable[[Exception], None],
         bounds: NodeBounds = NodeBounds(),
         trust: Trust | None = None,
-        past: PastDb | None = None,
+        past: TraceStore | None = None,
     ) -> None:
         self.config = config.node(name)
         self._trust = trust
@@ -77,7 +77,7 @@ class Node:
         self._retention_ms = config.retention_ms
         self._bounds = bounds
         self._server: Server | None = None
-        self._alarms = Alarms()
+        self._alarms = TimerQueue()
         self.consensus = consensus
         self.events = consensus.events
         self.sessions = Sessions(resource.name for resource in config.resources)
@@ -110,7 +110,7 @@ class Node:
         )
         tracing.observe(self.events, self.config.name)
         self._watching = watching = OutcomeWatchers(self.consensus, self.handlers, self._alarms, bounds)
-        deciding = DecideRequests(self.consensus, self.sessions, self.delivery, self._pauses, self.handlers, env)
+        deciding = DecideHandler(self.consensus, self.sessions, self.delivery, self._pauses, self.handlers, env)
         self._calls = ParticipantCalls(
             self.consensus, self.sessions, self.transactions, self.handlers, self._alarms, env
         )

@@ -13,7 +13,7 @@ from typing import Any, Final
 from raftcoord import limits
 from raftcoord._internal.abort_reasons import cause_of, not_now
 from raftcoord._internal.env import Env
-from raftcoord._internal.sanitize import shown
+from raftcoord._internal.sanitize import sanitize
 from raftcoord.api.leader import LEADING
 from raftcoord.api.operations import ALIVE, DECIDE, Operation
 from raftcoord.core.tables.version import CAUSES, NEWEST, OLDEST
@@ -31,12 +31,12 @@ from raftcoord.errors import (
 from raftcoord.limits import NodeBounds
 from raftcoord.node.admission import Admission
 from raftcoord.node.callers import own_branch
-from raftcoord.node.decisions import DecideRequests
+from raftcoord.node.decisions import DecideHandler
 from raftcoord.node.fair_queue import FairQueue
 from raftcoord.node.handlers import OperationHandler, RequestHandlers
 from raftcoord.node.leader_hints import LeaderHints
-from raftcoord.node.replication import Agreement
-from raftcoord.node.sessions import NotDone, NoVote, OnFinished, OnVote, ParticipantSession, Sessions
+from raftcoord.node.replication import ReplicatedLedger
+from raftcoord.node.sessions import NotDone, OnFinished, OnVote, ParticipantSession, Sessions, VoteUnknown
 from raftcoord.node.trust import Trust
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError, unknown_method
@@ -102,7 +102,7 @@ def _voted(voted: OnVote, error: RpcError | None, result: Any) -> None:
     if error is None:
         vote = _read_vote(result)
         voted(
-            NoVote(f"it answered {str(result)[:60]!r}, which is not a vote", AbortCause.PARTICIPANT_FAILED)
+            VoteUnknown(f"it answered {str(result)[:60]!r}, which is not a vote", AbortCause.PARTICIPANT_FAILED)
             if vote is None
             else vote
         )
@@ -110,7 +110,7 @@ def _voted(voted: OnVote, error: RpcError | None, result: Any) -> None:
         voted(Vote.no(not_now(error.message), cause=AbortCause.UNAVAILABLE))
     else:
         is_lost = error.code == codes.CONNECTION_LOST
-        voted(NoVote(error.message, AbortCause.CONNECTION_LOST if is_lost else AbortCause.PARTICIPANT_FAILED))
+        voted(VoteUnknown(error.message, AbortCause.CONNECTION_LOST if is_lost else AbortCause.PARTICIPANT_FAILED))
 
 
 def _read_vote(result: Any) -> Vote | None:
@@ -198,8 +198,8 @@ class ClientPort:
     def __init__(
         self,
         handlers: RequestHandlers,
-        deciding: DecideRequests,
-        agreement: Agreement,
+        deciding: DecideHandler,
+        agreement: ReplicatedLedger,
         sessions: Sessions,
         admission: Admission,
         leader_hints: LeaderHints,
@@ -377,7 +377,7 @@ def _of_another_cluster(details: dict[str, Any], ours: str, name: str) -> str:
     called = details.get("cluster_name")
     if type(called) is str and called and called != name:
         return (
-            f"it is for cluster {shown(called)!r}, but this node belongs to {name!r}; correct the addresses in "
+            f"it is for cluster {sanitize(called)!r}, but this node belongs to {name!r}; correct the addresses in "
             "its cluster.yaml"
         )
     theirs = details.get("cluster")

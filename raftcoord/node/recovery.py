@@ -26,9 +26,9 @@ from raftcoord.core.tables.decision import Decision
 from raftcoord.errors import Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.delivery import Delivery
-from raftcoord.node.replication import Agreement
+from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.sessions import Sessions
-from raftcoord.node.timers import Alarm, Alarms
+from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.types import TxId
 
 log: Final = logging.getLogger("raftcoord.node")
@@ -44,7 +44,12 @@ class Recovery:
     """The sweeps of one node. They run only while it leads."""
 
     def __init__(
-        self, agreement: Agreement, sessions: Sessions, delivery: Delivery, alarms: Alarms, bounds: NodeBounds
+        self,
+        agreement: ReplicatedLedger,
+        sessions: Sessions,
+        delivery: Delivery,
+        alarms: TimerQueue,
+        bounds: NodeBounds,
     ) -> None:
         self._bounds: Final = bounds
         self._agreement = agreement
@@ -52,7 +57,7 @@ class Recovery:
         self._delivery = delivery
         self._alarms = alarms
         self._led_term = 0
-        self._alarm: Alarm | None = None
+        self._alarm: Timer | None = None
         self._sweep: Iterator[None] | None = None
         self._parked: dict[str, list[TxId]] = {}
         self._handed: dict[str, deque[tuple[TxId, bool]]] = {}

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from raftcoord.consensus.consensus import Position
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.outcome_queries import Confirm, Question
+from raftcoord.core.outcome_queries import Question, ReadBarrier
 from raftcoord.core.releases import NodeRelease
 from raftcoord.core.tables.decisions import Decide, DecideResult, Result
 from raftcoord.core.tables.members import Members
@@ -21,7 +21,7 @@ from raftcoord.telemetry.events import Observers
 from raftcoord.types import NodeName
 
 
-class Agreement(Protocol):
+class ReplicatedLedger(Protocol):
     """The replicated ledger as one node sees it. All times are loop times in seconds."""
 
     @property
@@ -129,7 +129,7 @@ class Agreement(Protocol):
 
 
 def try_propose(
-    agreement: Agreement, command: Command, deadline: float, done: Callable[[Result | RaftcoordError], None]
+    agreement: ReplicatedLedger, command: Command, deadline: float, done: Callable[[Result | RaftcoordError], None]
 ) -> bool:
     """Propose ``command``. Returns False if this node cannot take it now; then nothing was attempted."""
     try:
@@ -139,7 +139,7 @@ def try_propose(
     return True
 
 
-def ask(question: Question[Any], agreement: Agreement, deadline: float, answer: OnAnswer) -> None:
+def ask(question: Question[Any], agreement: ReplicatedLedger, deadline: float, answer: OnAnswer) -> None:
     """Carry out ``question`` (core/outcome_queries.py). ``answer`` is called once, with the result or the error."""
     _Asking(question, agreement, deadline, answer).resume(None)
 
@@ -147,7 +147,7 @@ def ask(question: Question[Any], agreement: Agreement, deadline: float, answer: 
 class _Asking:
     __slots__ = ("_agreement", "_answer", "_deadline", "_question")
 
-    def __init__(self, question: Question[Any], agreement: Agreement, deadline: float, answer: OnAnswer) -> None:
+    def __init__(self, question: Question[Any], agreement: ReplicatedLedger, deadline: float, answer: OnAnswer) -> None:
         self._question = question
         self._agreement = agreement
         self._deadline = deadline
@@ -157,7 +157,7 @@ class _Asking:
         """Give the question the result of its last step. Never raises, because consensus calls it."""
         try:
             step = self._question.send(result) if failed is None else self._question.throw(failed)
-            if isinstance(step, Confirm):
+            if isinstance(step, ReadBarrier):
                 self._agreement.barrier(self._deadline, self._confirmed)
             else:
                 self._agreement.propose(step.command, self._deadline, self._proposed)

@@ -21,16 +21,16 @@ from typing import Final
 
 from raftcoord._internal.env import Env
 from raftcoord.core.releases import read_by_all
-from raftcoord.core.tables.cluster_id import Found
+from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.decisions import Result
-from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.table import Command
-from raftcoord.core.tables.version import Raise
+from raftcoord.core.tables.version import RaiseVersion
 from raftcoord.errors import RaftcoordError
 from raftcoord.limits import NodeBounds
 from raftcoord.node.listings import StoredDecisions
-from raftcoord.node.replication import Agreement, try_propose
-from raftcoord.node.timers import Alarm, Alarms
+from raftcoord.node.replication import ReplicatedLedger, try_propose
+from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.types import first_txid_of
 
 log: Final = logging.getLogger("raftcoord.node")
@@ -42,7 +42,7 @@ _DEADLINE_MS: Final = 5_000
 OnDone = Callable[[bool], None]
 
 
-def _propose(agreement: Agreement, alarms: Alarms, command: Command, on_done: OnDone) -> bool:
+def _propose(agreement: ReplicatedLedger, alarms: TimerQueue, command: Command, on_done: OnDone) -> bool:
     """Propose ``command``. Returns whether it was accepted. If so, ``on_done`` gets whether it was applied."""
 
     def done(result: Result | RaftcoordError) -> None:
@@ -57,7 +57,7 @@ class Founder:
     It also proposes the newest version that all members can read, because a new cluster has no earlier release to return to.
     """
 
-    def __init__(self, agreement: Agreement, alarms: Alarms, env: Env) -> None:
+    def __init__(self, agreement: ReplicatedLedger, alarms: TimerQueue, env: Env) -> None:
         self._agreement = agreement
         self._alarms = alarms
         self._env = env
@@ -71,8 +71,8 @@ class Founder:
         newest = read_by_all(self._agreement.releases().values())
         if newest > self._agreement.ledger.version:
             # This is in the same log entry as the id, so a cluster that has an id also has its version.
-            _propose(self._agreement, self._alarms, Raise(newest), lambda ok: None)
-        self._proposing = _propose(self._agreement, self._alarms, Found(cluster), self._done)
+            _propose(self._agreement, self._alarms, RaiseVersion(newest), lambda ok: None)
+        self._proposing = _propose(self._agreement, self._alarms, SetClusterId(cluster), self._done)
         if not self._proposing:
             self._alarms.after(_FOUND_RETRY_MS, self._propose)
 
@@ -89,8 +89,8 @@ class Retirement:
 
     def __init__(
         self,
-        agreement: Agreement,
-        alarms: Alarms,
+        agreement: ReplicatedLedger,
+        alarms: TimerQueue,
         env: Env,
         retention_ms: int,
         stored: StoredDecisions,
@@ -103,7 +103,7 @@ class Retirement:
         self._stored = stored
         self._goal_ms = 0
         """Where the horizon should be by the next minute."""
-        self._next_move: Alarm | None = None
+        self._next_move: Timer | None = None
         self._bounds: Final = bounds
         alarms.after(bounds.retire_every_ms, self._periodic)
 
@@ -133,7 +133,7 @@ class Retirement:
         left = self._stored.txid_after(first_txid_of(horizon_ms), self._bounds.retire_rows_max)
         if left is not None:
             before_ms = min(before_ms, max(int.from_bytes(left[:6]), horizon_ms + 1))
-        _propose(self._agreement, self._alarms, Retire(before_ms), lambda ok: None)
+        _propose(self._agreement, self._alarms, AdvanceHorizon(before_ms), lambda ok: None)
         if before_ms < self._goal_ms:
             self._next_move = self._alarms.after(self._bounds.retire_pause_ms, self._move)
 

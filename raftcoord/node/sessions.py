@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from raftcoord import limits
 from raftcoord._internal.sanitize import RateLimitedLogger
-from raftcoord.api.problems import ReceivedReport, ToReport
+from raftcoord.api.problems import ReceivedReport, ReportRequest
 from raftcoord.errors import AbortCause, LocalProtocolError, Overloaded
 from raftcoord.node.callers import Caller, OnAnswer, check_own
 from raftcoord.types import Payload, TxId, Verdict, Vote
@@ -22,7 +22,7 @@ from raftcoord.types import Payload, TxId, Verdict, Vote
 log: Final = logging.getLogger("raftcoord.node")
 
 
-class NoVote(NamedTuple):
+class VoteUnknown(NamedTuple):
     """The branch was asked for its vote, and no vote will come, so it may be prepared. ``why``: a clause."""
 
     why: str
@@ -36,7 +36,7 @@ class NotDone(NamedTuple):
     message: str
 
 
-OnVote = Callable[[Vote | NoVote], None]
+OnVote = Callable[[Vote | VoteUnknown], None]
 """Called once. If the branch was never asked, the vote is a no."""
 
 OnFinished = Callable[[NotDone | None], None]
@@ -187,9 +187,9 @@ class Reports:
     def __init__(self, sessions: Sessions, time: Callable[[], float]) -> None:
         self._sessions = sessions
         self._time = time
-        self._of: dict[str, dict[str, tuple[float, ToReport]]] = {}
+        self._of: dict[str, dict[str, tuple[float, ReportRequest]]] = {}
 
-    def take(self, request: ToReport, caller: Caller, answer: OnAnswer) -> None:
+    def take(self, request: ReportRequest, caller: Caller, answer: OnAnswer) -> None:
         """Store a report, which replaces the last one of its reporter. Reports of silent reporters are dropped."""
         check_own(caller, request.branch)
         now = self._time()

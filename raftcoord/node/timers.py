@@ -16,8 +16,8 @@ _SWEEP_MIN: Final = 1024
 """Up to this number of cancelled alarms stay in the heap, whatever its size."""
 
 
-class Alarm:
-    """A deadline, made by ``Alarms.at``."""
+class Timer:
+    """A deadline, made by ``TimerQueue.at``."""
 
     __slots__ = ("ring",)
 
@@ -25,12 +25,12 @@ class Alarm:
         self.ring: Callable[[], None] | None = ring
 
 
-class Alarms:
+class TimerQueue:
     """The alarms of one event loop. Times are ``loop.time()``."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._heap: list[tuple[float, int, Alarm]] = []
+        self._heap: list[tuple[float, int, Timer]] = []
         self._order = count()
         self._cancelled = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -43,19 +43,19 @@ class Alarms:
         """The time of the event loop (s)."""
         return self._loop.time()
 
-    def at(self, when: float, ring: Callable[[], None]) -> Alarm:
+    def at(self, when: float, ring: Callable[[], None]) -> Timer:
         """Call ``ring()`` at ``when``."""
-        alarm = Alarm(ring)
+        alarm = Timer(ring)
         heapq.heappush(self._heap, (when, next(self._order), alarm))
         if self._timer is None or when < self._armed_for:
             self._arm(when)
         return alarm
 
-    def after(self, delay_ms: float, ring: Callable[[], None]) -> Alarm:
+    def after(self, delay_ms: float, ring: Callable[[], None]) -> Timer:
         """Call ``ring()`` after ``delay_ms``."""
         return self.at(self._loop.time() + delay_ms / 1000, ring)
 
-    def cancel(self, alarm: Alarm | None) -> None:
+    def cancel(self, alarm: Timer | None) -> None:
         """Cancel ``alarm``. Does nothing if it is None, has rung or was cancelled."""
         if alarm is None or alarm.ring is None:
             return

@@ -21,9 +21,9 @@ from typing import Any, Final, NamedTuple
 from raftcoord import limits
 from raftcoord.api.tracing import BY, NO_VOTE, Leadership, StepKind, TraceStep
 from raftcoord.consensus.sync_thread import SyncThread
-from raftcoord.node.replication import Agreement
-from raftcoord.node.timers import Alarms
-from raftcoord.storage.trace_store import KEY_BYTES, PastDb, SeenSteps, UnseenSpan
+from raftcoord.node.replication import ReplicatedLedger
+from raftcoord.node.timers import TimerQueue
+from raftcoord.storage.trace_store import KEY_BYTES, SeenSteps, TraceStore, UnseenSpan
 from raftcoord.telemetry import events
 from raftcoord.types import TxId, Vote, VoteKind
 
@@ -92,7 +92,7 @@ class Traces:
     """
 
     def __init__(
-        self, agreement: Agreement, wall_ms: Callable[[], int], traces_max: int, past: TraceHistory | None = None
+        self, agreement: ReplicatedLedger, wall_ms: Callable[[], int], traces_max: int, past: TraceHistory | None = None
     ) -> None:
         self._since_ms = wall_ms()
         self._leaders: deque[Leadership] = deque(maxlen=limits.LEADERS_REMEMBERED_MAX)
@@ -204,7 +204,7 @@ class TraceHistory:
     ``wall_ms``: the clock of the node.
     """
 
-    def __init__(self, db: PastDb, alarms: Alarms, wall_ms: Callable[[], int]) -> None:
+    def __init__(self, db: TraceStore, alarms: TimerQueue, wall_ms: Callable[[], int]) -> None:
         self._db = db
         self._alarms = alarms
         self._wall_ms = wall_ms

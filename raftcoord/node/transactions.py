@@ -58,9 +58,9 @@ from raftcoord.limits import NodeBounds
 from raftcoord.node.callers import own_words
 from raftcoord.node.delivery import Delivery
 from raftcoord.node.lock_queue import LockQueue
-from raftcoord.node.replication import Agreement
-from raftcoord.node.sessions import NoVote, Sessions
-from raftcoord.node.timers import Alarm, Alarms
+from raftcoord.node.replication import ReplicatedLedger
+from raftcoord.node.sessions import Sessions, VoteUnknown
+from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.telemetry import events
 from raftcoord.types import Payload, TicketState, TxId, Verdict, Vote
 
@@ -79,7 +79,7 @@ class RequestedLocks(NamedTuple):
     flow: int
 
 
-class SubmitRequest(NamedTuple):
+class Submission(NamedTuple):
     """A checked submit, with a callback for each kind of answer. ``in_order``: a saga, whose steps are the payloads.
 
     ``digest``: see Decide. ``on_refused``: called if nothing was attempted.
@@ -98,7 +98,7 @@ class SubmitRequest(NamedTuple):
     locks: RequestedLocks | None = None
 
 
-def coordinator_of(request: SubmitRequest) -> Coordinator:
+def coordinator_of(request: Submission) -> Coordinator:
     """The protocol for ``request``."""
     kind = Saga if request.in_order else Coordinator
     return kind(request.payloads, wait_completed=request.wait_completed, digest=request.digest)
@@ -118,11 +118,11 @@ class Transactions:
 
     def __init__(
         self,
-        agreement: Agreement,
+        agreement: ReplicatedLedger,
         sessions: Sessions,
         delivery: Delivery,
         queue: LockQueue,
-        alarms: Alarms,
+        alarms: TimerQueue,
         env: Env,
         on_halt: Callable[[Exception], None],
         bounds: NodeBounds,
@@ -144,7 +144,7 @@ class Transactions:
         """By participant: the transactions that wait for it to connect."""
         sessions.on_connected.append(self._connected)
 
-    def submit(self, request: SubmitRequest) -> None:
+    def submit(self, request: Submission) -> None:
         """Run a transaction. Raises Overloaded or LocalProtocolError if nothing was attempted. The txid must not be running."""
         if len(self.running) >= self._running_max:
             raise Overloaded(
@@ -208,14 +208,14 @@ class RunningTransaction:
         "is_decided",
     )
 
-    def __init__(self, owner: Transactions, request: SubmitRequest) -> None:
+    def __init__(self, owner: Transactions, request: Submission) -> None:
         self._owner = owner
         self._request = request
         self._vote_ms = request.timeout_ms - min(limits.DECIDE_RESERVE_MS, request.timeout_ms // 4)
         self._began = now = owner.alarms.time()
         self._deadline = now + request.timeout_ms / 1000
         self._vote_deadline = now + self._vote_ms / 1000
-        self._alarms: list[Alarm] = []
+        self._alarms: list[Timer] = []
         self._replied = False
         self._waits_for: Callable[[], str] | None = None
         """Says what it waits for before it asks for votes; None if it does not wait."""
@@ -375,18 +375,18 @@ class RunningTransaction:
             raise NoSuchResult("the saga was decided before this step")
         return payload_of_step(step, self._request.payloads[step], self._results)
 
-    def _voted(self, branch: str, vote: Vote | NoVote) -> None:
+    def _voted(self, branch: str, vote: Vote | VoteUnknown) -> None:
         if isinstance(vote, Vote) and vote.reason:
             vote = vote._replace(reason=own_words(f"participant {branch}", vote.reason))
         if self._request.in_order and isinstance(vote, Vote) and vote.result is not None:
             try:
                 self._results[branch] = checked_result(vote.result, branch)
             except LocalProtocolError as error:
-                vote = NoVote(str(error), AbortCause.PARTICIPANT_FAILED)
+                vote = VoteUnknown(str(error), AbortCause.PARTICIPANT_FAILED)
         told = self._owner.events
         if told.transactions_wanted:
-            told.tell(events.Voted(self._request.txid, branch, vote.why if isinstance(vote, NoVote) else vote))
-        self.feed(Lost(branch, *vote) if isinstance(vote, NoVote) else BranchVoted(branch, vote))
+            told.tell(events.Voted(self._request.txid, branch, vote.why if isinstance(vote, VoteUnknown) else vote))
+        self.feed(Lost(branch, *vote) if isinstance(vote, VoteUnknown) else BranchVoted(branch, vote))
 
     # -- the decision ---------------------------------------------------------------------------------------------
 

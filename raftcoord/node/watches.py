@@ -19,15 +19,15 @@ from raftcoord.api.watches import WatchedOutcome, WatchPage
 from raftcoord.core import outcome_queries
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Decide
-from raftcoord.core.tables.lost_range import Fill
+from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import LocalProtocolError, Overloaded
 from raftcoord.limits import NodeBounds
 from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.node.handlers import RequestHandlers
 from raftcoord.node.listings import Pages
-from raftcoord.node.replication import Agreement, ask
-from raftcoord.node.timers import Alarm, Alarms
+from raftcoord.node.replication import ReplicatedLedger, ask
+from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.rpc import frames
 from raftcoord.telemetry.events import Applied, LedgerCopied
 from raftcoord.types import State, TxId, TxnStatus
@@ -46,20 +46,22 @@ class _Waiter(NamedTuple):
     caller: Caller
     is_ready: Callable[[], bool]
     resume: Callable[[], None]
-    late: Alarm
+    late: Timer
 
 
 class OutcomeWatchers:
     """Handles ``await``, ``watch`` and ``in_flight``."""
 
-    def __init__(self, agreement: Agreement, handlers: RequestHandlers, alarms: Alarms, bounds: NodeBounds) -> None:
+    def __init__(
+        self, agreement: ReplicatedLedger, handlers: RequestHandlers, alarms: TimerQueue, bounds: NodeBounds
+    ) -> None:
         self._agreement = agreement
         self._listings = handlers.listings
         self._alarms = alarms
         self._bounds: Final = bounds
         self._waiting: dict[int, _Waiter] = {}
         self._count = 0  # of all waiters so far; the key of the next one
-        self._due: Alarm | None = None
+        self._due: Timer | None = None
         self._rests_until = 0.0
         handlers.add(operations.AWAIT, self._await)
         handlers.add(operations.WATCH, self._watch)
@@ -70,7 +72,7 @@ class OutcomeWatchers:
 
     # -- one transaction ------------------------------------------------------------------------------------------
 
-    def _await(self, request: operations.ToAwait, caller: Caller, answer: OnAnswer) -> None:
+    def _await(self, request: operations.AwaitRequest, caller: Caller, answer: OnAnswer) -> None:
         txid, agreement, deadline = request.txid, self._agreement, self._deadline(request.timeout_ms)
 
         def found() -> None:
@@ -89,7 +91,7 @@ class OutcomeWatchers:
 
     # -- all transactions -----------------------------------------------------------------------------------------
 
-    def _watch(self, request: operations.ToWatch, caller: Caller, answer: OnAnswer) -> None:
+    def _watch(self, request: operations.WatchRequest, caller: Caller, answer: OnAnswer) -> None:
         after, prefix, timeout_ms = request
         agreement, deadline = self._agreement, self._deadline(timeout_ms)
         if after is None:
@@ -164,7 +166,7 @@ class OutcomeWatchers:
         found: dict[TxId, WatchedOutcome] = {}
         ledger = self._agreement.ledger
         for command in commands:
-            if not isinstance(command, (Decide, Fill)) or command.txid in found:
+            if not isinstance(command, (Decide, RecordLostOutcome)) or command.txid in found:
                 continue
             txid = command.txid
             decision = ledger.decision(txid)
@@ -180,7 +182,7 @@ class OutcomeWatchers:
 
     # -- transactions in flight -----------------------------------------------------------------------------------
 
-    def _in_flight(self, request: operations.ToListInFlight, caller: Caller, answer: OnAnswer) -> None:
+    def _in_flight(self, request: operations.InFlightRequest, caller: Caller, answer: OnAnswer) -> None:
         after, names = request.after, frozenset(request.branches)
         if after is None:
             self._read(caller, self._open_among(names), answer)

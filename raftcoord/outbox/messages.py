@@ -23,7 +23,7 @@ from raftcoord._internal.sanitize import is_printable
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.database import Database
 from raftcoord.databases.failures import _codes
-from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, Base, DriverSession
+from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession
 from raftcoord.databases.sqlite.recorder import Recorder
 from raftcoord.databases.steps import ConnectionLost, SqlError, Steps, text_of
 from raftcoord.errors import LocalProtocolError
@@ -264,7 +264,7 @@ def _statements(database: Database, schemas: list[str], message: _NewMessage) ->
     )
 
 
-def transaction_of(connection: Any, function: str, *, is_async: bool) -> tuple[Base | None, Database]:
+def transaction_of(connection: Any, function: str, *, is_async: bool) -> tuple[BaseSession | None, Database]:
     """The session for ``connection``, or None for a SQLite branch. ``function``: the name of the caller, without ``_async``.
 
     Raises LocalProtocolError if the connection is not of the caller's kind, or if no transaction is open and the driver begins

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from queue import Empty, SimpleQueue
 from typing import Any, Final, NamedTuple, Protocol, Self
 
-from raftcoord._internal.sanitize import RateLimitedLogger, shown
+from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
 from raftcoord._internal.user_code import check_signature
 from raftcoord.api.times import span_text
 from raftcoord.databases import drivers
@@ -457,7 +457,7 @@ class OutboxRelay:
                 len(failed),
                 waiting.messages,
                 waiting.oldest_s,
-                shown(failed[-1].why),
+                sanitize(failed[-1].why),
             )
         self._unserved.report(session, now, self._bounds)
 

@@ -30,7 +30,7 @@ from typing import Any, ClassVar, Final
 
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
-from raftcoord._internal.sanitize import shown
+from raftcoord._internal.sanitize import sanitize
 from raftcoord._internal.user_code import run_to_end
 from raftcoord.api.payloads import checked_result
 from raftcoord.core import participant as table
@@ -559,7 +559,7 @@ class DatabaseBacked(SeveralClusters):
         returned = self._call_to_finish(session, request, session.connection, *self._stored_arguments(request, stored))
         if returned is not None:
             raise ParticipantFailed(
-                f"{self._functions[type(request)]} of participant {self._name} has returned {shown(repr(returned))}, and must "
+                f"{self._functions[type(request)]} of participant {self._name} has returned {sanitize(repr(returned))}, and must "
                 "return nothing"
             )
 
@@ -645,7 +645,7 @@ class DatabaseParticipant(DatabaseBacked):
         is_pair = isinstance(result, tuple | list) and bool(result) and result[0] is False  # return False, "sold out"
         if is_pair or isinstance(result, Vote | int | float | str | bytes | Enum):  # these may be meant as a no
             raise ParticipantFailed(
-                f"reserve of participant {self._name} has returned {shown(repr(result))}: return a dict or nothing, and raise "
+                f"reserve of participant {self._name} has returned {sanitize(repr(result))}: return a dict or nothing, and raise "
                 "VoteNo to refuse"
             )
         return result

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord._internal.sanitize import shown
+from raftcoord._internal.sanitize import sanitize
 from raftcoord.errors import StorageError
 from raftcoord.participants.interface import ParticipantFailed, Prepare, Request
 from raftcoord.participants.records import DatabaseBusy
@@ -50,7 +50,7 @@ class PreparedCache:
             self._failed = False
         except (StorageError, ParticipantFailed) as error:
             if not self._failed:
-                _log.warning("the prepared branches cannot be listed; trying again: %s", shown(error))
+                _log.warning("the prepared branches cannot be listed; trying again: %s", sanitize(error))
             self._failed = True
         return tuple(self._txids)
 

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord._internal.env import Env
-from raftcoord._internal.sanitize import RateLimitedLogger, shown
+from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
 from raftcoord._internal.user_code import call_blocking, run_to_end
 from raftcoord.api.answers import UnreadableAnswer
 from raftcoord.api.operations import (
@@ -29,13 +29,13 @@ from raftcoord.api.operations import (
     REPORT,
     RESOLVE_BRANCH,
     STATUS_OF_BRANCH,
-    OfBranch,
+    BranchRequest,
     Operation,
     PostponedOutcome,
     R,
-    ToResolveBranch,
+    ResolveBranchRequest,
 )
-from raftcoord.api.problems import ToReport
+from raftcoord.api.problems import ReportRequest
 from raftcoord.config import Address
 from raftcoord.errors import LocalProtocolError, Overloaded, StorageError
 from raftcoord.participants.in_doubt import LEFT_S, PROGRAM, Doubts
@@ -226,7 +226,7 @@ class Worker:
         if any(link.conn for link in self._links):
             return
         why = "; ".join(dict.fromkeys(f"{link.address}: {link.why_down}" for link in self._links))
-        _log.warning("participant %s is connected to no node, and gets no transactions: %s", self._label, shown(why))
+        _log.warning("participant %s is connected to no node, and gets no transactions: %s", self._label, sanitize(why))
         self._set_timer(
             "unconnected", asyncio.get_running_loop().time() + UNCONNECTED_AGAIN_S, self._report_unconnected
         )
@@ -266,7 +266,7 @@ class Worker:
             except StorageError as error:  # the link dials again, and the participant's other clusters are still served
                 if not self._join_failed:
                     _log.warning(
-                        "participant %s cannot join its cluster yet; trying again: %s", self._label, shown(error)
+                        "participant %s cannot join its cluster yet; trying again: %s", self._label, sanitize(error)
                     )
                 self._join_failed = True
                 conn.close(f"the participant cannot use its state now: {error}")
@@ -306,9 +306,9 @@ class Worker:
             _log.error(
                 "participant %s: node %s at %s is refused: %s",
                 self._label,
-                shown(link.node),
+                sanitize(link.node),
                 link.address,
-                shown(error),
+                sanitize(error),
             )
         self.tally.failed("node refused")
         link.refuse(conn, str(error))
@@ -370,7 +370,7 @@ class Worker:
                 else:  # the branch may be prepared, and its coordinator may not send an outcome
                     self._set_timer("sweep", resolve_at, self._now_sweep)
             case _, (NotPrepared() | AlreadyCommitted()) as error:
-                _log.error("participant %s: %s", self._label, shown(error))
+                _log.error("participant %s: %s", self._label, sanitize(error))
                 tally.failed("not prepared" if isinstance(error, NotPrepared) else "already committed")
                 self._doubts.drop(txid)
             case _, None:
@@ -408,9 +408,9 @@ class Worker:
         self._report()
 
     def _report(self) -> None:
-        report, now = ToReport(self._name, 2 * self._hello["instance"]), asyncio.get_running_loop().time()
+        report, now = ReportRequest(self._name, 2 * self._hello["instance"]), asyncio.get_running_loop().time()
         if self._troubled_at is not None:
-            why = shown(self._state_trouble(), limits.REASON_LENGTH_MAX)
+            why = sanitize(self._state_trouble(), limits.REASON_LENGTH_MAX)
             prepared = len(self._doubts.txids())
             report = report._replace(trouble=why, trouble_ms=int((now - self._troubled_at) * 1000), prepared=prepared)
             self._set_timer("report", now + limits.REPORT_EVERY_MS / 1000, self._report)
@@ -462,9 +462,9 @@ class Worker:
         for query in self._doubts.take(asyncio.get_running_loop().time()):
             conn = conns[(query.txid[-1] + query.number) % len(conns)]
             if query.resolve:
-                self._send_query(conn, RESOLVE_BRANCH, ToResolveBranch(query.txid, self._name, RESOLVE_TIMEOUT_MS))
+                self._send_query(conn, RESOLVE_BRANCH, ResolveBranchRequest(query.txid, self._name, RESOLVE_TIMEOUT_MS))
             else:
-                self._send_query(conn, STATUS_OF_BRANCH, OfBranch(query.txid, self._name))
+                self._send_query(conn, STATUS_OF_BRANCH, BranchRequest(query.txid, self._name))
         self._plan_queries()
 
     def _send_query(self, conn: Connection, operation: Operation[R, TxnStatus], request: R) -> None:

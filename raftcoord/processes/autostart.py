@@ -43,7 +43,7 @@ _held: Final[set[int]] = set()
 """The descriptors of the directories that this process locks."""
 
 
-def started(directory: str | Path, resources: Mapping[str, str]) -> Config:
+def ensure_running(directory: str | Path, resources: Mapping[str, str]) -> Config:
     """Start the cluster in ``directory``, if it does not run. ``resources``: the URLs of databases, by name.
 
     Raises ConfigError if the directory cannot be used or a known name has another database, and RaftcoordError with the

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import Final, NoReturn, TypeVar
 
 from raftcoord._internal import logs, permissions
-from raftcoord._internal.sanitize import shown
+from raftcoord._internal.sanitize import sanitize
 
 _log: Final = logging.getLogger("raftcoord.daemon")
 _T = TypeVar("_T")
@@ -71,7 +71,7 @@ def wait_for(what: str, attempt: Callable[[], _T], outage: Callable[[Exception],
                     raise
             if time.monotonic() >= log_at:
                 log_at = time.monotonic() + _REPEAT_S
-                _log.warning("waiting for %s: %s", what, shown(why))
+                _log.warning("waiting for %s: %s", what, sanitize(why))
             time.sleep(_RETRY_S)
     except KeyboardInterrupt:
         return None

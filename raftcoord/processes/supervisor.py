@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftcoord._internal.sanitize import shown
+from raftcoord._internal.sanitize import sanitize
 from raftcoord.config import Config
 from raftcoord.errors import RaftcoordError
 from raftcoord.processes.autostart import locked_directory
@@ -106,7 +106,7 @@ class LocalSupervisor:
                 elif self._is_due(process, now):
                     self._restart(process, now)
         except (RaftcoordError, OSError) as error:  # for example, the directory was removed
-            self._problem = shown(str(error))
+            self._problem = sanitize(str(error))
 
     def _current(self) -> LocalCluster:
         """The cluster as cluster.yaml describes it now: other programs add resources, and operators add nodes."""
@@ -131,7 +131,7 @@ class LocalSupervisor:
                     return
                 log.warning("%s had died and was restarted; its log is %s", process.what, process.log_path)
             except RaftcoordError as error:
-                self._problem = shown(str(error))
+                self._problem = sanitize(str(error))
                 log.error("%s has died, and the restart failed: %s", process.what, self._problem)
         last = self._restarts.get(process.what)
         if last is None or now >= last.at + last.pause_s + PAUSE_S_MAX:

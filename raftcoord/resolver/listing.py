@@ -17,7 +17,7 @@ from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner, claim
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import ConnectionLost, Effect, Finding, LoginRefused, PreparedHere, SqlError
+from raftcoord.databases.steps import BranchStatus, ConnectionLost, Finding, LoginRefused, PreparedHere, SqlError
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
 
@@ -160,7 +160,7 @@ def roll_back(resource: ResourceConfig, branches: list[PreparedHere]) -> int:
     with _session(resource) as session:
         free = _not_held(session, [each.gid for each in branches])
         effects = [session.run(session.dialect.rollback_prepared(gid)) for gid in free]
-    return sum(effect is not Effect.PREPARED for effect in effects)
+    return sum(effect is not BranchStatus.PREPARED for effect in effects)
 
 
 def _not_held(session: DriverSession, gids: list[Gid]) -> list[Gid]:

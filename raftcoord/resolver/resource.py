@@ -20,7 +20,7 @@ from raftcoord._internal import env
 from raftcoord._internal.env import monotonic
 from raftcoord.api import operations
 from raftcoord.api.answers import FinishedSpan
-from raftcoord.api.problems import ToReport
+from raftcoord.api.problems import ReportRequest
 from raftcoord.databases import drivers
 from raftcoord.databases.owners import Owner, claim
 from raftcoord.databases.resource_config import ResourceConfig
@@ -166,8 +166,8 @@ class Resource:
             return report
         return None
 
-    def report(self, reporter: str) -> ToReport | None:
-        """The state to report to the nodes, or None before the first sweep has ended. ``reporter``: see ToReport."""
+    def report(self, reporter: str) -> ReportRequest | None:
+        """The state to report to the nodes, or None before the first sweep has ended. ``reporter``: see ReportRequest."""
         trouble, latest = self.trouble, self._latest
         if latest is None and not trouble:
             return None
@@ -175,7 +175,7 @@ class Resource:
         trouble_ms = int((self._now() - self._trouble_since) * 1000) if trouble else 0
         left = self._config.scrub("; ".join(by_reason(latest.left)))
         trouble, left = (text[: limits.REASON_LENGTH_MAX] for text in (trouble, left))
-        return ToReport(
+        return ReportRequest(
             self.name, reporter, trouble, trouble_ms, len(latest.prepared), int(latest.oldest_s * 1000), left
         )
 

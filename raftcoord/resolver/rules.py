@@ -24,7 +24,7 @@ from collections.abc import Hashable
 from typing import Final
 
 from raftcoord import limits
-from raftcoord.databases.steps import Effect
+from raftcoord.databases.steps import BranchStatus
 from raftcoord.limits import ResolverBounds
 from raftcoord.types import State
 
@@ -57,26 +57,26 @@ ON_ANSWER: Final = {
 """For a prepared branch, by the ledger's answer about it."""
 
 ON_EFFECT: Final = {
-    (Act.COMMIT, Effect.COMMITTED): Act.COMPLETE,
-    (Act.COMMIT, Effect.PREPARED): Act.AGAIN,
-    (Act.COMMIT, Effect.ABSENT): Act.AGAIN,  # its decision is still open, so ON_OPEN handles it
-    (Act.COMMIT, Effect.UNKNOWN): Act.AGAIN,
-    (Act.ROLL_BACK, Effect.ABSENT): Act.NOTHING,
-    (Act.ROLL_BACK, Effect.UNKNOWN): Act.NOTHING,
-    (Act.ROLL_BACK, Effect.PREPARED): Act.AGAIN,
-    (Act.ROLL_BACK, Effect.COMMITTED): Act.DAMAGE,
+    (Act.COMMIT, BranchStatus.COMMITTED): Act.COMPLETE,
+    (Act.COMMIT, BranchStatus.PREPARED): Act.AGAIN,
+    (Act.COMMIT, BranchStatus.ABSENT): Act.AGAIN,  # its decision is still open, so ON_OPEN handles it
+    (Act.COMMIT, BranchStatus.UNKNOWN): Act.AGAIN,
+    (Act.ROLL_BACK, BranchStatus.ABSENT): Act.NOTHING,
+    (Act.ROLL_BACK, BranchStatus.UNKNOWN): Act.NOTHING,
+    (Act.ROLL_BACK, BranchStatus.PREPARED): Act.AGAIN,
+    (Act.ROLL_BACK, BranchStatus.COMMITTED): Act.DAMAGE,
 }
 """After an attempt to finish a branch, by what the database then shows. A statement that succeeds proves nothing by itself."""
 
 ON_OPEN: Final = {
-    (State.COMMITTED, Effect.COMMITTED): Act.COMPLETE,
-    (State.COMMITTED, Effect.PREPARED): Act.AGAIN,  # the next look lists it as prepared
-    (State.COMMITTED, Effect.ABSENT): Act.SUSPECT,
-    (State.COMMITTED, Effect.UNKNOWN): Act.LEAVE,
-    (State.ABORTED, Effect.COMMITTED): Act.DAMAGE,
-    (State.ABORTED, Effect.PREPARED): Act.AGAIN,
-    (State.ABORTED, Effect.ABSENT): Act.COMPLETE,
-    (State.ABORTED, Effect.UNKNOWN): Act.COMPLETE,
+    (State.COMMITTED, BranchStatus.COMMITTED): Act.COMPLETE,
+    (State.COMMITTED, BranchStatus.PREPARED): Act.AGAIN,  # the next look lists it as prepared
+    (State.COMMITTED, BranchStatus.ABSENT): Act.SUSPECT,
+    (State.COMMITTED, BranchStatus.UNKNOWN): Act.LEAVE,
+    (State.ABORTED, BranchStatus.COMMITTED): Act.DAMAGE,
+    (State.ABORTED, BranchStatus.PREPARED): Act.AGAIN,
+    (State.ABORTED, BranchStatus.ABSENT): Act.COMPLETE,
+    (State.ABORTED, BranchStatus.UNKNOWN): Act.COMPLETE,
 }
 """For a decision that the branch has not acknowledged."""
 

@@ -26,7 +26,7 @@ from raftcoord.api.operations import A, Operation, R
 from raftcoord.databases import gid as gids
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import ConnectionLost, Effect, Holders, PreparedHere, SqlError
+from raftcoord.databases.steps import BranchStatus, ConnectionLost, Holders, PreparedHere, SqlError
 from raftcoord.errors import InDoubt, Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.failover import OtherHosts
@@ -343,7 +343,9 @@ class Sweep:
             case Act.DAMAGE:
                 self._record_damage(gid, branch, _COMMITTED_AGAINST_ABORT)
             case _ if (
-                effect is Effect.PREPARED and self._holders and self._holds[gid].refused(self._holders, self._now())
+                effect is BranchStatus.PREPARED
+                and self._holders
+                and self._holds[gid].refused(self._holders, self._now())
             ):
                 self._report.failures += 1
                 self._wait(gid, self._holds[gid].wait_s(self._now()))
@@ -416,7 +418,7 @@ class Sweep:
         branch.reason = ""
         with self._errors_reported(gid, branch):
             effect = self._session.run(self._dialect.mark_of(gid))  # the list of prepared branches does not have it
-            if effect is not Effect.ABSENT:
+            if effect is not BranchStatus.ABSENT:
                 branch.absent_looks = 0
             match ON_OPEN[row["state"], effect]:
                 case Act.COMPLETE:

@@ -54,7 +54,7 @@ _NOTHING: Final = object()
 OnNotify: TypeAlias = "Callable[[SharedConnection, str, list[Any]], None]"
 
 
-class Waiting:
+class PendingCall:
     """A request, and the thread that waits for its reply, if there is one."""
 
     __slots__ = ("frame", "is_over", "reply", "woken")
@@ -119,14 +119,14 @@ class SharedConnection:
         self._heard_bytes_max = min(max_frame_bytes, limits.HELLO_FRAME_BYTES_MAX)
         self._log = RateLimitedLogger(log, monotonic)
         self._ids = itertools.count()
-        self._open: dict[int, Waiting] = {}
+        self._open: dict[int, PendingCall] = {}
         self._out: list[bytes] = []
         self._heard = [b""]  # an incomplete frame, and the bytes read after it that are not delivered yet
         self._sending = threading.Lock()
         self._roles = threading.Lock()
-        self._reader = Waiting()
+        self._reader = PendingCall()
         self._reader.is_over = True
-        self._followers: dict[Waiting, None] = {}
+        self._followers: dict[PendingCall, None] = {}
         self._ping_at = 0.0
         self._pulse = Keepalive()
         self._heard_at = monotonic()
@@ -142,13 +142,13 @@ class SharedConnection:
         """The hello is done, and frames may have their full length."""
         self._heard_bytes_max = self._max_frame_bytes
 
-    def put(self, method: str, params: Any) -> Waiting:
+    def put(self, method: str, params: Any) -> PendingCall:
         """Add a request, which the next ``wait`` of any thread sends.
 
         LocalProtocolError if it cannot be written or is too long.
         """
         request_id = next(self._ids) % frames.ID_MAX + 1
-        made = Waiting(
+        made = PendingCall(
             frames.encode((frames.REQUEST, request_id, method, params), frames.packer(), self._max_frame_bytes)
         )
         if self.closed:
@@ -161,7 +161,7 @@ class SharedConnection:
             self._out.append(made.frame)
         return made
 
-    def wait(self, mine: Waiting, until: float, mute_s: float = math.inf) -> Any:
+    def wait(self, mine: PendingCall, until: float, mute_s: float = math.inf) -> Any:
         """The result of the request, or an RpcError. Call it once for each request.
 
         Returns SILENT at ``until`` (time.monotonic()), or earlier if the other end answers no ping for ``mute_s`` (keepalive.py).
@@ -193,7 +193,7 @@ class SharedConnection:
 
     def listen(self, seconds: float) -> None:
         """Deliver what arrives within ``seconds``. If another thread reads, wait until it has finished, or for a moment."""
-        mine = Waiting()
+        mine = PendingCall()
         try:
             self._wait_a_while(mine, min(seconds, _LOOK_S))
         finally:
@@ -224,7 +224,7 @@ class SharedConnection:
 
     # -- who reads ------------------------------------------------------------------------------------------------
 
-    def _wait_a_while(self, mine: Waiting, seconds: float) -> None:
+    def _wait_a_while(self, mine: PendingCall, seconds: float) -> None:
         """Read for all threads, or wait while another thread reads."""
         if self.closed:  # perhaps before this request was added
             self.close(self.why)
@@ -238,11 +238,11 @@ class SharedConnection:
         elif mine.reply is _NOTHING and mine.woken is not None:
             mine.woken.acquire(timeout=seconds)
 
-    def _reads(self, mine: Waiting) -> bool:
+    def _reads(self, mine: PendingCall) -> bool:
         """Whether ``mine`` is the reader. It becomes the reader if there is none."""
         return holding(self._roles, partial(self._choose_reader, mine))
 
-    def _choose_reader(self, mine: Waiting) -> bool:
+    def _choose_reader(self, mine: PendingCall) -> bool:
         if self._reader.is_over:
             self._reader = mine
         elif self._reader is not mine and mine.woken is None:
@@ -251,11 +251,11 @@ class SharedConnection:
             self._followers[mine] = None
         return self._reader is mine
 
-    def _leave(self, mine: Waiting) -> None:
+    def _leave(self, mine: PendingCall) -> None:
         """If no thread reads now, wake one that waits."""
         holding(self._roles, partial(self._wake_next, mine))
 
-    def _wake_next(self, mine: Waiting) -> None:
+    def _wake_next(self, mine: PendingCall) -> None:
         self._followers.pop(mine, None)
         if self._reader.is_over:
             next_one = next((each for each in self._followers if each.reply is _NOTHING), None)
@@ -290,7 +290,7 @@ class SharedConnection:
                     else:
                         out[:count] = (frames_[sent[0] :],)
 
-    def _is_unsent(self, mine: Waiting) -> bool:
+    def _is_unsent(self, mine: PendingCall) -> bool:
         """Whether a request was not sent completely before the connection was closed."""
         return holding(self._sending, partial(self._waits_whole, mine.frame))
 

@@ -15,7 +15,7 @@ import socket
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftcoord._internal.sanitize import shown
+from raftcoord._internal.sanitize import sanitize
 from raftcoord.errors import LocalProtocolError, NoMember, NotTrusted, RaftcoordError, Unavailable
 from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc import codes
@@ -251,7 +251,7 @@ class Dialer:
         if self._logged != reason:
             self._logged = reason
             log.log(
-                logging.ERROR if bug or refused else logging.INFO, "%s: %s", self._label, shown(reason), exc_info=bug
+                logging.ERROR if bug or refused else logging.INFO, "%s: %s", self._label, sanitize(reason), exc_info=bug
             )
 
     def _up(self, conn: Connection, hello: dict[str, Any]) -> None:

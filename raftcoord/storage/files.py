@@ -67,7 +67,7 @@ from raftcoord.storage.schema import (
     upgrade_tables,
 )
 from raftcoord.storage.segment import BrokenJournal
-from raftcoord.storage.watermark import MARK_FILE, NOTHING, UNFINISHED_MARK, Mark, Reach, create_mark, read_mark
+from raftcoord.storage.watermark import MARK_FILE, NOTHING, UNFINISHED_MARK, Reach, Watermark, create_mark, read_mark
 from raftcoord.storage.write import Extent
 
 DB_FILE: Final = "node.db"
@@ -289,7 +289,7 @@ def upgrade(
         return checked, earlier
     anchor, *log = earlier.log
     create_journal(directory, identity.uuid, earlier.hard_state, log, disk)
-    with closing(Mark(directory)) as mark:
+    with closing(Watermark(directory)) as mark:
         mark.set(Reach(checked.state.writes, 0))  # it counted log entries, and now counts batches of the journal
         mark.sync()
     sync_file(directory)

@@ -63,7 +63,7 @@ from raftcoord.storage.records import (
 )
 from raftcoord.storage.schema import BulkInsert, connect, stored_tables, sync_file, upgrade_tables, uri
 from raftcoord.storage.snapshot import SnapshotInfo, check_snapshot, write_snapshot
-from raftcoord.storage.watermark import Mark, Reach
+from raftcoord.storage.watermark import Reach, Watermark
 from raftcoord.storage.write import (
     Extent,
     Write,
@@ -149,7 +149,7 @@ class NodeDb:
         self._reader = parts.enter_context(closing(Reader(self._path)))
         journal = RaftJournal(directory, identity.uuid, found, bounds.segment_bytes, disk)
         self._journal = parts.enter_context(closing(journal))
-        self._mark = parts.enter_context(closing(Mark(directory)))
+        self._mark = parts.enter_context(closing(Watermark(directory)))
         self._mark.set(Reach(self._state.writes, self._journal.last))
         self._checkpoint_at = 0
         """The length of node.db-wal (bytes) at which the next checkpoint runs."""

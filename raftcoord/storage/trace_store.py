@@ -85,7 +85,7 @@ class SeenSteps(NamedTuple):
     unseen: list[UnseenSpan]
 
 
-class PastDb:
+class TraceStore:
     """The past.db in ``directory``. ``now_ms``: when the process started (Unix time, ms). Each call may wait for the disk."""
 
     def __init__(self, directory: Path, bytes_max: int, now_ms: int) -> None:
@@ -129,7 +129,7 @@ class PastDb:
                 self._connection = _opened(self._path, self._pages_max)
                 self._before_ms = _number(self._connection, _LAST, self._from_ms)
             work(self._connection)
-        except _DamagedPast as error:
+        except _DamagedTraceStore as error:
             self._replace_file(str(error))
         except sqlite3.Error as error:
             if primary_code(error) in _DAMAGED:
@@ -171,7 +171,7 @@ class PastDb:
         self._before_ms = until_ms
 
 
-class _DamagedPast(Exception):
+class _DamagedTraceStore(Exception):
     """The file does not hold what was written."""
 
 
@@ -191,9 +191,9 @@ def _opened(path: Path, pages_max: int) -> sqlite3.Connection:
                 for statement in _SCHEMA:
                     connection.execute(statement)
         elif form != _FORMAT:
-            raise _DamagedPast(f"its format is {form} instead of {_FORMAT}")
+            raise _DamagedTraceStore(f"its format is {form} instead of {_FORMAT}")
         if (found := connection.execute("PRAGMA quick_check(1)").fetchone()) != (b"ok",):
-            raise _DamagedPast(str(found))
+            raise _DamagedTraceStore(str(found))
     except BaseException:
         connection.close()
         raise
@@ -205,7 +205,7 @@ def _read(connection: sqlite3.Connection, key: bytes, began_ms: int) -> SeenStep
     steps: list[Any] = []
     for crc, packed in reversed(connection.execute(_FIND, (key, limits.PAST_ROWS_MAX)).fetchall()):
         if crc32(packed) != crc:
-            raise _DamagedPast("a checksum is wrong")
+            raise _DamagedTraceStore("a checksum is wrong")
         steps += msgpack.unpackb(packed).get(key, ())
     unseen = [UnseenSpan(*span) for span in connection.execute(_UNSEEN, (limits.UNSEEN_MAX,))]
     return SeenSteps(steps, _number(connection, _FIRST, began_ms), unseen[::-1])

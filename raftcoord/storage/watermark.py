@@ -68,7 +68,7 @@ def create_mark(directory: Path) -> None:
     unfinished.rename(directory / MARK_FILE)
 
 
-class Mark:
+class Watermark:
     """The mark, open for writing. It fits into one sector and is written in place, so it is never half written."""
 
     def __init__(self, directory: Path) -> None:

@@ -1,6 +1,6 @@
 """Real database servers for drills, demos, benchmarks and tests, each with its own directory and port.
 
-``NotHere`` is raised for a server that is not installed, and says how to install it. ``missing()`` lists all of them.
+``ServerNotInstalled`` is raised for a server that is not installed, and says how to install it. ``missing()`` lists all of them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from raftcoord.databases import drivers, registry
-from raftcoord.databases.database import NotHere
+from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.databases.steps import Statement
 from raftcoord.processes.local_process import look_at, wait
 from raftcoord.processes.ports import free_ports
@@ -35,7 +35,7 @@ def missing() -> dict[str, str]:
         if database.server is not None:
             try:
                 database.server.find()
-            except NotHere as error:
+            except ServerNotInstalled as error:
                 found[database.title] = str(error)
     return found
 
@@ -74,7 +74,7 @@ def children_of(parent: int) -> list[int]:
 class DatabaseServer:
     """One server of the kind ``name``. ``durable``: with fsync, for tests that kill it; without it the server is faster.
 
-    ``settings``: of the server, such as max_connections. Raises NotHere.
+    ``settings``: of the server, such as max_connections. Raises ServerNotInstalled.
     """
 
     def __init__(self, name: str, *, durable: bool = False, settings: Mapping[str, str] | None = None) -> None:

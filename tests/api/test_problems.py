@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from raftcoord import Unavailable, limits
-from raftcoord.api.problems import Problem, ProblemKind, ToReport, problems_of
+from raftcoord.api.problems import Problem, ProblemKind, ReportRequest, problems_of
 
 SILENT_MS = limits.REPORT_SILENT_MS
 
 
 def report(name: str, ago_ms: int = 100, reporter: str = "a", **said: Any) -> dict[str, Any]:
-    return {**ToReport(name, reporter)._asdict(), "ago_ms": ago_ms, **said}
+    return {**ReportRequest(name, reporter)._asdict(), "ago_ms": ago_ms, **said}
 
 
 def node(*reports: dict[str, Any], uptime_s: float = 300.0, **said: Any) -> dict[str, Any]:

@@ -26,10 +26,10 @@ from raftcoord.consensus.engine import REGULAR
 from raftcoord.consensus.group import ledger_of
 from raftcoord.core.commands import encode_command, encode_entry
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.tables.cluster_id import Found
+from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.decisions import Decide
-from raftcoord.core.tables.horizon import Retire
-from raftcoord.core.tables.lost_range import Fill
+from raftcoord.core.tables.horizon import AdvanceHorizon
+from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.core.tables.members import founded
 from raftcoord.core.tables.table import NO_CHANGES
 from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError, StorageError
@@ -53,7 +53,9 @@ def made(config: Config, name: str, *, entries: int, cluster: str = CLUSTER) -> 
     ledger = Ledger()
     with closing(NodeDb.open(directory, cluster_name=config.cluster, node=name)) as db:
         for index in range(2, entries + 2):
-            command = Found(cluster) if index == 2 else Decide(TxId.new(T.ms + index), Verdict.COMMIT, (), "", "", 1)
+            command = (
+                SetClusterId(cluster) if index == 2 else Decide(TxId.new(T.ms + index), Verdict.COMMIT, (), "", "", 1)
+            )
             ledger.apply(command, 1, index)
         rows = [Entry(b"\x01", index, 1) for index in range(2, entries + 2)]
         db.write(Write(None, rows, (1, None), ledger.take_changes(), (entries + 1, 1), None))
@@ -496,7 +498,7 @@ def test_after_a_horizon_in_the_future_missing_decisions_are_unknown(config: Con
     directory = made(config, "n1", entries=2)
     with closing(NodeDb.open(directory, cluster_name="demo", node="n1")) as db:
         ledger = ledger_of(db.load())
-        ledger.apply(Retire(NOW_MS + 10 * 365 * 86_400_000), 1, 4)
+        ledger.apply(AdvanceHorizon(NOW_MS + 10 * 365 * 86_400_000), 1, 4)
         db.write(Write(None, [Entry(b"\x01", 4, 1)], None, ledger.take_changes(), (4, 1), None))
     archive.write(directory, tmp_path / "later.backup")
     with archive.opened(tmp_path / "later.backup") as (_, copy):
@@ -560,7 +562,7 @@ def test_entries_beyond_the_applied_ones_are_only_reported(config: Config) -> No
         for index, txid in ((6, applied), (7, proposed)):
             command = encode_command(Decide(txid, Verdict.COMMIT, ("a",), "", "", 1))
             rows.append(Entry(REGULAR + encode_entry(1, 1, index, [command]), index, 1))
-        by_hand = encode_command(Fill(recorded, Verdict.ABORT, (), "ann", "nobody has it", 1))
+        by_hand = encode_command(RecordLostOutcome(recorded, Verdict.ABORT, (), "ann", "nobody has it", 1))
         rows.append(Entry(REGULAR + encode_entry(1, 1, 8, [by_hand]), 8, 1))
         db.write(Write(None, rows, None, NO_CHANGES, None, None))
     made(config, "n2", entries=5)
@@ -586,7 +588,7 @@ def test_a_power_failure_right_after_the_creation_can_be_recovered(config: Confi
     directory, decided = made(config, "n1", entries=0), TxId.new(T.ms + 50)
     with closing(NodeDb.open(directory, cluster_name="demo", node="n1")) as db:
         rows = []
-        for index, command in enumerate((Found(CLUSTER), Decide(decided, Verdict.COMMIT, ("a",), "", "", 1)), 2):
+        for index, command in enumerate((SetClusterId(CLUSTER), Decide(decided, Verdict.COMMIT, ("a",), "", "", 1)), 2):
             rows.append(Entry(REGULAR + encode_entry(1, 1, index, [encode_command(command)]), index, 1))
         db.write(Write(None, rows, (1, None), NO_CHANGES, None, None))
     done = CliRunner().invoke(main, ["recover", "-c", str(config.path), "-y"])

@@ -20,7 +20,7 @@ from raftcoord.consensus import peers
 from raftcoord.consensus.peers import Peers
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.releases import NodeRelease, release_of
-from raftcoord.core.tables.cluster_id import Found
+from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.lost_range import LostSpan
 from raftcoord.core.tables.table import Part
 from raftcoord.errors import Superseded
@@ -33,7 +33,7 @@ def run(directory: Path, test: Callable[[Cluster], Coroutine[Any, Any, None]]) -
     async def within() -> None:
         async with Cluster(config_in(directory, 3)) as cluster:
             await cluster.start()
-            await cluster.propose(await cluster.leader(), Found(CLUSTER))
+            await cluster.propose(await cluster.leader(), SetClusterId(CLUSTER))
             await stored(cluster)
             await cluster.stop()
             await test(cluster)

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord.databases.database import NotHere
+from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.databases.steps import Statement
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.tools.bench import databases as bench_databases
@@ -92,7 +92,7 @@ def test_a_transfer_that_fails_is_an_error_and_no_rate(
 
 def test_a_server_that_is_not_installed_is_said_with_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     def absent(self: DatabaseServer, kind: str, **_: Any) -> None:
-        raise NotHere("no PostgreSQL server is installed (apt-get install postgresql)")
+        raise ServerNotInstalled("no PostgreSQL server is installed (apt-get install postgresql)")
 
     monkeypatch.setattr(DatabaseServer, "__init__", absent)
     with pytest.raises(ConfigError, match=r"apt-get install postgresql.*--pairs"):

@@ -14,7 +14,7 @@ from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.steps import Effect
+from raftcoord.databases.steps import BranchStatus
 from raftcoord.processes.local_cluster import write_local_config
 
 KINDS = {"postgresql": PostgreSqlBank, "mariadb": MariaDbBank}
@@ -48,7 +48,7 @@ def test_branches_of_another_cluster_are_rolled_back_after_a_confirmation(
     for cluster in (CLUSTER, OTHER_CLUSTER):
         bank.other.run(bank.dialect.add_owner(Owner(cluster, "bank")))
     used = prepared(bank, OTHER_CLUSTER)
-    assert bank.other.run(bank.dialect.commit_prepared(used)) is Effect.COMMITTED
+    assert bank.other.run(bank.dialect.commit_prepared(used)) is BranchStatus.COMMITTED
     foreign = prepared(bank, OTHER_CLUSTER)
 
     refused = raftcoord(*command, "-y")

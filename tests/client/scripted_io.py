@@ -8,10 +8,10 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from raftcoord.client.transport.runtime import run_now
-from raftcoord.client.txn.coordinator import Committing
+from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.io import BlockIO
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import Effect, NotPossible, Result, Statement
+from raftcoord.databases.steps import BranchStatus, CannotPrepare, Result, Statement
 from raftcoord.errors import RaftcoordError
 from raftcoord.telemetry.events import Observers
 from raftcoord.types import Branch, Outcome, TxId, Verdict
@@ -106,7 +106,7 @@ class ScriptedIO(BlockIO):
             case Step("run", _, "begin"):
                 return True
             case Step("run", _, "commit_prepared_here"):
-                return Effect.COMMITTED
+                return BranchStatus.COMMITTED
             case Step("decide", _, verdict):
                 return Outcome(TxId.new(), bool(verdict), "", 1, 1)
         return None
@@ -182,7 +182,7 @@ class Course(ScriptedIO):
     ) -> None:
         super().__init__()
         self.events = Observers(lambda: 0.0)
-        self.committing = Committing(self, TxId.new(), 10.0, frozenset(), events=self.events)
+        self.committing = ClientCoordinator(self, TxId.new(), 10.0, frozenset(), events=self.events)
         self.reading = reading or ""
         if read:
             assert self.committing.txid is not None
@@ -234,7 +234,7 @@ class Course(ScriptedIO):
             case Step("run", session, "has_only_read"):
                 return session.branch in self.reading
             case Step("run", session, "prepare") if self._refused and session is self.sessions[-1]:
-                raise NotPossible("it cannot be")
+                raise CannotPrepare("it cannot be")
             case Step("decide", _, verdict):
                 return Outcome(self.committing.minted, bool(verdict) and self._decided, "resolved", 1, 1)
         return super().answer(step)

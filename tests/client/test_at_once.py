@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord.databases.steps import ConnectionLost, NotPossible
+from raftcoord.databases.steps import CannotPrepare, ConnectionLost
 from raftcoord.errors import Aborted
 from raftcoord.types import Verdict
 
@@ -76,14 +76,14 @@ def test_one_alone_is_not_started_but_run() -> None:
     assert [step.kind for step in course.done] == ["run", "decide", "run", "restore", "complete_later"]
 
 
-@pytest.mark.parametrize("error", [NotPossible("it cannot be"), ConnectionLost("it has gone")])
+@pytest.mark.parametrize("error", [CannotPrepare("it cannot be"), ConnectionLost("it has gone")])
 def test_one_that_fails_is_blamed_and_the_others_are_heard_before_they_are_rolled_back(error: Exception) -> None:
-    course = Spoken("abcf", overlap="abc", freezing="f", failing={"b": error, "c": NotPossible("neither can this")})
+    course = Spoken("abcf", overlap="abc", freezing="f", failing={"b": error, "c": CannotPrepare("neither can this")})
     with pytest.raises(Aborted, match=str(error)) as raised:
         course.drive(course.committing.commit())
     assert raised.value.branch == "b"
     rolled_back = [said for said in course.said if said.startswith("rollback")]
-    assert rolled_back == [f"rollback {name}" for name in ("abcf" if isinstance(error, NotPossible) else "acf")]
+    assert rolled_back == [f"rollback {name}" for name in ("abcf" if isinstance(error, CannotPrepare) else "acf")]
     assert course.said[3:6] == ["finish prepare a", "finish prepare b", "finish prepare c"]
     assert "prepare f" not in course.said
     assert course.said[-1] == Verdict.ABORT.name

@@ -7,7 +7,7 @@ import threading
 
 from support import memory
 
-from raftcoord.client.transport.acks import BATCH_MAX, Completing
+from raftcoord.client.transport.acks import BATCH_MAX, AsyncAckBatcher
 from raftcoord.errors import Unavailable
 from raftcoord.types import TxId
 
@@ -48,7 +48,7 @@ def test_those_of_many_threads_are_reported_in_batches_and_all_of_them() -> None
     async def scene() -> None:
         txids = [TxId.new() for _ in range(4 * BATCH_MAX)]
         node = Node(len(txids))
-        completing = Completing(asyncio.get_running_loop(), node.complete)
+        completing = AsyncAckBatcher(asyncio.get_running_loop(), node.complete)
 
         def add(share: list[TxId]) -> None:
             for txid in share:
@@ -70,7 +70,7 @@ def test_those_of_many_threads_are_reported_in_batches_and_all_of_them() -> None
 def test_closing_reports_what_has_gathered_and_leaves_no_task() -> None:
     async def scene() -> None:
         node, txid = Node(), TxId.new()
-        completing = Completing(asyncio.get_running_loop(), node.complete)
+        completing = AsyncAckBatcher(asyncio.get_running_loop(), node.complete)
         completing.add(txid, ("a",))
         await completing.close()
         assert node.taken == [txid]
@@ -83,7 +83,7 @@ def test_closing_does_not_wait_for_a_node_that_is_silent() -> None:
     async def scene() -> None:
         node = Node()
         node.answers.clear()
-        completing = Completing(asyncio.get_running_loop(), node.complete)
+        completing = AsyncAckBatcher(asyncio.get_running_loop(), node.complete)
         completing.add(TxId.new(), ("a",))
         await completing.close()
         assert node.open == 0
@@ -102,7 +102,7 @@ def test_one_that_cannot_be_reported_keeps_no_other_from_it() -> None:
                 raise Unavailable("no node")
             told.append(txid)
 
-        completing = Completing(asyncio.get_running_loop(), complete)
+        completing = AsyncAckBatcher(asyncio.get_running_loop(), complete)
         completing.add(first, ("a",))
         completing.add(second, ("a",))
         await completing.close()
@@ -118,7 +118,7 @@ def test_what_comes_behind_a_report_is_reported_as_well() -> None:
         async def complete(txid: TxId, branches: tuple[str, ...]) -> None:
             taken.put_nowait(txid)
 
-        completing = Completing(asyncio.get_running_loop(), complete)
+        completing = AsyncAckBatcher(asyncio.get_running_loop(), complete)
         for _ in range(3):
             txid = TxId.new()
             completing.add(txid, ("a",))

@@ -15,8 +15,8 @@ import raftcoord.client
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.branches import Savepoints
 from raftcoord.client.txn.calls import Calls
-from raftcoord.client.txn.coordinator import Committing
-from raftcoord.client.txn.locks import TaskFlow, TransactionLocks
+from raftcoord.client.txn.coordinator import ClientCoordinator
+from raftcoord.client.txn.locks import LockOwner, TransactionLocks
 from raftcoord.errors import (
     Aborted,
     ForgottenTxid,
@@ -262,10 +262,10 @@ class LocksRefused(ScriptedIO):
 
 def test_a_thread_that_is_interrupted_twice_while_it_takes_locks_does_not_wait_for_itself_later() -> None:
     """Whether the locks are free is not known, so the thread continues under another number."""
-    flow, io = TaskFlow(1), LocksRefused()
+    flow, io = LockOwner(1), LocksRefused()
     locks = TransactionLocks(["order"], "shop", flow, lambda: 2)
     with pytest.raises(KeyboardInterrupt):
-        run_now(Committing(io, TxId.new(), 10.0, frozenset(), locks=locks).take_locks())
+        run_now(ClientCoordinator(io, TxId.new(), 10.0, frozenset(), locks=locks).take_locks())
     assert [step.kind for step in io.done] == ["ask", "decide"]
     assert flow.number == 2
 

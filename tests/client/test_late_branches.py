@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftcoord.client.transport.runtime import run_now
-from raftcoord.client.txn.coordinator import Committing
+from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.errors import Aborted
 from raftcoord.types import TxId
 
@@ -32,7 +32,7 @@ def commit(*, slow: str, seconds: float, before: float = 0.0, overlap: bool = Fa
     """A commit over NAMES with 10 s, of which ``before`` pass in the block, and ``seconds`` in the prepare of ``slow``."""
     io = Slow()
     io.slow, io.seconds = slow, seconds
-    committing = Committing(io, TxId.new(), 10.0, frozenset())
+    committing = ClientCoordinator(io, TxId.new(), 10.0, frozenset())
     for name in NAMES:
         run_now(committing.enlist(Session(name, overlaps=overlap)))
     io.now += before

@@ -99,7 +99,7 @@ def test_closing_does_not_wait_for_a_node_that_is_silent(monkeypatch: pytest.Mon
         client._complete_later(TxId.new(), ("a",))
         report, waited_s = client._completing._report, []
 
-        def noted(done: acks.CompletionReport, seconds: float) -> None:
+        def noted(done: acks.Ack, seconds: float) -> None:
             waited_s.append(seconds)
             report(done, seconds)
 

@@ -21,9 +21,9 @@ from support import forking
 from support.ports import CLOSED_PORT
 
 from raftcoord import COMMIT, AsyncClient, Client, InDoubt, LocalProtocolError, State, TxId, Unavailable
-from raftcoord.client.transport.acks import CompletionReport, Sent
+from raftcoord.client.transport.acks import Ack, Sent
 from raftcoord.client.transport.runtime import run_now
-from raftcoord.rpc.blocking import Waiting
+from raftcoord.rpc.blocking import PendingCall
 
 from .scripted_node import SILENCE, ScriptedNode, committed
 
@@ -286,8 +286,8 @@ def test_a_finalizer_may_use_it_in_the_midst_of_what_its_own_threads_do(where: s
             look = runtime.together([ask()], bool)
             threading.Thread(target=lambda: run_now(look), daemon=True).start()
         else:
-            done = CompletionReport(TxId.new(), ("a",), monotonic())
-            client._completing._sent.append(Sent(link.conn, Waiting(), monotonic() + 0.5, done))
+            done = Ack(TxId.new(), ("a",), monotonic())
+            client._completing._sent.append(Sent(link.conn, PendingCall(), monotonic() + 0.5, done))
             threading.Thread(target=client._completing._push, args=(0.1,), daemon=True).start()
         assert decided.get(timeout=10)
 

@@ -18,9 +18,9 @@ from raftcoord.consensus import entries, group, wire
 from raftcoord.consensus.identity import Identities
 from raftcoord.consensus.proposals import Proposals
 from raftcoord.consensus.pysyncobj import library, raft
-from raftcoord.consensus.pysyncobj.patches import Guarded
+from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.consensus.pysyncobj.raft import Raft
-from raftcoord.consensus.snapshot_transfer import CopyInstaller
+from raftcoord.consensus.snapshot_transfer import SnapshotInstaller
 from raftcoord.core import commands
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Complete, Decisions
@@ -65,9 +65,9 @@ def replacing(*replaced: tuple[Any, str, Any]) -> Plant:
 
 
 def handling(kind: str, instead: Any) -> Plant:
-    """Guarded handles messages of this kind so."""
-    assert kind in Guarded._HANDLERS
-    return lambda: mock.patch.dict(Guarded._HANDLERS, {kind: instead})
+    """PatchedRaft handles messages of this kind so."""
+    assert kind in PatchedRaft._HANDLERS
+    return lambda: mock.patch.dict(PatchedRaft._HANDLERS, {kind: instead})
 
 
 def both(*plants: Plant) -> Plant:
@@ -97,8 +97,8 @@ def _clamped_only(self: Any, message: Any) -> Any:
 
 
 h1_every_append_truncates = replacing(
-    (Guarded, "_verified", _clamped_only),
-    (Guarded, "_SyncObj__deleteEntriesFrom", SyncObj._SyncObj__deleteEntriesFrom),
+    (PatchedRaft, "_verified", _clamped_only),
+    (PatchedRaft, "_SyncObj__deleteEntriesFrom", SyncObj._SyncObj__deleteEntriesFrom),
 )
 
 
@@ -126,14 +126,14 @@ h3_acknowledgements_of_any_term_count = handling("next_node_idx", _acknowledged_
 
 # -- H4: the commit index covers what nobody has verified -------------------------------------------------------------
 
-_verified = Guarded._verified
+_verified = PatchedRaft._verified
 
 
 def _verified_unclamped(self: Any, message: Any) -> Any:
     return {**_verified(self, message), "commit_index": message["commit_index"]}
 
 
-h4_commit_up_to_the_last_index = replacing((Guarded, "_verified", _verified_unclamped))
+h4_commit_up_to_the_last_index = replacing((PatchedRaft, "_verified", _verified_unclamped))
 
 
 # -- H5: a snapshot that cannot be loaded is ignored, and the state is empty ------------------------------------------
@@ -149,8 +149,8 @@ def _installed_empty(self: Any, came: Any, error: Any, reply: Callable[[Any], No
     reply(True)
 
 
-_installed = CopyInstaller._installed
-h5_an_unreadable_copy_is_ignored = replacing((CopyInstaller, "_installed", _installed_empty))
+_installed = SnapshotInstaller._installed
+h5_an_unreadable_copy_is_ignored = replacing((SnapshotInstaller, "_installed", _installed_empty))
 
 
 # -- H6: no sync ------------------------------------------------------------------------------------------------------
@@ -238,8 +238,8 @@ def _quorum_of_30_s(self: Any, now: float) -> None:
 h11_leader_for_30_s = replacing((Raft, "_check_quorum", _quorum_of_30_s))
 h11_reconnecting_waits_5_s = replacing((dial, "BACKOFF_S_MAX", library.SyncObjConf().connectionRetryTime))
 
-h12_no_pre_vote = both(replacing((Guarded, "_elect", Raft._elect)), handling("request_vote", pysyncobj_receives))
-h12_a_vote_for_all_who_ask = replacing((Guarded, "_has_leader", lambda self: False))
+h12_no_pre_vote = both(replacing((PatchedRaft, "_elect", Raft._elect)), handling("request_vote", pysyncobj_receives))
+h12_a_vote_for_all_who_ask = replacing((PatchedRaft, "_has_leader", lambda self: False))
 
 
 # -- H13, H14, H15 ----------------------------------------------------------------------------------------------------
@@ -271,7 +271,7 @@ h16_a_name_alone_is_believed = replacing(
     (Identities, "know_each_other", lambda self, said, told: True),
     (Identities, "id_of", lambda self, name, identity: int(name[1:])),
 )
-h16_every_node_takes_part = replacing((Guarded, "admitted", property(lambda self: True, lambda self, value: None)))
+h16_every_node_takes_part = replacing((PatchedRaft, "admitted", property(lambda self: True, lambda self, value: None)))
 h16_a_wiped_node_is_taken_for_the_old_one = both(h16_a_name_alone_is_believed, h16_every_node_takes_part)
 
 

@@ -17,7 +17,7 @@ from storage.filling import SMALL, decision, puts, write
 from support.until import async_until
 
 from raftcoord import limits
-from raftcoord.consensus.snapshot_transfer import CopyReceiver, CopySender, room_for
+from raftcoord.consensus.snapshot_transfer import SnapshotReceiver, SnapshotSender, room_for
 from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.storage.node_db import NodeDb, SnapshotInfo
@@ -61,7 +61,7 @@ def test_the_room_of_a_copy_that_broke_off_is_there_for_the_next_one(
         return usage._replace(total=room, used=used, free=room - used)
 
     monkeypatch.setattr(shutil, "disk_usage", measured)
-    incoming = CopyReceiver(tmp_path)
+    incoming = SnapshotReceiver(tmp_path)
     for _ in range(2):
         incoming.begin(1, [1, 9, 1, size, 0], lambda *_: None)
         incoming.chunk(1, [0, bytes(size // 2)])
@@ -69,7 +69,7 @@ def test_the_room_of_a_copy_that_broke_off_is_there_for_the_next_one(
 
 def test_who_led_until_now_and_still_sends_its_copy_has_broken_no_rule(tmp_path: Path) -> None:
     """Otherwise the link to it is cut, and the log speaks of a peer that does not follow the protocol."""
-    incoming = CopyReceiver(tmp_path)
+    incoming = SnapshotReceiver(tmp_path)
     for sender in (1, 2):
         incoming.begin(sender, [1, 9, 1, 10, 0], lambda *_: None)
         incoming.chunk(sender, [0, b"abc"])
@@ -98,7 +98,7 @@ class Receiver:
         return True
 
 
-def sending(tmp_path: Path, test: Callable[[NodeDb, CopySender, dict[int, Receiver]], Any]) -> None:
+def sending(tmp_path: Path, test: Callable[[NodeDb, SnapshotSender, dict[int, Receiver]], Any]) -> None:
     """``test`` with a leader that has two peers, 3 and 4, both called n3."""
 
     async def within() -> None:
@@ -106,13 +106,15 @@ def sending(tmp_path: Path, test: Callable[[NodeDb, CopySender, dict[int, Receiv
             db.write(write(changes=puts(*(decision(n, outstanding=()) for n in range(500)))))
             receivers = {3: Receiver(), 4: Receiver()}
             peers: Any = SimpleNamespace(connection=receivers.get, name_of=lambda node: "n3")
-            await test(db, CopySender(db, tmp_path / "n1", "n1", peers, NodeBounds(copy_chunk_bytes=1_000)), receivers)
+            await test(
+                db, SnapshotSender(db, tmp_path / "n1", "n1", peers, NodeBounds(copy_chunk_bytes=1_000)), receivers
+            )
 
     asyncio.run(within())
 
 
 def test_a_node_that_was_replaced_does_not_take_the_copy_of_the_new_one_with_it(tmp_path: Path) -> None:
-    async def test(db: NodeDb, outgoing: CopySender, receivers: dict[int, Receiver]) -> None:
+    async def test(db: NodeDb, outgoing: SnapshotSender, receivers: dict[int, Receiver]) -> None:
         for node, receiver in receivers.items():
             outgoing.serve({node}, 1)
             await async_until(lambda receiver=receiver: receiver.said, "the copy to be begun")  # type: ignore[misc]
@@ -139,7 +141,7 @@ def test_copies_are_made_one_after_the_other_as_each_first_looks_at_the_room_tha
         finally:
             making.release()
 
-    async def test(db: NodeDb, outgoing: CopySender, receivers: dict[int, Receiver]) -> None:
+    async def test(db: NodeDb, outgoing: SnapshotSender, receivers: dict[int, Receiver]) -> None:
         outgoing.serve(set(receivers), 1)
         for receiver in receivers.values():
             receiver.may_end.set()

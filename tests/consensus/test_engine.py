@@ -25,7 +25,7 @@ from raftcoord import config, limits
 from raftcoord.consensus.engine import MEMBERS, REGULAR, Engine, EngineTiming, Message, StoredLog
 from raftcoord.consensus.group import Group, Start
 from raftcoord.consensus.host import DiskJob, Host
-from raftcoord.consensus.pysyncobj.patches import Guarded
+from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import DecideResult
 from raftcoord.limits import NodeBounds
@@ -52,7 +52,7 @@ def test_every_timing_that_cluster_yaml_may_have_is_one_for_the_engine(heartbeat
     for shortest, longest in ((least, least + 1), (least, limits.ELECTION_MS_MAX)):
         timing = config.Timing(heartbeat_ms, shortest, longest)
         seconds = EngineTiming(timing.heartbeat_ms / 1000, timing.election_ms_min / 1000, timing.election_ms_max / 1000)
-        Guarded(identity(1), StoredLog([ANCHOR], 0, None, 1), seconds, random.Random(1), 0.0, NodeBounds())
+        PatchedRaft(identity(1), StoredLog([ANCHOR], 0, None, 1), seconds, random.Random(1), 0.0, NodeBounds())
 
 
 def test_the_other_engine_takes_what_a_group_gives() -> None:

@@ -18,7 +18,7 @@ from raftcoord.core.commands import encode_command, encode_entry, open_entry
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide, DecideResult
-from raftcoord.core.tables.horizon import Lower, Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import Halt, LocalProtocolError, NotKnown, Overloaded, RemoteProtocolError, Unavailable
@@ -228,12 +228,12 @@ def test_a_stopping_replica_tells_apart_what_was_attempted() -> None:
 # -- leaders come and go ----------------------------------------------------------------------------------------------
 
 
-def move_the_horizon(world: World, leader: int, txid: TxId) -> Lower:
+def move_the_horizon(world: World, leader: int, txid: TxId) -> LowerHorizon:
     """Move the horizon a day past ``txid``. Returns the command that lowers it to ``txid``."""
     moved_ms = txid.ms + 86_400_000
-    world.propose(leader, Retire(moved_ms))
+    world.propose(leader, AdvanceHorizon(moved_ms))
     world.until(lambda: world.settled(world.running) and world.replica(leader).ledger.horizon_ms == moved_ms)
-    return Lower(moved_ms, txid.ms, "anna", 0)
+    return LowerHorizon(moved_ms, txid.ms, "anna", 0)
 
 
 def test_a_later_barrier_of_a_follower_does_not_overtake_a_lowered_horizon() -> None:
@@ -437,7 +437,7 @@ def appended(*commands: Command) -> dict[str, Any]:
 
 
 BEYOND = [
-    Retire(1_001),
+    AdvanceHorizon(1_001),
     a_decide(1, "x" * (limits.REASON_LENGTH_MAX + 1)),
     a_decide(1)._replace(branches=("b",) * (limits.BRANCHES_MAX + 1)),
     a_decide(1)._replace(at_ms=limits.TIME_MS_MAX + 1),
@@ -457,21 +457,21 @@ BEYOND = [
     Close((), "ops", "gone", limits.TIME_MS_MAX + 1),
     Bind("a" * (limits.NAME_LENGTH_MAX + 1), "1a" * 16, "", "", 0),
     Bind("a", "1a" * 16, "", "x" * (limits.WHO_LENGTH_MAX + 1), 0),
-    Lower(2_000, 2_000, "ops", 0),
-    Lower(2_000, 1_000, "", 0),
-    Lower(2_000, 1_000, "x" * (limits.WHO_LENGTH_MAX + 1), 0),
-    Lower(2_000, 1_000, "ops", limits.TIME_MS_MAX + 1),
-    Lower(limits.TIME_MS_MAX + 1, 1_000, "ops", 0),
+    LowerHorizon(2_000, 2_000, "ops", 0),
+    LowerHorizon(2_000, 1_000, "", 0),
+    LowerHorizon(2_000, 1_000, "x" * (limits.WHO_LENGTH_MAX + 1), 0),
+    LowerHorizon(2_000, 1_000, "ops", limits.TIME_MS_MAX + 1),
+    LowerHorizon(limits.TIME_MS_MAX + 1, 1_000, "ops", 0),
 ]
 WITHIN = [
-    Retire(1_000),
+    AdvanceHorizon(1_000),
     a_decide(1, "x" * limits.REASON_LENGTH_MAX),
     a_decide(1)._replace(branches=("b",) * limits.BRANCHES_MAX, at_ms=limits.TIME_MS_MAX),
     Complete(((a_decide(1).txid, ("b",) * limits.BRANCHES_MAX),)),
     Heuristic(a_decide(1).txid, "b", "x" * limits.REASON_LENGTH_MAX, 0),
     Acknowledge(a_decide(1).txid, "b", "x" * limits.WHO_LENGTH_MAX, 0),
     Bind("a" * limits.NAME_LENGTH_MAX, "1a" * 16, "", "x" * limits.WHO_LENGTH_MAX, limits.TIME_MS_MAX),
-    Lower(limits.TIME_MS_MAX, limits.TIME_MS_MAX - 1, "x" * limits.WHO_LENGTH_MAX, limits.TIME_MS_MAX),
+    LowerHorizon(limits.TIME_MS_MAX, limits.TIME_MS_MAX - 1, "x" * limits.WHO_LENGTH_MAX, limits.TIME_MS_MAX),
     Close(((a_decide(1).txid, ("b" * limits.NAME_LENGTH_MAX,)),), "ops", "gone", limits.TIME_MS_MAX),
     Close(
         ((a_decide(1).txid, ("b",) * limits.BRANCHES_MAX),),

@@ -25,11 +25,11 @@ from world import ANCHOR, TIMING, Clocked, World
 
 from raftcoord.consensus import engine, wire
 from raftcoord.consensus.engine import StoredLog
-from raftcoord.consensus.pysyncobj.patches import Guarded
+from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.core.commands import encode_command, encode_entry
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Complete, Decide, DecideResult
-from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.table import NO_CHANGES, Done
 from raftcoord.errors import CorruptionError, Halt, NotKnown, RemoteProtocolError, Unavailable
 from raftcoord.limits import NodeBounds
@@ -377,7 +377,7 @@ def only_numbers_flags_and_bytes_come_in() -> None:
 @claim("H9", without=plants.h9_a_bad_command_raises)
 def a_bad_command_gets_an_answer_and_the_next_one_too() -> None:
     ledger, unknown = Ledger(), TxId.new(5, bytes(10))
-    ledger.apply(Retire(10), 1, 2)
+    ledger.apply(AdvanceHorizon(10), 1, 2)
     with surviving("the node is wedged"):
         assert ledger.apply(Complete(((unknown, ("nobody",)),)), 1, 3) == Done(False)
     assert ledger.apply(Decide(unknown, Verdict.COMMIT, (), "", "", 0), 1, 4) == DecideResult(
@@ -730,9 +730,9 @@ def test_every_hazard_has_a_claim() -> None:
 
 
 def test_a_plant_takes_out_what_it_says_and_puts_it_back() -> None:
-    before = dict(Guarded._HANDLERS), Guarded._verified, Guarded.admitted
+    before = dict(PatchedRaft._HANDLERS), PatchedRaft._verified, PatchedRaft.admitted
     for _, without in CLAIMS.values():
         with without():
             pass
-    assert (dict(Guarded._HANDLERS), Guarded._verified, Guarded.admitted) == before
-    assert encode_command(Retire(1))
+    assert (dict(PatchedRaft._HANDLERS), PatchedRaft._verified, PatchedRaft.admitted) == before
+    assert encode_command(AdvanceHorizon(1))

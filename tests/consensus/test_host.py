@@ -23,7 +23,7 @@ from raftcoord.consensus.pysyncobj import raft
 from raftcoord.consensus.sync_thread import QUICK_S, SyncThread
 from raftcoord.consensus.wire import size_of
 from raftcoord.core.commands import encode_command
-from raftcoord.core.tables.cluster_id import Found, Founding
+from raftcoord.core.tables.cluster_id import Founding, SetClusterId
 from raftcoord.core.tables.decisions import Complete, Decide, DecideResult
 from raftcoord.core.tables.table import Done
 from raftcoord.errors import (
@@ -155,8 +155,8 @@ def test_listeners_hear_of_the_leader_and_every_node_of_the_clusters_id(tmp_path
         for name, node in cluster.nodes.items():
             node.on_leader_change.append(lambda name=name: heard.append(name))
         leader = await cluster.leader()
-        assert await cluster.propose(leader, Found("00112233aabbccdd")) == Done(True)
-        assert await cluster.propose(leader, Found("ffffffffffffffff")) == Done(False)
+        assert await cluster.propose(leader, SetClusterId("00112233aabbccdd")) == Done(True)
+        assert await cluster.propose(leader, SetClusterId("ffffffffffffffff")) == Done(False)
         ledgers = [node.ledger for node in cluster.nodes.values()]
         await async_until(lambda: {each.cluster for each in ledgers} == {"00112233aabbccdd"}, "the id, everywhere")
         assert set(heard) == set(cluster.names)
@@ -624,7 +624,7 @@ def test_a_node_with_the_data_of_another_founding_is_refused(tmp_path: Path) -> 
 
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
-        await cluster.propose(leader, Found("00112233aabbccdd"))
+        await cluster.propose(leader, SetClusterId("00112233aabbccdd"))
         await cluster.agreed()
         stranger = (await cluster.followers())[0]
         await async_until(lambda: cluster.nodes[stranger].ledger.cluster, "its id")

@@ -23,7 +23,7 @@ from raftcoord.config import Config
 from raftcoord.consensus import engine
 from raftcoord.consensus.identity import NonMember
 from raftcoord.consensus.membership import LeaderView, LearnerProgress, MembershipChanges, MembershipRequest, planned
-from raftcoord.core.tables.cluster_id import Found
+from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.members import Member, founded
 from raftcoord.errors import ConfigError, CorruptionError, LocalProtocolError, NotYet, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
@@ -31,7 +31,7 @@ from raftcoord.node.handlers import change_members
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.records import log_crc, meta_crc, state_row
 from raftcoord.storage.schema import NODE_DB_ID, schema
-from raftcoord.storage.watermark import Mark, Reach
+from raftcoord.storage.watermark import Reach, Watermark
 from raftcoord.types import NodeName, State, Verdict
 
 N1, N2, N3, N4 = (NodeName(f"n{number}") for number in (1, 2, 3, 4))
@@ -165,7 +165,7 @@ def test_whoever_has_the_id_that_an_uncommitted_set_gave_this_node_is_not_taken_
     replica = world.replica(n)
     replica.raft._id = replica.raft.leader or 0  # as the set said that it was told
     assert not replica.raft.is_leader
-    world.propose(n, Found("0" * 16))
+    world.propose(n, SetClusterId("0" * 16))
     assert replica._place()[0][0] == replica.raft.leader, "handed over, and not appended here"
 
 
@@ -438,7 +438,7 @@ def as_before(directory: Path, cluster: str, name: str) -> None:
         old.execute("PRAGMA user_version=2")
     for path in directory.glob("journal-*"):
         path.unlink()
-    with closing(Mark(directory)) as mark:
+    with closing(Watermark(directory)) as mark:
         mark.set(Reach(now.writes, stored.log[-1].index))
 
 

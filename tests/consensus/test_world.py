@@ -8,10 +8,10 @@ import pytest
 from world import EPOCH_MS, World
 
 from raftcoord import limits
-from raftcoord.core.tables.cluster_id import Enroll, Found
+from raftcoord.core.tables.cluster_id import Enroll, SetClusterId
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide, DecideResult, Decisions
-from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import RaftcoordError
@@ -86,9 +86,9 @@ class Storm:
             known = [rng.choice(self.txids[-30:]) for _ in range(3)]
             return Complete(tuple((t, tuple(rng.sample(BRANCHES, rng.randrange(1, 4)))) for t in known))
         if choice < 0.94:
-            return Retire(EPOCH_MS + now_ms - rng.randrange(3000))
+            return AdvanceHorizon(EPOCH_MS + now_ms - rng.randrange(3000))
         if choice < 0.96:
-            return Found(rng.randbytes(8).hex())
+            return SetClusterId(rng.randbytes(8).hex())
         if choice < 0.965:
             return Enroll(f"n{rng.randrange(3)}", rng.randbytes(16).hex())
         if choice < 0.97:

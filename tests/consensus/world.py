@@ -23,7 +23,7 @@ from raftcoord import limits
 from raftcoord.consensus import wire
 from raftcoord.consensus.engine import CurrentMembers, EngineTiming, Ready, StoredLog
 from raftcoord.consensus.group import Group, Start
-from raftcoord.consensus.pysyncobj.patches import Guarded
+from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Decide, DecideResult, Decisions, Result
@@ -63,11 +63,11 @@ def a_group(
 ) -> Group:
     """The group on host ``n``, as consensus.py makes it."""
     boot = rng.getrandbits(63)
-    engine = Guarded(identity(n), stored, TIMING, rng, now, bounds)
+    engine = PatchedRaft(identity(n), stored, TIMING, rng, now, bounds)
     return Group(engine, start, boot, now, bounds, horizon_ms_max=lambda: horizon_ms_max)
 
 
-class Clocked(Guarded):
+class Clocked(PatchedRaft):
     """An engine whose time the test sets (``now``), with the first ``nodes`` for its members."""
 
     def __init__(self, stored: StoredLog, rng: random.Random, nodes: int, now: float = 100.0) -> None:

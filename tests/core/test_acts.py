@@ -7,7 +7,7 @@ import pytest
 from raftcoord import limits
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.audit_log import Acts, OperatorAct
-from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.table import Part, TableChange
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.types import TxId
@@ -21,7 +21,7 @@ def act(ms: int) -> OperatorAct:
 
 def test_an_act_is_recorded_once_and_outlives_the_horizon() -> None:
     ledger = Ledger(FOUNDED)
-    for command in (act(1), act(2), act(1), Retire(1000)):
+    for command in (act(1), act(2), act(1), AdvanceHorizon(1000)):
         ledger.apply(command, 1, 1)
     assert list(ledger[Acts].newest()) == [act(2), act(1)]
 

@@ -10,12 +10,12 @@ import pytest
 from raftcoord import limits
 from raftcoord.core import outcome_queries, repairs
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.outcome_queries import Confirm, Propose, Question
+from raftcoord.core.outcome_queries import Propose, Question, ReadBarrier
 from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.decisions import Complete, Decide
-from raftcoord.core.tables.horizon import Lower, Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.table import Command
-from raftcoord.core.tables.version import DIGESTS, Raise
+from raftcoord.core.tables.version import DIGESTS, RaiseVersion
 from raftcoord.errors import (
     ForgottenTxid,
     FutureTxid,
@@ -52,9 +52,9 @@ def decide(verdict: Verdict, *branches: str) -> Command:
 
 
 PAID = Decide(T, COMMIT, ("a",), "", "", NOW_MS, "a" * 16)
-RETIRED = (decide(COMMIT, "a"), Complete(((T, ("a",)),)), Retire(NOW_MS + 1))
-MOVED = (Retire(NOW_MS + 9),)
-LOWERED = [Lower(NOW_MS + 9, NOW_MS - 9, "ann", NOW_MS), decide(COMMIT, "a")]
+RETIRED = (decide(COMMIT, "a"), Complete(((T, ("a",)),)), AdvanceHorizon(NOW_MS + 1))
+MOVED = (AdvanceHorizon(NOW_MS + 9),)
+LOWERED = [LowerHorizon(NOW_MS + 9, NOW_MS - 9, "ann", NOW_MS), decide(COMMIT, "a")]
 """By an operator, and then a transaction began."""
 DAMAGED = (decide(COMMIT, "a"), Heuristic(T, "a", "gone", NOW_MS))
 
@@ -102,20 +102,20 @@ TABLE: dict[str, Asked] = {
     "status of an abort": Asked((decide(ABORT),), status(), (), ABORTED),
     "resolve of a commit": Asked((decide(COMMIT, "a"),), resolve(), (), COMMITTED),
     # what lies below the horizon is forgotten when that was confirmed: it may have been lowered
-    "status of what is forgotten": Asked(RETIRED, status(), ((Confirm, MAJORITY),), FORGOTTEN),
-    "resolve of what is forgotten": Asked(RETIRED, resolve(), ((Confirm, MAJORITY),), FORGOTTEN),
-    "resolve of what is forgotten without a majority": Asked(RETIRED, resolve(), ((Confirm, NOBODY),), Unavailable),
-    "status behind a lowered horizon": Asked(MOVED, status(), ((Confirm, LOWERED),), COMMITTED),
-    "resolve behind a lowered horizon": Asked(MOVED, resolve(), ((Confirm, LOWERED),), COMMITTED),
-    "a branch that asks behind a lowered horizon": Asked(MOVED, status("a"), ((Confirm, LOWERED),), COMMITTED),
-    "a branch that resolves behind a lowered horizon": Asked(MOVED, resolve("a"), ((Confirm, LOWERED),), COMMITTED),
+    "status of what is forgotten": Asked(RETIRED, status(), ((ReadBarrier, MAJORITY),), FORGOTTEN),
+    "resolve of what is forgotten": Asked(RETIRED, resolve(), ((ReadBarrier, MAJORITY),), FORGOTTEN),
+    "resolve of what is forgotten without a majority": Asked(RETIRED, resolve(), ((ReadBarrier, NOBODY),), Unavailable),
+    "status behind a lowered horizon": Asked(MOVED, status(), ((ReadBarrier, LOWERED),), COMMITTED),
+    "resolve behind a lowered horizon": Asked(MOVED, resolve(), ((ReadBarrier, LOWERED),), COMMITTED),
+    "a branch that asks behind a lowered horizon": Asked(MOVED, status("a"), ((ReadBarrier, LOWERED),), COMMITTED),
+    "a branch that resolves behind a lowered horizon": Asked(MOVED, resolve("a"), ((ReadBarrier, LOWERED),), COMMITTED),
     "resolve of what is undecided behind a lowered horizon": Asked(
-        MOVED, resolve(), ((Confirm, LOWERED[:1]), (Propose, APPLIED)), ABORTED
+        MOVED, resolve(), ((ReadBarrier, LOWERED[:1]), (Propose, APPLIED)), ABORTED
     ),
     # absence proves nothing until a barrier was passed
-    "status of nothing": Asked((), status(), ((Confirm, MAJORITY),), UNDECIDED),
-    "status of what this node lacked": Asked((), status(), ((Confirm, decide(COMMIT, "a")),), COMMITTED),
-    "status without a majority": Asked((), status(), ((Confirm, NOBODY),), Unavailable),
+    "status of nothing": Asked((), status(), ((ReadBarrier, MAJORITY),), UNDECIDED),
+    "status of what this node lacked": Asked((), status(), ((ReadBarrier, decide(COMMIT, "a")),), COMMITTED),
+    "status without a majority": Asked((), status(), ((ReadBarrier, NOBODY),), Unavailable),
     # what is undecided is aborted, and told is what the ledger answers
     "resolve of nothing": Asked((), resolve(), ((Propose, APPLIED),), ABORTED),
     "resolve that lost to a commit": Asked((), resolve(), ((Propose, decide(COMMIT, "a")),), COMMITTED),
@@ -123,11 +123,14 @@ TABLE: dict[str, Asked] = {
     # what a branch has to do
     "a branch of the commit": Asked((decide(COMMIT, "a"),), status("a"), (), COMMITTED),
     "a branch that the commit does not name": Asked((decide(COMMIT, "a"),), status("b"), (), ABORTED),
-    "a branch of what is forgotten": Asked(RETIRED, status("a"), ((Confirm, MAJORITY),), ABORTED),
+    "a branch of what is forgotten": Asked(RETIRED, status("a"), ((ReadBarrier, MAJORITY),), ABORTED),
     "a branch of what is forgotten with damage on record": Asked(
-        (Heuristic(T, "a", "gone", NOW_MS), Retire(NOW_MS + 1)), status("a"), ((Confirm, MAJORITY),), FORGOTTEN
+        (Heuristic(T, "a", "gone", NOW_MS), AdvanceHorizon(NOW_MS + 1)),
+        status("a"),
+        ((ReadBarrier, MAJORITY),),
+        FORGOTTEN,
     ),
-    "a branch of what is undecided": Asked((), status("a"), ((Confirm, MAJORITY),), UNDECIDED),
+    "a branch of what is undecided": Asked((), status("a"), ((ReadBarrier, MAJORITY),), UNDECIDED),
     "a branch that resolves": Asked((), resolve("a"), ((Propose, APPLIED),), ABORTED),
     "a branch that resolves a commit without it": Asked((), resolve("b"), ((Propose, decide(COMMIT, "a")),), ABORTED),
     # completing
@@ -135,48 +138,50 @@ TABLE: dict[str, Asked] = {
     "complete all": Asked((decide(COMMIT, "a", "b"),), complete(), ((Propose, APPLIED),), None),
     "complete again": Asked((decide(COMMIT, "a"), Complete(((T, ("a",)),))), complete("a"), (), None),
     "complete what this node lacked": Asked(
-        (), complete("a"), ((Confirm, decide(COMMIT, "a")), (Propose, APPLIED)), None
+        (), complete("a"), ((ReadBarrier, decide(COMMIT, "a")), (Propose, APPLIED)), None
     ),
-    "complete what is forgotten": Asked(RETIRED, complete("a"), ((Confirm, MAJORITY),), None),
-    "complete what is undecided": Asked((), complete("a"), ((Confirm, MAJORITY),), LocalProtocolError),
-    "complete without a majority": Asked((), complete("a"), ((Confirm, NOBODY),), Unavailable),
+    "complete what is forgotten": Asked(RETIRED, complete("a"), ((ReadBarrier, MAJORITY),), None),
+    "complete what is undecided": Asked((), complete("a"), ((ReadBarrier, MAJORITY),), LocalProtocolError),
+    "complete without a majority": Asked((), complete("a"), ((ReadBarrier, NOBODY),), Unavailable),
     "complete a branch that is none": Asked((decide(COMMIT, "a"),), complete("b"), (), LocalProtocolError),
     "complete that is not confirmed": Asked((decide(COMMIT, "a"),), complete(), ((Propose, LOST),), InDoubt),
     # damage
-    "report": Asked((decide(COMMIT, "a"),), report(), ((Confirm, MAJORITY), (Propose, APPLIED)), None),
+    "report": Asked((decide(COMMIT, "a"),), report(), ((ReadBarrier, MAJORITY), (Propose, APPLIED)), None),
     "report again": Asked(DAMAGED, report(), (), None),
-    "report of what is undecided": Asked((), report(), ((Confirm, MAJORITY),), LocalProtocolError),
-    "report without a majority": Asked((), report(), ((Confirm, NOBODY),), Unavailable),
-    "report of no branch": Asked((decide(COMMIT, "a"),), report("b"), ((Confirm, MAJORITY),), LocalProtocolError),
+    "report of what is undecided": Asked((), report(), ((ReadBarrier, MAJORITY),), LocalProtocolError),
+    "report without a majority": Asked((), report(), ((ReadBarrier, NOBODY),), Unavailable),
+    "report of no branch": Asked((decide(COMMIT, "a"),), report("b"), ((ReadBarrier, MAJORITY),), LocalProtocolError),
     "report that is not confirmed": Asked(
-        (decide(COMMIT, "a"),), report(), ((Confirm, MAJORITY), (Propose, LOST)), InDoubt
+        (decide(COMMIT, "a"),), report(), ((ReadBarrier, MAJORITY), (Propose, LOST)), InDoubt
     ),
-    "acknowledge": Asked(DAMAGED, acknowledge(), ((Confirm, MAJORITY), (Propose, APPLIED)), "ann"),
-    "acknowledge nothing": Asked((), acknowledge(), ((Confirm, MAJORITY),), LocalProtocolError),
-    "acknowledge without a majority": Asked(DAMAGED, acknowledge(), ((Confirm, NOBODY),), Unavailable),
-    "acknowledge that is not confirmed": Asked(DAMAGED, acknowledge(), ((Confirm, MAJORITY), (Propose, LOST)), InDoubt),
+    "acknowledge": Asked(DAMAGED, acknowledge(), ((ReadBarrier, MAJORITY), (Propose, APPLIED)), "ann"),
+    "acknowledge nothing": Asked((), acknowledge(), ((ReadBarrier, MAJORITY),), LocalProtocolError),
+    "acknowledge without a majority": Asked(DAMAGED, acknowledge(), ((ReadBarrier, NOBODY),), Unavailable),
+    "acknowledge that is not confirmed": Asked(
+        DAMAGED, acknowledge(), ((ReadBarrier, MAJORITY), (Propose, LOST)), InDoubt
+    ),
     # closing
-    "close": Asked((decide(COMMIT, "a"),), close(), ((Confirm, MAJORITY), (Propose, APPLIED)), 1),
+    "close": Asked((decide(COMMIT, "a"),), close(), ((ReadBarrier, MAJORITY), (Propose, APPLIED)), 1),
     "close what has acknowledged": Asked(
-        (decide(COMMIT, "a"), Complete(((T, ("a",)),))), close(), ((Confirm, MAJORITY),), 0
+        (decide(COMMIT, "a"), Complete(((T, ("a",)),))), close(), ((ReadBarrier, MAJORITY),), 0
     ),
-    "close who is connected": Asked((decide(COMMIT, "a"),), close("a"), ((Confirm, MAJORITY),), LocalProtocolError),
-    "resolve for the same submit": Asked((Raise(DIGESTS), PAID), resolve(digest="a" * 16), (), COMMITTED),
-    "resolve for another submit": Asked((Raise(DIGESTS), PAID), resolve(digest="b" * 16), (), TxidUsed),
+    "close who is connected": Asked((decide(COMMIT, "a"),), close("a"), ((ReadBarrier, MAJORITY),), LocalProtocolError),
+    "resolve for the same submit": Asked((RaiseVersion(DIGESTS), PAID), resolve(digest="a" * 16), (), COMMITTED),
+    "resolve for another submit": Asked((RaiseVersion(DIGESTS), PAID), resolve(digest="b" * 16), (), TxidUsed),
     "resolve for a submit that comes late": Asked(
-        (Raise(DIGESTS),), resolve(digest="b" * 16), ((Propose, PAID),), TxidUsed
+        (RaiseVersion(DIGESTS),), resolve(digest="b" * 16), ((Propose, PAID),), TxidUsed
     ),
     "resolve for a submit before there are digests": Asked(
         (decide(COMMIT, "a"),), resolve(digest="a" * 16), (), COMMITTED
     ),
-    "close of an abort": Asked((decide(ABORT, "a"),), close(), ((Confirm, MAJORITY), (Propose, APPLIED)), 1),
+    "close of an abort": Asked((decide(ABORT, "a"),), close(), ((ReadBarrier, MAJORITY), (Propose, APPLIED)), 1),
     "close that is not confirmed": Asked(
-        (decide(COMMIT, "a"),), close(), ((Confirm, MAJORITY), (Propose, LOST)), Unavailable
+        (decide(COMMIT, "a"),), close(), ((ReadBarrier, MAJORITY), (Propose, LOST)), Unavailable
     ),
 }
 
 
-def came_of(here: Here, step: Confirm | Propose, result: Any) -> Any:
+def came_of(here: Here, step: ReadBarrier | Propose, result: Any) -> Any:
     """What is sent back for ``step``. A command, or a list of them: other nodes', which the ledger got before."""
     if isinstance(result, RaftcoordError):
         return result
@@ -236,7 +241,7 @@ def test_a_txid_begins_once_and_within_the_bounds_of_time() -> None:
     with pytest.raises(TxidUsed) as caught:
         outcome_queries.check_new(here, T, (), NOW_MS, CLOCKS)
     assert caught.value.recorded == (COMMITTED, "", "", 3, 1, None, None)
-    for command in (Complete(((T, ("a",)),)), Retire(NOW_MS + 1)):
+    for command in (Complete(((T, ("a",)),)), AdvanceHorizon(NOW_MS + 1)):
         here.apply(command)
     with pytest.raises(ForgottenTxid):
         outcome_queries.check_new(here, T, (), NOW_MS, CLOCKS)
@@ -267,7 +272,7 @@ def test_the_ledger_is_looked_at_anew_after_a_step() -> None:
     """A copy may have taken its place meanwhile."""
     here = Here()
     question = outcome_queries.status(here, T)
-    assert next(question) == Confirm()
+    assert next(question) == ReadBarrier()
     here.ledger = Ledger()
     here.apply(decide(COMMIT, "a"))
     with pytest.raises(StopIteration) as end:

@@ -12,15 +12,15 @@ from hypothesis import strategies as st
 from raftcoord import limits
 from raftcoord.core.commands import FORMAT, KINDS, encode_command, encode_entry, open_entry
 from raftcoord.core.tables.audit_log import OperatorAct
-from raftcoord.core.tables.cluster_id import Enroll, Found
+from raftcoord.core.tables.cluster_id import Enroll, SetClusterId
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide
-from raftcoord.core.tables.horizon import Lower, Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.locks import Acquire, Break, Expire, Release, Renew
-from raftcoord.core.tables.lost_range import Fill
+from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Command
-from raftcoord.core.tables.version import NEWEST, Raise
+from raftcoord.core.tables.version import NEWEST, RaiseVersion
 from raftcoord.errors import Halt, LocalProtocolError
 from raftcoord.types import TxId, Verdict
 
@@ -37,17 +37,17 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(Decide, txids, st.sampled_from(Verdict), branches, texts, texts, times, maybe_text, st.none(), st.none()),
     st.builds(Decide, txids, st.just(Verdict.ABORT), branches, texts, texts, times, maybe_text, texts, maybe_text),
     st.builds(Complete, st.lists(st.tuples(txids, branches), max_size=4).map(tuple)),
-    st.builds(Retire, st.integers(0, (1 << 48) - 1)),
-    st.builds(Found, texts),
+    st.builds(AdvanceHorizon, st.integers(0, (1 << 48) - 1)),
+    st.builds(SetClusterId, texts),
     st.builds(Heuristic, txids, texts, texts, times),
     st.builds(Acknowledge, txids, texts, texts, times),
     st.builds(Enroll, texts, identities),
     st.builds(Bind, texts, identities, identities | st.just(""), texts, times),
     st.builds(Close, pairs, texts, texts, times),
-    st.builds(Lower, moments, moments, texts, moments),
+    st.builds(LowerHorizon, moments, moments, texts, moments),
     st.builds(Settle, pairs, texts, times),
-    st.builds(Fill, txids, st.sampled_from(Verdict), branches, texts, texts, times),
-    st.builds(Raise, st.integers(0, NEWEST)),
+    st.builds(RecordLostOutcome, txids, st.sampled_from(Verdict), branches, texts, texts, times),
+    st.builds(RaiseVersion, st.integers(0, NEWEST)),
     st.builds(OperatorAct, txids, texts, texts, texts),
     st.builds(Acquire, identities, times, texts, times, branches, st.booleans(), times, times),
     st.builds(Release, identities, numbers),
@@ -71,17 +71,17 @@ def test_every_kind_of_command_has_a_number_that_never_changes() -> None:
     assert list(KINDS.items()) == [
         (1, Decide),
         (2, Complete),
-        (3, Retire),
-        (4, Found),
+        (3, AdvanceHorizon),
+        (4, SetClusterId),
         (5, Heuristic),
         (6, Acknowledge),
         (7, Enroll),
         (9, Bind),
         (10, Close),
-        (11, Lower),
+        (11, LowerHorizon),
         (12, Settle),
-        (13, Fill),
-        (14, Raise),
+        (13, RecordLostOutcome),
+        (14, RaiseVersion),
         (15, OperatorAct),
         (20, Acquire),
         (21, Release),
@@ -195,7 +195,7 @@ def test_what_this_version_would_not_have_written_halts(entry: bytes) -> None:
 
 @pytest.mark.parametrize("before_ms", [0, (1 << 48) - 1])
 def test_a_horizon_at_its_bounds(before_ms: int) -> None:
-    assert open_entry(one(3, before_ms)).commands() == (Retire(before_ms),)
+    assert open_entry(one(3, before_ms)).commands() == (AdvanceHorizon(before_ms),)
 
 
 @pytest.mark.parametrize("name", ["n", "n" * 32])
@@ -205,13 +205,13 @@ def test_the_name_of_who_is_enrolled_at_its_bounds(name: str) -> None:
 
 @pytest.mark.parametrize("count", [0, 1, 15, 16, (1 << 16) - 1])
 def test_an_entry_of_so_many_commands(count: int) -> None:
-    entry = open_entry(encode_entry(1, 2, 3, [encode_command(Retire(5))] * count))
-    assert entry.commands() == (Retire(5),) * count
+    entry = open_entry(encode_entry(1, 2, 3, [encode_command(AdvanceHorizon(5))] * count))
+    assert entry.commands() == (AdvanceHorizon(5),) * count
 
 
 def test_an_entry_of_one_command_more_is_refused() -> None:
     with pytest.raises(LocalProtocolError, match="65536 commands"):
-        encode_entry(1, 2, 3, [encode_command(Retire(5))] * (1 << 16))
+        encode_entry(1, 2, 3, [encode_command(AdvanceHorizon(5))] * (1 << 16))
 
 
 @pytest.mark.parametrize("levels", [64, 900, 1000, 1019])

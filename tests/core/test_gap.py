@@ -11,10 +11,10 @@ from raftcoord import limits
 from raftcoord._internal.abort_reasons import LOST_REASON
 from raftcoord.core import outcome_queries, repairs
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.outcome_queries import Confirm, Propose
+from raftcoord.core.outcome_queries import Propose, ReadBarrier
 from raftcoord.core.tables.decisions import Complete, Decide
-from raftcoord.core.tables.horizon import Retire
-from raftcoord.core.tables.lost_range import Fill, LostSpan, widened
+from raftcoord.core.tables.horizon import AdvanceHorizon
+from raftcoord.core.tables.lost_range import LostSpan, RecordLostOutcome, widened
 from raftcoord.errors import InDoubt, LocalProtocolError
 from raftcoord.types import State, TxId, Verdict
 
@@ -43,7 +43,7 @@ class Recovered:
             except StopIteration as end:
                 return end.value
             match step:
-                case Confirm():
+                case ReadBarrier():
                     came = (self.applied_term, self.applied_index)
                 case Propose(command):
                     came = self.apply(command)
@@ -58,8 +58,8 @@ def decide(txid: TxId, verdict: Verdict = COMMIT, *branches: str) -> Decide:
     return Decide(txid, verdict, branches, "", "", 5)
 
 
-def fill(txid: TxId, verdict: Verdict = COMMIT, *branches: str) -> Fill:
-    return Fill(txid, verdict, branches, "ann", "bank-a has it", 5)
+def fill(txid: TxId, verdict: Verdict = COMMIT, *branches: str) -> RecordLostOutcome:
+    return RecordLostOutcome(txid, verdict, branches, "ann", "bank-a has it", 5)
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_a_branch_in_the_gap_is_told_no_outcome(here: Recovered, ask: Any) -> No
     known = here.ask(ask(here, LAST, "bank-a"))
     assert (known.state, known.reason) == (State.FORGOTTEN, LOST_REASON)
     assert here.ask(ask(here, BEFORE, "bank-a")).state is State.ABORTED
-    here.apply(Retire(UNTIL_MS + 5))
+    here.apply(AdvanceHorizon(UNTIL_MS + 5))
     assert here.ask(ask(here, LAST, "bank-a")).state is State.FORGOTTEN, "also when the horizon has passed it"
 
 
@@ -154,7 +154,7 @@ def test_an_outcome_is_recorded_only_where_one_was_lost(here: Recovered) -> None
     assert record(FIRST, COMMIT).state is State.ABORTED
     with pytest.raises(LocalProtocolError, match="no decision of transaction"):
         record(AFTER, COMMIT)
-    here.apply(Retire(UNTIL_MS + 5))
+    here.apply(AdvanceHorizon(UNTIL_MS + 5))
     with pytest.raises(LocalProtocolError, match="older than the retention"):
         record(LAST, COMMIT)
 

@@ -13,11 +13,11 @@ from shelf import Shelf
 
 from raftcoord import limits
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.tables.cluster_id import Enroll, Found
+from raftcoord.core.tables.cluster_id import Enroll, SetClusterId
 from raftcoord.core.tables.damages import SETTLED, Acknowledge, Damage, Heuristic, Settle
 from raftcoord.core.tables.decision import Closing, Decision
 from raftcoord.core.tables.decisions import Close, Complete, Decide, DecideResult, Decisions, Result
-from raftcoord.core.tables.horizon import LOWERED, Lower, Retire
+from raftcoord.core.tables.horizon import LOWERED, AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.participants import Bind, Binding
 from raftcoord.core.tables.table import Changes, Command, Done
 from raftcoord.errors import Halt
@@ -137,7 +137,7 @@ def test_what_is_finished_and_older_than_the_horizon_is_forgotten() -> None:
     ledger.do(a_decide(T, COMMIT))
     ledger.do(a_decide(txid_at(1), ABORT))
     ledger.do(a_decide(txid_at(2), COMMIT))
-    assert ledger.do(Retire(T0_MS + 2)) == Done(True)
+    assert ledger.do(AdvanceHorizon(T0_MS + 2)) == Done(True)
     assert [ledger.state(txid_at(ms)) for ms in range(3)] == [State.FORGOTTEN, State.FORGOTTEN, State.COMMITTED]
     assert ledger.memory_count == 1
 
@@ -148,7 +148,7 @@ def test_the_horizon_is_exact_to_the_millisecond() -> None:
     ledger = Applied()
     for txid in (newest_before, oldest_at):
         ledger.do(a_decide(txid, ABORT))
-    ledger.do(Retire(T0_MS))
+    ledger.do(AdvanceHorizon(T0_MS))
     assert ledger.state(newest_before) is State.FORGOTTEN
     assert ledger.state(oldest_at) is State.ABORTED
 
@@ -157,7 +157,7 @@ def test_a_commit_with_an_outstanding_branch_is_never_retired() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a", "b"]))
     ledger.do(Complete(((T, ("a",)),)))
-    ledger.do(Retire(T0_MS + 1_000_000))
+    ledger.do(AdvanceHorizon(T0_MS + 1_000_000))
     assert ledger.state(T) is State.COMMITTED
     assert ledger.do(a_decide(T, ABORT)).state is State.COMMITTED
     assert [d.outstanding for d in ledger.open_decisions()] == [("b",)]
@@ -166,7 +166,7 @@ def test_a_commit_with_an_outstanding_branch_is_never_retired() -> None:
 def test_an_abort_is_retired_whoever_is_outstanding() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, ABORT, ["a", "b"]))
-    ledger.do(Retire(T0_MS + 1))
+    ledger.do(AdvanceHorizon(T0_MS + 1))
     assert ledger.state(T) is State.FORGOTTEN
     assert ledger.open_count == 0
     assert ledger.do(Complete(((T, ("a",)),))) == Done(False)
@@ -175,7 +175,7 @@ def test_an_abort_is_retired_whoever_is_outstanding() -> None:
 def test_the_last_acknowledgement_behind_the_horizon_forgets_the_commit() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a", "b"]))
-    ledger.do(Retire(T0_MS + 1))
+    ledger.do(AdvanceHorizon(T0_MS + 1))
     ledger.do(Complete(((T, ("a",)),)))
     assert ledger.state(T) is State.COMMITTED
     ledger.do(Complete(((T, ("b",)),)))
@@ -188,7 +188,7 @@ def test_the_last_acknowledgement_behind_the_horizon_forgets_the_commit() -> Non
 @pytest.mark.parametrize("verdict", Verdict)
 def test_nothing_new_is_decided_behind_the_horizon(verdict: Verdict) -> None:
     ledger = Applied()
-    ledger.do(Retire(T0_MS + 1))
+    ledger.do(AdvanceHorizon(T0_MS + 1))
     ledger.take_changes()
     assert ledger.do(a_decide(T, verdict, ["a"])) == DecideResult(State.FORGOTTEN, None, False)
     assert ledger.changed_count == 0
@@ -197,9 +197,9 @@ def test_nothing_new_is_decided_behind_the_horizon(verdict: Verdict) -> None:
 
 def test_the_horizon_never_moves_back() -> None:
     ledger = Applied()
-    assert ledger.do(Retire(T0_MS)) == Done(True)
-    assert ledger.do(Retire(T0_MS)) == Done(False)
-    assert ledger.do(Retire(T0_MS - 1)) == Done(False)
+    assert ledger.do(AdvanceHorizon(T0_MS)) == Done(True)
+    assert ledger.do(AdvanceHorizon(T0_MS)) == Done(False)
+    assert ledger.do(AdvanceHorizon(T0_MS - 1)) == Done(False)
     assert ledger.horizon_ms == T0_MS
 
 
@@ -207,16 +207,16 @@ def test_the_last_millisecond_that_a_txid_can_bear_can_be_retired() -> None:
     latest = TxId.new((1 << 48) - 2, b"\xff" * 10)
     ledger = Applied()
     ledger.do(a_decide(latest, ABORT))
-    ledger.do(Retire((1 << 48) - 1))
+    ledger.do(AdvanceHorizon((1 << 48) - 1))
     assert ledger.state(latest) is State.FORGOTTEN
 
 
 def test_a_horizon_in_the_future_can_be_lowered_and_what_was_forgotten_stays_forgotten() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT))
-    ledger.do(Retire(T0_MS + 1_000))
+    ledger.do(AdvanceHorizon(T0_MS + 1_000))
     assert ledger.do(a_decide(txid_at(5), COMMIT)).state is State.FORGOTTEN
-    assert ledger.do(Lower(T0_MS + 1_000, T0_MS + 10, "anna", T0_MS + 7)) == Done(True)
+    assert ledger.do(LowerHorizon(T0_MS + 1_000, T0_MS + 10, "anna", T0_MS + 7)) == Done(True)
     assert ledger.horizon_ms == T0_MS + 10
     for forgotten in (T, txid_at(5), txid_at(9)):
         assert ledger.do(a_decide(forgotten, COMMIT)).state is State.FORGOTTEN
@@ -228,8 +228,8 @@ def test_a_horizon_in_the_future_can_be_lowered_and_what_was_forgotten_stays_for
 @pytest.mark.parametrize(("was", "to"), [(999, 10), (1_001, 10), (1_000, 1_000), (1_000, 1_001)])
 def test_a_horizon_is_lowered_from_where_it_is_and_down(was: int, to: int) -> None:
     ledger = Applied()
-    ledger.do(Retire(T0_MS + 1_000))
-    assert ledger.do(Lower(T0_MS + was, T0_MS + to, "anna", 1)) == Done(False)
+    ledger.do(AdvanceHorizon(T0_MS + 1_000))
+    assert ledger.do(LowerHorizon(T0_MS + was, T0_MS + to, "anna", 1)) == Done(False)
     assert ledger.horizon_ms == T0_MS + 1_000
 
 
@@ -237,8 +237,8 @@ def test_a_horizon_is_lowered_from_where_it_is_and_down(was: int, to: int) -> No
 def test_a_horizon_is_not_lowered_below_an_open_decision_that_is_older_than_it(open_at: int, lowered: bool) -> None:
     ledger = Applied()
     ledger.do(a_decide(txid_at(open_at), COMMIT, ["a"]))
-    ledger.do(Retire(T0_MS + 1_000))
-    assert ledger.do(Lower(T0_MS + 1_000, T0_MS + 10, "anna", 1)) == Done(lowered)
+    ledger.do(AdvanceHorizon(T0_MS + 1_000))
+    assert ledger.do(LowerHorizon(T0_MS + 1_000, T0_MS + 10, "anna", 1)) == Done(lowered)
     assert ledger.state(txid_at(open_at)) is State.COMMITTED
 
 
@@ -246,8 +246,8 @@ def test_what_is_decided_in_the_entry_that_lowered_the_horizon_stands_also_where
     """A node that had shed it called it undecided, and would have taken another outcome."""
     shelf = Shelf()
     ledger = shelf.ledger(10)
-    commands = [Lower(T0_MS + 1_000, T0_MS + 10, "anna", 1), *(a_decide(txid_at(ms), ABORT) for ms in (20, 30))]
-    for command, index in zip([Retire(T0_MS + 1_000), *commands], (2, 3, 3, 3), strict=True):
+    commands = [LowerHorizon(T0_MS + 1_000, T0_MS + 10, "anna", 1), *(a_decide(txid_at(ms), ABORT) for ms in (20, 30))]
+    for command, index in zip([AdvanceHorizon(T0_MS + 1_000), *commands], (2, 3, 3, 3), strict=True):
         ledger.apply(command, 1, index)
     changes = ledger.take_changes()
     shelf.store(changes)
@@ -263,8 +263,8 @@ def test_what_is_decided_in_the_entry_that_lowered_the_horizon_stands_also_where
 
 def test_the_cluster_is_founded_once() -> None:
     ledger = Applied()
-    assert ledger.do(Found("00112233aabbccdd")) == Done(True)
-    assert ledger.do(Found("ffffffffffffffff")) == Done(False)
+    assert ledger.do(SetClusterId("00112233aabbccdd")) == Done(True)
+    assert ledger.do(SetClusterId("ffffffffffffffff")) == Done(False)
     assert ledger.cluster == "00112233aabbccdd"
 
 
@@ -345,7 +345,7 @@ def test_a_branch_of_a_commit_is_closed_by_an_operator_and_the_decision_stays_fo
     assert (made.outstanding, made.closed) == (("b", "c"), (Closing("a", "ops", "sold", 5),))
     ledger.do(Complete(((T, ("b", "c", "a")),)))
     assert ledger.open_count == 0
-    ledger.do(Retire(T.ms + 1))
+    ledger.do(AdvanceHorizon(T.ms + 1))
     assert ledger.state(T) is State.COMMITTED
     assert ledger.decision(T) == made._replace(outstanding=())
     assert ledger.do(a_decide(T, ABORT)).state is State.COMMITTED
@@ -367,7 +367,7 @@ def test_what_is_complete_cannot_be_closed_and_is_forgotten() -> None:
     ledger.do(a_decide(T, COMMIT, ["a"]))
     ledger.do(Complete(((T, ("a",)),)))
     assert ledger.do(Close(((T, ("a",)),), "ops", "gone", 5)) == Done(False)
-    ledger.do(Retire(T.ms + 1))
+    ledger.do(AdvanceHorizon(T.ms + 1))
     assert ledger.state(T) is State.FORGOTTEN
 
 
@@ -396,12 +396,12 @@ def test_settled_damage_closes_its_branch_and_is_forgotten_behind_the_horizon() 
     assert ledger.decision(T).outstanding == ("b",)  # type: ignore[union-attr]
     assert ledger.decision(T).closed == (Closing("a", "ops", SETTLED, 7),)  # type: ignore[union-attr]
     ledger.take_changes()
-    ledger.do(Retire(T.ms + 1))
+    ledger.do(AdvanceHorizon(T.ms + 1))
     assert [damage.txid for damage in ledger.damages()] == [other]
     assert list(ledger.take_changes()["damages"].deletes) == [(T, "a")]
     assert ledger.state(T) is State.COMMITTED, "the branch may come back, and must hear COMMIT"
     ledger.do(Complete(((T, ("b",)),)))
-    ledger.do(Retire(T.ms + 2))
+    ledger.do(AdvanceHorizon(T.ms + 2))
     assert ledger.state(T) is State.COMMITTED
 
 
@@ -410,12 +410,12 @@ def test_damage_that_nobody_settled_is_never_forgotten() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a"]))
     ledger.do(Heuristic(T, "a", "gone", 5))
-    ledger.do(Retire(T.ms + 1))
+    ledger.do(AdvanceHorizon(T.ms + 1))
     assert ledger.damage(T, "a") is not None
     ledger.do(Acknowledge(T, "a", "anna", 6))
     ledger.do(Complete(((T, ("a",)),)))
     ledger.do(Settle(((T, ("a",)),), "ops", 7))
-    ledger.do(Retire(T.ms + 2))
+    ledger.do(AdvanceHorizon(T.ms + 2))
     assert ledger.damage(T, "a") == Damage(T, "a", "gone", 5, "anna")
 
 
@@ -426,7 +426,7 @@ def test_damage_of_an_abort_is_settled_and_its_branch_is_waited_for_no_longer() 
     assert ledger.do(Settle(((T, ("a",)),), "ops", 7)) == Done(True)
     assert ledger.open_count == 0
     assert ledger.state(T) is State.ABORTED
-    ledger.do(Retire(T.ms + 1))
+    ledger.do(AdvanceHorizon(T.ms + 1))
     assert (ledger.state(T), list(ledger.damages())) == (State.FORGOTTEN, [])
 
 
@@ -446,16 +446,16 @@ commands = st.one_of(
     st.builds(a_decide, txids, st.sampled_from(Verdict), branches),
     st.builds(a_decide, txids, st.sampled_from(Verdict), branches),
     st.builds(Complete, st.lists(st.tuples(txids, branches), max_size=3).map(tuple)),
-    st.builds(Retire, st.integers(T0_MS - 5, T0_MS + 70)),
-    st.builds(Retire, st.sampled_from([T0_MS + 30, T0_MS + 70])),
+    st.builds(AdvanceHorizon, st.integers(T0_MS - 5, T0_MS + 70)),
+    st.builds(AdvanceHorizon, st.sampled_from([T0_MS + 30, T0_MS + 70])),
     st.builds(
-        Lower,
+        LowerHorizon,
         st.sampled_from([T0_MS + 30, T0_MS + 70]),
         st.sampled_from([T0_MS + 5, T0_MS + 20, T0_MS + 50]),
         st.just("anna"),
         st.integers(0, 9),
     ),
-    st.builds(Found, st.sampled_from(["00112233aabbccdd", "ffffffffffffffff"])),
+    st.builds(SetClusterId, st.sampled_from(["00112233aabbccdd", "ffffffffffffffff"])),
     st.builds(Heuristic, txids, st.sampled_from(["a", "b"]), st.just("by hand"), st.integers(0, 9)),
     st.builds(Enroll, st.sampled_from(["n1", "n2"]), st.sampled_from([ONE, OTHER])),
     st.builds(
@@ -538,7 +538,7 @@ def test_an_open_commit_from_before_the_floor_is_forgotten_like_any_other() -> N
     after = disk.ledger(keep=1)
     for ledger in (before, after):
         ledger.apply(Complete(((txid_at(0), ("a",)),)), 1, 4)
-        ledger.apply(Retire(T0_MS + 1), 1, 5)
+        ledger.apply(AdvanceHorizon(T0_MS + 1), 1, 5)
     assert after.state(txid_at(0)) is before.state(txid_at(0)) is State.FORGOTTEN
 
 
@@ -580,7 +580,7 @@ def test_what_changes_again_while_it_is_being_stored_is_known_as_it_is() -> None
 def test_changes_are_taken_once() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a"]))
-    ledger.do(Found("00112233aabbccdd"))
+    ledger.do(SetClusterId("00112233aabbccdd"))
     assert ledger.changed_count == 2
     assert bool(ledger.take_changes())
     assert ledger.changed_count == 0

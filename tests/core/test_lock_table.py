@@ -11,11 +11,11 @@ import pytest
 from raftcoord import limits
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Close, Complete, Decide
-from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.locks import Acquire, Break, Expire, LockTable, Release, Renew
-from raftcoord.core.tables.lost_range import Fill, LostSpan
+from raftcoord.core.tables.lost_range import LostSpan, RecordLostOutcome
 from raftcoord.core.tables.table import Command, Part
-from raftcoord.core.tables.version import NEWEST, Raise
+from raftcoord.core.tables.version import NEWEST, RaiseVersion
 from raftcoord.tools.sim.models import LedgerModel
 from raftcoord.types import TicketState, TxId, Verdict
 
@@ -49,7 +49,7 @@ def of_a_transaction(rng: random.Random, number: int) -> Command:
         case ["complete"]:
             return Complete(((txid, branches), (rng.choice(TXIDS), ("a", "b", "c"))))
         case ["retire"]:
-            return Retire(1000 + number // 3)
+            return AdvanceHorizon(1000 + number // 3)
     lease = str(txid)
     return rng.choice(
         (
@@ -92,7 +92,7 @@ def test_it_is_what_the_model_says_also_after_a_restart_at_any_time(seeds: int) 
     for seed in range(seeds):
         rng, ledger, model = random.Random(seed), Ledger(), LedgerModel()
         for each in (ledger, model):
-            each.apply(Raise(NEWEST), 1, 1)
+            each.apply(RaiseVersion(NEWEST), 1, 1)
         stored: dict[Any, Any] = {}
         fields: dict[str, Any] = {}
         index = 1
@@ -171,7 +171,7 @@ def test_what_is_decided_or_forgotten_takes_no_locks() -> None:
     for ledger in (
         played(Decide(T, Verdict.ABORT, (), "", "", 0)),
         played(Decide(T, Verdict.COMMIT, ("a",), "", "", 0)),
-        played(Retire(2000)),
+        played(AdvanceHorizon(2000)),
         gap,
     ):
         assert ledger.apply(transaction(T), 1, 20) == (False,)
@@ -191,13 +191,13 @@ def test_what_may_have_been_committed_before_a_recovery_keeps_its_locks_until_a_
     for command, expected in (
         (abort, str(T)),
         (abort._replace(txid=U), str(T)),
-        (Retire(950), str(T)),
-        (Fill(T, Verdict.ABORT, (), "ann", "nobody has it", 0), str(T)),
+        (AdvanceHorizon(950), str(T)),
+        (RecordLostOutcome(T, Verdict.ABORT, (), "ann", "nobody has it", 0), str(T)),
         (Complete(((T, ("a", "b")),)), LEASES[0]),
     ):
         ledger.apply(command, 1, 120)
         assert holder(ledger) == expected, command
-    for ends in (Break("a", "ann", ANY), Retire(2000)):
+    for ends in (Break("a", "ann", ANY), AdvanceHorizon(2000)):
         ledger = recovered(played(transaction(T)))
         assert not ledger[LockTable].undecided("a")
         ledger.apply(ends, 1, 120)
@@ -206,8 +206,8 @@ def test_what_may_have_been_committed_before_a_recovery_keeps_its_locks_until_a_
 
 def test_what_is_forgotten_keeps_no_locks() -> None:
     abort = Decide(T, Verdict.ABORT, ("a",), "", "", 0)
-    assert holder(played(transaction(T), abort, Retire(2000))) == ""
-    assert holder(played(transaction(T), abort._replace(verdict=Verdict.COMMIT), Retire(2000))) == str(T)
+    assert holder(played(transaction(T), abort, AdvanceHorizon(2000))) == ""
+    assert holder(played(transaction(T), abort._replace(verdict=Verdict.COMMIT), AdvanceHorizon(2000))) == str(T)
 
 
 def test_no_deadlock_is_looked_for_from_who_holds_nothing_that_others_want(monkeypatch: pytest.MonkeyPatch) -> None:

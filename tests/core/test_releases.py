@@ -12,15 +12,15 @@ from raftcoord.core.commands import KINDS, SINCE, check_version, encode_command,
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.outcome_queries import Propose
 from raftcoord.core.releases import EARLIER, NodeRelease, check_fits, raise_version, read_by_all, release_in, release_of
-from raftcoord.core.tables.cluster_id import Found
-from raftcoord.core.tables.lost_range import Fill
-from raftcoord.core.tables.version import NEWEST, OLDEST, Raise
+from raftcoord.core.tables.cluster_id import SetClusterId
+from raftcoord.core.tables.lost_range import RecordLostOutcome
+from raftcoord.core.tables.version import NEWEST, OLDEST, RaiseVersion
 from raftcoord.errors import ConfigError, Halt, NotKnown, NotYet, Unavailable
 from raftcoord.storage.records import START, SnapshotHead, snapshot_row
 from raftcoord.types import NodeName, TxId, Verdict
 
 N2, N3 = NodeName("n2"), NodeName("n3")
-FILL = Fill(TxId.new(1, bytes(10)), Verdict.ABORT, (), "ann", "seen", 1)
+FILL = RecordLostOutcome(TxId.new(1, bytes(10)), Verdict.ABORT, (), "ann", "seen", 1)
 THIS = NodeRelease("this", 3, 4, 0)
 """The release before this one."""
 
@@ -73,8 +73,8 @@ def test_two_releases_run_together_if_both_read_the_clusters_version(
 def test_a_node_says_its_version_when_its_cluster_has_an_id() -> None:
     ledger = Ledger()
     assert release_of("x", ledger) == NodeRelease("x", OLDEST, NEWEST, 0)
-    ledger.apply(Found("ab" * 8), 1, 2)
-    ledger.apply(Raise(NEWEST), 1, 3)
+    ledger.apply(SetClusterId("ab" * 8), 1, 2)
+    ledger.apply(RaiseVersion(NEWEST), 1, 3)
     assert release_in(list(release_of("x", ledger))) == NodeRelease("x", OLDEST, NEWEST, NEWEST)
     assert release_in(None) == EARLIER
 
@@ -86,21 +86,21 @@ def test_what_no_release_says_is_refused(said: object) -> None:
 
 
 def test_what_is_new_is_proposed_only_after_the_version_was_raised() -> None:
-    assert SINCE[Fill] == 4
+    assert SINCE[RecordLostOutcome] == 4
     with pytest.raises(NotYet, match=r"needs version 4 of the cluster, which has 3 .* run `raftcoord upgrade`"):
         check_version(FILL, OLDEST)
     check_version(FILL, NEWEST)
-    check_version(Found(""), OLDEST)
+    check_version(SetClusterId(""), OLDEST)
 
 
 def test_each_command_that_the_release_before_does_not_know_has_its_version() -> None:
     """Except the one that raises it: nobody could propose that."""
     known_before = {*range(1, 8), *range(9, 13)}
-    assert {kind for number, kind in KINDS.items() if number not in known_before} == SINCE.keys() | {Raise}
+    assert {kind for number, kind in KINDS.items() if number not in known_before} == SINCE.keys() | {RaiseVersion}
 
 
 def test_a_version_that_this_release_does_not_know_halts_the_node() -> None:
-    entry = encode_entry(1, 2, 3, [encode_command(Raise(NEWEST + 1))])
+    entry = encode_entry(1, 2, 3, [encode_command(RaiseVersion(NEWEST + 1))])
     with pytest.raises(
         Halt, match=r"version 7 of the cluster, and this release knows 6\. The log was written by a newer"
     ):
@@ -109,7 +109,7 @@ def test_a_version_that_this_release_does_not_know_halts_the_node() -> None:
 
 def test_the_version_never_goes_back() -> None:
     ledger = Ledger()
-    assert [ledger.apply(Raise(to), 1, at).changed for at, to in enumerate((4, 4, 3), 2)] == [True, False, False]
+    assert [ledger.apply(RaiseVersion(to), 1, at).changed for at, to in enumerate((4, 4, 3), 2)] == [True, False, False]
     assert ledger.version == 4
 
 
@@ -124,7 +124,7 @@ def asked(
 ) -> tuple[list[object], dict[str, int]]:
     """What is proposed at a leader with these other members, and its answer."""
     here: Any = SimpleNamespace(ledger=Ledger())
-    here.ledger.apply(Raise(version), 1, 2)
+    here.ledger.apply(RaiseVersion(version), 1, 2)
     question = raise_version(here, others)
     steps: list[object] = []
     try:
@@ -142,7 +142,7 @@ def asked(
 def test_the_version_is_raised_when_every_member_has_said_that_it_reads_the_next() -> None:
     own = release_of("this", Ledger())
     later = NodeRelease("next", NEWEST, NEWEST + 1, NEWEST)
-    assert asked({N2: own, N3: later}, 3) == ([Raise(NEWEST)], {"was": 3, "version": NEWEST})
+    assert asked({N2: own, N3: later}, 3) == ([RaiseVersion(NEWEST)], {"was": 3, "version": NEWEST})
     assert asked({N2: own, N3: own}, NEWEST) == ([], {"was": NEWEST, "version": NEWEST})
     assert [read_by_all(others) for others in ([own, own], [], [own, THIS], [None])] == [NEWEST, NEWEST, 4, OLDEST]
     for others, why in (

@@ -20,7 +20,7 @@ from raftcoord.databases import drivers
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.registry import named
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import Effect, SqlError, Statement
+from raftcoord.databases.steps import BranchStatus, SqlError, Statement
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
 
@@ -81,11 +81,11 @@ class Bank:
 
     def commit_by_hand(self, gid: Gid) -> None:
         """Commit a prepared branch as an operator does."""
-        assert self.other.run(self.dialect.commit_prepared(gid)) is Effect.COMMITTED
+        assert self.other.run(self.dialect.commit_prepared(gid)) is BranchStatus.COMMITTED
 
     def roll_back_by_hand(self, gid: Gid) -> None:
         """Roll back a prepared branch as an operator does."""
-        assert self.other.run(self.dialect.rollback_prepared(gid)) is Effect.ABSENT
+        assert self.other.run(self.dialect.rollback_prepared(gid)) is BranchStatus.ABSENT
 
     def other_sessions(self) -> list[int]:
         """The server's numbers of the other sessions in this database."""

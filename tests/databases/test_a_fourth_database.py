@@ -25,7 +25,7 @@ from raftcoord.databases.database import Checks, Database, Driver, Statements
 from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import INIT, Effect, Finding, PreparedHere, Result, SqlError, Statement
+from raftcoord.databases.steps import INIT, BranchStatus, Finding, PreparedHere, Result, SqlError, Statement
 from raftcoord.databases.urls import FilePlace
 from raftcoord.integrations.sqlalchemy import attach
 from raftcoord.resolver import listing
@@ -66,7 +66,7 @@ class BoxDialect(Dialect):
 
     def rollback_prepared(self, gid: object) -> Any:
         yield Statement(f"DROP {gid}")
-        return Effect.ABSENT
+        return BranchStatus.ABSENT
 
     def create_marks(self) -> Any:
         yield Statement("CARD since")

@@ -14,7 +14,7 @@ from raftcoord import AbortCause, LocalProtocolError, TxId
 from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
 from raftcoord.databases.registry import named
-from raftcoord.databases.steps import ConnectionLost, NotPossible, Occupied, SqlError, Statement
+from raftcoord.databases.steps import CannotPrepare, ConnectionLost, Occupied, SqlError, Statement
 from raftcoord.errors import RaftcoordError
 from raftcoord.types import Branch
 
@@ -24,7 +24,7 @@ from .connecting import ASYNC, SYNC, connected
 BRANCH = Branch("ledger")
 
 
-def refusal(bank: Bank, connection: Any, *statements: str, alone: bool = False) -> NotPossible:
+def refusal(bank: Bank, connection: Any, *statements: str, alone: bool = False) -> CannotPrepare:
     gid = gids.make(CLUSTER, TxId.new(), BRANCH)
     with closing(drivers.session(connection, BRANCH)) as session:
         session.enter()
@@ -33,7 +33,7 @@ def refusal(bank: Bank, connection: Any, *statements: str, alone: bool = False) 
             session.given.cursor().execute(sql)
         session.check_work()
         end = session.dialect.commit_one_phase(gid, 120) if alone else session.dialect.prepare(gid, marks=True)
-        with pytest.raises(NotPossible) as raised:
+        with pytest.raises(CannotPrepare) as raised:
             session.run(end)
     return raised.value
 

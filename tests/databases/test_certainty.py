@@ -27,7 +27,7 @@ from raftcoord import (
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.config import Config
 from raftcoord.databases import drivers, gid
-from raftcoord.databases.steps import ConnectionLost, Effect
+from raftcoord.databases.steps import BranchStatus, ConnectionLost
 from raftcoord.tools.database_servers import DatabaseServer
 
 from .banks import MariaDbBank, PostgreSqlBank
@@ -76,7 +76,7 @@ class World:
         self.orders.sql(f"KILL {thread}")
         self.orders.until_released(thread)
 
-    def finish(self, bank: PostgreSqlBank | MariaDbBank, branch: str, verdict: Verdict) -> Effect:
+    def finish(self, bank: PostgreSqlBank | MariaDbBank, branch: str, verdict: Verdict) -> BranchStatus:
         """Finish the branches as the resolver does."""
         made = gid.make(self.cluster, self.txid, branch)
         end = bank.dialect.commit_prepared if verdict is Verdict.COMMIT else bank.dialect.rollback_prepared
@@ -120,7 +120,7 @@ def test_a_connection_lost_after_the_decision_is_a_success_and_the_resolver_fini
     row = client.show(world.txid)
     assert row is not None
     assert row["outstanding"] == [lost]
-    assert world.finish(bank, lost, Verdict.COMMIT) is Effect.COMMITTED
+    assert world.finish(bank, lost, Verdict.COMMIT) is BranchStatus.COMMITTED
     assert world.balances() == (101, 99)
 
 
@@ -172,8 +172,8 @@ def test_in_doubt_leaves_both_prepared_and_closes_the_connections_for_the_resolv
     assert world.orders.prepared() == [world.txid]
     assert world.client.resolve(world.txid).state is State.ABORTED
     time.sleep(0.1)
-    assert world.finish(world.ledger, "ledger", Verdict.ABORT) is Effect.ABSENT
-    assert world.finish(world.orders, "orders", Verdict.ABORT) is Effect.ABSENT
+    assert world.finish(world.ledger, "ledger", Verdict.ABORT) is BranchStatus.ABSENT
+    assert world.finish(world.orders, "orders", Verdict.ABORT) is BranchStatus.ABSENT
     assert world.balances() == (100, 100)
 
 

@@ -17,7 +17,7 @@ from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError, TxId, Un
 from raftcoord.config import Config
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.session import OverlappingSession
-from raftcoord.databases.steps import Effect
+from raftcoord.databases.steps import BranchStatus
 from raftcoord.types import Branch
 
 from .banks import CLUSTER, Bank, SqliteBank
@@ -110,7 +110,7 @@ class TestSynchronous:
         session.run(bank.dialect.prepare(made, marks=True))
         session.start(bank.dialect.commit_prepared_here(made))
         until(lambda: bank.balance() == 105, "it is committed")
-        assert session.finish() is Effect.COMMITTED
+        assert session.finish() is BranchStatus.COMMITTED
 
     def test_autocommit_is_refused(self, client: Client, bank: Bank, connection: Any) -> None:
         match bank.kind, connection:

@@ -20,7 +20,7 @@ from raftcoord.databases.mariadb.drivers import PyMySqlSession
 from raftcoord.databases.mariadb.server import BINARY_LOG
 from raftcoord.databases.registry import named
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import Effect, NotPossible, Result, SqlError, Statement
+from raftcoord.databases.steps import BranchStatus, CannotPrepare, Result, SqlError, Statement
 from raftcoord.outbox.messages import ensure_tables
 from raftcoord.participants.records import Records, execute
 from raftcoord.tools.database_servers import DatabaseServer
@@ -59,7 +59,7 @@ def test_read_uncommitted_as_the_servers_default_does_not_show_us_uncommitted_ro
         bank.sql("SET GLOBAL TRANSACTION ISOLATION LEVEL REPEATABLE READ")
     made, session = prepare(bank)
     assert not resolver.run(MY.marked([made]))
-    assert session.run(MY.commit_prepared_here(made)) is Effect.COMMITTED
+    assert session.run(MY.commit_prepared_here(made)) is BranchStatus.COMMITTED
     assert resolver.run(MY.marked([made])) == {str(made)}
     resolver.close()
 
@@ -69,10 +69,10 @@ def test_while_the_preparing_session_is_open_a_commit_by_others_fails_with_1397(
     with pytest.raises(pymysql.err.OperationalError) as raised:
         bank.other.connection.cursor().execute(f"XA COMMIT {made.xid}")
     assert raised.value.args[0] == 1397
-    assert bank.other.run(MY.commit_prepared(made)) is Effect.PREPARED
-    assert bank.other.run(MY.rollback_prepared(made)) is Effect.PREPARED
+    assert bank.other.run(MY.commit_prepared(made)) is BranchStatus.PREPARED
+    assert bank.other.run(MY.rollback_prepared(made)) is BranchStatus.PREPARED
     assert bank.balance() == 100
-    assert session.run(MY.commit_prepared_here(made)) is Effect.COMMITTED
+    assert session.run(MY.commit_prepared_here(made)) is BranchStatus.COMMITTED
     assert bank.balance() == 101
     session.close()
 
@@ -81,9 +81,9 @@ def test_after_the_session_has_closed_any_other_can_commit_and_the_marker_proves
     made, session = prepare(bank)
     bank.disconnect(session)
     assert [each.gid for each in bank.other.run(MY.list_prepared(CLUSTER))] == [made]
-    assert bank.other.run(MY.commit_prepared(made)) is Effect.COMMITTED
-    assert bank.other.run(MY.commit_prepared(made)) is Effect.COMMITTED
-    assert bank.other.run(MY.rollback_prepared(made)) is Effect.COMMITTED
+    assert bank.other.run(MY.commit_prepared(made)) is BranchStatus.COMMITTED
+    assert bank.other.run(MY.commit_prepared(made)) is BranchStatus.COMMITTED
+    assert bank.other.run(MY.rollback_prepared(made)) is BranchStatus.COMMITTED
     assert bank.balance() == 101
 
 
@@ -92,14 +92,14 @@ def test_a_branch_can_be_committed_after_disconnect_even_if_the_server_is_slow(b
     made, session = prepare(bank)
     session.connection._execute_command(COMMAND.COM_QUERY, "DO SLEEP(0.3)")
     bank.disconnect(session)
-    assert bank.other.run(MY.commit_prepared(made)) is Effect.COMMITTED
+    assert bank.other.run(MY.commit_prepared(made)) is BranchStatus.COMMITTED
 
 
 def test_1397_without_a_marker_is_not_a_commit(bank: MariaDbBank) -> None:
     made, session = prepare(bank)
     bank.disconnect(session)
     bank.sql(f"XA ROLLBACK {made.xid}")  # by hand
-    assert bank.other.run(MY.commit_prepared(made)) is Effect.ABSENT
+    assert bank.other.run(MY.commit_prepared(made)) is BranchStatus.ABSENT
     assert bank.balance() == 100
 
 
@@ -117,7 +117,7 @@ def test_ok_without_a_marker_is_not_a_commit(bank: MariaDbBank) -> None:
             result = bank.other.execute(steps.send(result))
     except StopIteration as stop:
         found = stop.value
-    assert found is Effect.ABSENT
+    assert found is BranchStatus.ABSENT
 
 
 def test_ending_a_branch_does_not_list_all_of_them() -> None:
@@ -149,7 +149,7 @@ def test_1402_for_a_branch_without_changes_is_handled(bank: MariaDbBank) -> None
     for sql in (f"XA START {made.xid}", "SELECT * FROM accounts", f"XA END {made.xid}", f"XA PREPARE {made.xid}"):
         cursor.execute(sql)
     bank.disconnect(drivers.session(connection, made.branch))
-    assert bank.other.run(MY.commit_prepared(made)) is Effect.ABSENT
+    assert bank.other.run(MY.commit_prepared(made)) is BranchStatus.ABSENT
     assert not bank.prepared()
 
 
@@ -338,7 +338,7 @@ def test_only_the_preparing_session_can_commit_while_it_is_open(bank: MariaDbBan
     for _ in range(50):
         made, session = prepare(bank)
         assert refused(bank.other.connection, f"XA COMMIT {made.xid}") == 1397
-        assert session.run(MY.commit_prepared_here(made)) is Effect.COMMITTED
+        assert session.run(MY.commit_prepared_here(made)) is BranchStatus.COMMITTED
         session.close()
     assert bank.balance() == 150
 
@@ -390,7 +390,7 @@ def test_a_compound_statement_stops_at_the_first_error(bank: MariaDbBank) -> Non
     bank.sql(
         f"INSERT INTO raftcoord_marks (gid) VALUES ('{made}')"
     )  # of another session: XA PREPARE of our own is refused
-    with pytest.raises(NotPossible, match="Duplicate"):
+    with pytest.raises(CannotPrepare, match="Duplicate"):
         session.run(MY.prepare(made, marks=True))
     assert not bank.prepared()
     session.run(MY.rollback(made, touched=True))
@@ -407,7 +407,7 @@ def test_a_branch_is_not_prepared_while_the_connection_uses_another_database(ban
     session.run(MY.begin(made, checked=True))
     bank.add(session.connection, 1)
     session.connection.select_db("information_schema")
-    with pytest.raises(NotPossible, match="uses another database"):
+    with pytest.raises(CannotPrepare, match="uses another database"):
         session.run(MY.prepare(made, marks=True, place=place))
     session.run(MY.rollback(made, touched=True))
     session.close()
@@ -478,7 +478,7 @@ async def test_a_database_may_have_any_name(own_mariadb: DatabaseServer, driver:
         assert place == admin.run(MY.place())
         await session.run(MY.begin(made, checked=True))
         await session.run(MY.prepare(made, marks=True, place=place))
-        assert await session.run(MY.commit_prepared_here(made)) is Effect.COMMITTED
+        assert await session.run(MY.commit_prepared_here(made)) is BranchStatus.COMMITTED
         await session.close()
-        assert admin.run(MY.mark_of(made)) is Effect.COMMITTED
+        assert admin.run(MY.mark_of(made)) is BranchStatus.COMMITTED
         cursor.execute(f"DROP DATABASE `{quoted}`")

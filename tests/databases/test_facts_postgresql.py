@@ -20,7 +20,16 @@ from raftcoord.databases.owners import Owner
 from raftcoord.databases.postgresql.drivers import _classified
 from raftcoord.databases.postgresql.server import find
 from raftcoord.databases.registry import named
-from raftcoord.databases.steps import ConnectionLost, Effect, NotPossible, Occupied, Result, SqlError, Statement, Steps
+from raftcoord.databases.steps import (
+    BranchStatus,
+    CannotPrepare,
+    ConnectionLost,
+    Occupied,
+    Result,
+    SqlError,
+    Statement,
+    Steps,
+)
 from raftcoord.tools.database_servers import DatabaseServer
 
 from .banks import CLUSTER, OTHER_CLUSTER, PostgreSqlBank, SqliteBank
@@ -122,7 +131,7 @@ def test_without_the_first_statement_the_command_tag_still_shows_a_failed_transa
     assert statement.sql.startswith(word)
     tag = session.execute(Statement(statement.sql)).tag
     assert tag == "ROLLBACK"
-    with pytest.raises(NotPossible, match=f"answered {word} with ROLLBACK"):
+    with pytest.raises(CannotPrepare, match=f"answered {word} with ROLLBACK"):
         running.send(Result([], tag, -1))
     session.close()
 
@@ -162,7 +171,7 @@ def test_without_both_the_list_of_prepared_transactions_still_shows_it(bank: Pos
     steps = PG.prepare(made, marks=False)
     assert next(steps).sql == f"PREPARE TRANSACTION '{made}'"
     listing = steps.send(Result([], None, -1))
-    with pytest.raises(NotPossible, match="does not list the branch"):
+    with pytest.raises(CannotPrepare, match="does not list the branch"):
         steps.send(bank.other.execute(listing))
 
 
@@ -236,20 +245,20 @@ def test_a_later_transaction_on_the_connection_is_not_mistaken_for_the_branch(
 
 def test_the_marker_shows_whether_a_missing_branch_was_committed(bank: PostgreSqlBank) -> None:
     committed = prepared(bank)
-    assert bank.other.run(PG.commit_prepared(committed)) is Effect.COMMITTED
-    assert bank.other.run(PG.commit_prepared(committed)) is Effect.COMMITTED
+    assert bank.other.run(PG.commit_prepared(committed)) is BranchStatus.COMMITTED
+    assert bank.other.run(PG.commit_prepared(committed)) is BranchStatus.COMMITTED
     rolled_back = prepared(bank)
     bank.sql(f"ROLLBACK PREPARED '{rolled_back}'")  # by hand
-    assert bank.other.run(PG.commit_prepared(rolled_back)) is Effect.ABSENT
-    assert bank.other.run(PG.rollback_prepared(committed)) is Effect.COMMITTED
+    assert bank.other.run(PG.commit_prepared(rolled_back)) is BranchStatus.ABSENT
+    assert bank.other.run(PG.rollback_prepared(committed)) is BranchStatus.COMMITTED
     assert bank.balance() == 101
 
 
 def test_without_a_table_of_markers_the_effect_is_unknown(postgresql: DatabaseServer) -> None:
     bank = PostgreSqlBank(postgresql, marks=False)
     made = prepared(bank, marks=False)
-    assert bank.other.run(PG.commit_prepared(made)) is Effect.COMMITTED
-    assert bank.other.run(PG.commit_prepared(made)) is Effect.UNKNOWN
+    assert bank.other.run(PG.commit_prepared(made)) is BranchStatus.COMMITTED
+    assert bank.other.run(PG.commit_prepared(made)) is BranchStatus.UNKNOWN
     bank.close()
 
 
@@ -265,7 +274,7 @@ def test_other_databases_of_the_server_list_a_branch_but_cannot_end_it(
     with pytest.raises(SqlError) as raised:
         stranger.run(PG.commit_prepared(made))
     assert raised.value.code in ("0A000", "55000")
-    assert bank.other.run(PG.rollback_prepared(made)) is Effect.ABSENT
+    assert bank.other.run(PG.rollback_prepared(made)) is BranchStatus.ABSENT
     stranger.close()
 
 
@@ -275,7 +284,7 @@ def test_two_clusters_on_one_server_list_only_their_own_branches(bank: PostgreSq
     assert [each.gid for each in bank.other.run(PG.list_prepared(OTHER_CLUSTER))] == [second]
     assert {each.gid for each in bank.other.run(PG.list_prepared(None))} >= {mine, second}
     for each in (mine, second):
-        assert bank.other.run(PG.rollback_prepared(each)) is Effect.ABSENT
+        assert bank.other.run(PG.rollback_prepared(each)) is BranchStatus.ABSENT
 
 
 def test_markers_are_deleted_by_age_and_cluster(bank: PostgreSqlBank) -> None:
@@ -285,7 +294,7 @@ def test_markers_are_deleted_by_age_and_cluster(bank: PostgreSqlBank) -> None:
     assert bank.other.run(PG.forget_marks(OTHER_CLUSTER, later)) == 0
     assert bank.other.run(PG.forget_marks(CLUSTER, TxId.new(made.txid.ms - 1000))) == 0
     assert bank.other.run(PG.forget_marks(CLUSTER, later)) == 1
-    assert bank.other.run(PG.proof(made)) is Effect.ABSENT
+    assert bank.other.run(PG.proof(made)) is BranchStatus.ABSENT
 
 
 def test_search_path_does_not_hide_the_table_of_markers(
@@ -297,7 +306,7 @@ def test_search_path_does_not_hide_the_table_of_markers(
         bank.add(tx.enlist(connection, "bank"), 1)
         other.add(tx.enlist(other.connect(), "other"), -1)
         connection.execute("SET search_path = tenant")
-    assert bank.other.run(PG.proof(gid.make(client.cluster_id(), tx.txid, "bank"))) is Effect.COMMITTED
+    assert bank.other.run(PG.proof(gid.make(client.cluster_id(), tx.txid, "bank"))) is BranchStatus.COMMITTED
     connection.close()
 
 
@@ -509,12 +518,12 @@ def test_only_the_user_who_prepared_a_branch_and_superusers_can_end_it(bank: Pos
     with pytest.raises(SqlError) as raised:
         clerk.run(PG.commit_prepared(mine))
     assert raised.value.code == "42501"
-    assert bank.other.run(PG.proof(mine)) is Effect.PREPARED
+    assert bank.other.run(PG.proof(mine)) is BranchStatus.PREPARED
     theirs = new_gid()
     for sql in ("BEGIN", f"PREPARE TRANSACTION '{theirs}'"):
         clerk.execute(Statement(sql))
-    assert bank.other.run(PG.rollback_prepared(theirs)) is Effect.ABSENT
-    assert bank.other.run(PG.commit_prepared(mine)) is Effect.COMMITTED
+    assert bank.other.run(PG.rollback_prepared(theirs)) is BranchStatus.ABSENT
+    assert bank.other.run(PG.commit_prepared(mine)) is BranchStatus.COMMITTED
     clerk.close()
 
 
@@ -538,7 +547,7 @@ def test_a_commit_in_another_database_fails_with_0a000(bank: PostgreSqlBank, pos
     made, elsewhere = prepared(bank), PostgreSqlBank(postgresql)
     assert refused(elsewhere, f"COMMIT PREPARED '{made}'") == "0A000"
     elsewhere.close()
-    assert bank.other.run(PG.rollback_prepared(made)) is Effect.ABSENT
+    assert bank.other.run(PG.rollback_prepared(made)) is BranchStatus.ABSENT
 
 
 def test_a_serialization_failure_at_prepare_advises_to_try_again(

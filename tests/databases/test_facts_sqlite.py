@@ -16,7 +16,7 @@ from raftcoord.databases.gid import Gid
 from raftcoord.databases.registry import named
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.sqlite.rows import REPLAY_FAILED
-from raftcoord.databases.steps import ConnectionLost, Effect, SqlError
+from raftcoord.databases.steps import BranchStatus, ConnectionLost, SqlError
 
 from .banks import SqliteBank
 
@@ -69,7 +69,7 @@ def test_while_a_branch_is_prepared_other_writers_are_refused_and_readers_contin
         writer.execute(sql)
     writer.close()
     assert bank.balance() == 100
-    assert bank.other.run(LITE.commit_prepared(made)) is Effect.COMMITTED
+    assert bank.other.run(LITE.commit_prepared(made)) is BranchStatus.COMMITTED
     assert bank.balance() == 101
     bank.sql("UPDATE accounts SET amount = 5")
     assert bank.balance() == 5
@@ -84,23 +84,23 @@ def test_without_the_freeze_another_writer_would_invalidate_a_prepared_branch(ba
         bank.other.run(LITE.commit_prepared(made))
     assert raised.value.code == REPLAY_FAILED
     assert bank.balance() == 50
-    assert bank.other.run(LITE.proof(made)) is Effect.PREPARED
+    assert bank.other.run(LITE.proof(made)) is BranchStatus.PREPARED
 
 
 def test_another_program_can_commit_the_branch_once(bank: SqliteBank) -> None:
     made = prepare(bank)
     assert [each.gid for each in bank.other.run(LITE.list_prepared(CLUSTER))] == [made]
     assert bank.other.run(LITE.list_prepared("00000000000000bb")) == []
-    assert bank.other.run(LITE.commit_prepared(made)) is Effect.COMMITTED
-    assert bank.other.run(LITE.commit_prepared(made)) is Effect.COMMITTED
-    assert bank.other.run(LITE.rollback_prepared(made)) is Effect.COMMITTED
+    assert bank.other.run(LITE.commit_prepared(made)) is BranchStatus.COMMITTED
+    assert bank.other.run(LITE.commit_prepared(made)) is BranchStatus.COMMITTED
+    assert bank.other.run(LITE.rollback_prepared(made)) is BranchStatus.COMMITTED
     assert bank.balance() == 101
 
 
 def test_another_program_can_roll_the_branch_back(bank: SqliteBank) -> None:
     made = prepare(bank)
-    assert bank.other.run(LITE.rollback_prepared(made)) is Effect.ABSENT
-    assert bank.other.run(LITE.commit_prepared(made)) is Effect.ABSENT
+    assert bank.other.run(LITE.rollback_prepared(made)) is BranchStatus.ABSENT
+    assert bank.other.run(LITE.commit_prepared(made)) is BranchStatus.ABSENT
     assert bank.balance() == 100
 
 
@@ -109,7 +109,7 @@ def test_a_program_that_dies_before_prepare_leaves_no_changes(bank: SqliteBank) 
     session.given.execute("UPDATE accounts SET amount = 0")
     session.close()
     assert bank.balance() == 100
-    assert bank.other.run(LITE.proof(made)) in (Effect.ABSENT, Effect.UNKNOWN)
+    assert bank.other.run(LITE.proof(made)) in (BranchStatus.ABSENT, BranchStatus.UNKNOWN)
 
 
 def test_exactly_the_changes_of_the_program_are_committed(client: Client, bank: SqliteBank, other: SqliteBank) -> None:
@@ -282,7 +282,7 @@ def test_the_commit_keeps_foreign_keys_as_the_branch_left_them(bank: SqliteBank)
     session.given.execute("DELETE FROM p")
     session.run(LITE.prepare(made, marks=True))
     session.close()
-    assert bank.other.run(LITE.commit_prepared(made)) is Effect.COMMITTED
+    assert bank.other.run(LITE.commit_prepared(made)) is BranchStatus.COMMITTED
     assert bank.sql("SELECT * FROM c") == []
     assert bank.sql("PRAGMA foreign_keys") == [(0,)]
 

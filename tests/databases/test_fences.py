@@ -15,7 +15,7 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.fences import make_table, moved
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.steps import NotPossible, Result, SqlError, Statement, Steps
+from raftcoord.databases.steps import CannotPrepare, Result, SqlError, Statement, Steps
 from raftcoord.types import Branch
 
 from .banks import Bank, MariaDbBank
@@ -298,7 +298,7 @@ def test_a_fence_that_another_program_creates_at_the_same_time_is_not_passed(
             return result
 
         monkeypatch.setattr(session, "execute", overtaken)
-        with pytest.raises(NotPossible, match="at the same moment; try again"):
+        with pytest.raises(CannotPrepare, match="at the same moment; try again"):
             session.run(moved(other.database, "alice", 7, 7))
         connection.rollback()
         assert session.run(moved(other.database, "alice", 7, 7)) == 7
@@ -315,7 +315,7 @@ def test_a_conflict_over_a_new_fence_is_temporary(kind: str, code: str, cause: A
     steps = moved(registry.named(kind), "alice", 2, 2)
     next(steps)
     assert "INSERT" in steps.send(Result([], None, 0)).sql
-    with pytest.raises(NotPossible) as refused:
+    with pytest.raises(CannotPrepare) as refused:
         steps.throw(SqlError(code, "deadlock"))
     assert refused.value.cause is cause
 
@@ -326,7 +326,7 @@ def test_creating_a_fence_twice_at_the_same_moment_is_a_temporary_error(kind: st
     steps, nothing = moved(registry.named(kind), "alice", 2, 2), Result([], None, 0)
     assert "UPDATE" in next(steps).sql
     assert "INSERT" in steps.send(nothing).sql
-    with pytest.raises(NotPossible, match="try again") as refused:
+    with pytest.raises(CannotPrepare, match="try again") as refused:
         steps.throw(SqlError(code, "duplicate key"))
     assert refused.value.cause is AbortCause.SERIALIZATION
 

@@ -18,7 +18,7 @@ from raftcoord.databases import gid as gids
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import Effect, Holders, PreparedHere, Statement
+from raftcoord.databases.steps import BranchStatus, Holders, PreparedHere, Statement
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver import listing
 from raftcoord.resolver.holds import Hold
@@ -113,7 +113,7 @@ def test_a_session_that_holds_a_decided_branch_is_ended_and_no_other(
 
 def test_a_session_that_has_just_ended_its_branch_is_not_ended(my: MariaDbBank, nodes: Nodes) -> None:
     session = prepare(my, gid := decided(nodes))
-    assert session.run(session.dialect.commit_prepared_here(gid)) is Effect.COMMITTED
+    assert session.run(session.dialect.commit_prepared_here(gid)) is BranchStatus.COMMITTED
     my.other.run(my.dialect.end_holder(gid, session.connection.thread_id(), is_locked=True))
     assert session.execute(Statement("SELECT 1", reads=True)).rows == [(1,)]
     session.close()
@@ -132,7 +132,7 @@ def test_a_session_that_is_executing_a_statement_is_reported_and_not_ended(
     assert f"connection {session.connection.thread_id()} still holds it, and is executing" in left.why
     my.sql(f"DO RELEASE_LOCK('{my.database}')")
     busy.join()
-    assert session.run(session.dialect.commit_prepared_here(gid)) is Effect.COMMITTED
+    assert session.run(session.dialect.commit_prepared_here(gid)) is BranchStatus.COMMITTED
     session.close()
 
 
@@ -241,7 +241,7 @@ def test_the_doctor_finds_a_transaction_that_the_server_hides(own_server: Databa
     assert hidden() == []
     session = prepare(bank, GID)
     reset(session)
-    assert bank.other.run(bank.dialect.commit_prepared(GID)) is Effect.ABSENT
+    assert bank.other.run(bank.dialect.commit_prepared(GID)) is BranchStatus.ABSENT
     bank.disconnect(session)
     (what,) = until(lambda: time.sleep(0.15) or hidden())  # InnoDB renews its list only after 0.1 s without a query
     assert what.endswith(": 1")

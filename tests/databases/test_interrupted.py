@@ -22,7 +22,7 @@ from raftcoord.databases.gid import Gid
 from raftcoord.databases.registry import named
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.sqlite.drivers import SqliteSession
-from raftcoord.databases.steps import Effect, Result, Statement, Steps
+from raftcoord.databases.steps import BranchStatus, Result, Statement, Steps
 from raftcoord.types import Branch
 
 from .banks import Bank, SqliteBank
@@ -140,7 +140,7 @@ def test_ctrl_c_at_any_statement_of_the_commit_is_raised_and_the_resolver_finish
     for name, bank, connection in zip("ab", banks, connections, strict=True):
         session = drivers.session(connection, gid.make(cluster, tx.txid, name).branch)
         assert session.is_closed() or not session.is_in_transaction()
-        assert bank.other.run(LITE.commit_prepared(gid.make(cluster, tx.txid, name))) is Effect.COMMITTED
+        assert bank.other.run(LITE.commit_prepared(gid.make(cluster, tx.txid, name))) is BranchStatus.COMMITTED
         assert bank.balance() == 101
         bank.close()
 

@@ -24,7 +24,7 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers, gid, timeouts
 from raftcoord.databases.mariadb import drivers as mariadb_drivers
 from raftcoord.databases.postgresql import drivers as postgresql_drivers
-from raftcoord.databases.steps import ConnectionLost, Effect
+from raftcoord.databases.steps import BranchStatus, ConnectionLost
 
 from .banks import CLUSTER, Bank, SqliteBank
 from .connecting import ASYNC, SERVERS, SYNC, Made, add, async_drivers, connected, sync_drivers, the_only
@@ -176,7 +176,7 @@ class TestTheCallersConnections:
             assert bank.prepared() == [tx.txid]
             made = gid.make(client.cluster_id(), tx.txid, "bank")
         bank.until_released()
-        assert bank.other.run(bank.dialect.commit_prepared(made)) is Effect.COMMITTED
+        assert bank.other.run(bank.dialect.commit_prepared(made)) is BranchStatus.COMMITTED
         assert (bank.balance(), other.balance()) == (101, 99)
 
 
@@ -279,7 +279,7 @@ def test_a_statement_that_ends_in_time_keeps_its_connection_and_the_next_one_is_
 
 def test_each_statement_is_limited_and_a_closed_connection_is_not_kept_open() -> None:
     line, other = Line(), Line()
-    one = timeouts.Patience()
+    one = timeouts.StatementWatchdog()
     for _ in range(3):
         with one.within(line, 60):
             pass
@@ -293,7 +293,7 @@ def test_each_statement_is_limited_and_a_closed_connection_is_not_kept_open() ->
 
 def test_a_connection_that_was_closed_although_the_answer_came_is_not_used_again() -> None:
     """The program was suspended after the answer, for longer than the limit."""
-    line, one = Line(), timeouts.Patience()
+    line, one = Line(), timeouts.StatementWatchdog()
     with one.within(line, 0.05):
         assert line.hung_up()
     with pytest.raises(ConnectionLost, match="the connection was closed"), one.within(line, 60):
@@ -305,7 +305,7 @@ def test_an_interrupted_statement_does_not_close_the_connection_of_another_sessi
     end: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ctrl-C, or the time limit of a task queue, may come just before the end of a statement is recorded."""
-    one, leave = timeouts.Patience(), timeouts._Wait.__exit__
+    one, leave = timeouts.StatementWatchdog(), timeouts._Wait.__exit__
 
     def interrupted(*_: object) -> None:
         monkeypatch.setattr(timeouts._Wait, "__exit__", leave)

@@ -21,8 +21,8 @@ from support.until import until
 from raftcoord import AsyncClient, Client, TxId
 from raftcoord.config import Config
 from raftcoord.databases import drivers, gid
-from raftcoord.databases.database import NotHere
-from raftcoord.databases.steps import Effect
+from raftcoord.databases.database import ServerNotInstalled
+from raftcoord.databases.steps import BranchStatus
 from raftcoord.outbox import OutboxMessage, OutboxRelay, put
 from raftcoord.outbox.messages import ensure_tables
 from raftcoord.processes.ports import free_ports
@@ -41,7 +41,7 @@ class Pooler:
     def __init__(self, server: DatabaseServer) -> None:
         binary = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
         if binary is None:
-            raise NotHere("no pgbouncer was found (apt-get install pgbouncer)", "PgBouncer")
+            raise ServerNotInstalled("no pgbouncer was found (apt-get install pgbouncer)", "PgBouncer")
         (self.port,) = free_ports(1)
         users, settings = server.directory / "users", server.directory / "pgbouncer.ini"
         self.log = server.directory / "pgbouncer.log"
@@ -166,7 +166,7 @@ def test_a_resolver_finishes_branches_through_a_pooler(url: str, pg: PostgreSqlB
         session.run(pg.dialect.prepare(made, marks=True))
     with contextlib.closing(drivers.connect(url)) as resolver:
         assert [each.gid for each in resolver.run(pg.dialect.list_prepared(CLUSTER)) if each.here] == [made]
-        assert resolver.run(pg.dialect.commit_prepared(made)) is Effect.COMMITTED
+        assert resolver.run(pg.dialect.commit_prepared(made)) is BranchStatus.COMMITTED
     assert pg.balance() == 101
 
 

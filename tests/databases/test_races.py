@@ -26,7 +26,7 @@ from raftcoord.databases.mariadb.drivers import PyMySqlSession
 from raftcoord.databases.registry import named
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import Effect, Result, SqlError, Statement
+from raftcoord.databases.steps import BranchStatus, Result, SqlError, Statement
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.resource import Resource
 from raftcoord.resolver.sweep import SweepReport
@@ -173,7 +173,7 @@ def test_a_commit_reported_right_after_the_preparing_session_closed_is_in_the_da
         bank = MariaDbBank(server)
         bank.sql("CREATE TABLE paid (number INT PRIMARY KEY)")
         answers: Counter[str] = Counter()
-        effects: dict[int, tuple[gids.Gid, Effect]] = {}
+        effects: dict[int, tuple[gids.Gid, BranchStatus]] = {}
         numbers = itertools.count()
 
         def work() -> None:
@@ -194,7 +194,7 @@ def test_a_commit_reported_right_after_the_preparing_session_closed_is_in_the_da
             for done in [pool.submit(work) for _ in range(workers)]:
                 done.result()
         there = {number for (number,) in bank.sql("SELECT number FROM paid")}
-        said = {number for number, (_, effect) in effects.items() if effect is Effect.COMMITTED}
+        said = {number for number, (_, effect) in effects.items() if effect is BranchStatus.COMMITTED}
         with capsys.disabled():
             print(f"\n  answer and effect of {branches} commits: {dict(answers)}", end=" ")
         assert said == there
@@ -203,15 +203,15 @@ def test_a_commit_reported_right_after_the_preparing_session_closed_is_in_the_da
         server.start()
         other = drivers.connect(bank.url)
         for gid, effect in effects.values():
-            if effect is not Effect.COMMITTED:
-                assert other.run(MY.commit_prepared(gid)) is Effect.COMMITTED
+            if effect is not BranchStatus.COMMITTED:
+                assert other.run(MY.commit_prepared(gid)) is BranchStatus.COMMITTED
         assert other.execute(Statement("SELECT count(*) FROM paid", reads=True)).rows == [(branches,)]
         other.close()
     finally:
         server.stop()
 
 
-def committed(session: DriverSession, gid: gids.Gid) -> tuple[str, Effect]:
+def committed(session: DriverSession, gid: gids.Gid) -> tuple[str, BranchStatus]:
     """The last answer to XA COMMIT, and the effect that the protocol then found."""
     while True:
         steps, answer = MY.commit_prepared(gid), "OK"
@@ -227,5 +227,5 @@ def committed(session: DriverSession, gid: gids.Gid) -> tuple[str, Effect]:
             while True:
                 statement = steps.send(session.execute(statement))
         except StopIteration as stop:
-            if stop.value is not Effect.PREPARED:
+            if stop.value is not BranchStatus.PREPARED:
                 return answer, stop.value

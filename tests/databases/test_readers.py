@@ -13,7 +13,7 @@ from raftcoord import Client, LocalProtocolError, State, TxId
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import BranchEnded, NotPossible
+from raftcoord.databases.steps import BranchEnded, CannotPrepare
 
 from .banks import CLUSTER, Bank, PostgreSqlBank, SqliteBank
 
@@ -115,7 +115,7 @@ def test_a_failed_branch_does_not_count_as_a_reader(pg: PostgreSqlBank) -> None:
     made, session, given = begun(pg, pg.connect())
     with pytest.raises(psycopg.Error):
         say(given, "SELECT 1/0")
-    with pytest.raises(NotPossible, match="one of its statements failed"):
+    with pytest.raises(CannotPrepare, match="one of its statements failed"):
         session.run(pg.dialect.has_only_read(made))
     session.close()
 
@@ -167,7 +167,7 @@ def test_a_prepare_waits_for_a_lock_for_two_seconds_at_most(pg: PostgreSqlBank) 
     say(given, "INSERT INTO events VALUES ('alice')")
     holder = pg.connect()
     say(holder, f"{LOOK} FOR UPDATE")
-    with pytest.raises(NotPossible, match="lock timeout"):
+    with pytest.raises(CannotPrepare, match="lock timeout"):
         session.run(pg.dialect.prepare(made, marks=True))
     holder.close()
     session.close()

@@ -19,7 +19,7 @@ from support.until import Stopwatch, until
 from raftcoord import COMMIT, TxId, limits
 from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.decisions import Decide
-from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.lost_range import LostSpan
 from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
@@ -27,7 +27,7 @@ from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import Effect, Statement
+from raftcoord.databases.steps import BranchStatus, Statement
 from raftcoord.errors import RemoteProtocolError
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.resource import Resource
@@ -221,7 +221,7 @@ def test_a_branch_of_a_forgotten_transaction_is_rolled_back_unless_it_was_damage
     """
     name, long_ago = new_name(), int(time.time() * 1000) - 3_600_000
     sound = nodes.gid(name, TxId.new(long_ago))
-    nodes.append(Retire(long_ago + 1))
+    nodes.append(AdvanceHorizon(long_ago + 1))
     leave(bank, sound)
     resolver = looking(bank, name)
     resolver.until(lambda: resolver.total.rolled_back)
@@ -242,7 +242,7 @@ def test_a_marker_is_enough_to_acknowledge_the_commit_of_a_program_that_died(
 ) -> None:
     session = prepare(bank, gid := nodes.gid(new_name()))
     nodes.client.decide(gid.txid, COMMIT, [gid.branch])
-    assert session.run(session.dialect.commit_prepared_here(gid)) is Effect.COMMITTED
+    assert session.run(session.dialect.commit_prepared_here(gid)) is BranchStatus.COMMITTED
     session.close()
     resolver = looking(bank, gid.branch)
     resolver.until(lambda: not nodes.outstanding(gid.txid))
@@ -820,16 +820,16 @@ def test_old_markers_are_deleted_except_those_of_open_decisions(bank: Bank, look
             session.run(session.dialect.commit_prepared_here(gid))
             session.close()
         nodes.append(Decide(needed.txid, Verdict.COMMIT, (name, "participant-that-is-away"), "", "", 0))
-        nodes.append(Retire(now_ms - 4000))
+        nodes.append(AdvanceHorizon(now_ms - 4000))
         resolver = looking(bank, name, nodes=nodes.client, bounds=replace(QUICK, forget_ms=0))
-        resolver.until(lambda: bank.other.run(bank.dialect.proof(old)) is Effect.ABSENT)
-        assert [bank.other.run(bank.dialect.proof(gid)) for gid in (needed, new)] == [Effect.COMMITTED] * 2
+        resolver.until(lambda: bank.other.run(bank.dialect.proof(old)) is BranchStatus.ABSENT)
+        assert [bank.other.run(bank.dialect.proof(gid)) for gid in (needed, new)] == [BranchStatus.COMMITTED] * 2
         nodes.client.complete(needed.txid)
-        resolver.until(lambda: bank.other.run(bank.dialect.proof(needed)) is Effect.ABSENT)
-        assert bank.other.run(bank.dialect.proof(new)) is Effect.COMMITTED
-        nodes.append(Retire(now_ms + 86_400_000))  # by a wrong clock
-        resolver.until(lambda: bank.other.run(bank.dialect.proof(new)) is Effect.ABSENT)
-        assert bank.other.run(bank.dialect.proof(fresh)) is Effect.COMMITTED
+        resolver.until(lambda: bank.other.run(bank.dialect.proof(needed)) is BranchStatus.ABSENT)
+        assert bank.other.run(bank.dialect.proof(new)) is BranchStatus.COMMITTED
+        nodes.append(AdvanceHorizon(now_ms + 86_400_000))  # by a wrong clock
+        resolver.until(lambda: bank.other.run(bank.dialect.proof(new)) is BranchStatus.ABSENT)
+        assert bank.other.run(bank.dialect.proof(fresh)) is BranchStatus.COMMITTED
         resolver.resource.close()
 
 
@@ -843,7 +843,7 @@ def test_many_old_markers_are_deleted_in_parts(bank: Bank, looking: Look, monkey
             session = prepare(bank, gid, -1)
             session.run(session.dialect.commit_prepared_here(gid))
             session.close()
-        nodes.append(Retire(now_ms - 4000))
+        nodes.append(AdvanceHorizon(now_ms - 4000))
         resolver = looking(bank, name, nodes=nodes.client, bounds=replace(QUICK, forget_ms=1_500))
         left = []
         while not left or left[-1]:
@@ -867,11 +867,11 @@ def test_a_prepared_branch_does_not_block_the_deletion_of_older_markers(bank: Ba
         stays = leave(
             bank, nodes.gid(new_name(), TxId.new(now_ms - 6000))
         )  # for example, of a resource that was renamed
-        nodes.append(Retire(now_ms - 4000))
+        nodes.append(AdvanceHorizon(now_ms - 4000))
         resolver = looking(bank, name, nodes=nodes.client, bounds=replace(QUICK, forget_ms=0))
         for _ in range(2):  # the first sweep reads the open decisions
             assert resolver.look().left
-        assert bank.other.run(bank.dialect.mark_of(old)) is Effect.ABSENT
+        assert bank.other.run(bank.dialect.mark_of(old)) is BranchStatus.ABSENT
         bank.roll_back_by_hand(stays)
         resolver.resource.close()
 
@@ -887,10 +887,10 @@ def test_the_marker_of_a_decision_made_during_the_sweep_is_not_deleted(bank: Ban
         nodes.append(Decide(late.txid, Verdict.COMMIT, (name, "participant-that-is-away"), "", "", 0))
         session.run(session.dialect.commit_prepared_here(late))
         session.close()
-        nodes.append(Retire(now_ms - 4000))
+        nodes.append(AdvanceHorizon(now_ms - 4000))
         for thorough in (False, True, True):
             assert resolver.resource.look(thorough=thorough) is not None
-            assert bank.other.run(bank.dialect.proof(late)) is Effect.COMMITTED
+            assert bank.other.run(bank.dialect.proof(late)) is BranchStatus.COMMITTED
         resolver.resource.close()
 
 
@@ -904,12 +904,12 @@ def test_a_node_that_lags_behind_does_not_cause_the_deletion_of_markers(bank: Ba
             session.run(session.dialect.commit_prepared_here(gid))
             session.close()
         nodes.append(Decide(needed.txid, Verdict.COMMIT, (name, "participant-that-is-away"), "", "", 0))
-        nodes.append(Retire(now_ms - 4000))
+        nodes.append(AdvanceHorizon(now_ms - 4000))
         nodes.client.transactions = lambda state, **_: []  # type: ignore[method-assign]
         resolver = looking(bank, name, nodes=nodes.client, bounds=replace(QUICK, forget_ms=0))
-        resolver.until(lambda: bank.other.run(bank.dialect.proof(old)) is Effect.ABSENT)
+        resolver.until(lambda: bank.other.run(bank.dialect.proof(old)) is BranchStatus.ABSENT)
         resolver.look()
-        assert bank.other.run(bank.dialect.proof(needed)) is Effect.COMMITTED
+        assert bank.other.run(bank.dialect.proof(needed)) is BranchStatus.COMMITTED
         resolver.resource.close()
 
 
@@ -924,7 +924,7 @@ def test_a_forgotten_commit_that_a_node_still_lists_as_open_is_not_damage(bank: 
         session.close()
         listed = nodes.client.transactions("open")
         nodes.client.complete(gid.txid)
-        nodes.append(Retire(gid.txid.ms + 1))
+        nodes.append(AdvanceHorizon(gid.txid.ms + 1))
         bank.other.run(bank.dialect.forget_marks(gid.cluster, TxId.new(gid.txid.ms + 1)))
         nodes.client.transactions = lambda state, **_: listed if state == "open" else []  # type: ignore[method-assign]
         resolver = looking(bank, name, nodes=nodes.client)
@@ -946,14 +946,14 @@ def test_markers_that_an_operator_may_still_need_are_not_deleted(bank: Bank, loo
             session.run(session.dialect.commit_prepared_here(gid))
             session.close()
         nodes.append(Heuristic(damaged.txid, "other", "rolled back by hand", 0))
-        nodes.append(Retire(now_ms - 4000))
+        nodes.append(AdvanceHorizon(now_ms - 4000))
         resolver = looking(bank, name, nodes=nodes.client, bounds=replace(QUICK, forget_ms=0))
-        resolver.until(lambda: bank.other.run(bank.dialect.proof(old)) is Effect.ABSENT)
-        assert [bank.other.run(bank.dialect.proof(gid)) for gid in (lost, damaged, new)] == [Effect.COMMITTED] * 3
+        resolver.until(lambda: bank.other.run(bank.dialect.proof(old)) is BranchStatus.ABSENT)
+        assert [bank.other.run(bank.dialect.proof(gid)) for gid in (lost, damaged, new)] == [BranchStatus.COMMITTED] * 3
         nodes.client.acknowledge(damaged.txid, "other", "ann")
-        resolver.until(lambda: bank.other.run(bank.dialect.proof(new)) is Effect.ABSENT)
-        assert bank.other.run(bank.dialect.proof(damaged)) is Effect.ABSENT
-        assert bank.other.run(bank.dialect.proof(lost)) is Effect.COMMITTED
+        resolver.until(lambda: bank.other.run(bank.dialect.proof(new)) is BranchStatus.ABSENT)
+        assert bank.other.run(bank.dialect.proof(damaged)) is BranchStatus.ABSENT
+        assert bank.other.run(bank.dialect.proof(lost)) is BranchStatus.COMMITTED
         resolver.resource.close()
 
 
@@ -995,17 +995,17 @@ def test_the_more_branches_wait_for_an_operator_the_less_often_each_is_asked_abo
 
 def test_there_is_a_rule_for_every_answer_and_every_effect() -> None:
     assert set(ON_ANSWER) == set(State)
-    assert set(ON_EFFECT) == set(itertools.product((Act.COMMIT, Act.ROLL_BACK), Effect))
-    assert set(ON_OPEN) == set(itertools.product((State.COMMITTED, State.ABORTED), Effect))
+    assert set(ON_EFFECT) == set(itertools.product((Act.COMMIT, Act.ROLL_BACK), BranchStatus))
+    assert set(ON_OPEN) == set(itertools.product((State.COMMITTED, State.ABORTED), BranchStatus))
 
 
 def test_a_branch_counts_as_finished_only_if_the_database_shows_it() -> None:
     done = {Act.COMPLETE, Act.NOTHING}
     assert {pair for pair, act in ON_EFFECT.items() if act in done and pair[0] is Act.COMMIT} == {
-        (Act.COMMIT, Effect.COMMITTED)
+        (Act.COMMIT, BranchStatus.COMMITTED)
     }
     assert {pair for pair, act in ON_OPEN.items() if act in done and pair[0] is State.COMMITTED} == {
-        (State.COMMITTED, Effect.COMMITTED)
+        (State.COMMITTED, BranchStatus.COMMITTED)
     }
     assert ON_ANSWER[State.UNDECIDED] is Act.AGAIN  # a missing decision is not an abort
     assert ON_ANSWER[State.FORGOTTEN] is Act.LEAVE

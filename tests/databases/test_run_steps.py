@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftcoord.databases import steps as protocols
-from raftcoord.databases.steps import ConnectionLost, NotPossible, Result, SqlError, Statement, Steps
+from raftcoord.databases.steps import CannotPrepare, ConnectionLost, Result, SqlError, Statement, Steps
 
 Execute = Callable[[Statement], Result]
 Run = Callable[[Steps[Any], Execute], Any]
@@ -80,7 +80,7 @@ def test_an_error_of_the_database_is_raised_in_the_protocol_which_can_continue(r
     assert seen == [error]
 
 
-@pytest.mark.parametrize("error", [KeyboardInterrupt(), ValueError(), NotPossible("no")], ids=repr)
+@pytest.mark.parametrize("error", [KeyboardInterrupt(), ValueError(), CannotPrepare("no")], ids=repr)
 def test_any_other_error_closes_the_protocol_and_is_raised(run: Run, error: BaseException) -> None:
     seen: list[object] = []
     with pytest.raises(type(error)):

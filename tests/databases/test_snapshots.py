@@ -16,10 +16,10 @@ from support.pages import block
 from support.until import until
 
 from raftcoord import COMMIT, AsyncClient, Client, ConfigError, LocalProtocolError, TxId, Unavailable
-from raftcoord.client.txn.snapshots import Seeing
+from raftcoord.client.txn.snapshots import SnapshotCoordinator
 from raftcoord.core.tables.lost_range import LostSpan
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.steps import Effect
+from raftcoord.databases.steps import BranchStatus
 from raftcoord.node.commit_pauses import CommitPauses
 from raftcoord.types import Verdict
 
@@ -85,7 +85,7 @@ def prepared(nodes: Nodes, banks: tuple[Bank, Bank], amount: int = 10) -> list[C
 
     def end(number: int) -> None:
         session = sessions[number]
-        assert session.run(session.dialect.commit_prepared_here(gids[number])) is Effect.COMMITTED
+        assert session.run(session.dialect.commit_prepared_here(gids[number])) is BranchStatus.COMMITTED
         session.close()
 
     return [lambda: end(0), lambda: end(1), lambda: nodes.client.complete(txid)]
@@ -109,16 +109,16 @@ def test_a_transaction_that_begins_and_is_forgotten_between_the_two_reads_is_fou
     pair: tuple[Bank, Bank], nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the second side shows it, and it is no longer open when the nodes are asked again."""
-    see, looks = Seeing._see, []
+    see, looks = SnapshotCoordinator._see, []
 
-    async def between(self: Seeing, session: Any) -> None:
+    async def between(self: SnapshotCoordinator, session: Any) -> None:
         looks.append(session)
         if len(looks) == 2:
             for end in prepared(nodes, pair):
                 end()
         await see(self, session)
 
-    monkeypatch.setattr(Seeing, "_see", between)
+    monkeypatch.setattr(SnapshotCoordinator, "_see", between)
     assert read(nodes.client, pair) == (90, 110)
     assert len(looks) == 4
 
@@ -127,13 +127,13 @@ def test_a_transaction_that_begins_and_is_forgotten_between_the_two_reads_is_fou
 def test_a_connection_lost_during_the_comparison_is_unavailable(
     pair: tuple[Bank, Bank], nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    see = Seeing._see
+    see = SnapshotCoordinator._see
 
-    async def lost(self: Seeing, session: Any) -> None:
+    async def lost(self: SnapshotCoordinator, session: Any) -> None:
         await see(self, session)
         session.given.close()
 
-    monkeypatch.setattr(Seeing, "_see", lost)
+    monkeypatch.setattr(SnapshotCoordinator, "_see", lost)
     ends = prepared(nodes, pair)
     with pytest.raises(Unavailable, match="no snapshot was taken of 'ledger'"):
         read(nodes.client, pair)
@@ -144,10 +144,10 @@ def test_a_connection_lost_during_the_comparison_is_unavailable(
 def test_without_the_comparison_the_snapshot_would_be_inconsistent(
     pair: tuple[Bank, Bank], nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def blind(self: Seeing, wanted: object) -> Any:
+    async def blind(self: SnapshotCoordinator, wanted: object) -> Any:
         return None, ""
 
-    monkeypatch.setattr(Seeing, "_compare", blind)
+    monkeypatch.setattr(SnapshotCoordinator, "_compare", blind)
     ends = prepared(nodes, pair)
     ends[0]()
     assert read(nodes.client, pair) == (90, 100)

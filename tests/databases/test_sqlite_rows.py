@@ -26,7 +26,7 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.databases.sqlite.dialect import Sqlite
 from raftcoord.databases.sqlite.drivers import SqliteSession
 from raftcoord.databases.sqlite.rows import REPLAY_FAILED
-from raftcoord.databases.steps import BranchEnded, Effect, NotPossible, Result, SqlError, Statement
+from raftcoord.databases.steps import BranchEnded, BranchStatus, CannotPrepare, Result, SqlError, Statement
 
 LITE = named("sqlite").dialect
 CLUSTER = "00000000000000aa"
@@ -110,7 +110,7 @@ def vote(made: Gid, session: DriverSession, dialect: Any = LITE) -> None:
     """Prepare as the client does: if that is refused, roll back."""
     try:
         prepare(made, session, dialect)
-    except (NotPossible, BranchEnded):
+    except (CannotPrepare, BranchEnded):
         session.run(LITE.rollback(made, touched=True))
         session.clean()
         raise
@@ -243,7 +243,7 @@ def test_the_commit_writes_exactly_the_rows_that_the_block_saw(
         plain.execute("BEGIN IMMEDIATE")
         try:
             made, session = begin(connection)
-        except NotPossible:
+        except CannotPrepare:
             assert triggers
             return
         is_exact = not triggers
@@ -262,19 +262,19 @@ def test_the_commit_writes_exactly_the_rows_that_the_block_saw(
         before = dump(sqlite3.connect(paths[0]))
         try:
             vote(made, session)
-        except NotPossible:
+        except CannotPrepare:
             assert "sqlite_sequence" in str(program) or would_commit != "done" or not is_exact
             assert dump(sqlite3.connect(paths[0])) == before
             return
         assert would_commit == "done" or not is_exact
         assert dump(sqlite3.connect(paths[0])) == before
         if here:
-            assert session.run(LITE.commit_prepared_here(made)) is Effect.COMMITTED
+            assert session.run(LITE.commit_prepared_here(made)) is BranchStatus.COMMITTED
             session.clean()
         else:
             session.close()
         other = connect(paths[0], theirs)
-        assert drivers.session(other, made.branch).run(LITE.commit_prepared(made)) is Effect.COMMITTED
+        assert drivers.session(other, made.branch).run(LITE.commit_prepared(made)) is BranchStatus.COMMITTED
         assert dump(other) == seen
         assert other.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
         for table in ("raftcoord_open", "raftcoord_touched", "raftcoord_prepared"):
@@ -375,14 +375,14 @@ def kill_everywhere(tmp_path: Path, journal: str, behind: bool, every: int) -> N
         session = drivers.session(theirs, made.branch)
         effect = session.run(LITE.commit_prepared(made))
         effects.add(effect)
-        if effect is Effect.COMMITTED:
+        if effect is BranchStatus.COMMITTED:
             assert repr(dump(theirs)) == seen_at.read_text()
         else:
             assert dump(theirs) == before
         theirs.execute("INSERT INTO p (name) VALUES ('free again')")
         theirs.close()
         at += every
-    assert {Effect.COMMITTED, Effect.ABSENT} <= effects
+    assert {BranchStatus.COMMITTED, BranchStatus.ABSENT} <= effects
     assert at > 40
 
 
@@ -400,13 +400,13 @@ def prepared(path: Path, *statements: str, **pragmas: bool) -> tuple[Gid, Dump]:
 
 def commit(path: Path, made: Gid, **pragmas: bool) -> Dump:
     connection = connect(path, pragmas)
-    assert drivers.session(connection, made.branch).run(LITE.commit_prepared(made)) is Effect.COMMITTED
+    assert drivers.session(connection, made.branch).run(LITE.commit_prepared(made)) is BranchStatus.COMMITTED
     return dump(connection)
 
 
 def roll_back(path: Path, made: Gid) -> None:
     session = drivers.connect(f"sqlite:///{path}")
-    assert session.run(LITE.rollback_prepared(made)) is Effect.ABSENT
+    assert session.run(LITE.rollback_prepared(made)) is BranchStatus.ABSENT
     session.close()
 
 
@@ -488,7 +488,7 @@ def test_rows_that_another_program_could_not_commit_are_refused_with_the_reason(
     before = dump(connection)
     made, session = begin(connection)
     session.given.execute(sql)
-    with pytest.raises(NotPossible, match=why):
+    with pytest.raises(CannotPrepare, match=why):
         vote(made, session)
     assert dump(connection) == before
     connection.execute("UPDATE p SET name = name")
@@ -535,7 +535,7 @@ def test_a_file_whose_changes_triggers_cannot_see_is_refused_when_the_branch_beg
     connection.executescript(script)
     session = drivers.session(connection, gid.make(CLUSTER, TxId.new(), "bank").branch)
     session.enter()
-    with pytest.raises(NotPossible, match=why):
+    with pytest.raises(CannotPrepare, match=why):
         session.run(LITE.begin(gid.make(CLUSTER, TxId.new(), "bank"), checked=False))
     session.clean()
     assert not connection.in_transaction
@@ -556,7 +556,7 @@ def test_a_file_in_utf_16_is_refused(tmp_path: Path) -> None:
     create(path, "PRAGMA encoding = 'UTF-16le';" + SCHEMA)
     session = drivers.session(sqlite3.connect(path), gid.make(CLUSTER, TxId.new(), "bank").branch)
     session.enter()
-    with pytest.raises(NotPossible, match="use UTF-8"):
+    with pytest.raises(CannotPrepare, match="use UTF-8"):
         session.run(LITE.begin(gid.make(CLUSTER, TxId.new(), "bank"), checked=False))
     session.close()
 
@@ -607,7 +607,7 @@ def test_a_schema_change_that_bypasses_the_recorder_is_refused(path: Path) -> No
     made, session = begin(connection)
     session.given.execute("UPDATE p SET name = NULL")
     connection.execute("ALTER TABLE p ADD COLUMN more")
-    with pytest.raises(NotPossible, match="bypassed the connection"):
+    with pytest.raises(CannotPrepare, match="bypassed the connection"):
         vote(made, session)
     connection.close()
 
@@ -622,7 +622,7 @@ def test_the_size_of_a_branch_is_limited(path: Path, room: int) -> None:
     again, session = begin(connection)
     session.given.execute("UPDATE p SET name = 'x' || id || hex(zeroblob(500))")
     if room:
-        with pytest.raises(NotPossible, match=f"take {size} bytes, and a SQLite branch can hold at most {size - 1}"):
+        with pytest.raises(CannotPrepare, match=f"take {size} bytes, and a SQLite branch can hold at most {size - 1}"):
             vote(again, session, Sqlite(work_bytes_max=size + room))
         assert connection.execute("SELECT count(*) FROM raftcoord_prepared").fetchone() == (0,)
     else:
@@ -682,13 +682,13 @@ def test_a_dropped_table_is_reported_at_the_commit_and_nothing_is_committed(path
             drivers.session(connection, made.branch).run(LITE.commit_prepared(made))
         assert raised.value.code == REPLAY_FAILED
         assert connection.execute("SELECT name FROM p WHERE id = 1").fetchone() == ("x",)
-        assert drivers.session(connection, made.branch).run(LITE.proof(made)) is Effect.PREPARED
+        assert drivers.session(connection, made.branch).run(LITE.proof(made)) is BranchStatus.PREPARED
 
 
 def test_a_file_with_two_names_is_refused(path: Path) -> None:
     path.with_name("second.db").hardlink_to(path)
     session = drivers.session(sqlite3.connect(path), gid.make(CLUSTER, TxId.new(), "bank").branch)
-    with pytest.raises(NotPossible, match="2 names"):
+    with pytest.raises(CannotPrepare, match="2 names"):
         session.enter()
     session.close()
 

@@ -18,11 +18,11 @@ from client.scripted_io import ScriptedIO
 from support import forking
 
 from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError, State, TxId
-from raftcoord.client.txn.coordinator import Committing
+from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.config import Config
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.steps import Effect, Statement
+from raftcoord.databases.steps import BranchStatus, Statement
 from raftcoord.tools.database_servers import DatabaseServer
 
 from .banks import CLUSTER, MariaDbBank, PostgreSqlBank, SqliteBank
@@ -126,7 +126,7 @@ def test_a_branch_can_be_ended_whatever_role_the_program_had_set(
         session.run(pg.dialect.prepare(made, marks=True))
         session.close()
         resolver = drivers.connect(login)
-        assert resolver.run(pg.dialect.commit_prepared(made)) is Effect.COMMITTED
+        assert resolver.run(pg.dialect.commit_prepared(made)) is BranchStatus.COMMITTED
         resolver.close()
     assert (pg.balance(), other.balance()) == (104, 102)
 
@@ -181,7 +181,7 @@ def test_a_login_with_a_default_role_prepares_and_commits_as_that_role(pg: Postg
         connection.execute(f"PREPARE TRANSACTION '{by_login}'")
     with closing(drivers.connect(login)) as resolver:
         for each in (made, by_login):
-            assert resolver.run(pg.dialect.commit_prepared(each)) is Effect.COMMITTED
+            assert resolver.run(pg.dialect.commit_prepared(each)) is BranchStatus.COMMITTED
             assert resolver.execute(Statement("SELECT current_user", reads=True)).rows == [(owner,)]
     assert pg.balance() == 101
 
@@ -238,7 +238,7 @@ def test_a_database_without_an_encoding_can_take_part(
     session.run(dialect.prepare(made, marks=True))
     session.close()
     assert [each.gid for each in resolver.run(dialect.list_prepared(None)) if each.here] == [made]
-    assert resolver.run(dialect.commit_prepared(made)) is Effect.COMMITTED
+    assert resolver.run(dialect.commit_prepared(made)) is BranchStatus.COMMITTED
     assert resolver.run(dialect.marked([made])) == {str(made)}
     resolver.close()
 
@@ -299,7 +299,7 @@ def test_a_commit_that_timed_out_is_not_executed_later(config: Config, pg: Postg
 
 def test_the_grace_limits_the_wait_for_all_databases_together() -> None:
     io = ScriptedIO()
-    Committing(io, TxId.new(), 2.0, frozenset(), 1.0)
+    ClientCoordinator(io, TxId.new(), 2.0, frozenset(), 1.0)
     assert io.patience_s() == 3.0
     io.now = 2.5
     assert io.patience_s() == 0.5

@@ -16,14 +16,14 @@ from databases.test_resolver import KINDS, bank_of, leave, new_name, prepare
 
 from raftcoord import COMMIT, TxId, limits, testing
 from raftcoord.admin.doctor.audit import Audit, AuditFinding, AuditReport, audit
-from raftcoord.admin.doctor.branch_readers import AccountsWitness, ResourceWitness, Unreadable, Witness
+from raftcoord.admin.doctor.branch_readers import AccountsReader, BranchReader, ResourceReader, Unreadable
 from raftcoord.core.tables.decisions import Complete, Decide
-from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.lost_range import LostSpan
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.steps import Effect
+from raftcoord.databases.steps import BranchStatus
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.participants.clusters import parts_of
 from raftcoord.participants.sqlite import SqliteParticipant
@@ -37,12 +37,12 @@ def bank(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bank]:
     made.close()
 
 
-def witness(bank: Bank, name: str) -> ResourceWitness:
+def witness(bank: Bank, name: str) -> ResourceReader:
     bank.other.run(bank.dialect.add_owner(Owner(CLUSTER, name)))
-    return ResourceWitness(ResourceConfig(Branch(name), bank.url), CLUSTER)
+    return ResourceReader(ResourceConfig(Branch(name), bank.url), CLUSTER)
 
 
-def audited(nodes: Nodes, *witnesses: Witness) -> tuple[AuditReport, list[AuditFinding]]:
+def audited(nodes: Nodes, *witnesses: BranchReader) -> tuple[AuditReport, list[AuditFinding]]:
     found: list[AuditFinding] = []
     report = AuditReport()
     Audit(nodes.client, list(witnesses), found.append, report, limits.RETENTION_MS_DEFAULT).run()
@@ -54,7 +54,7 @@ def audited(nodes: Nodes, *witnesses: Witness) -> tuple[AuditReport, list[AuditF
 def committed(bank: Bank, gid: Gid) -> Gid:
     """A commit by hand or by its program, which look the same to the database."""
     session = prepare(bank, gid, -1)
-    assert session.run(session.dialect.commit_prepared_here(gid)) is Effect.COMMITTED
+    assert session.run(session.dialect.commit_prepared_here(gid)) is BranchStatus.COMMITTED
     session.close()
     return gid
 
@@ -71,7 +71,7 @@ def test_every_contradiction_is_found_and_nothing_else(bank: Bank, page: int, mo
             nodes.client.decide(committed(bank, nodes.gid(name)).txid, COMMIT, [name, "other"])
             nodes.client.decide(TxId.new(), COMMIT, ["other"])
         forgotten = committed(bank, nodes.gid(name, TxId.new(int(time.time() * 1000) - 3_600_000)))
-        nodes.append(Retire(forgotten.txid.ms + 1))
+        nodes.append(AdvanceHorizon(forgotten.txid.ms + 1))
 
         aborted, undecided, unnamed = (committed(bank, nodes.gid(name)).txid for _ in range(3))
         nodes.client.resolve(aborted)
@@ -140,7 +140,7 @@ def test_transactions_that_a_slow_node_still_lists_are_not_contradictions(bank: 
         if not is_open:
             listed = [{**row, "outstanding": []} for row in listed]
         nodes.client.complete(old)
-        nodes.append(Retire(old.ms + 1))
+        nodes.append(AdvanceHorizon(old.ms + 1))
         bank.other.run(bank.dialect.forget_marks(CLUSTER, TxId.new(old.ms + 1)))
         nodes.client.transactions = lambda **_: listed  # type: ignore[method-assign]
         report, found = audited(nodes, looked)
@@ -149,7 +149,7 @@ def test_transactions_that_a_slow_node_still_lists_are_not_contradictions(bank: 
 
 def test_a_branch_without_records_does_not_count_as_not_committed() -> None:
     found: list[AuditFinding] = []
-    forgetful: Any = SimpleNamespace(name="bank-a", effects=lambda txids: dict.fromkeys(txids, Effect.UNKNOWN))
+    forgetful: Any = SimpleNamespace(name="bank-a", effects=lambda txids: dict.fromkeys(txids, BranchStatus.UNKNOWN))
     client: Any = None
     Audit(client, [forgetful], found.append, AuditReport(), 0)._tell_lost(TxId.new(), ["till"], 0)
     assert found[0].shown.endswith("no branch shows that it was committed, and bank-a may have deleted its record")
@@ -165,7 +165,7 @@ def test_a_lost_decision_is_reported_with_the_state_of_other_branches(bank: Bank
         till.join(CLUSTER)
         for txid in (paid.txid, nobody.txid):
             assert till.prepare(txid, [{"op": "set", "key": str(txid)[-12:], "amount": 1}]) == Vote.yes()
-        report, found = audited(nodes, witness(bank, name), AccountsWitness("till", file, CLUSTER))
+        report, found = audited(nodes, witness(bank, name), AccountsReader("till", file, CLUSTER))
         assert [(each.txid, each.branch, each.lost) for each in found] == [
             (txid, "till", True) for txid in sorted((paid.txid, nobody.txid))
         ]
@@ -180,7 +180,7 @@ def test_a_lost_decision_is_reported_with_the_state_of_other_branches(bank: Bank
         nodes.client.record_outcome(nobody.txid, Verdict.COMMIT, ["till"], "ann", "a mistake")
         nodes.client.complete(nobody.txid)
         till.close()
-        report, found = audited(nodes, witness(bank, name), AccountsWitness("till", file, CLUSTER))
+        report, found = audited(nodes, witness(bank, name), AccountsReader("till", file, CLUSTER))
         assert [(each.txid, each.branch, each.shown) for each in found] == [(nobody.txid, "till", "not committed")]
 
 
@@ -193,13 +193,13 @@ def test_each_cluster_sees_its_own_branches_in_a_file_of_several(tmp_path: Path)
             assert part.prepare(txid, [{"op": "set", "key": f"{cluster}-{txid}"[-40:], "amount": 1}]) == Vote.yes()
         if cluster == OTHER_CLUSTER:
             part.commit(both)
-    east, west = (AccountsWitness("till", file, cluster) for cluster in (CLUSTER, OTHER_CLUSTER))
+    east, west = (AccountsReader("till", file, cluster) for cluster in (CLUSTER, OTHER_CLUSTER))
     assert (east.prepared(), east.committed(bytes(16), b"\xff" * 16, 9)) == ({both, east_only}, [])
     assert (west.prepared(), west.committed(bytes(16), b"\xff" * 16, 9)) == (set(), [both])
-    assert east.effects([both]) == {both: Effect.PREPARED}
-    assert west.effects([both, east_only]) == {both: Effect.COMMITTED, east_only: Effect.ABSENT}
+    assert east.effects([both]) == {both: BranchStatus.PREPARED}
+    assert west.effects([both, east_only]) == {both: BranchStatus.COMMITTED, east_only: BranchStatus.ABSENT}
     with pytest.raises(ConfigError, match="is not the file of a participant of cluster"):
-        AccountsWitness("till", file, "0" * 16)
+        AccountsReader("till", file, "0" * 16)
     till.close()
 
 
@@ -212,8 +212,8 @@ def test_the_advice_is_never_a_command_that_would_be_refused(tmp_path: Path) -> 
         old = TxId.new(now_ms - 9000)
         assert till.prepare(old, [{"op": "set", "key": "a", "amount": 1}]) == Vote.yes()
         till.close()
-        nodes.append(Retire(now_ms - 4000))
-        _, (found,) = audited(nodes, AccountsWitness("till", file, CLUSTER))
+        nodes.append(AdvanceHorizon(now_ms - 4000))
+        _, (found,) = audited(nodes, AccountsReader("till", file, CLUSTER))
         assert (found.txid, "txn record" in found.fix, "by hand" in found.fix) == (old, False, True)
         with pytest.raises(RaftcoordError, match="by hand"):
             nodes.client.record_outcome(old, Verdict.ABORT, ["till"], "ann", "nobody has it")
@@ -236,7 +236,7 @@ def test_an_unreadable_participant_is_named_and_the_others_are_compared(tmp_path
         till.prepare(txid := TxId.new(), [{"op": "set", "key": "a", "amount": 1}])
         till.commit(txid)
         till.close()
-        report, found = audited(nodes, Silent(), AccountsWitness("till", file, CLUSTER))  # type: ignore[arg-type]
+        report, found = audited(nodes, Silent(), AccountsReader("till", file, CLUSTER))  # type: ignore[arg-type]
     assert report.unheard == {"silent": "it hangs"}
     assert [each.txid for each in found] == [txid]
 
@@ -257,12 +257,12 @@ def test_the_file_of_another_participant_is_not_compared_under_a_name(tmp_path: 
 def test_files_and_databases_of_others_are_refused(bank: Bank, tmp_path: Path) -> None:
     file = tmp_path / "till.db"
     with pytest.raises(ConfigError, match="cannot be opened"):
-        AccountsWitness("till", file, CLUSTER)
+        AccountsReader("till", file, CLUSTER)
     SqliteParticipant(file).close()
     with pytest.raises(ConfigError, match="is not the file of a participant of cluster"):
-        AccountsWitness("till", file, CLUSTER)
+        AccountsReader("till", file, CLUSTER)
     with pytest.raises(ConfigError, match="resource init"):
-        ResourceWitness(ResourceConfig(Branch("ledger"), bank.url), CLUSTER)
+        ResourceReader(ResourceConfig(Branch("ledger"), bank.url), CLUSTER)
     witness(bank, "ledger").close()
     with pytest.raises(Exception, match="of resource 'ledger'"):
-        ResourceWitness(ResourceConfig(Branch("orders"), bank.url), CLUSTER)
+        ResourceReader(ResourceConfig(Branch("orders"), bank.url), CLUSTER)

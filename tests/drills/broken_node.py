@@ -21,7 +21,7 @@ from typing import Any
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.consensus.identity import Identities
 from raftcoord.consensus.membership import MembershipChanges
-from raftcoord.consensus.pysyncobj.patches import Guarded
+from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.protocols.two_phase import ProposeDecide
 from raftcoord.core.tables.decision import Decision
@@ -123,26 +123,26 @@ def go_on_after_errors() -> None:
 def vote_for_all_who_ask() -> None:
     """Hazard H12: without pre-votes, a node that returns deposes the leader."""
 
-    def stand(self: Guarded, now: float) -> None:
+    def stand(self: PatchedRaft, now: float) -> None:
         if self.admitted and self.may_stand and self._is_overdue(now):
             self._start_election()
 
-    Guarded._elect = stand  # type: ignore[method-assign]
-    Guarded._has_leader = lambda self: False  # type: ignore[method-assign]
+    PatchedRaft._elect = stand  # type: ignore[method-assign]
+    PatchedRaft._has_leader = lambda self: False  # type: ignore[method-assign]
 
 
 def stand_after_a_pause() -> None:
     """After a pause a node starts an election at once, as if the leader had been silent."""
-    elect, looked_at = Guarded._elect, [float("inf")]
+    elect, looked_at = PatchedRaft._elect, [float("inf")]
 
-    def stand(self: Guarded, now: float) -> None:
+    def stand(self: PatchedRaft, now: float) -> None:
         slept, looked_at[0] = now - looked_at[0] > PAUSE_S, now
         if slept:
             self._start_election()
         elect(self, now)
 
-    Guarded._elect = stand  # type: ignore[method-assign]
-    Guarded._has_leader = lambda self: False  # type: ignore[method-assign]
+    PatchedRaft._elect = stand  # type: ignore[method-assign]
+    PatchedRaft._has_leader = lambda self: False  # type: ignore[method-assign]
 
 
 def believe_any_owner() -> None:
@@ -190,13 +190,13 @@ def forget_the_mark() -> None:
 
 def elect_once() -> None:
     """Elect a leader only once."""
-    elect = Guarded._elect
+    elect = PatchedRaft._elect
 
-    def first_only(self: Guarded, now: float) -> None:
+    def first_only(self: PatchedRaft, now: float) -> None:
         if self.term == 0:
             elect(self, now)
 
-    Guarded._elect = first_only  # type: ignore[method-assign]
+    PatchedRaft._elect = first_only  # type: ignore[method-assign]
 
 
 def tell_a_branch_the_opposite() -> None:

@@ -12,12 +12,12 @@ import pytest
 
 from raftcoord.telemetry.events import Acknowledged, Asking, Decided, Delivering, Submitting, Voted
 from raftcoord.tools.drills import failpoint_node, failpoints
-from raftcoord.tools.drills.failpoint_node import Rig
+from raftcoord.tools.drills.failpoint_node import Failpoints
 from raftcoord.tools.drills.failpoints import (
+    FailpointConfig,
     NodePoint,
     PointHit,
     SlowJournalDisk,
-    Wish,
     claim,
     claimed,
     forget_claim,
@@ -49,16 +49,16 @@ class Killed(BaseException):
 
 
 @pytest.fixture
-def rigged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Wish], Rig]:
+def rigged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[FailpointConfig], Failpoints]:
     def kill(pid: int, number: int) -> None:
         assert pid == os.getpid()
         raise Killed
 
     monkeypatch.setattr(failpoint_node.os, "kill", kill)
 
-    def make(wish: Wish) -> Rig:
+    def make(wish: FailpointConfig) -> Failpoints:
         write_wish(tmp_path, "n1", wish)
-        rig = Rig(tmp_path, "n1")
+        rig = Failpoints(tmp_path, "n1")
         rig.look()
         return rig
 
@@ -70,10 +70,10 @@ def rigged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Wish], 
     [(NodePoint.SUBMITTED, 1), (NodePoint.VOTED, 5), (NodePoint.DECIDED, 6), (NodePoint.ACKNOWLEDGED, 9)],
 )
 def test_it_dies_at_the_event_that_is_the_point(
-    rigged: Callable[[Wish], Rig], tmp_path: Path, point: NodePoint, seen: int
+    rigged: Callable[[FailpointConfig], Failpoints], tmp_path: Path, point: NodePoint, seen: int
 ) -> None:
     async def scenario() -> int:
-        rig = rigged(Wish(point))
+        rig = rigged(FailpointConfig(point))
         for number, event in enumerate(events_of(ONE), 1):
             try:
                 rig(event)
@@ -86,13 +86,13 @@ def test_it_dies_at_the_event_that_is_the_point(
 
 
 def test_after_the_reply_it_dies_between_what_is_written_to_the_client_and_to_the_branch(
-    rigged: Callable[[Wish], Rig],
+    rigged: Callable[[FailpointConfig], Failpoints],
 ) -> None:
     """Both are written in the next pass of the loop, in the order in which they were said."""
 
     async def scenario() -> list[str]:
         loop, written = asyncio.get_running_loop(), list[str]()
-        rig = rigged(Wish(NodePoint.REPLIED))
+        rig = rigged(FailpointConfig(NodePoint.REPLIED))
         for event in events_of(ONE)[:6]:
             rig(event)
         await asyncio.sleep(0)  # the votes came in an earlier pass
@@ -106,9 +106,9 @@ def test_after_the_reply_it_dies_between_what_is_written_to_the_client_and_to_th
     assert asyncio.run(scenario()) == ["reply", "killed", "delivery"]
 
 
-def test_only_the_first_node_at_the_point_dies(rigged: Callable[[Wish], Rig], tmp_path: Path) -> None:
+def test_only_the_first_node_at_the_point_dies(rigged: Callable[[FailpointConfig], Failpoints], tmp_path: Path) -> None:
     assert claim(tmp_path, PointHit("n2", OTHER))
-    rig = rigged(Wish(NodePoint.SUBMITTED))
+    rig = rigged(FailpointConfig(NodePoint.SUBMITTED))
     for event in events_of(ONE)[:1]:
         rig(event)
     assert claimed(tmp_path) == PointHit("n2", OTHER)
@@ -117,20 +117,20 @@ def test_only_the_first_node_at_the_point_dies(rigged: Callable[[Wish], Rig], tm
     assert claimed(tmp_path) is None
 
 
-def test_its_clock_is_as_wrong_as_is_wanted(rigged: Callable[[Wish], Rig]) -> None:
-    assert rigged(Wish(clock_ms=-5)).wall_ms(1000) == 995
+def test_its_clock_is_as_wrong_as_is_wanted(rigged: Callable[[FailpointConfig], Failpoints]) -> None:
+    assert rigged(FailpointConfig(clock_ms=-5)).wall_ms(1000) == 995
 
 
 def test_its_syncs_are_as_slow_as_is_wanted(
-    rigged: Callable[[Wish], Rig], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    rigged: Callable[[FailpointConfig], Failpoints], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slept: list[float] = []
     monkeypatch.setattr(
         failpoints, "time", SimpleNamespace(sleep=slept.append)
     )  # not the module's: other threads sleep, too
     with (tmp_path / "journal").open("wb") as file:
-        SlowJournalDisk(rigged(Wish()).sync_s).sync(file.fileno())
-        SlowJournalDisk(rigged(Wish(sync_ms=100)).sync_s).sync(file.fileno())
+        SlowJournalDisk(rigged(FailpointConfig()).sync_s).sync(file.fileno())
+        SlowJournalDisk(rigged(FailpointConfig(sync_ms=100)).sync_s).sync(file.fileno())
     assert slept == [0.1]
 
 

@@ -17,10 +17,10 @@ from raftcoord import limits
 from raftcoord.consensus import engine, wire
 from raftcoord.consensus.engine import EngineTiming, StoredLog
 from raftcoord.consensus.group import Group, Start
-from raftcoord.consensus.pysyncobj.patches import Guarded
+from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.core.commands import encode_command, encode_entry
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.tables.cluster_id import Found
+from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.members import founded
 from raftcoord.errors import Halt, LocalProtocolError, RaftcoordError, RemoteProtocolError
 from raftcoord.limits import NodeBounds
@@ -93,7 +93,7 @@ class Node:
     def __init__(self, seed: int) -> None:
         stored = StoredLog([(engine.NO_OP, 1, 0)], 0, None, 1)
         self.now = 0.0
-        guarded = Guarded(f"{1:032x}", stored, TIMING, random.Random(seed), 0.0, NodeBounds())
+        guarded = PatchedRaft(f"{1:032x}", stored, TIMING, random.Random(seed), 0.0, NodeBounds())
         # The boot is that of the entries of ``opaque``: a peer may take the name of what this node proposed.
         self.replica = Group(guarded, Start(Ledger(), (1, 0), FOUNDING, from_peer=False), 7, 0.0, NodeBounds())
         self.refused = 0
@@ -151,7 +151,13 @@ peers = st.sampled_from([2, 3])
 said = st.tuples(st.just("say"), peers, checked)
 linked = [("link", 2, True), ("link", 3, True)]
 elected = [*linked, ("wait", 1.0), ("turn",), ("say", 2, [6, 0, 1, True]), ("turn",), ("say", 2, [4, 1]), ("turn",)]
-leading = [*elected, ("say", 2, [2, 1, 3, False, True]), ("turn",), ("propose", Found("0123456789abcdef")), ("turn",)]
+leading = [
+    *elected,
+    ("say", 2, [2, 1, 3, False, True]),
+    ("turn",),
+    ("propose", SetClusterId("0123456789abcdef")),
+    ("turn",),
+]
 acked = st.tuples(st.just("say"), peers, _listed(st.just(2), st.just(1), indexes, flags, flags))
 led = [("link", 2, True), ("say", 2, [1, 1, 2, 1, 0, [[engine.NO_OP, 2, 1]]]), ("turn",)]
 steps = st.tuples(

@@ -19,7 +19,7 @@ from raftcoord.core.commands import encode_command, encode_entry, open_entry
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide, Decisions
-from raftcoord.core.tables.horizon import Lower, Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Changes, Command
 from raftcoord.errors import Halt
@@ -44,9 +44,9 @@ verdicts = st.sampled_from(Verdict)
 branches = st.lists(st.sampled_from("abc"), max_size=3).map(tuple)
 decides = st.builds(Decide, txids, verdicts, branches, st.just("why"), st.just(""), st.just(5))
 completes = st.builds(Complete, st.lists(st.tuples(txids, branches), max_size=3).map(tuple))
-retires = st.builds(Retire, st.sampled_from([txid.ms + 1 for txid in TXIDS[:-1]]))
+retires = st.builds(AdvanceHorizon, st.sampled_from([txid.ms + 1 for txid in TXIDS[:-1]]))
 lowers = st.builds(
-    Lower,
+    LowerHorizon,
     st.sampled_from([txid.ms + 1 for txid in TXIDS[1:-1]]),
     st.sampled_from([txid.ms + 1 for txid in TXIDS[:-2]]),
     st.just("ops"),

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from storage.filling import contents, decision, files_of, fill, opened, puts, rows, write
 from support.effort import examples
 
-from raftcoord.consensus.snapshot_transfer import CopyReceiver
+from raftcoord.consensus.snapshot_transfer import SnapshotReceiver
 from raftcoord.errors import (
     ConfigError,
     CorruptionError,
@@ -273,7 +273,7 @@ whole = [
 def test_the_steps_of_a_copy_in_any_order_make_the_file_that_was_announced_or_none(
     scratch: Path, before: list[Any], more: list[Any]
 ) -> None:
-    incoming = CopyReceiver(scratch)
+    incoming = SnapshotReceiver(scratch)
     incoming.drop()
     for sender, (step, params) in [*before, *more]:
         try:

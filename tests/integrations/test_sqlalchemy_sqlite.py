@@ -13,7 +13,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import sessionmaker
 
 from raftcoord import Aborted, Client, InDoubt, LocalProtocolError, TxId
-from raftcoord.databases.steps import Effect
+from raftcoord.databases.steps import BranchStatus
 from raftcoord.integrations.sqlalchemy import Session, attach
 
 from .recipes.model import User
@@ -112,7 +112,7 @@ def test_aborted_and_in_doubt(shop: Shop, astray: Astray, bank: SqliteBank, engi
         with pytest.raises(IntegrityError, match="this file is frozen"), engines[0].begin() as connection:
             connection.execute(User.__table__.insert(), {"name": "other"})
     (left,) = bank.other.run(bank.dialect.list_prepared(None))
-    assert bank.other.run(bank.dialect.commit_prepared(left.gid)) is Effect.COMMITTED
+    assert bank.other.run(bank.dialect.commit_prepared(left.gid)) is BranchStatus.COMMITTED
     shop.resolve(astray)
     assert (users(bank), shop.rows()[1]) == (1, 1)
 

@@ -1,4 +1,4 @@
-"""The Agreement of a node, without Raft: real ledgers, and an order of events that the test chooses.
+"""The ReplicatedLedger of a node, without Raft: real ledgers, and an order of events that the test chooses.
 
 ``Log`` is what a majority keeps. Each ``LocalConsensus`` is one node's view of it: it applies at once, or when the test lets it.
 """

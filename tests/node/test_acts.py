@@ -12,7 +12,7 @@ from node.world import Caller, Served, new_txid, serving_one
 from raftcoord.api.operations import CHANGE_MEMBERS, RECORD_OUTCOME
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.audit_log import OperatorAct
-from raftcoord.core.tables.lost_range import Fill
+from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.core.tables.table import Command, Part
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.errors import Unavailable
@@ -54,7 +54,7 @@ def test_who_records_another_outcome_than_there_is_has_recorded_none() -> None:
     txid = new_txid()
     ann = RECORD_OUTCOME.given(txid, Verdict.COMMIT, ["a"], "ann", "a has committed it")
     bob = RECORD_OUTCOME.given(txid, Verdict.ABORT, [], "bob", "nobody has it")
-    stands = TxnStatus(State.COMMITTED, Fill(*ann, 0).decision.reason, "", 1, 1)
+    stands = TxnStatus(State.COMMITTED, RecordLostOutcome(*ann, 0).decision.reason, "", 1, 1)
     assert text is not None
     assert text(ann, stands, Ledger()) == f"outcome of {txid} recorded: COMMITTED"
     assert text(bob, stands, Ledger()) == ""

@@ -8,11 +8,11 @@ from typing import Any
 from support.until import async_until
 
 from raftcoord.node import timers as module
-from raftcoord.node.timers import Alarms
+from raftcoord.node.timers import TimerQueue
 
 
 async def test_alarms_ring_in_order_of_their_times_and_then_of_their_making() -> None:
-    alarms, rung = Alarms(), []
+    alarms, rung = TimerQueue(), []
     now = alarms.time()
     for name, when in [("c", 0.003), ("a", 0.001), ("b", 0.002), ("c2", 0.003)]:
         alarms.at(now + when, lambda name=name: rung.append(name))
@@ -22,7 +22,7 @@ async def test_alarms_ring_in_order_of_their_times_and_then_of_their_making() ->
 
 
 async def test_a_cancelled_alarm_does_not_ring_and_cancelling_again_does_nothing() -> None:
-    alarms, rung = Alarms(), []
+    alarms, rung = TimerQueue(), []
     first = alarms.after(1, lambda: rung.append("first"))
     alarms.after(2, lambda: rung.append("second"))
     alarms.cancel(first)
@@ -36,7 +36,7 @@ async def test_a_cancelled_alarm_does_not_ring_and_cancelling_again_does_nothing
 
 
 async def test_an_alarm_may_set_and_cancel_others_when_it_rings() -> None:
-    alarms, rung = Alarms(), []
+    alarms, rung = TimerQueue(), []
     at = alarms.time()
     victim = None
 
@@ -56,7 +56,7 @@ async def test_an_alarm_may_set_and_cancel_others_when_it_rings() -> None:
 async def test_an_alarm_that_fails_does_not_silence_the_others() -> None:
     seen: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: seen.append(context))
-    alarms, rung = Alarms(), []
+    alarms, rung = TimerQueue(), []
     alarms.after(0, lambda: 1 // 0)
     alarms.after(0, lambda: rung.append("other"))
     await async_until(lambda: rung)
@@ -64,7 +64,7 @@ async def test_an_alarm_that_fails_does_not_silence_the_others() -> None:
 
 
 async def test_cancelled_alarms_do_not_pile_up() -> None:
-    alarms = Alarms()
+    alarms = TimerQueue()
     made = [alarms.after(60_000, lambda: None) for _ in range(4 * module._SWEEP_MIN)]
     for alarm in made[1:]:
         alarms.cancel(alarm)
@@ -73,10 +73,10 @@ async def test_cancelled_alarms_do_not_pile_up() -> None:
 
 
 async def test_nothing_rings_after_close() -> None:
-    alarms, rung = Alarms(), []
+    alarms, rung = TimerQueue(), []
     alarms.after(0, lambda: rung.append("late"))
     alarms.close()
-    other = Alarms()
+    other = TimerQueue()
     other.after(1, lambda: rung.append("other"))
     await async_until(lambda: rung)
     assert rung == ["other"]

@@ -13,7 +13,7 @@ from raftcoord import limits
 from raftcoord.core.tables.audit_log import Acts
 from raftcoord.core.tables.decision import Closing
 from raftcoord.core.tables.decisions import Close, Complete, Decide
-from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.locks import Acquire, LockTable
 from raftcoord.errors import Unavailable
 from raftcoord.types import State, TxId, Verdict
@@ -43,7 +43,7 @@ async def test_a_closed_branch_that_comes_back_hears_commit_for_ever() -> None:
         client, txid = await Caller.of(served), decided(served, "a", "gone")
         await client.ask("complete", txid, ["a"])
         await client.ask("close", [[txid, ["gone"]]], "ops", "gone")
-        served.consensus.log.append(Retire(txid.ms + 1))
+        served.consensus.log.append(AdvanceHorizon(txid.ms + 1))
         assert served.consensus.ledger.open_count == 0
         back = await Bank("gone").join(served)
         assert (await back.ask("resolve", txid, "gone", 5000))[0] == State.COMMITTED
@@ -65,7 +65,7 @@ async def test_only_what_is_decided_and_outstanding_is_closed() -> None:
             assert (error.code, says in error.message) == ("bad_request", True), error.message
         served.consensus.log.append(Complete(((forgotten, ("a",)),)))
         assert await client.ask("close", [[forgotten, ["a"]]], "ops", "gone") == {"closed": 0}
-        served.consensus.log.append(Retire(forgotten.ms + 1))
+        served.consensus.log.append(AdvanceHorizon(forgotten.ms + 1))
         assert "is FORGOTTEN" in (await client.refused("close", [[forgotten, ["a"]]], "ops", "gone")).message
         assert served.proposed(Close) == []
 

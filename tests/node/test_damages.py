@@ -16,7 +16,7 @@ from raftcoord import limits
 from raftcoord.core.tables.damages import SETTLED, Acknowledge, Heuristic, Settle
 from raftcoord.core.tables.decision import Closing
 from raftcoord.core.tables.decisions import Complete, Decide
-from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.rpc.codes import RpcError
@@ -96,7 +96,7 @@ async def test_damage_of_what_was_never_decided_or_is_forgotten_is_refused() -> 
         nobody = await client.refused("report_damage", complete, "orders", "gone")
         assert (nobody.code, "no branch 'orders'" in nobody.message) == ("bad_request", True)
         await client.ask("complete", complete, ["ledger"])
-        served.consensus.log.append(Retire(complete.ms + 1))
+        served.consensus.log.append(AdvanceHorizon(complete.ms + 1))
         forgotten = await client.refused("report_damage", complete, "ledger", "gone")
         assert (forgotten.code, "is FORGOTTEN" in forgotten.message) == ("bad_request", True)
         assert served.proposed(Heuristic) == []
@@ -120,7 +120,7 @@ async def test_damage_of_what_is_forgotten_is_refused_by_a_node_that_still_knows
         txid = commit_of(n1, "ledger")
         n2.consensus.behind = True
         n1.consensus.log.append(Complete(((txid, ("ledger",)),)))
-        n1.consensus.log.append(Retire(txid.ms + 1))
+        n1.consensus.log.append(AdvanceHorizon(txid.ms + 1))
         client = await Caller.of(n2)
         assert [row["txid"] for row in await client.ask("txns", {"state": "open"})] == [txid]
         asked = client.begin("report_damage", txid, "ledger", "neither prepared nor marked")
@@ -211,7 +211,7 @@ async def test_acknowledged_damage_is_waited_for_no_longer_and_stays_listed_unti
         assert await listed(client) == [(txid, "ledger", "ann")]
         assert await client.outcome(txid) is State.COMMITTED
         assert bank.told(txid) == ["commit"]
-        served.consensus.log.append(Retire(txid.ms + 1))
+        served.consensus.log.append(AdvanceHorizon(txid.ms + 1))
         assert await listed(client) == []
         assert await client.outcome(txid) is State.COMMITTED
 
@@ -340,7 +340,7 @@ async def test_a_forgotten_branch_is_aborted_only_if_its_own_word_was_the_last()
         for command in (Heuristic(older, "ledger", "gone", 0), Acknowledge(older, "ledger", "ann", 0)):
             served.consensus.log.append(command)
         served.consensus.log.append(Complete(((older, ("ledger",)),)))
-        served.consensus.log.append(Retire(max(sound.ms, damaged.ms, older.ms) + 1))
+        served.consensus.log.append(AdvanceHorizon(max(sound.ms, damaged.ms, older.ms) + 1))
         assert await client.outcome(sound) is State.FORGOTTEN
         assert (await client.ask("resolve_branch", sound, "ledger", 5000))[0] == State.ABORTED
         assert (await client.ask("resolve_branch", damaged, "ledger", 5000))[0] == State.COMMITTED
@@ -353,6 +353,6 @@ async def test_a_participant_is_told_the_same_of_its_damaged_branch() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", commit=SILENCE).join(served), await Caller.of(served), new_txid()
         served.consensus.log.append(Heuristic(txid, "a", "restored from a backup", 0))
-        served.consensus.log.append(Retire(txid.ms + 1))
+        served.consensus.log.append(AdvanceHorizon(txid.ms + 1))
         assert (await bank.ask("resolve", txid, "a", 5000))[0] == State.FORGOTTEN
         assert await client.outcome(txid) is State.FORGOTTEN

@@ -15,7 +15,7 @@ from raftcoord.core.tables.locks import Acquire
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import Overloaded
 from raftcoord.limits import DECIDE_FUTURE_MS_MAX, NodeBounds
-from raftcoord.node.decisions import DecideRequests
+from raftcoord.node.decisions import DecideHandler
 from raftcoord.rpc.codes import RpcError
 from raftcoord.telemetry.events import Decided
 from raftcoord.types import State, TxId
@@ -72,7 +72,7 @@ async def test_together_or_one_at_a_time_the_answers_are_the_same(seed: int) -> 
                 sent = [caller.begin("decide", *request) for request in requests]
                 together += [shown(answer) for answer in await asyncio.gather(*sent, return_exceptions=True)]
         assert any(len(call.args[0]) > 5 for call in proposed.call_args_list)
-    with mock.patch.object(DecideRequests, "decide_together", return_value=False):
+    with mock.patch.object(DecideHandler, "decide_together", return_value=False):
         async with serving_one() as served:
             caller = await Caller.of(served)
             for request in (request for requests in rounds for request in requests):
@@ -99,7 +99,7 @@ async def test_an_observer_sees_each_decision_and_does_not_change_its_path() -> 
 async def test_a_request_that_arrives_alone_is_not_checked_by_columns() -> None:
     async with serving_one() as served:
         caller = await Caller.of(served)
-        with mock.patch.object(DecideRequests, "decide_together", return_value=False) as together:
+        with mock.patch.object(DecideHandler, "decide_together", return_value=False) as together:
             for _ in range(5):
                 assert (await caller.begin("decide", new_txid(), 1, [], "", 5000))[0] == State.COMMITTED
     assert not together.called

@@ -15,7 +15,7 @@ from node.local_consensus import Log
 from node.world import SILENCE, YES, Bank, Caller, Served, new_txid
 from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.decisions import Complete, Decide
-from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.rpc.codes import RpcError
@@ -210,7 +210,7 @@ async def test_an_abort_behind_the_horizon_of_what_was_committed_before_it_is_no
         with caplog.at_level(logging.CRITICAL):
             asked = asyncio.ensure_future(client.refused("submit", txid, {"a": 1, "b": 1}, 5000, "decided"))
             await async_until(lambda: committed.silent and refusing.silent)
-            served.consensus.log.append(Retire(txid.ms + 1))
+            served.consensus.log.append(AdvanceHorizon(txid.ms + 1))
             refusing.speak([0, "it was finished here"])
             await committed.hears("abort", txid)
             await async_until(lambda: served.node.delivery.pending("a") == 0)

@@ -27,8 +27,8 @@ from raftcoord import limits
 from raftcoord.api.operations import OPERATIONS
 from raftcoord.client.transport.link import NodeAddress
 from raftcoord.config import Address
-from raftcoord.core.tables.horizon import Retire
-from raftcoord.core.tables.version import CAUSES, Raise
+from raftcoord.core.tables.horizon import AdvanceHorizon
+from raftcoord.core.tables.version import CAUSES, RaiseVersion
 from raftcoord.errors import ConfigError, Overloaded
 from raftcoord.limits import NodeBounds
 from raftcoord.node.http import app, metrics
@@ -106,7 +106,7 @@ async def test_a_txid_that_may_have_run_long_ago_is_not_refused_like_a_mistake()
     async with served_over_http() as world:
         await Bank("a").join(world.served)
         txid = new_txid()
-        world.log.append(Retire(txid.ms + 1))
+        world.log.append(AdvanceHorizon(txid.ms + 1))
         for operation, given in (("submit", {"payloads": {"a": 1}}), ("saga", {"steps": [{"a": 1}]})):
             refused = await world.post(operation, txid=str(txid), **given)
             assert (refused.status_code, refused.json()["error"]) == (410, "forgotten")
@@ -417,7 +417,7 @@ def samples(text: str, name: str) -> dict[str, float]:
 
 async def test_the_abort_of_a_block_has_its_cause_in_answers_and_metrics() -> None:
     async with served_over_http() as world:
-        world.log.append(Raise(CAUSES))
+        world.log.append(RaiseVersion(CAUSES))
         txid, why = str(new_txid()), {"cause": "voted-no", "branch": "card", "code": "declined"}
         decided = await world.post("decide", txid=txid, verdict="ABORT", reason="try again later", **why)
         for answer in (decided, await world.post("status", txid=txid), await world.post("show", txid=txid)):

@@ -21,7 +21,7 @@ TTL_S = 2.0
 
 
 class Leader:
-    """An Agreement and its Alarms, whose time a test moves on. ``proposed``: is not applied by itself."""
+    """A ReplicatedLedger and its TimerQueue, whose time a test moves on. ``proposed``: is not applied by itself."""
 
     def __init__(self) -> None:
         self.ledger = Ledger({"version": Part({"version": NEWEST})})

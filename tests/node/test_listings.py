@@ -13,7 +13,7 @@ from node.world import NOW_MS, Caller, Served, new_txid, serving, serving_one
 from raftcoord import limits
 from raftcoord.core.tables.damages import Heuristic, Settle
 from raftcoord.core.tables.decisions import Complete, Decide
-from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node import listings
@@ -112,7 +112,7 @@ async def test_what_is_finished_ends_before_all_that_is_open_or_damaged_or_may_s
         for txid in reversed(still_open):
             log.append(Decide(txid, Verdict.COMMIT, ("ledger",), "", "", 0))
         assert await client.ask("finished") == {"since_ms": 0, "before_ms": 0}
-        log.append(Retire(NOW_MS - 4_000))
+        log.append(AdvanceHorizon(NOW_MS - 4_000))
         for txid in (damaged, *still_open):
             assert await client.ask("finished") == {"since_ms": 0, "before_ms": txid.ms}
             log.append(Settle(((txid, ("ledger",)),), "ann", 1))
@@ -126,7 +126,7 @@ async def test_a_node_that_lags_tells_nobody_that_an_open_decision_is_finished()
         n2.consensus.behind = True
         client, txid = await Caller.of(n2), new_txid(NOW_MS - 9_000)
         n1.consensus.log.append(Decide(txid, Verdict.COMMIT, ("ledger",), "", "", 0))
-        n1.consensus.log.append(Retire(NOW_MS - 4_000))
+        n1.consensus.log.append(AdvanceHorizon(NOW_MS - 4_000))
         asked = client.begin("finished")
         await async_until(lambda: n2.consensus.log.entries[-1][1] is None)
         assert not asked.done()

@@ -15,7 +15,7 @@ from raftcoord.types import TicketState
 
 
 class Slow:
-    """An Agreement and its Alarms, whose time a test moves on. What is proposed is applied when the test says so."""
+    """A ReplicatedLedger and its TimerQueue, whose time a test moves on. What is proposed is applied when the test says so."""
 
     def __init__(self) -> None:
         self.ledger = Ledger({"version": Part({"version": NEWEST})})

@@ -11,7 +11,7 @@ from node.world import NOW_MS, Caller, Clock, Served, new_txid, serving, serving
 from raftcoord import limits
 from raftcoord.api.times import clock_text
 from raftcoord.core.tables.audit_log import OperatorAct
-from raftcoord.core.tables.horizon import LOWERED, Lower, Retire
+from raftcoord.core.tables.horizon import LOWERED, AdvanceHorizon, LowerHorizon
 from raftcoord.types import NodeName, State, TxId, Verdict
 
 DAY_MS = 86_400_000
@@ -32,7 +32,7 @@ async def test_a_moved_horizon_is_lowered_beyond_every_clock_and_fresh_txids_are
     async with serving_one(clock=clock) as served:
         client, before = await Caller.of(served), new_txid()
         await client.decide(before, Verdict.COMMIT)
-        served.consensus.log.append(Retire(MOVED_MS))
+        served.consensus.log.append(AdvanceHorizon(MOVED_MS))
         offsets(served, 3_000, -7_000)
         found = await ask(served, client)
         lowest_ms = NOW_MS + 3_000 + BEYOND_MS
@@ -58,19 +58,19 @@ async def test_a_moved_horizon_is_lowered_beyond_every_clock_and_fresh_txids_are
 async def test_every_clock_must_be_known_and_agree(peers: tuple[int | None, ...], why: str) -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
-        served.consensus.log.append(Retire(MOVED_MS))
+        served.consensus.log.append(AdvanceHorizon(MOVED_MS))
         offsets(served, *peers)
         error = await client.refused("lower_horizon", "anna", 0)
         assert error.code == "unavailable"
         assert why in error.message
-        assert served.proposed(Lower) == []
+        assert served.proposed(LowerHorizon) == []
 
 
 @pytest.mark.parametrize("over_ms", [0, 1])
 async def test_a_horizon_that_is_not_ahead_stays(over_ms: int) -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
-        served.consensus.log.append(Retire(NOW_MS + BEYOND_MS + over_ms))
+        served.consensus.log.append(AdvanceHorizon(NOW_MS + BEYOND_MS + over_ms))
         if over_ms:
             assert (await ask(served, client))["horizon_ms"] == NOW_MS + BEYOND_MS
         else:
@@ -90,7 +90,7 @@ async def test_a_refusal_says_why_there_is_nothing_to_lower(horizon_ms: int, why
     async with serving_one() as served:
         client = await Caller.of(served)
         if horizon_ms:
-            served.consensus.log.append(Retire(horizon_ms))
+            served.consensus.log.append(AdvanceHorizon(horizon_ms))
         assert why in (await client.refused("lower_horizon", "anna", MOVED_MS + 60_000)).message
 
 
@@ -98,7 +98,7 @@ async def test_a_machine_whose_clock_was_ahead_is_taken_into_account() -> None:
     async with serving_one() as served:
         client, ahead = await Caller.of(served), new_txid(NOW_MS + DAY_MS)
         await client.decide(ahead, Verdict.COMMIT, "a")
-        served.consensus.log.append(Retire(MOVED_MS))
+        served.consensus.log.append(AdvanceHorizon(MOVED_MS))
         error = await client.refused("lower_horizon", "anna", 0)
         assert f"a clock that showed {ahead.ms} ms" in error.message
         assert (await ask(served, client, ahead.ms))["horizon_ms"] == ahead.ms + 1
@@ -111,10 +111,10 @@ async def test_a_machine_whose_clock_was_ahead_is_taken_into_account() -> None:
 async def test_a_second_lowering_needs_the_time_of_the_latest_clock(moves_again: bool) -> None:
     async with serving_one() as served:
         client, forgotten = await Caller.of(served), new_txid(NOW_MS + DAY_MS)
-        served.consensus.log.append(Retire(MOVED_MS))
+        served.consensus.log.append(AdvanceHorizon(MOVED_MS))
         await ask(served, client, forgotten.ms + 60_000)
         if moves_again:
-            served.consensus.log.append(Retire(MOVED_MS + DAY_MS))
+            served.consensus.log.append(AdvanceHorizon(MOVED_MS + DAY_MS))
         assert "was lowered before" in (await client.refused("lower_horizon", "anna", 0)).message
         assert await client.outcome(forgotten) is State.FORGOTTEN
         assert (await ask(served, client, forgotten.ms))["horizon_ms"] == forgotten.ms + 1
@@ -122,10 +122,10 @@ async def test_a_second_lowering_needs_the_time_of_the_latest_clock(moves_again:
 
 async def test_only_the_leader_lowers_it() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
-        n1.consensus.log.append(Retire(MOVED_MS))
+        n1.consensus.log.append(AdvanceHorizon(MOVED_MS))
         client = await Caller.of(n2)
         assert "does not lead" in (await client.refused("lower_horizon", "anna", 0)).message
-        assert n2.proposed(Lower) == []
+        assert n2.proposed(LowerHorizon) == []
 
 
 @pytest.mark.parametrize(
@@ -134,7 +134,7 @@ async def test_only_the_leader_lowers_it() -> None:
 async def test_bad_input_lowers_nothing(params: list[Any]) -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
-        served.consensus.log.append(Retire(MOVED_MS))
+        served.consensus.log.append(AdvanceHorizon(MOVED_MS))
         assert (await client.refused("lower_horizon", *params)).code == "bad_request"
         assert served.consensus.ledger.horizon_ms == MOVED_MS
 
@@ -142,7 +142,7 @@ async def test_bad_input_lowers_nothing(params: list[Any]) -> None:
 async def test_what_is_in_a_txid_of_the_record_is_a_time() -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
-        served.consensus.log.append(Retire(MOVED_MS))
+        served.consensus.log.append(AdvanceHorizon(MOVED_MS))
         await ask(served, client)
         (record,) = served.consensus.ledger.damages()
         assert TxId(bytes(record.txid)).ms == NOW_MS

@@ -17,10 +17,10 @@ from raftcoord.api.explain import Why, explained
 from raftcoord.api.tracing import StepKind, Trace, TraceStep
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
-from raftcoord.node.timers import Alarms
+from raftcoord.node.timers import TimerQueue
 from raftcoord.node.traces import RememberedTrace, TraceHistory
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-from raftcoord.storage.trace_store import PastDb
+from raftcoord.storage.trace_store import TraceStore
 from raftcoord.types import State, TxId
 
 REAL_TIME = True
@@ -95,7 +95,7 @@ async def found(past: TraceHistory, txid: TxId) -> RememberedTrace:
 async def test_what_is_repeated_for_days_is_written_ever_more_seldom_and_memory_knows_the_latest(
     tmp_path: Path,
 ) -> None:
-    past = TraceHistory(PastDb(tmp_path, 16 << 20, NOW_MS), Alarms(), lambda: NOW_MS)
+    past = TraceHistory(TraceStore(tmp_path, 16 << 20, NOW_MS), TimerQueue(), lambda: NOW_MS)
     for times in range(1, 1_001):
         past.saw(TXID, StepKind.SENT, "a", NOW_MS + times, times, "COMMIT")
     assert len(past._gathered[TXID]) == 10
@@ -111,7 +111,7 @@ async def test_what_the_disk_cannot_keep_up_with_is_dropped_and_the_time_is_name
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = itertools.count(NOW_MS)
-    past = TraceHistory(PastDb(tmp_path, 16 << 20, next(clock)), Alarms(), lambda: next(clock))
+    past = TraceHistory(TraceStore(tmp_path, 16 << 20, next(clock)), TimerQueue(), lambda: next(clock))
     assert not (await found(past, TXID)).steps
     monkeypatch.setattr(limits, "PAST_GATHERED_BYTES_MAX", 1_000)
     for _ in range(20):

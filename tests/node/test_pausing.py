@@ -19,8 +19,8 @@ from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node import callers
 from raftcoord.node.commit_pauses import CommitPauses
-from raftcoord.node.replication import Agreement
-from raftcoord.node.timers import Alarms
+from raftcoord.node.replication import ReplicatedLedger
+from raftcoord.node.timers import TimerQueue
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import State, TxId, Verdict
@@ -117,7 +117,7 @@ async def test_a_node_that_stops_proposes_first_what_it_has_held_back() -> None:
 
 
 class _HandClock:
-    """Alarms and a clock that the test moves."""
+    """A TimerQueue and a clock that the test moves."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -143,7 +143,7 @@ class _HandClock:
 
 
 class _Taking:
-    """An Agreement that only takes proposals."""
+    """A ReplicatedLedger that only takes proposals."""
 
     def __init__(self) -> None:
         self.proposed: list[Decide] = []
@@ -155,11 +155,11 @@ class _Taking:
 def pauses(bounds: NodeBounds = NodeBounds()) -> tuple[_HandClock, _Taking, Callable[..., int], CommitPauses]:
     """A clock, what is proposed, ``ask(reader, *databases)`` and what it asks."""
     clock, taking = _HandClock(), _Taking()
-    made = CommitPauses(cast("Agreement", taking), cast("Alarms", clock), bounds)
+    made = CommitPauses(cast("ReplicatedLedger", taking), cast("TimerQueue", clock), bounds)
 
     def ask(reader: str, *databases: str) -> int:
         answers: list[int] = []
-        made.ask(operations.ToPauseCommits(reader, databases), cast("callers.Caller", None), answers.append)
+        made.ask(operations.PauseCommitsRequest(reader, databases), cast("callers.Caller", None), answers.append)
         (answer,) = answers
         return answer
 

@@ -13,10 +13,10 @@ from node.world import NOW_MS, Caller, Clock, Served, new_txid, serving, serving
 from raftcoord import limits
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.releases import EARLIER, NodeRelease, release_of
-from raftcoord.core.tables.cluster_id import Found
-from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.cluster_id import SetClusterId
+from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.lost_range import LostSpan
-from raftcoord.core.tables.version import NEWEST, OLDEST, Raise
+from raftcoord.core.tables.version import NEWEST, OLDEST, RaiseVersion
 from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.types import NodeName, State, TxId, Verdict
@@ -56,7 +56,7 @@ async def test_the_horizon_moves_only_while_a_majority_of_the_clocks_agree(
             await async_until(lambda: served.consensus.ledger.horizon_ms == latest_ms)
         else:
             served.node.retirement._periodic()
-            assert served.proposed(Retire) == []
+            assert served.proposed(AdvanceHorizon) == []
 
 
 async def test_a_follower_does_not_move_the_horizon() -> None:
@@ -64,8 +64,8 @@ async def test_a_follower_does_not_move_the_horizon() -> None:
         for one in (n1, n2):
             one.consensus.offsets = offsets(0)
             one.node.retirement._periodic()
-        assert len(n1.proposed(Retire)) == 1
-        assert n2.proposed(Retire) == []
+        assert len(n1.proposed(AdvanceHorizon)) == 1
+        assert n2.proposed(AdvanceHorizon) == []
 
 
 async def test_a_horizon_that_would_not_advance_is_not_proposed() -> None:
@@ -74,10 +74,10 @@ async def test_a_horizon_that_would_not_advance_is_not_proposed() -> None:
         for _ in range(3):
             served.node.retirement._periodic()
             await async_until(lambda: served.consensus.ledger.horizon_ms)
-        assert len(served.proposed(Retire)) == 1
+        assert len(served.proposed(AdvanceHorizon)) == 1
         clock.ms += 1
         served.node.retirement._periodic()
-        assert len(served.proposed(Retire)) == 2
+        assert len(served.proposed(AdvanceHorizon)) == 2
 
 
 @pytest.mark.parametrize(("late_ms", "moved_ms"), [(0, 0), (1, 1), (STEP, STEP), (STEP + 1, STEP), (1 << 40, STEP)])
@@ -102,7 +102,7 @@ async def test_what_a_recovery_has_lost_can_be_recorded_for_the_retention_after_
         for passed_ms in (0, retention_ms - 1):
             clock.ms = recovered_ms + passed_ms
             served.node.retirement._periodic()
-            assert served.proposed(Retire) == []
+            assert served.proposed(AdvanceHorizon) == []
         clock.ms = recovered_ms + retention_ms
         served.node.retirement._periodic()
         await async_until(lambda: served.consensus.ledger.horizon_ms == began_ms + STEP)
@@ -122,7 +122,7 @@ async def test_many_decisions_are_forgotten_a_few_at_a_time() -> None:
         clock.ms += 35
         served.node.retirement._periodic()
         await async_until(lambda: not ledger.memory_count)
-        moves = [command.before_ms for command in served.proposed(Retire)]
+        moves = [command.before_ms for command in served.proposed(AdvanceHorizon)]
         assert max(sum(low <= ms < high for ms in made) for low, high in itertools.pairwise(moves)) == 10
 
 
@@ -151,7 +151,7 @@ async def test_the_first_leader_founds_the_cluster_once() -> None:
         assert int(cluster, 16) >= 0
         log.lead(n2.consensus)
         assert n2.consensus.ledger.cluster == cluster
-        assert n2.proposed(Found) == []
+        assert n2.proposed(SetClusterId) == []
 
 
 @pytest.mark.parametrize("others_run", [release_of("this", Ledger()), EARLIER, None])
@@ -162,7 +162,7 @@ async def test_a_new_cluster_has_the_newest_version_that_all_members_read(others
     async with serving(log) as (n1, _):
         await async_until(lambda: n1.consensus.ledger.cluster)
         is_newest = others_run not in (EARLIER, None)
-        assert n1.proposed(Raise) == ([Raise(NEWEST)] if is_newest else [])
+        assert n1.proposed(RaiseVersion) == ([RaiseVersion(NEWEST)] if is_newest else [])
         assert n1.consensus.ledger.version == (NEWEST if is_newest else OLDEST)
 
 

@@ -14,7 +14,7 @@ from raftcoord import limits
 from raftcoord.core.protocols.two_phase import BranchAcknowledged
 from raftcoord.core.tables.audit_log import OperatorAct
 from raftcoord.core.tables.decisions import Complete, Decide
-from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.members import founded
 from raftcoord.errors import LocalProtocolError, NotKnown, Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
@@ -81,7 +81,7 @@ async def test_a_commit_with_other_branches_is_a_txid_used_twice(known_here: boo
 async def test_a_decision_older_than_the_horizon_is_forgotten_and_not_recorded() -> None:
     async with serving_one() as served:
         client, old = await Caller.of(served), new_txid(NOW_MS - 10_000)
-        served.consensus.log.append(Retire(NOW_MS - 5_000))
+        served.consensus.log.append(AdvanceHorizon(NOW_MS - 5_000))
         assert (await client.decide(old))[0] == State.FORGOTTEN
         assert served.decision(old) is None
 
@@ -97,7 +97,7 @@ async def test_what_was_proposed_and_is_forgotten_by_now_is_in_doubt(how: str) -
         await async_until(lambda: served.proposed(Decide))
         served.consensus.log.append(Decide(txid, Verdict.COMMIT, ("a",), "", "", 0))
         served.consensus.log.append(Complete(((txid, ("a",)),)))
-        served.consensus.log.append(Retire(NOW_MS + 1))
+        served.consensus.log.append(AdvanceHorizon(NOW_MS + 1))
         assert served.consensus.ledger.state(txid) is State.FORGOTTEN
         served.consensus.release()
         assert (await refused).code == "in_doubt"
@@ -197,7 +197,7 @@ async def test_what_is_older_than_the_horizon_is_forgotten() -> None:
     async with serving_one() as served:
         client, old = await Caller.of(served), new_txid(NOW_MS - 10_000)
         await client.decide(old)
-        served.consensus.log.append(Retire(NOW_MS - 5_000))
+        served.consensus.log.append(AdvanceHorizon(NOW_MS - 5_000))
         for ask in (lambda: client.ask("status", old), lambda: client.ask("resolve", old, 5000)):
             answer = await ask()
             assert answer[0] == State.FORGOTTEN
@@ -231,7 +231,7 @@ async def test_a_branch_is_told_committed_only_if_the_commit_names_it() -> None:
 async def test_a_branch_in_doubt_is_told_aborted_for_what_is_forgotten() -> None:
     async with serving_one() as served:
         bank, old = await Bank("a").join(served), new_txid(NOW_MS - 10_000)
-        served.consensus.log.append(Retire(NOW_MS - 5_000))
+        served.consensus.log.append(AdvanceHorizon(NOW_MS - 5_000))
         assert (await bank.ask("resolve", old, "a", 5000))[0] == State.ABORTED
         assert (await bank.ask("status", old, "a"))[0] == State.ABORTED
 
@@ -313,7 +313,7 @@ async def test_complete_of_what_is_not_decided_or_of_a_strange_branch_is_refused
 async def test_complete_of_what_is_forgotten_is_done() -> None:
     async with serving_one() as served:
         client, old = await Caller.of(served), new_txid(NOW_MS - 10_000)
-        served.consensus.log.append(Retire(NOW_MS - 5_000))
+        served.consensus.log.append(AdvanceHorizon(NOW_MS - 5_000))
         assert await client.ask("complete", old, ["a"]) is True
 
 
@@ -611,7 +611,7 @@ async def test_input_at_its_bounds_is_accepted() -> None:
 async def test_a_transaction_older_than_the_horizon_is_not_begun() -> None:
     async with serving_one() as served:
         bank, client = await Bank("a").join(served), await Caller.of(served)
-        served.consensus.log.append(Retire(NOW_MS - 5_000))
+        served.consensus.log.append(AdvanceHorizon(NOW_MS - 5_000))
         error = await client.refused("submit", new_txid(NOW_MS - 5_001), {"a": 1}, 5000, "decided")
         assert error.code == "bad_request"
         assert "older than the horizon" in error.message
@@ -624,7 +624,7 @@ async def test_the_horizon_proves_nothing_where_it_cannot_be_confirmed(method: s
     """It may have been lowered, and the transaction be committed since."""
     async with serving_one(bounds=NodeBounds(question_ms=50)) as served:
         bank, client, old = await Bank("a").join(served), await Caller.of(served), new_txid(NOW_MS - 5_001)
-        served.consensus.log.append(Retire(NOW_MS - 5_000))
+        served.consensus.log.append(AdvanceHorizon(NOW_MS - 5_000))
         served.consensus.held = True
         rest = {"status": (), "resolve": (50,), "submit": ({"a": 1}, 50, "decided")}
         assert (await client.refused(method, old, *rest[method])).code == "unavailable"

@@ -16,8 +16,8 @@ from node.world import NOW_MS, Caller, Served, new_txid, serving
 from raftcoord import AsyncClient, LocalProtocolError, OutcomesMissed, Overloaded, Unavailable, WatchedOutcome
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Complete, Decide
-from raftcoord.core.tables.horizon import Retire
-from raftcoord.core.tables.lost_range import Fill, LostSpan
+from raftcoord.core.tables.horizon import AdvanceHorizon
+from raftcoord.core.tables.lost_range import LostSpan, RecordLostOutcome
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.limits import NodeBounds
 from raftcoord.types import State, TxId, Verdict
@@ -104,7 +104,7 @@ async def test_an_outcome_that_a_person_has_recorded_comes_like_the_others() -> 
         for node in log.nodes:
             node.ledger = Ledger(fields(cluster=CLUSTER, version=NEWEST, gap=LostSpan(1, 0, NOW_MS)))
         log.append(decided(lost))  # which is refused
-        log.append(Fill(lost, Verdict.COMMIT, ("a",), "ann", "bank-a has it", NOW_MS))
+        log.append(RecordLostOutcome(lost, Verdict.COMMIT, ("a",), "ann", "bank-a has it", NOW_MS))
         log.append(decided(new_txid()))
         async for each in client.watch(after=0):
             assert isinstance(each, WatchedOutcome)
@@ -130,7 +130,7 @@ async def test_what_is_forgotten_by_now_has_no_outcome() -> None:
     async with watched() as (log, _, client):
         txid = new_txid()
         log.append(decided(txid))
-        log.append(Retire(txid.ms + 1))
+        log.append(AdvanceHorizon(txid.ms + 1))
         async for each in client.watch(after=0):
             assert isinstance(each, WatchedOutcome)
             assert (each.txid, each.state) == (txid, State.FORGOTTEN)

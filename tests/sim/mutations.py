@@ -17,7 +17,7 @@ from raftcoord.consensus import consensus, entries, proposals
 from raftcoord.consensus.group import Group
 from raftcoord.consensus.host import Host
 from raftcoord.consensus.pysyncobj import patches
-from raftcoord.consensus.pysyncobj.patches import Guarded
+from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.consensus.pysyncobj.raft import Raft
 from raftcoord.core import outcome_queries, participant
 from raftcoord.core.participant import Action, Ask, BranchState, Rule
@@ -425,9 +425,10 @@ def _asked_as_if_complete(self: Any, node: Any, message: Any) -> None:
     _on_vote_request(self, node, {**message, "last_log_term": 1 << 40, "last_log_index": 1 << 40})
 
 
-_on_vote_request = Guarded._on_vote_request
+_on_vote_request = PatchedRaft._on_vote_request
 MUTATIONS["a vote for an incomplete log"] = both(
-    handling("request_vote", _asked_as_if_complete), replacing((Guarded, "_is_up_to_date", lambda self, message: True))
+    handling("request_vote", _asked_as_if_complete),
+    replacing((PatchedRaft, "_is_up_to_date", lambda self, message: True)),
 )
 plant(
     "a vote is forgotten by a restart",

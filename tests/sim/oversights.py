@@ -16,10 +16,10 @@ from raftcoord.consensus.entries import DecodedEntries
 from raftcoord.consensus.group import Group
 from raftcoord.consensus.peers import Peers
 from raftcoord.consensus.proposals import Proposals
-from raftcoord.consensus.pysyncobj.patches import Guarded
+from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.consensus.pysyncobj.raft import Raft
 from raftcoord.core import outcome_queries
-from raftcoord.core.outcome_queries import Confirm
+from raftcoord.core.outcome_queries import ReadBarrier
 from raftcoord.core.protocols import two_phase
 from raftcoord.core.protocols.two_phase import Ballot, Coordinator, Deliver, Meaning
 from raftcoord.core.tables.decisions import Decisions
@@ -61,10 +61,10 @@ def _acknowledges_everything(
     _send_next(self, node, reset, None if success and not reset else nextNodeIdx, success)
 
 
-_send_next = Guarded._SyncObj__sendNextNodeIdx
+_send_next = PatchedRaft._SyncObj__sendNextNodeIdx
 plant(
     "the whole log is acknowledged, an unverified tail included",
-    (Guarded, "_SyncObj__sendNextNodeIdx", _acknowledges_everything),
+    (PatchedRaft, "_SyncObj__sendNextNodeIdx", _acknowledges_everything),
 )
 
 
@@ -179,7 +179,7 @@ def _looked_without_a_majority(applied: Any, txid: TxId, branch: str | None = No
     known = outcome_queries.final(txid, applied)
     if known is None:
         try:
-            term, index = yield Confirm()
+            term, index = yield ReadBarrier()
         except Unavailable:
             term, index = applied.applied_term, applied.applied_index
         known = outcome_queries.final(txid, applied) or outcome_queries.undecided(term, index)

@@ -16,7 +16,7 @@ from plants import Plant, both, replacing
 
 from raftcoord.consensus import group, wire
 from raftcoord.consensus.entries import acceptable
-from raftcoord.consensus.pysyncobj.patches import Guarded
+from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.consensus.pysyncobj.raft import Peer
 from raftcoord.errors import RemoteProtocolError
 from sim.journaling import JOURNALING
@@ -51,7 +51,7 @@ h9_whatever_a_peer_proposes = replacing((group, "acceptable", _lenient))
 # -- H15: administrative commands -------------------------------------------------------------------------------------
 
 _decode = wire.decode
-_receive = Guarded.receive
+_receive = PatchedRaft.receive
 
 
 def _decode_leniently(row: Any) -> Any:
@@ -71,7 +71,7 @@ h15_admin_messages_pass = replacing((wire, "decode", _decode_leniently))
 h15_admin_commands_are_wired = both(
     hazards.h15_admin_commands_are_wired,
     h15_admin_messages_pass,
-    replacing((Guarded, "receive", _receive_and_obey)),
+    replacing((PatchedRaft, "receive", _receive_and_obey)),
     lambda: mock.patch.object(Peer, "address", "", create=True),  # PySyncObj compares it when a node is removed
 )
 

@@ -11,13 +11,13 @@ from typing import Any, Final
 from plants import Plant, replacing  # tests/consensus/plants.py
 
 from raftcoord.client.txn.calls import Calls
-from raftcoord.client.txn.coordinator import Committing
+from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.mariadb.dialect import XAER_NOTA, MariaDb
 from raftcoord.databases.postgresql.dialect import PostgreSql
-from raftcoord.databases.steps import Effect, SqlError, Statement
+from raftcoord.databases.steps import BranchStatus, SqlError, Statement
 from raftcoord.errors import Declined, InDoubt
-from raftcoord.node.decisions import DecideRequests
+from raftcoord.node.decisions import DecideHandler
 from raftcoord.resolver.sweep import Sweep
 from raftcoord.types import Answer, Outcome, State
 
@@ -80,7 +80,7 @@ def _unknown_is_done(self: Any, gid: Gid) -> Any:
     except SqlError as error:
         if error.code != XAER_NOTA:
             raise
-        return Effect.COMMITTED
+        return BranchStatus.COMMITTED
     return (yield from self.proof(gid))
 
 
@@ -124,9 +124,9 @@ plant(
 )
 plant("a branch that has written is not prepared", (PostgreSql, "has_only_read", _took_it_for_a_reader))
 
-_decide = Committing._decide
-plant("a program rolls back what is in doubt", (Committing, "_decide", _decided_or_given_up))
-plant("a program commits what is in doubt", (Committing, "_decide", _decided_or_hoped))
+_decide = ClientCoordinator._decide
+plant("a program rolls back what is in doubt", (ClientCoordinator, "_decide", _decided_or_given_up))
+plant("a program commits what is in doubt", (ClientCoordinator, "_decide", _decided_or_hoped))
 
 # -- participants that a program calls --------------------------------------------------------------------------------
 
@@ -152,5 +152,5 @@ def _told_first(self: Any, request: Any, ledger: Any, answer: Any) -> None:
     _propose(self, request, ledger, answer)
 
 
-_propose = DecideRequests._propose
-plant("a participant that was called is told COMMIT before the decision", (DecideRequests, "_propose", _told_first))
+_propose = DecideHandler._propose
+plant("a participant that was called is told COMMIT before the decision", (DecideHandler, "_propose", _told_first))

@@ -10,7 +10,7 @@ import pytest
 from raftcoord.databases import gid as gids
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.registry import named
-from raftcoord.databases.steps import BranchEnded, Effect, Holders, Statement, Steps
+from raftcoord.databases.steps import BranchEnded, BranchStatus, Holders, Statement, Steps
 from raftcoord.tools.sim.database import READ, UPDATE, SimBranch, SimServer
 from raftcoord.tools.sim.database_kinds import MariaDbServer, PostgreSqlServer
 from raftcoord.tools.sim.loop import Process, SimLoop
@@ -75,8 +75,8 @@ def test_what_is_prepared_outlives_its_session_and_its_server(kind: type[SimServ
     bench.server.kill()
     bench.server.start()
     session = bench.session("resolver")
-    assert bench.run(session, named(kind.kind).dialect.proof(bench.gid)) is Effect.PREPARED
-    assert bench.run(session, named(kind.kind).dialect.commit_prepared(bench.gid)) is Effect.COMMITTED
+    assert bench.run(session, named(kind.kind).dialect.proof(bench.gid)) is BranchStatus.PREPARED
+    assert bench.run(session, named(kind.kind).dialect.commit_prepared(bench.gid)) is BranchStatus.COMMITTED
     assert bench.ends.told == ["resolver commits what was prepared"]
 
 
@@ -143,11 +143,11 @@ def test_in_mariadb_an_ok_just_after_the_session_may_be_no_commit() -> None:
         other = bench.session("resolver")
         effect = bench.run(other, other.dialect.commit_prepared(bench.gid))
         effects[effect] += 1
-        if effect is Effect.ABSENT:  # until the server is restarted
+        if effect is BranchStatus.ABSENT:  # until the server is restarted
             bench.server.kill()
             bench.server.start()
-            assert bench.run(bench.session(), other.dialect.proof(bench.gid)) is Effect.PREPARED
-    assert set(effects) == {Effect.COMMITTED, Effect.PREPARED, Effect.ABSENT}
+            assert bench.run(bench.session(), other.dialect.proof(bench.gid)) is BranchStatus.PREPARED
+    assert set(effects) == {BranchStatus.COMMITTED, BranchStatus.PREPARED, BranchStatus.ABSENT}
 
 
 @pytest.mark.parametrize(("seconds", "is_lost"), [(0.5, True), (1.5, False)])

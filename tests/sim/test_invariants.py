@@ -10,12 +10,12 @@ import pytest
 from raftcoord.consensus.engine import MEMBERS, NO_OP
 from raftcoord.core.tables.locks import Acquire
 from raftcoord.core.tables.members import encode, founded
-from raftcoord.core.tables.version import NEWEST, Raise
+from raftcoord.core.tables.version import NEWEST, RaiseVersion
 from raftcoord.participants.interface import Abort, Commit, Prepare
 from raftcoord.storage.node_db import Stored
 from raftcoord.storage.records import Entry
 from raftcoord.tools.sim.branches import Branches
-from raftcoord.tools.sim.lock_programs import Lockers, _Holding
+from raftcoord.tools.sim.lock_programs import LockPrograms, _Holding
 from raftcoord.tools.sim.synced_disks import SyncedDisks, Violation
 from raftcoord.types import NodeName, TxId, Vote
 
@@ -50,7 +50,7 @@ def prepared(payload: object) -> tuple[Branches, list[Violation]]:
     """A bank has voted yes on ``payload`` for NEW, which holds a lock with token 7."""
     found: list[Violation] = []
     branches = Branches(["n1", "n2"], ["bank"], found.append)
-    branches.ledger_model.apply(Raise(NEWEST), 1, 6)
+    branches.ledger_model.apply(RaiseVersion(NEWEST), 1, 6)
     branches.ledger_model.apply(Acquire(str(NEW), 1, "p", 1_000, ("a",), False, 5, 0, branches=("bank",)), 1, 7)
     branches.on_answered("bank", [(Prepare(NEW, payload, 0), Vote.yes())], [NEW])
     return branches, found
@@ -112,5 +112,5 @@ def test_a_commit_whose_write_failed_is_carried_out_if_it_was_stored(request_: C
 def test_a_holder_may_have_been_wounded_although_no_node_runs(wound: bool) -> None:
     world: Any = SimpleNamespace(machines={})
     lock: Any = SimpleNamespace(names=["a"])
-    lockers = Lockers(world, SimpleNamespace(), 1)
+    lockers = LockPrograms(world, SimpleNamespace(), 1)
     assert lockers._was_wounded(_Holding("k1", lock, False, 1, wound)) == wound

@@ -10,7 +10,7 @@ import pytest
 from plants import Plant, replacing  # tests/consensus/plants.py
 
 from raftcoord.api.watches import WatchPage
-from raftcoord.client.txn.snapshots import Seeing
+from raftcoord.client.txn.snapshots import SnapshotCoordinator
 from raftcoord.node.watches import OutcomeWatchers
 from raftcoord.tools.sim.simulation import Simulation
 from raftcoord.tools.sim.snapshots import settings
@@ -41,7 +41,7 @@ def _nothing_was_decided_since(self: Any, after: int, names: Any) -> Any:
 
 
 PLANTS: dict[str, tuple[int, Plant]] = {
-    "snapshots are not compared": (2, replacing((Seeing, "_compare", _taken_as_they_are))),
+    "snapshots are not compared": (2, replacing((SnapshotCoordinator, "_compare", _taken_as_they_are))),
     "what was open before them is not looked at": (10, replacing((OutcomeWatchers, "_open_among", _nothing_is_open))),
     "what was decided meanwhile is not looked at": (
         1,

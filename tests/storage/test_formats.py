@@ -116,8 +116,8 @@ STEPS: list[tuple[Any, str]] = [
     (journal, "sync_file"),
     (journal.JournalDisk, "write"),
     (journal.JournalDisk, "sync"),
-    (watermark.Mark, "set"),
-    (watermark.Mark, "sync"),
+    (watermark.Watermark, "set"),
+    (watermark.Watermark, "sync"),
     (Path, "rename"),
     (Path, "unlink"),
 ]

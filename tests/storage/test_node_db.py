@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.tables.cluster_id import Found
+from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.damages import Acknowledge, Damage, Heuristic
 from raftcoord.core.tables.decision import GROUPED, SPAN_MS, Decision, end_of_span
 from raftcoord.core.tables.decisions import Complete, Decide
-from raftcoord.core.tables.horizon import Lower, Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.table import NO_CHANGES, Command, TableChange
-from raftcoord.core.tables.version import CAUSES, Raise
+from raftcoord.core.tables.version import CAUSES, RaiseVersion
 from raftcoord.errors import CorruptionError, Halt, LocalProtocolError, StorageError
 from raftcoord.limits import NodeBounds
 from raftcoord.storage.node_db import Entry, NodeDb, Write
@@ -307,7 +307,7 @@ def test_memory_gets_the_newest_decisions_and_every_open_one(tmp_path: Path, cou
 
 
 def random_commands(rng: random.Random, count: int, version: int) -> list[Command]:
-    made: list[Command] = [Found("feedfacefeedface"), Raise(version)]
+    made: list[Command] = [SetClusterId("feedfacefeedface"), RaiseVersion(version)]
     ledger = Ledger()
     ledger.apply(made[0], 1, 1)
     for number in range(count):
@@ -322,8 +322,8 @@ def random_commands(rng: random.Random, count: int, version: int) -> list[Comman
                     Decide(txid(number), Verdict.COMMIT, (), "", "", number),
                     Decide(txid(number), Verdict.COMMIT, (), "", "", number, "0123456789abcdef"),
                     Complete(((some, ("bank-a",)), (txid(rng.randrange(number + 1)), ("bank-a", "bank-b")))),
-                    Retire(START_MS + number - rng.randrange(20, 60)),
-                    Lower(horizon_ms, max(0, horizon_ms - rng.randrange(1, 40)), "ops", number),
+                    AdvanceHorizon(START_MS + number - rng.randrange(20, 60)),
+                    LowerHorizon(horizon_ms, max(0, horizon_ms - rng.randrange(1, 40)), "ops", number),
                     Heuristic(some, "bank-a", "by hand", number),
                     Acknowledge(some, "bank-a", "ops", number),
                 ]

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from raftcoord import limits
-from raftcoord.storage.trace_store import PAST_FILE, PastDb, SeenSteps, UnseenSpan
+from raftcoord.storage.trace_store import PAST_FILE, SeenSteps, TraceStore, UnseenSpan
 
 BYTES = limits.PAST_MIB_MIN << 20
 A, B = b"a" * 16, b"b" * 16
 
 
-def steps_of(db: PastDb, key: bytes) -> list[object]:
+def steps_of(db: TraceStore, key: bytes) -> list[object]:
     found = db.find(key)
     assert found is not None
     return found.steps
@@ -26,21 +26,21 @@ def size_of(directory: Path) -> int:
 
 
 def test_what_was_written_is_there_after_a_kill_and_the_time_between_is_a_gap(tmp_path: Path) -> None:
-    killed = PastDb(tmp_path, BYTES, 1_000)
+    killed = TraceStore(tmp_path, BYTES, 1_000)
     killed.write({A: [["asked", 1]], B: [["asked", 2]]}, 2_000)
     killed.write({A: [["voted", 3]]}, 3_000)
     copy = tmp_path / "after"
     copy.mkdir()
     for path in tmp_path.glob(f"{PAST_FILE}*"):  # as a kill leaves them: nobody closes them
         (copy / path.name).write_bytes(path.read_bytes())
-    started = PastDb(copy, BYTES, 9_000)
+    started = TraceStore(copy, BYTES, 9_000)
     started.write({}, 9_500)
     assert started.find(A) == SeenSteps([["asked", 1], ["voted", 3]], 1_000, [UnseenSpan(3_000, 9_000)])
     assert steps_of(started, b"c" * 16) == []
 
 
 def test_it_stays_within_its_bytes_and_says_since_when_it_knows(tmp_path: Path) -> None:
-    db = PastDb(tmp_path, BYTES, 1)
+    db = TraceStore(tmp_path, BYTES, 1)
     for number in range(60):
         db.write({os.urandom(16): ["x" * 1_000] for _ in range(500)}, number + 10)
         assert size_of(tmp_path) <= BYTES
@@ -53,13 +53,13 @@ def test_it_stays_within_its_bytes_and_says_since_when_it_knows(tmp_path: Path) 
 
 @pytest.mark.parametrize("where", [0, 4_096, 9_000])
 def test_a_damaged_file_is_replaced_with_a_word(where: int, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    db = PastDb(tmp_path, BYTES, 1)
+    db = TraceStore(tmp_path, BYTES, 1)
     db.write({bytes([number]) * 16: ["said" * 50] for number in range(200)}, 2)
     db.close()
     path = tmp_path / PAST_FILE
     raw = path.read_bytes()
     path.write_bytes(raw[:where] + b"\xa5" * 4_096 + raw[where + 4_096 :])
-    db = PastDb(tmp_path, BYTES, 5)
+    db = TraceStore(tmp_path, BYTES, 5)
     assert db.find(A) is None
     assert "is replaced by an empty one: txn why loses its history" in caplog.text
     db.write({A: ["after"]}, 6)
@@ -67,28 +67,28 @@ def test_a_damaged_file_is_replaced_with_a_word(where: int, tmp_path: Path, capl
 
 
 def test_a_flipped_byte_of_a_step_is_not_shown(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    db = PastDb(tmp_path, BYTES, 1)
+    db = TraceStore(tmp_path, BYTES, 1)
     db.write({A: ["it was bank-a"]}, 2)
     db.close()
     path = tmp_path / PAST_FILE
     path.write_bytes(path.read_bytes().replace(b"bank-a", b"bank-b"))
-    assert PastDb(tmp_path, BYTES, 5).find(A) is None
+    assert TraceStore(tmp_path, BYTES, 5).find(A) is None
     assert "a checksum is wrong" in caplog.text
 
 
 def test_a_cut_file_or_one_of_another_format_is_replaced(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path = tmp_path / PAST_FILE
-    db = PastDb(tmp_path, BYTES, 1)
+    db = TraceStore(tmp_path, BYTES, 1)
     db.write({A: ["said"]}, 2)
     db.close()
     path.write_bytes(path.read_bytes()[:5_000])
-    assert PastDb(tmp_path, BYTES, 5).find(A) is None
+    assert TraceStore(tmp_path, BYTES, 5).find(A) is None
     path.unlink(missing_ok=True)
     with sqlite3.connect(path) as newer:
         newer.execute("PRAGMA user_version=99")
         newer.execute("CREATE TABLE other(x)")
     newer.close()
-    db = PastDb(tmp_path, BYTES, 5)
+    db = TraceStore(tmp_path, BYTES, 5)
     db.write({A: ["lost"]}, 6)
     db.write({A: ["kept"]}, 7)
     assert db.find(A) == SeenSteps(["kept"], 6, [])
@@ -98,7 +98,7 @@ def test_a_cut_file_or_one_of_another_format_is_replaced(tmp_path: Path, caplog:
 def test_a_disk_that_refuses_costs_the_past_alone_and_is_asked_once_a_minute(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    db = PastDb(tmp_path, BYTES, 1)
+    db = TraceStore(tmp_path, BYTES, 1)
     db.write({A: ["before"]}, 10)
     monkeypatch.setattr(limits, "COPY_SPARE_BYTES", 1 << 60)
     for at_ms in range(20, 200, 10):  # it looks now and then
@@ -107,21 +107,21 @@ def test_a_disk_that_refuses_costs_the_past_alone_and_is_asked_once_a_minute(
     assert len(caplog.records) == 1
     assert "is not written for 60 s" in caplog.text
     monkeypatch.undo()
-    db = PastDb(tmp_path, BYTES, 300)
+    db = TraceStore(tmp_path, BYTES, 300)
     db.write({A: ["after"]}, 310)
     assert db.find(A) == SeenSteps(["before", *["kept"] * 15, "after"], 1, [UnseenSpan(160, 300)])
 
 
 def test_another_program_that_has_the_file_open_is_not_waited_for(tmp_path: Path) -> None:
-    db = PastDb(tmp_path, BYTES, 1)
+    db = TraceStore(tmp_path, BYTES, 1)
     db.write({A: ["said"]}, 2)
     db.close()
     other = sqlite3.connect(tmp_path / PAST_FILE, isolation_level=None)
     other.execute("BEGIN EXCLUSIVE")
-    assert PastDb(tmp_path, BYTES, 5).find(A) is None
+    assert TraceStore(tmp_path, BYTES, 5).find(A) is None
     other.close()
-    assert steps_of(PastDb(tmp_path, BYTES, 5), A) == ["said"]
+    assert steps_of(TraceStore(tmp_path, BYTES, 5), A) == ["said"]
 
 
 def test_a_file_in_which_nothing_is_yet_does_not_know_all_there_ever_was(tmp_path: Path) -> None:
-    assert PastDb(tmp_path, BYTES, 7).find(A) == SeenSteps([], 7, [])
+    assert TraceStore(tmp_path, BYTES, 7).find(A) == SeenSteps([], 7, [])

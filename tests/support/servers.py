@@ -68,7 +68,7 @@ class SharedServers:
         self._used: dict[str, tuple[DatabaseServer, IO[Any]]] = {}
 
     def use(self, kind: str) -> DatabaseServer:
-        """Return the server of that kind, started if it does not run yet. Raises NotHere."""
+        """Return the server of that kind, started if it does not run yet. Raises ServerNotInstalled."""
         path = self._directory / kind
         with ExitStack() as failing, path.with_suffix(".starting").open("w") as starting:
             fcntl.flock(starting, fcntl.LOCK_EX)

@@ -83,7 +83,7 @@ class Pair:
 
 @contextmanager
 def primary_and_standby() -> Iterator[Pair]:
-    """Start both servers, and stop them afterwards. Raises NotHere if PostgreSQL is not installed."""
+    """Start both servers, and stop them afterwards. Raises ServerNotInstalled if PostgreSQL is not installed."""
     with ExitStack() as stack:
         primary = DatabaseServer("postgresql", settings={"synchronous_standby_names": "*"})
         stack.callback(primary.stop)

@@ -18,9 +18,9 @@ from raftcoord.admin.backup.scratch import scratch_directory
 from raftcoord.consensus.engine import MEMBERS
 from raftcoord.consensus.entries import commands_in, members_in
 from raftcoord.consensus.group import ledger_of
-from raftcoord.core.tables.cluster_id import Found
+from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.decisions import Decide
-from raftcoord.core.tables.lost_range import Fill
+from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.table import NO_CHANGES
 from raftcoord.errors import ConfigError, RaftcoordError, StorageError
@@ -93,7 +93,7 @@ def survey(directory: Path) -> Survivor:
         elif not (
             cluster or proposed
         ):  # after a power failure, node.db lacks the last half minute, and the log nothing
-            proposed = next((each.cluster for each in commands_in(row.data) if isinstance(each, Found)), "")
+            proposed = next((each.cluster for each in commands_in(row.data) if isinstance(each, SetClusterId)), "")
     return Survivor(
         directory,
         owner.node,
@@ -198,12 +198,12 @@ def copy_ledger(survivor: Survivor, found: list[Survivor], place: Path) -> Ledge
                     ledger.apply(command, row.term, row.index)
             else:
                 for command in commands:
-                    if isinstance(command, Found):
+                    if isinstance(command, SetClusterId):
                         ledger.apply(command, row.term, row.index)
                 proposed += [
-                    each.decision if isinstance(each, Fill) else each
+                    each.decision if isinstance(each, RecordLostOutcome) else each
                     for each in commands
-                    if isinstance(each, (Decide, Fill))
+                    if isinstance(each, (Decide, RecordLostOutcome))
                 ]
         uncertain = tuple(each for each in proposed if ledger.decision(each.txid) is None)
         db.write(Write(None, [], None, ledger.take_changes() or NO_CHANGES, applied, None))

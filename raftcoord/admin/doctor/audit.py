@@ -25,12 +25,12 @@ from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord._internal.abort_reasons import LOST_CODE
-from raftcoord.admin.doctor.branch_readers import AccountsWitness, ResourceWitness, Unreadable, Witness
+from raftcoord.admin.doctor.branch_readers import AccountsReader, BranchReader, ResourceReader, Unreadable
 from raftcoord.api import operations
 from raftcoord.api.answers import Row
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
-from raftcoord.databases.steps import Effect
+from raftcoord.databases.steps import BranchStatus
 from raftcoord.errors import RaftcoordError
 from raftcoord.types import State, TxId
 
@@ -92,10 +92,10 @@ def audit(config: Config, files: Mapping[str, Path], tell: Callable[[AuditFindin
     with Client.from_config(config, name="audit") as client, ExitStack() as stack:
         cluster, report = client.cluster_id(), AuditReport()
         identities = {row.name: row.identity for row in client.participants()} if files else {}
-        opening: dict[str, Callable[[], Witness]] = {
-            **{each.name: partial(ResourceWitness, each, cluster) for each in config.resources},
+        opening: dict[str, Callable[[], BranchReader]] = {
+            **{each.name: partial(ResourceReader, each, cluster) for each in config.resources},
             **{
-                name: partial(AccountsWitness, name, file, cluster, identities.get(name, ""))
+                name: partial(AccountsReader, name, file, cluster, identities.get(name, ""))
                 for name, file in files.items()
             },
         }
@@ -118,7 +118,7 @@ class Audit:
     def __init__(
         self,
         client: Client,
-        witnesses: list[Witness],
+        witnesses: list[BranchReader],
         tell: Callable[[AuditFinding], None],
         report: AuditReport,
         retention_ms: int,
@@ -137,7 +137,7 @@ class Audit:
         for since, before, rows in self._decisions():
             self._each(lambda witness: self._compare(witness, since, before, rows))  # noqa: B023 - called at once
 
-    def _each(self, look: Callable[[Witness], None]) -> None:
+    def _each(self, look: Callable[[BranchReader], None]) -> None:
         """Call ``look`` for each witness. Those that fail are left out from then on."""
         for witness in tuple(self._witnesses):
             try:
@@ -160,7 +160,7 @@ class Audit:
                 return
             before = page[-1]["txid"]
 
-    def _compare(self, witness: Witness, since: bytes, before: bytes, rows: list[Row]) -> None:
+    def _compare(self, witness: BranchReader, since: bytes, before: bytes, rows: list[Row]) -> None:
         """Compare one page. The database may have many more committed branches than the page has decisions."""
         is_last = False
         while not is_last:
@@ -203,35 +203,37 @@ class Audit:
 
     # -- committed by the ledger ----------------------------------------------------------------------------------
 
-    def _judge_missing(self, witness: Witness, rows: Mapping[TxId, Row]) -> None:
+    def _judge_missing(self, witness: BranchReader, rows: Mapping[TxId, Row]) -> None:
         name = witness.name
         due = {txid: row for txid, row in rows.items() if row["state"] is State.COMMITTED and _is_due(row, name)}
         if not due:
             return
         effects = dict(witness.effects(due))
-        again = [txid for txid, row in due.items() if effects[txid] is Effect.ABSENT and name in row["outstanding"]]
+        again = [
+            txid for txid, row in due.items() if effects[txid] is BranchStatus.ABSENT and name in row["outstanding"]
+        ]
         if again:
             time.sleep(_AGAIN_S)
             effects.update(witness.effects(again))
         past_ms = self._lost_until_ms - self._retention_ms
-        if Effect.ABSENT in effects.values():
+        if BranchStatus.ABSENT in effects.values():
             past_ms = max(past_ms, self._client.ask(operations.FINISHED).before_ms)
         for txid, row in due.items():
             is_open = name in row["outstanding"]
             match effects[txid]:
-                case Effect.ABSENT if txid.ms < past_ms:
+                case BranchStatus.ABSENT if txid.ms < past_ms:
                     # The transaction was finished and its marker deleted. A restored backup of the ledger contains it again, or
                     # a node is behind and still lists it as open.
                     self._report.unknown += 1
-                case Effect.PREPARED if not is_open:
+                case BranchStatus.PREPARED if not is_open:
                     shown, fix = "prepared", f"{_FINISH} while the ledger remembers it"
                     self._contradicts(txid, name, shown, "COMMITTED, and carried out by this branch", fix)
-                case Effect.ABSENT if is_open:
+                case BranchStatus.ABSENT if is_open:
                     self._contradicts(txid, name, "neither prepared nor committed", "COMMITTED", _BY_HAND)
-                case Effect.ABSENT:
+                case BranchStatus.ABSENT:
                     shown, fix = "not committed", f"was the database restored from a backup? {_BY_HAND}"
                     self._contradicts(txid, name, shown, "COMMITTED, and carried out by this branch", fix)
-                case Effect.UNKNOWN:
+                case BranchStatus.UNKNOWN:
                     self._report.unknown += 1
                 case _:
                     self._report.agree += 1
@@ -247,7 +249,7 @@ class Audit:
         """Report prepared branches that will not get an outcome, because their decision may be lost."""
         waiting: dict[TxId, list[str]] = {}
 
-        def listed(witness: Witness) -> None:
+        def listed(witness: BranchReader) -> None:
             for txid in witness.prepared():
                 if txid.ms < self._lost_until_ms:
                     waiting.setdefault(txid, []).append(witness.name)
@@ -263,11 +265,11 @@ class Audit:
         committed: list[str] = []
         silent: list[str] = []
 
-        def look(witness: Witness) -> None:
+        def look(witness: BranchReader) -> None:
             match witness.effects([txid])[txid]:
-                case Effect.COMMITTED:
+                case BranchStatus.COMMITTED:
                     committed.append(witness.name)
-                case Effect.UNKNOWN:
+                case BranchStatus.UNKNOWN:
                     silent.append(witness.name)
 
         self._each(look)

@@ -14,7 +14,7 @@ from raftcoord.databases import owners
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Marks, refuse_replica
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.steps import ConnectionLost, Effect, SqlError, Steps
+from raftcoord.databases.steps import BranchStatus, ConnectionLost, SqlError, Steps
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.resolver.listing import connected
 from raftcoord.types import Branch, TxId, Verdict
@@ -26,7 +26,7 @@ class Unreadable(RaftcoordError):
     """The branches could not be read."""
 
 
-class Witness(Protocol):
+class BranchReader(Protocol):
     """The branches of one resource or participant, called ``name``. Every method raises Unreadable if they cannot be read."""
 
     @property
@@ -39,14 +39,14 @@ class Witness(Protocol):
     def prepared(self) -> frozenset[TxId]:
         """The prepared transactions."""
 
-    def effects(self, txids: Collection[TxId]) -> Mapping[TxId, Effect]:
+    def effects(self, txids: Collection[TxId]) -> Mapping[TxId, BranchStatus]:
         """The state of the branch of each transaction."""
 
     def close(self) -> None:
         """Close the connection."""
 
 
-class ResourceWitness:
+class ResourceReader:
     """The database of ``resource``. Raises RaftcoordError if it cannot be reached, or is the database of another resource."""
 
     def __init__(self, resource: ResourceConfig, cluster: str) -> None:
@@ -67,24 +67,24 @@ class ResourceWitness:
             raise
 
     def committed(self, since: bytes, before: bytes, limit: int) -> list[TxId]:
-        """See Witness. Read from the markers."""
+        """See BranchReader. Read from the markers."""
         return self._run(self._dialect.marked_in(self._cluster, self.name, since, before, limit))
 
     def prepared(self) -> frozenset[TxId]:
-        """See Witness. Read from the server's list."""
+        """See BranchReader. Read from the server's list."""
         listed = self._run(self._dialect.list_prepared(self._cluster))
         return frozenset(each.gid.txid for each in listed if each.here and each.gid.branch == self.name)
 
-    def effects(self, txids: Collection[TxId]) -> Mapping[TxId, Effect]:
-        """See Witness. The prepared branches are read first, so a branch that commits in between is found by its marker."""
+    def effects(self, txids: Collection[TxId]) -> Mapping[TxId, BranchStatus]:
+        """See BranchReader. The prepared branches are read first, so a branch that commits in between is found by its marker."""
         prepared = self.prepared()
         marked = self._run(self._dialect.marked([self._gid(txid) for txid in txids])) if txids else frozenset()
-        found = {txid: Effect.PREPARED if txid in prepared else Effect.ABSENT for txid in txids}
-        found.update({txid: Effect.COMMITTED for txid in txids if str(self._gid(txid)) in marked})
-        for txid in sorted(txid for txid, effect in found.items() if effect is Effect.ABSENT):
+        found = {txid: BranchStatus.PREPARED if txid in prepared else BranchStatus.ABSENT for txid in txids}
+        found.update({txid: BranchStatus.COMMITTED for txid in txids if str(self._gid(txid)) in marked})
+        for txid in sorted(txid for txid, effect in found.items() if effect is BranchStatus.ABSENT):
             if self._run(self._dialect.covers(self._gid(txid))):
                 break  # txids are sorted, so the markers cover all later ones too
-            found[txid] = Effect.UNKNOWN
+            found[txid] = BranchStatus.UNKNOWN
         return found
 
     def close(self) -> None:
@@ -104,9 +104,9 @@ class ResourceWitness:
 
 _PREPARED: Final = 2
 _EFFECTS: Final = {
-    int(Verdict.COMMIT): Effect.COMMITTED,
-    int(Verdict.ABORT): Effect.ABSENT,
-    _PREPARED: Effect.PREPARED,
+    int(Verdict.COMMIT): BranchStatus.COMMITTED,
+    int(Verdict.ABORT): BranchStatus.ABSENT,
+    _PREPARED: BranchStatus.PREPARED,
 }
 _EFFECT: Final = (
     f"SELECT {_PREPARED} FROM prepared WHERE txid = ?1 UNION ALL SELECT verdict FROM finished WHERE txid = ?1"
@@ -117,7 +117,7 @@ _PART: Final = f"length(txid) = {_TXID_BYTES} + length(?1) AND substr(txid, {_TX
 _FORGOTTEN: Final = "SELECT 1 FROM meta WHERE name = 'forgotten' AND value >= ?"
 
 
-class AccountsWitness:
+class AccountsReader:
     """The ``file`` of the SQLite participant ``name``, which may be running.
 
     ``identity``: the identity of its state, or "" if it is not known. ConfigError if the file does not belong to this
@@ -152,14 +152,14 @@ class AccountsWitness:
         rows = self._read(f"SELECT txid FROM prepared WHERE {_PART}", self._suffix)
         return frozenset(TxId(raw[:_TXID_BYTES]) for (raw,) in rows)
 
-    def effects(self, txids: Collection[TxId]) -> Mapping[TxId, Effect]:
-        """See Witness. UNKNOWN if the record may have been deleted."""
+    def effects(self, txids: Collection[TxId]) -> Mapping[TxId, BranchStatus]:
+        """See BranchReader. UNKNOWN if the record may have been deleted."""
         return {txid: self._effect(txid) for txid in txids}
 
-    def _effect(self, txid: TxId) -> Effect:
+    def _effect(self, txid: TxId) -> BranchStatus:
         if rows := self._read(_EFFECT, txid + self._suffix):
             return _EFFECTS[rows[0][0]]
-        return Effect.UNKNOWN if self._read(_FORGOTTEN, txid) else Effect.ABSENT
+        return BranchStatus.UNKNOWN if self._read(_FORGOTTEN, txid) else BranchStatus.ABSENT
 
     def close(self) -> None:
         self._db.close()

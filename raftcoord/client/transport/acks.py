@@ -13,13 +13,13 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftcoord._internal.env import monotonic
-from raftcoord.api.operations import COMPLETE, ToComplete
+from raftcoord.api.operations import COMPLETE, CompleteRequest
 from raftcoord.client.transport.blocking_link import spawn
 from raftcoord.client.transport.deadlines import TIMEOUT_S
 from raftcoord.client.transport.failover import PATIENCE_S
 from raftcoord.errors import RaftcoordError
 from raftcoord.rpc import codes
-from raftcoord.rpc.blocking import SharedConnection, Waiting
+from raftcoord.rpc.blocking import PendingCall, SharedConnection
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import TxId
 
@@ -35,7 +35,7 @@ CLOSE_S: Final = 1.0
 _Complete = Callable[[TxId, tuple[str, ...]], Coroutine[Any, Any, None]]
 
 
-class Completing:
+class AsyncAckBatcher:
     """The reports of one asynchronous client. ``add`` may be called in any thread, the other methods in its event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, complete: _Complete) -> None:
@@ -104,7 +104,7 @@ IDLE_S: Final = 1.0
 """How long the thread waits for more reports before it ends (s). To start one takes as long as half a request."""
 
 
-class CompletionReport(NamedTuple):
+class Ack(NamedTuple):
     """These branches have committed. The report is sent until ``until``, unless a node confirms it."""
 
     txid: TxId
@@ -116,12 +116,12 @@ class Sent(NamedTuple):
     """A report that was sent, and the deadline for its answer."""
 
     conn: SharedConnection
-    waiting: Waiting
+    waiting: PendingCall
     until: float
-    done: CompletionReport
+    done: Ack
 
 
-class ThreadCompleting:
+class AckBatcher:
     """The reports of one synchronous client. Any thread may call its methods.
 
     They are sent together with the next request. If there is none for GATHER_S, a thread sends them. No method waits for a lock,
@@ -131,12 +131,10 @@ class ThreadCompleting:
     connection.
     """
 
-    def __init__(
-        self, report: Callable[[CompletionReport, float], None], listen: Callable[[SharedConnection, float], None]
-    ) -> None:
+    def __init__(self, report: Callable[[Ack, float], None], listen: Callable[[SharedConnection, float], None]) -> None:
         self._report = report
         self._listen = listen
-        self._gathered: deque[CompletionReport] = deque()
+        self._gathered: deque[Ack] = deque()
         self._sent: deque[Sent] = deque()
         self._looking = threading.Lock()  # held by the thread that sends them
         self._open = threading.Lock()  # held until ``close``
@@ -145,7 +143,7 @@ class ThreadCompleting:
 
     def add(self, txid: TxId, branches: tuple[str, ...]) -> None:
         """Report that ``branches`` have committed."""
-        self._gathered.append(CompletionReport(txid, branches, monotonic() + TIMEOUT_S))
+        self._gathered.append(Ack(txid, branches, monotonic() + TIMEOUT_S))
         if not self._looking.locked():
             asker = threading.get_ident()
             self._thread = spawn(lambda: self._look_after(asker), "raftcoord complete")
@@ -156,7 +154,7 @@ class ThreadCompleting:
             self._sort()
         for _ in range(min(len(self._gathered), RIDERS_MAX)):
             if done := _first(self._gathered):
-                waiting = conn.put(COMPLETE.method, COMPLETE.encode(ToComplete(done.txid, done.branches)))
+                waiting = conn.put(COMPLETE.method, COMPLETE.encode(CompleteRequest(done.txid, done.branches)))
                 self._sent.append(Sent(conn, waiting, monotonic() + ANSWER_S, done))
 
     def close(self, *, may_wait: bool) -> None:
@@ -219,7 +217,7 @@ class ThreadCompleting:
                 self._gathered.append(done)
 
 
-_D = TypeVar("_D", CompletionReport, Sent)
+_D = TypeVar("_D", Ack, Sent)
 
 
 def _first(waiting: deque[_D]) -> _D | None:

@@ -7,7 +7,7 @@ from typing import Any
 
 from raftcoord import limits
 from raftcoord.client.transport.deadlines import Deadlines
-from raftcoord.client.transport.link import CONNECT_S_MAX, MUTE_S, ClusterIdentity, Follower, Link, NodeAddress
+from raftcoord.client.transport.link import CONNECT_S_MAX, MUTE_S, ClusterIdentity, LeaderListener, Link, NodeAddress
 from raftcoord.errors import RaftcoordError
 from raftcoord.limits import ClockBounds
 from raftcoord.rpc import codes, dial
@@ -24,7 +24,7 @@ class AsyncLink(Link):
         endpoint: NodeAddress,
         cluster: ClusterIdentity,
         clocks: ClockBounds,
-        follower: Follower | None,
+        follower: LeaderListener | None,
         keyring: Keyring | None,
         deadlines: Deadlines,
         client_name: str,

@@ -17,8 +17,8 @@ from typing import Any, TypeVar, cast
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.signal_safe import holding
-from raftcoord.client.transport.link import CONNECT_S_MAX, MUTE_S, ClusterIdentity, Follower, Link, NodeAddress
-from raftcoord.client.transport.runtime import Planned, run_now
+from raftcoord.client.transport.link import CONNECT_S_MAX, MUTE_S, ClusterIdentity, LeaderListener, Link, NodeAddress
+from raftcoord.client.transport.runtime import Timer, run_now
 from raftcoord.errors import RaftcoordError
 from raftcoord.limits import ClockBounds
 from raftcoord.rpc import blocking
@@ -40,7 +40,7 @@ class BlockingLink(Link):
         endpoint: NodeAddress,
         cluster: ClusterIdentity,
         clocks: ClockBounds,
-        follower: Follower | None,
+        follower: LeaderListener | None,
         keyring: Keyring | None,
         send_along: Callable[[SharedConnection], None],
         client_name: str,
@@ -152,7 +152,7 @@ class ThreadRuntime:
         if self._open.acquire(timeout=seconds):
             self.close()
 
-    def later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> Planned:
+    def later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> Timer:
         timer = threading.Timer(seconds, lambda: self._busily(lambda: run_now(work())))
         timer.daemon = True
         with suppress(RuntimeError):  # the interpreter ends and makes no more threads

@@ -116,7 +116,7 @@ class FateUnknown(RaftcoordError):
         self.link = link
 
 
-class Tries:
+class Failover:
     """Tries one call at all nodes in rounds until ``deadline``. ``last``: the node to try last."""
 
     def __init__(

@@ -19,7 +19,7 @@ from raftcoord.api.leader import Leader, read_hint
 from raftcoord.api.operations import NODE
 from raftcoord.client.transport.link import CONNECT_S_MAX, Link
 from raftcoord.client.transport.nodes import Nodes
-from raftcoord.client.transport.runtime import Planned
+from raftcoord.client.transport.runtime import Timer
 from raftcoord.errors import LocalProtocolError
 
 LEADER: Final = "leader"
@@ -33,7 +33,7 @@ def is_following(prefer: object) -> bool:
     return prefer == LEADER
 
 
-class Following:
+class LeaderTracker:
     """Follows the leader for one client. Any thread may call its methods."""
 
     def __init__(self, nodes: Nodes) -> None:
@@ -41,7 +41,7 @@ class Following:
         self._changing = threading.RLock()
         self._leader: Leader | None = None
         self._within_ms = limits.FOLLOW_MS
-        self._due: Planned | None = None
+        self._due: Timer | None = None
         self._is_going = False
         self._closed = False
         nodes.on_change = self.look

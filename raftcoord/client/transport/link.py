@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple, Protocol
 
 from raftcoord import limits
-from raftcoord._internal.sanitize import shown
+from raftcoord._internal.sanitize import sanitize
 from raftcoord.api import leader
 from raftcoord.api.operations import NODE
 from raftcoord.core.tables.version import NEWEST, OLDEST
@@ -83,7 +83,7 @@ class ClusterIdentity:
             )
 
 
-class Follower(Protocol):
+class LeaderListener(Protocol):
     """Receives what the nodes report about the leader."""
 
     def heard(self, link: Link, said: object) -> None:
@@ -105,7 +105,7 @@ class Link(ABC):
         endpoint: NodeAddress,
         cluster: ClusterIdentity,
         clocks: ClockBounds,
-        follower: Follower | None,
+        follower: LeaderListener | None,
         keyring: Keyring | None,
     ) -> None:
         self.endpoint = endpoint
@@ -273,11 +273,13 @@ def of_no_cluster(said: dict[str, Any]) -> str:
     """Why the node does not know the id of its cluster: it waits to be added, or the nodes have not all met yet."""
     peers = said.get("peers")
     links = (
-        {shown(name): link for name, link in peers.items() if isinstance(link, dict)} if isinstance(peers, dict) else {}
+        {sanitize(name): link for name, link in peers.items() if isinstance(link, dict)}
+        if isinstance(peers, dict)
+        else {}
     )
     for link in links.values():
         if link.get("expelled") is True:
-            return shown(link.get("why"))
+            return sanitize(link.get("why"))
     if awaited := ", ".join(name for name, link in links.items() if link.get("awaited")):
         return f"its cluster has not been founded yet: it has not met {awaited}, and all must have met each other once"
     return "its cluster has not been founded yet: no leader has been elected; raftcoord status says who waits for whom"

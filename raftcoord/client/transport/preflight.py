@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftcoord.api.operations import NODE, STATUS, OfTxid
+from raftcoord.api.operations import NODE, STATUS, TxidRequest
 from raftcoord.client.transport.link import Link
 from raftcoord.client.transport.nodes import Nodes
 from raftcoord.client.transport.runtime import Runtime
@@ -105,7 +105,7 @@ def _too_early(link: Link, txid: TxId, wall_ms: int) -> RaftcoordError:
 
 async def _is_forgotten(link: Link, conn: Any, txid: TxId, deadline: float) -> bool:
     """Whether the horizon has passed it: a node may lag, and show the horizon of before it was lowered."""
-    known = await link.put(conn, STATUS.method, STATUS.encode(OfTxid(txid)), deadline)
+    known = await link.put(conn, STATUS.method, STATUS.encode(TxidRequest(txid)), deadline)
     return type(known) is list and known[:1] == [State.FORGOTTEN]
 
 

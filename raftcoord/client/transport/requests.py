@@ -15,7 +15,7 @@ from raftcoord._internal.abort_reasons import LOST_CODE, cause_of
 from raftcoord.api import fields, operations
 from raftcoord.api.operations import A, Operation, R
 from raftcoord.client.transport import failover, preflight
-from raftcoord.client.transport.failover import Call, FateUnknown, Tries, share_of
+from raftcoord.client.transport.failover import Call, Failover, FateUnknown, share_of
 from raftcoord.client.transport.link import Link
 from raftcoord.client.transport.nodes import Nodes
 from raftcoord.client.txn.locks import SubmittedLocks
@@ -51,7 +51,7 @@ RECOVERED: Final = (
 )
 
 
-class Rules:
+class RequestExecutor:
     """``mint``: creates a txid for a submit without one."""
 
     def __init__(self, nodes: Nodes, mint: Callable[[], TxId]) -> None:
@@ -236,21 +236,21 @@ class Rules:
         conn = link.ready
         try:
             if conn is None:
-                return call.read(await self._persist(Tries(call, nodes, deadline, grace)))
+                return call.read(await self._persist(Failover(call, nodes, deadline, grace)))
             share = share_of(call, deadline - now, len(nodes.links))
             reply = await link.put(
                 conn, operation.method, call.params(share, link.version), now + share + failover.PATIENCE_S, call.mute_s
             )
             if type(reply) is not RpcError:
                 return call.read(reply)
-            tries = Tries(call, nodes, deadline, grace, last=link)
+            tries = Failover(call, nodes, deadline, grace, last=link)
             tries.judge(link, reply)
             return call.read(await self._persist(tries))
         except (Unavailable, ForgottenTxid) as error:
             error.txid = getattr(request, "txid", None)
             raise
 
-    async def _persist(self, tries: Tries) -> Any:
+    async def _persist(self, tries: Failover) -> Any:
         try:
             link, result = await tries.run()
         except (Unavailable, InDoubt):
@@ -263,8 +263,8 @@ class Rules:
 
     async def _settle(self, txid: TxId, digest: str, lost: FateUnknown, deadline: float) -> Outcome:
         """Resolve a submit whose fate is unknown, at the other nodes first. TxidUsed if the payloads differ."""
-        call = Call(operations.RESOLVE, operations.ToResolve(txid, limits.TIMEOUT_MS_MAX, digest))
-        tries = Tries(call, self._nodes, deadline, last=lost.link)
+        call = Call(operations.RESOLVE, operations.ResolveRequest(txid, limits.TIMEOUT_MS_MAX, digest))
+        tries = Failover(call, self._nodes, deadline, last=lost.link)
         tries.touched(lost.link, str(lost))
         known = call.read(await self._persist(tries))
         if known.state is State.FORGOTTEN:
@@ -281,7 +281,9 @@ def _in_doubt(request: Any, lost: FateUnknown) -> InDoubt:
     reported = codes.to_error(lost.failure)
     if not isinstance(reported, InDoubt):
         return InDoubt(request.txid, str(lost))
-    if type(reported) is InDoubt and isinstance(request, operations.ToCall):  # an earlier release sends only the text
+    if type(reported) is InDoubt and isinstance(
+        request, operations.CallRequest
+    ):  # an earlier release sends only the text
         return VoteMissing(request.txid, reported.why, cause_of(reported.why, request.participant))
     return reported
 

@@ -15,7 +15,7 @@ from raftcoord.errors import LocalProtocolError
 _T = TypeVar("_T")
 
 
-class Planned(Protocol):
+class Timer(Protocol):
     """Scheduled work."""
 
     def cancel(self) -> None:
@@ -31,7 +31,7 @@ class Runtime(Protocol):
     async def rest(self, seconds: float) -> None:
         """Wait."""
 
-    def later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> Planned:
+    def later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> Timer:
         """Run ``work`` after that time, in the background."""
 
     async def together(self, each: Sequence[Coroutine[Any, Any, _T]], is_enough: Callable[[_T], bool]) -> list[_T]:

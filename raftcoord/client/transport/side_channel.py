@@ -21,7 +21,7 @@ from raftcoord import limits
 from raftcoord.api.operations import ALIVE
 from raftcoord.client.transport.link import Link
 from raftcoord.client.transport.nodes import Nodes
-from raftcoord.client.transport.requests import Rules
+from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.errors import RaftcoordError
 from raftcoord.types import TxId
 
@@ -44,7 +44,7 @@ class SideChannel:
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
-        self._rules = Rules(nodes, TxId.new)
+        self._rules = RequestExecutor(nodes, TxId.new)
         self._periods: dict[TxId, _Period] = {}
         self._beating = threading.Lock()  # held by the loop that sends heartbeats
         self._waiting_for: set[Link] = set()
@@ -66,7 +66,7 @@ class SideChannel:
         """The transaction has ended, or is left to the resolver."""
         self._periods.pop(txid, None)
 
-    def send(self, request: Callable[[Rules], Coroutine[Any, Any, object]]) -> None:
+    def send(self, request: Callable[[RequestExecutor], Coroutine[Any, Any, object]]) -> None:
         """Run ``request`` in the background. If it fails, or too many are open, the reservations end at their timeout."""
         if len(self._requests) >= limits.BACKGROUND_REQUESTS_MAX:
             return

@@ -10,17 +10,17 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftcoord.client.txn.calls import Calls
-from raftcoord.client.txn.io import REFUSED, BlockIO
+from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.session import Base
-from raftcoord.databases.steps import ConnectionLost, NotPossible, Statement, Steps
+from raftcoord.databases.session import BaseSession
+from raftcoord.databases.steps import CannotPrepare, ConnectionLost, Statement, Steps
 from raftcoord.errors import AbortCause, RaftcoordError
 
 
 class Enlisted:
     """A branch. ``place``: the schema of the resource's tables (Dialect.place)."""
 
-    def __init__(self, session: Base, gid: Gid, place: str, known: KnownConnection) -> None:
+    def __init__(self, session: BaseSession, gid: Gid, place: str, known: KnownConnection) -> None:
         self.session = session
         self.gid = gid
         self.place = place
@@ -76,7 +76,7 @@ async def ask_all(
     """
     try:
         check_time()
-    except NotPossible as error:
+    except CannotPrepare as error:
         return Answers([], (None, error.with_traceback(None)))
     await start_all(io, branches, protocol)
     true, refused = [], None
@@ -90,7 +90,7 @@ async def ask_all(
                 true.append(branch)
             branch.prepared = branch.touched
             check_time()
-        except REFUSED as error:
+        except BRANCH_ERRORS as error:
             branch.prepared = branch.prepared or isinstance(error, ConnectionLost)
             refused = refused or (branch, error.with_traceback(None))
     return Answers(true, refused)
@@ -145,7 +145,7 @@ class Savepoints:
         await self._execute(f"ROLLBACK TO SAVEPOINT {name}", f"RELEASE SAVEPOINT {name}")
         self._unfinished -= 1
 
-    async def catch_up(self, session: Base) -> None:
+    async def catch_up(self, session: BaseSession) -> None:
         """Set the open savepoints in a branch that has just begun."""
         for name in self._open:
             await self._io.run(session, _statements(f"SAVEPOINT {name}"))
@@ -153,7 +153,7 @@ class Savepoints:
     def failure(self) -> tuple[Enlisted | None, RaftcoordError] | None:
         """Why the transaction cannot be committed, and which branch is to blame. None: it can."""
         if self._unfinished:
-            return None, NotPossible(
+            return None, CannotPrepare(
                 "a savepoint of it was interrupted, so that the branches may not agree", AbortCause.OTHER
             )
         return self._failed
@@ -174,7 +174,7 @@ class Savepoints:
         for branch in self._branches:
             try:
                 await self._io.run(branch.session, _statements(*statements))
-            except REFUSED as error:
+            except BRANCH_ERRORS as error:
                 self.spoil(branch, error)
         self._unfinished -= 1
 
@@ -216,7 +216,7 @@ class KnownConnection:
 _known: weakref.WeakKeyDictionary[Any, KnownConnection] = weakref.WeakKeyDictionary()
 
 
-def known(session: Base) -> KnownConnection:
+def known(session: BaseSession) -> KnownConnection:
     """The record of its connection. A connection without weak references gets a new one each time."""
     try:
         found = _known.get(session.lasting)

@@ -19,7 +19,7 @@ from typing import Final
 from raftcoord import limits
 from raftcoord.api import operations
 from raftcoord.api.fields import milliseconds, seconds
-from raftcoord.client.transport.requests import Rules
+from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.client.txn.io import BlockIO, bounded
 from raftcoord.errors import (
     AbortCause,
@@ -189,7 +189,7 @@ class Calls:
         self._taken_back += names
         self._io.side_channel.send(partial(self._take_back, tuple(names)))
 
-    async def _take_back(self, names: tuple[str, ...], rules: Rules) -> None:
+    async def _take_back(self, names: tuple[str, ...], rules: RequestExecutor) -> None:
         await rules.ask(operations.TAKE_BACK, (self._txid, names), BACKGROUND_S)
         self._finished.update(names)
 

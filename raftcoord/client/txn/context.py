@@ -13,7 +13,7 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Branch, Outcome, TxId
 
 if TYPE_CHECKING:
-    from raftcoord.client.txn.coordinator import Committing
+    from raftcoord.client.txn.coordinator import ClientCoordinator
 
 _block: Final[ContextVar[ref[TransactionBlock] | None]] = ContextVar("raftcoord_open_block", default=None)
 """The block that the current thread or task is in. A task that was started inside a block keeps it, even after its end."""
@@ -22,7 +22,7 @@ _block: Final[ContextVar[ref[TransactionBlock] | None]] = ContextVar("raftcoord_
 class TransactionBlock:
     """A ``with`` block around one transaction."""
 
-    def __init__(self, client: object, committing: Committing) -> None:
+    def __init__(self, client: object, committing: ClientCoordinator) -> None:
         self._committing = committing
         self._entered = False
         self._owner = client

@@ -39,7 +39,7 @@ from typing import Any, Final
 from raftcoord import limits
 from raftcoord.api import fields, operations
 from raftcoord.api.payloads import payload_with_token
-from raftcoord.client.transport.requests import Rules
+from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.client.txn.abort_reason import AbortReason, explained
 from raftcoord.client.txn.branches import (
     Enlisted,
@@ -53,18 +53,18 @@ from raftcoord.client.txn.branches import (
     worth_asking,
 )
 from raftcoord.client.txn.calls import BACKGROUND_S, Calls
-from raftcoord.client.txn.io import REFUSED, BlockIO
+from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
 from raftcoord.client.txn.locks import HeldLocks, TransactionLocks, names_of
 from raftcoord.databases.fences import moved, place_of, still_passed
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Marks
-from raftcoord.databases.session import Base
+from raftcoord.databases.session import BaseSession
 from raftcoord.databases.steps import (
     BranchEnded,
+    BranchStatus,
+    CannotPrepare,
     ConnectionLost,
-    Effect,
     NeverSent,
-    NotPossible,
     NotSetUp,
     Occupied,
     SqlError,
@@ -122,7 +122,7 @@ class CommitStage(enum.Enum):
     COMMITTED = "it is committed, and the resolver finishes the other branches"
 
 
-class Committing:
+class ClientCoordinator:
     """One transaction. ``timeout``: seconds from now.
 
     ``resources``: the names that branches may have; none: any. ``grace``: seconds after ``timeout`` in which a decided
@@ -256,7 +256,7 @@ class Committing:
         if len(self._branches) + len(self._calls.called) >= limits.BRANCHES_MAX:
             raise LocalProtocolError(f"at most {limits.BRANCHES_MAX} branches are allowed in one transaction")
 
-    async def enlist(self, session: Base) -> None:
+    async def enlist(self, session: BaseSession) -> None:
         """Begin a branch on the connection of ``session``, and verify that it leads to the database of that name."""
         await self._io.check_fit(session)
         if not self._cluster:
@@ -271,7 +271,7 @@ class Committing:
         try:
             try:
                 await self._enlist(session, self._cluster)
-            except REFUSED as error:
+            except BRANCH_ERRORS as error:
                 await (self._io.close if isinstance(error, ConnectionLost) else self._io.clean)(session)
                 raise refusal(error, f"branch {session.branch!r} was not enlisted") from None
         except (GeneratorExit, RaftcoordError):
@@ -280,7 +280,7 @@ class Committing:
             await self._io.close_all([session])
             raise
 
-    async def _enlist(self, session: Base, cluster: str) -> None:
+    async def _enlist(self, session: BaseSession, cluster: str) -> None:
         gid = Gid(cluster, self._txid, session.branch)
         connection, leads_to = known(session), (cluster, session.branch)
         place = connection.places.get(leads_to)
@@ -302,7 +302,7 @@ class Committing:
         await self.savepoints.catch_up(session)
         self._branches.append(Enlisted(session, gid, place, connection))
 
-    async def _begin(self, session: Base, gid: Gid, *, checked: bool) -> Marks:
+    async def _begin(self, session: BaseSession, gid: Gid, *, checked: bool) -> Marks:
         """Begin the branch, and wait if another transaction uses the file.
 
         That is not left to SQLite: in an event loop, a statement that blocks would also stop the transaction that uses the file.
@@ -323,7 +323,7 @@ class Committing:
             await self._io.rest(pause_s)
             pause_s = min(2 * pause_s, _LOOK_S_MAX)
 
-    async def name_again(self, session: Base) -> None:
+    async def name_again(self, session: BaseSession) -> None:
         """Set the name of a branch again, in a database where a branch may begin inside a transaction."""
         (branch,) = [each for each in self._branches if each.session is session]
         await self._io.run(session, session.dialect.begin(branch.gid, checked=True))
@@ -364,9 +364,9 @@ class Committing:
             for lock in names:
                 await self._pass(branch, lock, held.token)
         except LockLost as error:
-            self.savepoints.spoil(branch, NotPossible(str(error), AbortCause.LOCKED))
+            self.savepoints.spoil(branch, CannotPrepare(str(error), AbortCause.LOCKED))
             raise LockLost(f"{error}; nothing of this transaction is committed") from None
-        except REFUSED as error:
+        except BRANCH_ERRORS as error:
             self.savepoints.spoil(branch, error)
             raise self._reason(error, branch) from error.__cause__
 
@@ -402,11 +402,11 @@ class Committing:
                 stand = await self._io.run(
                     branch.session, still_passed(database, tokens, self._mark, branch.fences or "")
                 )
-            except REFUSED as error:
+            except BRANCH_ERRORS as error:
                 await self._give_up(branch, error)
             else:
                 if not stand:
-                    await self._give_up(branch, NotPossible(_TAKEN_BACK))
+                    await self._give_up(branch, CannotPrepare(_TAKEN_BACK))
 
     # -- the end of the block -----------------------------------------------------------------------------------------
 
@@ -539,7 +539,7 @@ class Committing:
                 await self._io.run(
                     branch.session, branch.session.dialect.commit_one_phase(branch.gid, self._io.patience_s())
                 )
-            except REFUSED:
+            except BRANCH_ERRORS:
                 await self._close(branch)
             else:
                 await self._clean(branch)
@@ -561,7 +561,7 @@ class Committing:
                 f"Look there in {patience_s:.1f} s whether it has. (A transaction whose txid is read inside the block is decided "
                 "by the nodes, and can be resolved)"
             ) from None
-        except REFUSED as error:
+        except BRANCH_ERRORS as error:
             await self._roll_back_all()
             raise self._reason(error, branch) from error.__cause__
         self._stage = CommitStage.COMMITTED_ALONE
@@ -586,7 +586,7 @@ class Committing:
             self._events.tell(Asking(self._txid, branch.gid.branch))
         return branch.session.dialect.prepare(branch.gid, marks=True, place=branch.place)
 
-    def _commit_prepared(self, branch: Enlisted) -> Steps[Effect]:
+    def _commit_prepared(self, branch: Enlisted) -> Steps[BranchStatus]:
         if self._events.transactions_wanted:
             self._events.tell(Delivering(self._txid, branch.gid.branch, Verdict.COMMIT))
         return branch.session.dialect.commit_prepared_here(branch.gid)
@@ -634,9 +634,9 @@ class Committing:
         """
         try:
             effect = await result_of(self._io, branch, self._commit_prepared)
-        except REFUSED:
-            effect = Effect.UNKNOWN
-        if effect is not Effect.COMMITTED:
+        except BRANCH_ERRORS:
+            effect = BranchStatus.UNKNOWN
+        if effect is not BranchStatus.COMMITTED:
             await self._close(branch)
             return False
         if self._events.transactions_wanted:
@@ -677,7 +677,7 @@ class Committing:
             session = branch.session
             try:
                 await self._io.run(session, session.dialect.rollback(branch.gid, touched=branch.touched))
-            except REFUSED:
+            except BRANCH_ERRORS:
                 await self._close(branch)
             else:
                 await self._clean(branch)
@@ -741,7 +741,7 @@ class Committing:
         holds_locks = self.locks is not None and self._stage is not CommitStage.PROPOSED
         must_abort = self.outcome is None and bool(left or holds_locks)
 
-        async def release(rules: Rules) -> None:
+        async def release(rules: RequestExecutor) -> None:
             if must_abort:
                 with contextlib.suppress(ForgottenTxid):
                     await rules.decide(txid, Verdict.ABORT, names, reason, BACKGROUND_S, 0.0, cause, branch, code)
@@ -759,7 +759,9 @@ class Committing:
 
     def _check_time(self) -> None:
         if self.left() <= 0:
-            raise NotPossible(f"the timeout of {self.timeout:g} s had passed before it was decided", AbortCause.TIMEOUT)
+            raise CannotPrepare(
+                f"the timeout of {self.timeout:g} s had passed before it was decided", AbortCause.TIMEOUT
+            )
 
     def _reason(self, error: RaftcoordError, branch: Enlisted | None) -> RaftcoordError:
         """The exception for the program if COMMIT was not proposed because of ``error``."""
@@ -775,7 +777,7 @@ class Committing:
             )
         if isinstance(error, SqlError) and branch is not None:
             return self.aborted(str(error), name, branch.session.dialect.cause_of(error))
-        return self.aborted(str(error), name, error.cause if isinstance(error, NotPossible) else AbortCause.OTHER)
+        return self.aborted(str(error), name, error.cause if isinstance(error, CannotPrepare) else AbortCause.OTHER)
 
 
 def _is_outage(error: BaseException | None) -> bool:

@@ -22,9 +22,9 @@ from raftcoord.api import fields
 from raftcoord.api.operations import A, Operation, R
 from raftcoord.client.transport.runtime import OneProcess, run_now
 from raftcoord.client.transport.side_channel import SideChannel
-from raftcoord.databases.session import AsyncDriverSession, Base, DriverSession
-from raftcoord.databases.steps import BranchEnded, ConnectionLost, NotPossible, SqlError, Steps
-from raftcoord.databases.timeouts import Patience, within_loop
+from raftcoord.databases.session import AsyncDriverSession, BaseSession, DriverSession
+from raftcoord.databases.steps import BranchEnded, CannotPrepare, ConnectionLost, SqlError, Steps
+from raftcoord.databases.timeouts import StatementWatchdog, within_loop
 from raftcoord.errors import AbortCause
 from raftcoord.telemetry.events import Observers
 from raftcoord.types import Outcome, TxId, Verdict
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 
-REFUSED: Final = (NotPossible, BranchEnded, SqlError, ConnectionLost)
+BRANCH_ERRORS: Final = (CannotPrepare, BranchEnded, SqlError, ConnectionLost)
 """The errors with which a protocol ends if the database refuses or does not answer."""
 
 _ANSWER_S_MIN: Final = 0.25
@@ -58,7 +58,7 @@ class BlockIO(OneProcess, abc.ABC):
 
     @abc.abstractmethod
     async def check_fit(self, session: Any) -> None:
-        """See Base.check_fit. One driver asks its server."""
+        """See BaseSession.check_fit. One driver asks its server."""
 
     @abc.abstractmethod
     async def enter(self, session: Any) -> None:
@@ -66,7 +66,7 @@ class BlockIO(OneProcess, abc.ABC):
 
     @abc.abstractmethod
     async def run(self, session: Any, steps: Steps[_T]) -> _T:
-        """Run a protocol on the connection and return its result. Raises one of REFUSED, or what the protocol raises."""
+        """Run a protocol on the connection and return its result. Raises one of BRANCH_ERRORS, or what the protocol raises."""
 
     @abc.abstractmethod
     async def start(self, session: Any, steps: Steps[Any]) -> None:
@@ -200,7 +200,7 @@ class ThreadIO(BlockIO):
         super().__init__()
         self._client = client
         self.side_channel = client._side_channel
-        self._patience = Patience()
+        self._patience = StatementWatchdog()
         self._complete_later = complete_later
 
     def drive(self, work: Coroutine[Any, Any, _T]) -> _T:
@@ -275,8 +275,8 @@ class LoopIO(BlockIO):
         self._call_later = loop.call_later
         self._client = client
         self.side_channel = client._side_channel
-        self._started: dict[Base, asyncio.Task[Any]] = {}
-        self._hung_up: set[Base] = set()
+        self._started: dict[BaseSession, asyncio.Task[Any]] = {}
+        self._hung_up: set[BaseSession] = set()
         """Sessions whose connection was closed because the answer took too long, even if it has arrived since."""
 
     async def drive(self, work: Coroutine[Any, Any, _T]) -> _T:
@@ -341,7 +341,7 @@ class LoopIO(BlockIO):
     def complete_later(self, txid: TxId, branches: tuple[str, ...]) -> None:
         self._client._complete_later(txid, branches)
 
-    def _within_patience(self, session: Base) -> AbstractContextManager[None]:
+    def _within_patience(self, session: BaseSession) -> AbstractContextManager[None]:
         if not isinstance(session, AsyncDriverSession):
             return nullcontext()
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 @dataclass
-class TaskFlow:
+class LockOwner:
     """A thread or task. The locks that it holds while it waits for another one can be part of a deadlock."""
 
     number: int
@@ -55,7 +55,7 @@ def names_of(held: HeldLocks) -> tuple[str, ...]:
 
 
 class SubmittedLocks(NamedTuple):
-    """The part of a submit request about locks; see ToSubmit."""
+    """The part of a submit request about locks; see SubmitRequest."""
 
     names: tuple[str, ...]
     program: str
@@ -68,7 +68,7 @@ class TransactionLocks:
     ``flow``: the thread or task of the transaction. ``new_number``: makes a number for a flow.
     """
 
-    def __init__(self, names: Iterable[str], program: str, flow: TaskFlow, new_number: Callable[[], int]) -> None:
+    def __init__(self, names: Iterable[str], program: str, flow: LockOwner, new_number: Callable[[], int]) -> None:
         self.names: Final = lock_names(names)
         self.token = 0
         """See Lock.token; 0: they are not held yet."""

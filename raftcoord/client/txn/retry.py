@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, 
 from raftcoord._internal.user_code import await_result, call_blocking, check_signature, name_of
 from raftcoord.api.fields import DECIDED
 from raftcoord.client.transport.deadlines import ATTEMPTS, TIMEOUT_S
-from raftcoord.client.txn.coordinator import Committing
+from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.transaction import AsyncTransaction, Transaction
 from raftcoord.databases.failures import transient_cause
 from raftcoord.errors import (
@@ -72,7 +72,7 @@ class Attempts:
     def pause_after(self, error: Exception) -> float | None:
         """Seconds until the next attempt, after one that was not committed; None: do not repeat it."""
         self._made += 1
-        if not _may_pass(error):
+        if not is_retryable(error):
             return None
         if self._made == self._count:
             error.add_note(f"given up after {self._count} attempts")
@@ -82,7 +82,7 @@ class Attempts:
             0.5 + self._rng.random() / 2
         )  # jitter, so that many programs do not retry at the same moment
 
-    async def pause_when_released(self, error: Exception, attempt: Committing) -> float | None:
+    async def pause_when_released(self, error: Exception, attempt: ClientCoordinator) -> float | None:
         """The same, after the participants of ``attempt`` have released their reservations."""
         pause_s = self.pause_after(error)
         while pause_s is not None and not await attempt.wait_until_released():
@@ -94,7 +94,7 @@ class TookTooLong(Aborted):
     """The function returned after the timeout of its transaction."""
 
 
-def check_in_time(committing: Committing) -> None:
+def check_in_time(committing: ClientCoordinator) -> None:
     """Raise TookTooLong if the function has used up the time of its transaction."""
     late_s = -committing.left()
     if late_s >= 0:
@@ -103,7 +103,7 @@ def check_in_time(committing: Committing) -> None:
         raise TookTooLong(committing.minted, why, cause=AbortCause.TIMEOUT)
 
 
-def _may_pass(error: Exception) -> bool:
+def is_retryable(error: Exception) -> bool:
     if isinstance(error, TookTooLong):
         return False
     if isinstance(error, (Aborted, Declined)):

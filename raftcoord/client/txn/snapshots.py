@@ -27,10 +27,10 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 from raftcoord.api import fields, operations
 from raftcoord.api.watches import WatchPage
 from raftcoord.client.txn.coordinator import refusal
-from raftcoord.client.txn.io import REFUSED, BlockIO, LoopIO, ThreadIO, bounded
+from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO, LoopIO, ThreadIO, bounded
 from raftcoord.databases import drivers
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.session import Base
+from raftcoord.databases.session import BaseSession
 from raftcoord.databases.steps import BranchEnded, Occupied, Steps
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable
 from raftcoord.types import Branch, State, TxId, checked_branch
@@ -57,13 +57,15 @@ If every second try succeeds, one read in 256 needs that.
 """
 
 
-class Seeing:
+class SnapshotCoordinator:
     """The snapshots of ``sessions``. ``timeout``: seconds from now.
 
     ``lost_until_ms``: the nodes may have lost decisions that were made before then.
     """
 
-    def __init__(self, io: BlockIO, sessions: Sequence[Base], timeout: float, lost_until_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, io: BlockIO, sessions: Sequence[BaseSession], timeout: float, lost_until_ms: Callable[[], int]
+    ) -> None:
         self._io = io
         self._sessions = sessions
         self._names = tuple(str(session.branch) for session in sessions)
@@ -151,17 +153,17 @@ class Seeing:
     async def _in_flight(self, after: int | None) -> WatchPage:
         return await self._io.ask(operations.IN_FLIGHT, after, self._names, seconds=self.left())
 
-    async def _see(self, session: Base) -> None:
+    async def _see(self, session: BaseSession) -> None:
         try:
             await self._io.enter(session)
-        except REFUSED as error:
+        except BRANCH_ERRORS as error:
             raise _no_snapshot(session, error) from None
         await self._run(session, session.dialect.see(self._gid(TxId.new(), session)))
 
-    async def _run(self, session: Base, steps: Steps[_T]) -> _T:
+    async def _run(self, session: BaseSession, steps: Steps[_T]) -> _T:
         try:
             return await self._io.run(session, steps)
-        except REFUSED as error:
+        except BRANCH_ERRORS as error:
             raise _no_snapshot(session, error) from None
 
     async def _lost(self) -> dict[TxId, set[str]]:
@@ -201,7 +203,7 @@ class Seeing:
                 ended.append(session.branch)
             except Occupied as error:
                 torn = refusal(error, f"the snapshot of {session.branch!r} did not last")
-            except REFUSED as error:
+            except BRANCH_ERRORS as error:
                 torn = refusal(
                     error, f"the snapshot of {session.branch!r} could not be checked at its end; read everything again"
                 )
@@ -218,11 +220,11 @@ class Seeing:
         for session in self._sessions:
             await self._io.clean(session)
 
-    def _gid(self, txid: TxId, session: Base) -> Gid:
+    def _gid(self, txid: TxId, session: BaseSession) -> Gid:
         return Gid(self._cluster, txid, session.branch)
 
 
-def _no_snapshot(session: Base, error: RaftcoordError) -> RaftcoordError:
+def _no_snapshot(session: BaseSession, error: RaftcoordError) -> RaftcoordError:
     return refusal(error, f"no snapshot was taken of {session.branch!r}")
 
 
@@ -252,7 +254,7 @@ class Snapshot:
         sessions = [drivers.session(connection, name) for name, connection in found.items()]
         self._client = client
         self._io = ThreadIO(client, client._complete_later)
-        self._seeing = Seeing(self._io, sessions, fields.seconds(timeout), lost_until_ms)
+        self._seeing = SnapshotCoordinator(self._io, sessions, fields.seconds(timeout), lost_until_ms)
 
     def __enter__(self) -> Self:
         cluster = self._client.cluster_id(timeout=bounded(self._seeing.left()))
@@ -276,11 +278,11 @@ class AsyncSnapshot:
         self._begin(client, sessions, fields.seconds(timeout), lost_until_ms)
 
     def _begin(
-        self, client: AsyncClient, sessions: Sequence[Base], timeout: float, lost_until_ms: Callable[[], int]
+        self, client: AsyncClient, sessions: Sequence[BaseSession], timeout: float, lost_until_ms: Callable[[], int]
     ) -> None:
         self._client = client
         self._io = LoopIO(client)
-        self._seeing = Seeing(self._io, sessions, timeout, lost_until_ms)
+        self._seeing = SnapshotCoordinator(self._io, sessions, timeout, lost_until_ms)
 
     async def __aenter__(self) -> Self:
         cluster = await self._client.cluster_id(timeout=bounded(self._seeing.left()))

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Self, TypeVar
 
 from raftcoord.api import fields
 from raftcoord.client.txn.context import TransactionBlock
-from raftcoord.client.txn.coordinator import Committing
+from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.io import BlockClient, LoopIO, ThreadIO
 from raftcoord.client.txn.locks import TransactionLocks
 from raftcoord.databases import drivers
@@ -58,7 +58,9 @@ class Transaction(TransactionBlock):
     ) -> None:
         self._io = ThreadIO(client, complete_later)
         of_client = client.resources, client.grace, client.events
-        super().__init__(client, Committing(self._io, TxId.new(), fields.seconds(timeout), *of_client, locks, wait))
+        super().__init__(
+            client, ClientCoordinator(self._io, TxId.new(), fields.seconds(timeout), *of_client, locks, wait)
+        )
 
     def __enter__(self) -> Self:
         self._enter()
@@ -160,7 +162,9 @@ class AsyncTransaction(TransactionBlock):
     ) -> None:
         self._io = LoopIO(client)
         of_client = client.resources, client.grace, client.events
-        super().__init__(client, Committing(self._io, client._mint(), fields.seconds(timeout), *of_client, locks, wait))
+        super().__init__(
+            client, ClientCoordinator(self._io, client._mint(), fields.seconds(timeout), *of_client, locks, wait)
+        )
 
     async def __aenter__(self) -> Self:
         self._enter()

@@ -35,7 +35,7 @@ def _log_end(message: Message) -> tuple[int, int]:
     return message["last_log_term"], message["last_log_index"]
 
 
-class Guarded(Raft):
+class PatchedRaft(Raft):
     """PySyncObj with all corrections. This is the engine that nodes run."""
 
     _truncate_at: int | None = None
@@ -321,7 +321,7 @@ class Guarded(Raft):
         if node in self._cut:
             self._unsent.add(node)
 
-    _HANDLERS: Final[dict[str, Callable[[Guarded, Any, Message], None]]] = {
+    _HANDLERS: Final[dict[str, Callable[[PatchedRaft, Any, Message], None]]] = {
         "append_entries": _on_append_entries,
         "next_node_idx": _on_acknowledgement,
         "request_vote": _on_vote_request,

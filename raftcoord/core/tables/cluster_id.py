@@ -21,7 +21,7 @@ from raftcoord.errors import check
 from raftcoord.types import is_identity
 
 
-class Found(NamedTuple):
+class SetClusterId(NamedTuple):
     """Give the cluster its id (16 hex digits). The first one wins."""
 
     cluster: str
@@ -65,7 +65,7 @@ class Founding(Table):
         self.cluster: str = stored.fields.get("cluster", "")
         self.enrolled: Mapping[str, str] = dict(stored.fields.get("enrolled", {}))
 
-    def _found(self, command: Found, term: int, index: int) -> Done:
+    def _found(self, command: SetClusterId, term: int, index: int) -> Done:
         if self.cluster:
             return UNCHANGED
         self.cluster = self.pending.fields["cluster"] = command.cluster
@@ -85,4 +85,4 @@ class Founding(Table):
         new = change.fields.get("cluster", old)
         check(old in ("", new), f"the cluster's id would change from {old} to {new}")
 
-    commands: ClassVar[dict[int, CommandKind]] = {4: CommandKind(Found, _found), 7: CommandKind(Enroll, _enroll)}
+    commands: ClassVar[dict[int, CommandKind]] = {4: CommandKind(SetClusterId, _found), 7: CommandKind(Enroll, _enroll)}

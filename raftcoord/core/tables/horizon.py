@@ -31,7 +31,7 @@ LOWERED: Final = "horizon"
 """A lowering is recorded among the damages, already acknowledged, under this name instead of a branch."""
 
 
-class Retire(NamedTuple):
+class AdvanceHorizon(NamedTuple):
     """Move the horizon to ``before_ms`` (Unix time, ms), and forget the finished transactions before it."""
 
     before_ms: int
@@ -48,7 +48,7 @@ class Retire(NamedTuple):
         return None
 
 
-class Lower(NamedTuple):
+class LowerHorizon(NamedTuple):
     """Move a horizon that wrong clocks have set into the future from ``was_ms`` back to ``horizon_ms``.
 
     This does nothing if the horizon is no longer at ``was_ms``, or if a decision between the two is open. ``horizon_ms``
@@ -74,7 +74,7 @@ class Lower(NamedTuple):
         return None
 
 
-def _record_of(command: Lower) -> TxId:
+def _record_of(command: LowerHorizon) -> TxId:
     """The key of the lowering in the table of damages."""
     return TxId.new(command.at_ms, command.was_ms.to_bytes(10, "big"))
 
@@ -101,7 +101,7 @@ class Horizon(Table):
         self.ms: int = stored.fields.get("horizon_ms", 0)
         ledger[Decisions].bound = _bound_of(self.ms)
 
-    def _retire(self, command: Retire, term: int, index: int) -> Done:
+    def _retire(self, command: AdvanceHorizon, term: int, index: int) -> Done:
         if command.before_ms <= self.ms:
             return UNCHANGED
         self.ms = self.pending.fields["horizon_ms"] = command.before_ms
@@ -109,7 +109,7 @@ class Horizon(Table):
             table.forget_before(_bound_of(command.before_ms))
         return CHANGED
 
-    def _lower(self, command: Lower, term: int, index: int) -> Done:
+    def _lower(self, command: LowerHorizon, term: int, index: int) -> Done:
         is_lower = _bound_of(command.horizon_ms) < _bound_of(self.ms)
         if command.was_ms != self.ms or not is_lower:
             return UNCHANGED
@@ -128,4 +128,7 @@ class Horizon(Table):
         new = change.fields.get("horizon_ms", old)
         check(new >= old or change.before is not None, f"the horizon would move back from {old} to {new} ms")
 
-    commands: ClassVar[dict[int, CommandKind]] = {3: CommandKind(Retire, _retire), 11: CommandKind(Lower, _lower)}
+    commands: ClassVar[dict[int, CommandKind]] = {
+        3: CommandKind(AdvanceHorizon, _retire),
+        11: CommandKind(LowerHorizon, _lower),
+    }

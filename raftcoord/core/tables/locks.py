@@ -34,8 +34,8 @@ from typing import Any, ClassVar, Final, NamedTuple, Self
 from raftcoord import limits
 from raftcoord.core.tables.damages import Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide, Decisions
-from raftcoord.core.tables.horizon import Retire
-from raftcoord.core.tables.lost_range import Fill
+from raftcoord.core.tables.horizon import AdvanceHorizon
+from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.core.tables.table import (
     CHANGED,
     UNCHANGED,
@@ -504,7 +504,7 @@ class LockTable(Table):
         The ledger calls this only while transactions have tickets; see the module.
         """
         if (
-            isinstance(command, (Decide, Fill))
+            isinstance(command, (Decide, RecordLostOutcome))
             and command.txid in self.transactions
             and command.verdict is Verdict.ABORT
         ):
@@ -513,7 +513,7 @@ class LockTable(Table):
             command = command._replace(branches=tuple(named)[: limits.BRANCHES_MAX])
         result = rule(command, term, index)
         decisions, gone = self.ledger[Decisions], list[Ticket]()
-        for txid in tuple(self.transactions) if type(command) is Retire else _concerned(command):
+        for txid in tuple(self.transactions) if type(command) is AdvanceHorizon else _concerned(command):
             if txid not in self.transactions:
                 continue
             ticket = self._of_transaction(txid)
@@ -727,7 +727,7 @@ class LockTable(Table):
 def _concerned(command: Command) -> Iterable[TxId]:
     """The transactions that ``command`` may decide or complete."""
     match command:
-        case Decide(txid) | Fill(txid):
+        case Decide(txid) | RecordLostOutcome(txid):
             return (txid,)
         case Complete(pairs) | Close(pairs) | Settle(pairs):
             return [txid for txid, _ in pairs]

@@ -32,7 +32,7 @@ from raftcoord.errors import check
 from raftcoord.types import VERDICTS, TxId, Verdict, first_txid_of
 
 
-class Fill(NamedTuple):
+class RecordLostOutcome(NamedTuple):
     """Record the outcome of a transaction in the gap, which operator ``who`` has found out. ``why``: how it is known.
 
     ``branches``: those that must still be told a COMMIT. The first outcome for a txid wins. Outside the gap this does
@@ -114,7 +114,7 @@ class Gap(Table):
         if self.extent is not None:
             ledger[Decisions].gap = (first_txid_of(self.extent.since_ms), first_txid_of(self.extent.until_ms))
 
-    def _fill(self, command: Fill, term: int, index: int) -> DecideResult:
+    def _fill(self, command: RecordLostOutcome, term: int, index: int) -> DecideResult:
         return self.ledger[Decisions].fill(command.decision, term, index)
 
     @classmethod
@@ -122,4 +122,4 @@ class Gap(Table):
         """No command changes the gap."""
         check(not change.fields, "the gap would be changed while the cluster runs")
 
-    commands: ClassVar[dict[int, CommandKind]] = {13: CommandKind(Fill, _fill, since=4)}
+    commands: ClassVar[dict[int, CommandKind]] = {13: CommandKind(RecordLostOutcome, _fill, since=4)}

@@ -50,7 +50,7 @@ _FIRST: Final = 3
 """The version of a cluster that was never raised, and of a ledger that names none. Never change it."""
 
 
-class Raise(NamedTuple):
+class RaiseVersion(NamedTuple):
     """Raise the cluster to this version. The proposer has checked that every member can read it."""
 
     version: int
@@ -78,10 +78,10 @@ class ClusterVersion(Table):
         super().__init__(ledger, stored)
         self.number: int = stored.fields.get("version", _FIRST)
 
-    def _raise(self, command: Raise, term: int, index: int) -> Done:
+    def _raise(self, command: RaiseVersion, term: int, index: int) -> Done:
         if command.version <= self.number:
             return UNCHANGED
         self.number = self.pending.fields["version"] = command.version
         return CHANGED
 
-    commands: ClassVar[dict[int, CommandKind]] = {14: CommandKind(Raise, _raise)}
+    commands: ClassVar[dict[int, CommandKind]] = {14: CommandKind(RaiseVersion, _raise)}

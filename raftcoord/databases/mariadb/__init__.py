@@ -5,7 +5,15 @@ from __future__ import annotations
 import math
 from typing import Any, Final
 
-from raftcoord.databases.database import ByHand, Database, Driver, OutboxWords, OwnWork, ServerKind, Statements
+from raftcoord.databases.database import (
+    Database,
+    Driver,
+    NativeTpcSql,
+    OutboxSql,
+    ParticipantSql,
+    ServerKind,
+    Statements,
+)
 from raftcoord.databases.mariadb.checks import MariaDbChecks
 from raftcoord.databases.mariadb.dialect import TRANSIENT, MariaDb
 from raftcoord.databases.mariadb.server import BINARY_LOG, MariaDbRecipe, find
@@ -44,15 +52,15 @@ DATABASE: Final = Database(
         lock_wait=lambda ms: f"SET SESSION innodb_lock_wait_timeout = {math.ceil(ms / 1000)}",
         table=" ENGINE=InnoDB",
         create=lambda name: f"CREATE DATABASE `{name}`",
-        by_hand=ByHand(("XA START '{}'",), ("XA END '{}'", "XA PREPARE '{}'"), "XA COMMIT '{}'", False, {}),
-        own=OwnWork(
+        by_hand=NativeTpcSql(("XA START '{}'",), ("XA END '{}'", "XA PREPARE '{}'"), "XA COMMIT '{}'", False, {}),
+        own=ParticipantSql(
             settings=(
                 "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
                 "SET SESSION default_storage_engine = InnoDB",  # for the tables of the participant's author
             ),
             text="LONGTEXT",
         ),
-        outbox=OutboxWords(
+        outbox=OutboxSql(
             text=lambda text: f"CONVERT(X'{text.encode().hex()}' USING utf8mb4)",
             number="BIGINT AUTO_INCREMENT PRIMARY KEY",
             body="`body`",  # a reserved word in sql_mode=ORACLE

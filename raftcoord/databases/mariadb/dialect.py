@@ -33,9 +33,9 @@ from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Marks, Owner
 from raftcoord.databases.steps import (
     BranchEnded,
-    Effect,
+    BranchStatus,
+    CannotPrepare,
     Holders,
-    NotPossible,
     NotSetUp,
     PreparedHere,
     SqlError,
@@ -129,10 +129,10 @@ class MariaDb(Dialect):
             yield Statement(f"XA START {gid.xid}")
         except SqlError as error:
             if error.code in (XAER_OUTSIDE, XAER_RMFAIL):
-                raise NotPossible(
+                raise CannotPrepare(
                     "the connection has a transaction open already; commit() or rollback() it before it is enlisted"
                 ) from None
-            raise NotPossible(str(error), self.cause_of(error)) from error.__cause__
+            raise CannotPrepare(str(error), self.cause_of(error)) from error.__cause__
         if checked or (yield from self._is_named(gid)):
             return Marks.NAMED
         try:
@@ -144,7 +144,7 @@ class MariaDb(Dialect):
         except SqlError as error:
             yield from self.rollback(gid, touched=False)
             raise NotSetUp(NO_MARKS if error.code in TABLE_IS_MISSING else str(error)) from error.__cause__
-        except NotPossible:
+        except CannotPrepare:
             yield from self.rollback(gid, touched=False)
             raise
 
@@ -190,7 +190,7 @@ class MariaDb(Dialect):
         except SqlError as error:
             raise _branch_error(error) from error.__cause__
 
-    def commit_prepared_here(self, gid: Gid) -> Steps[Effect]:
+    def commit_prepared_here(self, gid: Gid) -> Steps[BranchStatus]:
         """On the session that prepared the branch, success proves the commit."""
         try:
             yield Statement(_releasing(f"XA COMMIT {gid.xid}", gid))
@@ -199,11 +199,11 @@ class MariaDb(Dialect):
                 raise
             yield Statement(_releasing("DO 0", gid))
             return (yield from self.proof(gid))
-        return Effect.COMMITTED
+        return BranchStatus.COMMITTED
 
     def commit_one_phase(self, gid: Gid, within_s: float) -> Steps[None]:
         yield from ()
-        raise NotPossible("a branch of MariaDB can only be committed in two phases")
+        raise CannotPrepare("a branch of MariaDB can only be committed in two phases")
 
     def rollback(self, gid: Gid, *, touched: bool) -> Steps[None]:
         with contextlib.suppress(SqlError):  # the server has rolled the branch back, or it is prepared
@@ -243,13 +243,13 @@ class MariaDb(Dialect):
             if error.code != NO_SUCH_SESSION:
                 raise
 
-    def commit_prepared(self, gid: Gid) -> Steps[Effect]:
+    def commit_prepared(self, gid: Gid) -> Steps[BranchStatus]:
         return (yield from self._end_prepared(f"XA COMMIT {gid.xid}", gid))
 
-    def rollback_prepared(self, gid: Gid) -> Steps[Effect]:
+    def rollback_prepared(self, gid: Gid) -> Steps[BranchStatus]:
         return (yield from self._end_prepared(f"XA ROLLBACK {gid.xid}", gid))
 
-    def _end_prepared(self, sql: str, gid: Gid) -> Steps[Effect]:
+    def _end_prepared(self, sql: str, gid: Gid) -> Steps[BranchStatus]:
         """Run ``sql``, and read the state of the branch.
 
         After success only the marker is read. XA RECOVER takes longer the more branches are prepared, so that it would take
@@ -290,20 +290,20 @@ def _releasing(sql: str, gid: Gid) -> str:
     return f"/*M! BEGIN {_COMPOUND} */ {sql} /*M! ; DO RELEASE_LOCK('{gid}'); END */"
 
 
-def _branch_error(error: SqlError) -> NotPossible | BranchEnded:
+def _branch_error(error: SqlError) -> CannotPrepare | BranchEnded:
     """The meaning of an error before or at prepare."""
     if error.code in _GIVEN_UP:
-        return NotPossible(
+        return CannotPrepare(
             f"{error}; the server rolled it back after a deadlock or a timeout: try the transaction again",
             TRANSIENT.get(error.code, AbortCause.OTHER),
         )
     if error.code == XAER_NOTA:
         return BranchEnded(_ENDED)
     if error.code == IS_NULL:
-        return NotPossible(
+        return CannotPrepare(
             "the connection uses another database than its resource, and the program may have worked there: USE the right one "
             "before the block and at its end, or write the database before the names of tables"
         )
     if error.code in TABLE_IS_MISSING and "raftcoord_marks" in error.text:
         return NotSetUp(NO_MARKS)
-    return NotPossible(str(error), _CAUSES.get(error.code, AbortCause.OTHER))
+    return CannotPrepare(str(error), _CAUSES.get(error.code, AbortCause.OTHER))

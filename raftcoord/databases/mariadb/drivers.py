@@ -16,7 +16,7 @@ from typing import Any, Final, Self
 from raftcoord.databases.mariadb import DATABASE
 from raftcoord.databases.mariadb.options import CHARSET, NAMES, TIMEOUTS, tls_of
 from raftcoord.databases.options import Tls, TlsMode
-from raftcoord.databases.session import AsyncDriverSession, Base, DriverSession, OverlappingSession
+from raftcoord.databases.session import AsyncDriverSession, BaseSession, DriverSession, OverlappingSession
 from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement
 from raftcoord.databases.timeouts import CONNECT_S, shut_down, within
 from raftcoord.databases.urls import UNREADABLE, Url
@@ -52,7 +52,7 @@ def _code(error: BaseException) -> object:
     return error.args[0] if error.args else None
 
 
-class _MariaDbBase(Base):
+class _MariaDbBase(BaseSession):
     """For all drivers."""
 
     database = DATABASE

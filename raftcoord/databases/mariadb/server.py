@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
-from raftcoord.databases.database import NotHere
+from raftcoord.databases.database import ServerNotInstalled
 
 GET: Final = "apt-get install mariadb-server-core mariadb-client-core, which starts no service"
 
@@ -21,12 +21,12 @@ BINARY_LOG: Final = {"log-bin": "binlog", "sync-binlog": "1", "binlog-format": "
 
 
 def find() -> tuple[str, str]:
-    """The paths of the server and of mariadb-install-db. Raises NotHere."""
+    """The paths of the server and of mariadb-install-db. Raises ServerNotInstalled."""
     path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin"
     server = shutil.which("mariadbd", path=path) or shutil.which("mysqld", path=path)
     install = shutil.which("mariadb-install-db")
     if not server or not install:
-        raise NotHere(f"no MariaDB server was found ({GET})", "MariaDB")
+        raise ServerNotInstalled(f"no MariaDB server was found ({GET})", "MariaDB")
     return server, install
 
 

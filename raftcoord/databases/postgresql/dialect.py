@@ -12,8 +12,9 @@ Four answers of the server can mislead:
 - If the wait for a synchronous standby is cancelled, PREPARE TRANSACTION and COMMIT PREPARED succeed with a warning. The sessions
   raise NotReplicated for it.
 
-The table of markers is optional in PostgreSQL. Without it, the state of a branch that is no longer prepared is Effect.UNKNOWN.
-Sources: PostgreSQL 15 documentation, PREPARE TRANSACTION, COMMIT PREPARED, and Appendix A (SQLSTATE).
+The table of markers is optional in PostgreSQL. Without it, the state of a branch that is no longer prepared is
+BranchStatus.UNKNOWN. Sources: PostgreSQL 15 documentation, PREPARE TRANSACTION, COMMIT PREPARED, and Appendix A
+(SQLSTATE).
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ from raftcoord.databases.gid import POSTGRESQL_BYTES_MAX, Gid
 from raftcoord.databases.owners import Marks, Owner
 from raftcoord.databases.steps import (
     BranchEnded,
-    Effect,
-    NotPossible,
+    BranchStatus,
+    CannotPrepare,
     NotReplicated,
     NotSetUp,
     Occupied,
@@ -217,7 +218,7 @@ class PostgreSql(Dialect):
             raise _branch_error(error) from error.__cause__
         _check_tag("PREPARE TRANSACTION", done.tag)
         if done.tag is None and not (yield from self.is_prepared(gid)):
-            raise NotPossible(
+            raise CannotPrepare(
                 "PREPARE TRANSACTION returned success, but the server does not list the branch as prepared",
                 AbortCause.OTHER,
             )
@@ -252,23 +253,23 @@ class PostgreSql(Dialect):
         read = [(gids.parse(text_of(text)), age, text_of(database), here) for text, age, database, here in found.rows]
         return [PreparedHere(gid, age, database, here) for gid, age, database, here in read if gid is not None]
 
-    def commit_prepared(self, gid: Gid) -> Steps[Effect]:
+    def commit_prepared(self, gid: Gid) -> Steps[BranchStatus]:
         try:
             yield from _end_prepared("COMMIT PREPARED", gid, replicated=True)
         except SqlError as error:
             if error.code != UNDEFINED_OBJECT:
                 raise
             return (yield from self.proof(gid))
-        return Effect.COMMITTED
+        return BranchStatus.COMMITTED
 
-    def rollback_prepared(self, gid: Gid) -> Steps[Effect]:
+    def rollback_prepared(self, gid: Gid) -> Steps[BranchStatus]:
         try:
             yield from _end_prepared("ROLLBACK PREPARED", gid)
         except SqlError as error:
             if error.code != UNDEFINED_OBJECT:
                 raise
             return (yield from self.proof(gid))
-        return Effect.ABSENT
+        return BranchStatus.ABSENT
 
     def wait_for_standby(self) -> Steps[None]:
         yield Statement(_WAIT_FOR_STANDBY, outside=True, replicated=True)
@@ -368,19 +369,19 @@ def _in_branch(gid: str, applied: str = "true") -> str:
 
 def _check_tag(wanted: str, tag: str | None) -> None:
     if tag not in (None, wanted):
-        raise NotPossible(f"the server answered {wanted} with {tag}: {_SWALLOWED}", AbortCause.OTHER)
+        raise CannotPrepare(f"the server answered {wanted} with {tag}: {_SWALLOWED}", AbortCause.OTHER)
 
 
 def _cause_of(error: SqlError) -> AbortCause:
     return _CAUSES.get(error.code) or _CAUSES.get(error.code[:2], AbortCause.REFUSED)
 
 
-def _branch_error(error: SqlError) -> NotPossible | BranchEnded:
+def _branch_error(error: SqlError) -> CannotPrepare | BranchEnded:
     """The meaning of an error before or at prepare. The codes: PostgreSQL documentation, Appendix A."""
     if isinstance(error, NotReplicated):
-        return NotPossible(f"{error}; check the standby, and try the transaction again", AbortCause.UNAVAILABLE)
+        return CannotPrepare(f"{error}; check the standby, and try the transaction again", AbortCause.UNAVAILABLE)
     if error.code == FAILED_TRANSACTION:
-        return NotPossible(_SWALLOWED, AbortCause.OTHER)  # the first error is not known, and may have been a deadlock
+        return CannotPrepare(_SWALLOWED, AbortCause.OTHER)  # the first error is not known, and may have been a deadlock
     if error.code == NEGATIVE_LENGTH:
         return BranchEnded(_ENDED)
     if error.code == READ_ONLY:
@@ -394,11 +395,11 @@ def _branch_error(error: SqlError) -> NotPossible | BranchEnded:
             f"{error}; LISTEN, NOTIFY, temporary objects and held cursors cannot be prepared: keep them out of it"
         )
     if error.code.startswith(ROLLED_BACK_CLASS):
-        return NotPossible(f"{error}; try the transaction again", _cause_of(error))
+        return CannotPrepare(f"{error}; try the transaction again", _cause_of(error))
     if error.code.startswith(INSUFFICIENT_RESOURCES_CLASS):
-        return NotPossible(
+        return CannotPrepare(
             f"{error}. If there are too many prepared transactions, {MAX_PREPARED}", AbortCause.EXHAUSTED
         )
     if error.code == NOT_IN_STATE:
         return NotSetUp(f"{error}; {MAX_PREPARED}")
-    return NotPossible(str(error), _cause_of(error))
+    return CannotPrepare(str(error), _cause_of(error))

@@ -19,7 +19,7 @@ from typing import Any, Final, Self
 from raftcoord.databases.options import Options
 from raftcoord.databases.postgresql import DATABASE
 from raftcoord.databases.postgresql.options import PG8000_NAMES, WANTED_SESSIONS, pg8000_arguments
-from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, Base, DriverSession, OverlappingSession
+from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession, OverlappingSession
 from raftcoord.databases.steps import (
     CLOSED,
     POOLED,
@@ -113,7 +113,7 @@ def _default_timeout(url: str) -> dict[str, Any]:
     return {} if "connect_timeout" in DATABASE.place.split(url)[1] else {"connect_timeout": CONNECT_S}
 
 
-class _PostgreSqlBase(Base):
+class _PostgreSqlBase(BaseSession):
     """For all drivers except asyncpg."""
 
     database = DATABASE

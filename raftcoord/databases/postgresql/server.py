@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
-from raftcoord.databases.database import NotHere
+from raftcoord.databases.database import ServerNotInstalled
 
 DEBIAN = Path("/usr/lib/postgresql")
 """Debian installs all versions here, outside of PATH."""
@@ -28,7 +28,9 @@ _SYNCFS_SINCE: Final = 14
 
 
 def find() -> Path:
-    """The directory of PostgreSQL's binaries: an installed server, newest first, or the Python package. Raises NotHere."""
+    """The directory of PostgreSQL's binaries: an installed server, newest first, or the Python package. Raises
+    ServerNotInstalled.
+    """
     places = sorted(DEBIAN.glob("*/bin"), key=lambda path: [int(n) for n in path.parent.name.split(".") if n.isdigit()])
     places.reverse()
     if on_path := shutil.which("postgres"):
@@ -39,7 +41,7 @@ def find() -> Path:
     for place in places:
         if all((place / name).exists() for name in ("postgres", "initdb", "pg_isready")):
             return place
-    raise NotHere(f"no PostgreSQL server was found ({GET})", TITLE)
+    raise ServerNotInstalled(f"no PostgreSQL server was found ({GET})", TITLE)
 
 
 class PostgreSqlRecipe:
@@ -84,7 +86,7 @@ class PostgreSqlRecipe:
             package = self.bin.parent.parent
             libraries = package.with_name(f"{package.name}.libs")
             if not libraries.exists():
-                raise NotHere(f"{self.bin} cannot be read by the user {self.user} ({GET})", TITLE) from None
+                raise ServerNotInstalled(f"{self.bin} cannot be read by the user {self.user} ({GET})", TITLE) from None
             copy = self._directory / package.name / self.bin.parent.name
             shutil.copytree(self.bin.parent, copy, symlinks=True)
             shutil.copytree(libraries, self._directory / libraries.name, symlinks=True)
@@ -109,4 +111,6 @@ def _unprivileged_user() -> str:
     for name in ("postgres", "nobody"):
         with contextlib.suppress(KeyError):
             return pwd.getpwnam(name).pw_name
-    raise NotHere("PostgreSQL refuses to run as root, and neither the user postgres nor the user nobody exists", TITLE)
+    raise ServerNotInstalled(
+        "PostgreSQL refuses to run as root, and neither the user postgres nor the user nobody exists", TITLE
+    )

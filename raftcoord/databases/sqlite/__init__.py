@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftcoord.databases.database import Database, Driver, OwnWork, Statements
+from raftcoord.databases.database import Database, Driver, ParticipantSql, Statements
 from raftcoord.databases.sqlite.dialect import TRANSIENT, Sqlite
 from raftcoord.databases.sqlite.file import SqliteChecks
 from raftcoord.databases.urls import FilePlace
@@ -27,7 +27,7 @@ DATABASE: Final = Database(
     statements=Statements(
         locked=frozenset({"SQLITE_CONSTRAINT_TRIGGER", "SQLITE_BUSY"}),  # the frozen file, and another writer in it
         lock_wait=lambda ms: f"PRAGMA busy_timeout = {ms}",
-        own=OwnWork(
+        own=ParticipantSql(
             "BEGIN IMMEDIATE", ("PRAGMA journal_mode = WAL", "PRAGMA fullfsync = 1")
         ),  # macOS: sync to the disk itself
     ),

@@ -34,8 +34,8 @@ from raftcoord.databases.sqlite.foreign_keys import ForeignKey
 from raftcoord.databases.sqlite.rows import Work
 from raftcoord.databases.steps import (
     BranchEnded,
-    Effect,
-    NotPossible,
+    BranchStatus,
+    CannotPrepare,
     Occupied,
     PreparedHere,
     SqlError,
@@ -75,7 +75,7 @@ class Sqlite(Dialect):
     def begin(self, gid: Gid, *, checked: bool) -> Steps[Marks]:
         """Take the write lock, create missing tables and triggers, and set the savepoint.
 
-        It does not wait for the lock: the client repeats it, so that it can keep to its own timeout (Committing._begin).
+        It does not wait for the lock: the client repeats it, so that it can keep to its own timeout (ClientCoordinator._begin).
         """
         ((wait_ms,),) = (yield Statement("PRAGMA busy_timeout", reads=True)).rows
         wait_again = Statement(f"PRAGMA busy_timeout = {wait_ms}")
@@ -132,7 +132,7 @@ class Sqlite(Dialect):
         try:
             work = (yield from rows.work_of(end)).pack()
             if len(work) > self._work_bytes_max:
-                raise NotPossible(
+                raise CannotPrepare(
                     f"the rows that it changed take {len(work)} bytes, and a SQLite branch can hold at most "
                     f"{self._work_bytes_max}; change fewer rows in one transaction"
                 )
@@ -175,13 +175,13 @@ class Sqlite(Dialect):
         read = [(gids.parse(text), age) for text, age in found.rows]
         return [PreparedHere(gid, age, "main", True) for gid, age in read if gid and cluster in (None, gid.cluster)]
 
-    def commit_prepared(self, gid: Gid) -> Steps[Effect]:
+    def commit_prepared(self, gid: Gid) -> Steps[BranchStatus]:
         work = (yield from _work_of(gid)) if (yield from _has_tables()) else None
         if work is not None:
             yield from _unchecked(_in_transaction(_commit(gid, work)))
         return (yield from self.proof(gid))
 
-    def rollback_prepared(self, gid: Gid) -> Steps[Effect]:
+    def rollback_prepared(self, gid: Gid) -> Steps[BranchStatus]:
         """Delete the row that freezes the file."""
         if (yield from _has_tables()):
             yield Statement("DELETE FROM raftcoord_prepared WHERE gid = ?", (str(gid),), outside=True)
@@ -219,8 +219,8 @@ def _cause_of(error: SqlError) -> AbortCause:
     return _CAUSES.get(primary, AbortCause.REFUSED)
 
 
-def _refused(error: SqlError) -> NotPossible:
-    return NotPossible(str(error), _cause_of(error))
+def _refused(error: SqlError) -> CannotPrepare:
+    return CannotPrepare(str(error), _cause_of(error))
 
 
 def _to_savepoint() -> Steps[None]:
@@ -263,10 +263,10 @@ def _commit(gid: Gid, work: Work) -> Steps[None]:
 
 
 def _try_commit(gid: Gid, deferred: Sequence[ForeignKey]) -> Steps[None]:
-    """Commit the branch and roll that back. Raises SqlError or NotPossible if it could not be committed."""
+    """Commit the branch and roll that back. Raises SqlError or CannotPrepare if it could not be committed."""
     work = yield from _work_of(gid)
     if work is None:
-        raise NotPossible("it was rolled back already", AbortCause.DECIDED_ELSEWHERE)
+        raise CannotPrepare("it was rolled back already", AbortCause.DECIDED_ELSEWHERE)
 
     def trial() -> Steps[None]:
         checks = yield from foreign_keys.violations_before(work, deferred)

@@ -17,7 +17,7 @@ from urllib.parse import unquote
 from raftcoord.databases.session import NO_BRANCH, DriverSession
 from raftcoord.databases.sqlite import DATABASE
 from raftcoord.databases.sqlite.recorder import Recorder
-from raftcoord.databases.steps import ConnectionLost, NotPossible, Result, SqlError, Statement, Steps
+from raftcoord.databases.steps import CannotPrepare, ConnectionLost, Result, SqlError, Statement, Steps
 from raftcoord.errors import ConfigError
 from raftcoord.types import Branch
 
@@ -120,7 +120,7 @@ class SqliteSession(DriverSession):
     def enter(self) -> None:
         self._check_links()
         wait_ms = self._setting("busy_timeout")
-        self.execute(Statement("PRAGMA busy_timeout = 0"))  # the client waits, see Committing._begin
+        self.execute(Statement("PRAGMA busy_timeout = 0"))  # the client waits, see ClientCoordinator._begin
         try:
             settings = {name: self._setting(name) for name in _RESTORED}
             if settings["synchronous"] < _EXTRA:
@@ -200,9 +200,9 @@ class SqliteSession(DriverSession):
         try:
             names = Path(path).stat().st_nlink if path else 1
         except OSError as error:
-            raise NotPossible(f"the file {path} does not exist any more: {error}") from None
+            raise CannotPrepare(f"the file {path} does not exist any more: {error}") from None
         if names > 1:
-            raise NotPossible(
+            raise CannotPrepare(
                 f"the file {path} has {names} names (hard links), and after a crash SQLite finds the journal by only one of "
                 "them; keep that one"
             )

@@ -20,7 +20,7 @@ from typing import Final
 
 from raftcoord.databases.database import Checks
 from raftcoord.databases.sqlite.rows import KEY_COLUMNS_MAX, quoted, table_of
-from raftcoord.databases.steps import Finding, NotPossible, Statement, Steps
+from raftcoord.databases.steps import CannotPrepare, Finding, Statement, Steps
 
 REPLACES: Final = re.compile(r"\bREPLACE\b(?!\s*\()", re.IGNORECASE)
 """REPLACE as a conflict clause or statement, not the function replace()."""
@@ -42,34 +42,34 @@ _WAL_RESET_FIXED: Final[dict[tuple[int, ...], tuple[int, ...]]] = {(3, 50): (3, 
 
 
 def check_usable() -> Steps[None]:
-    """Raise NotPossible unless branches can be prepared in the file, over this connection."""
+    """Raise CannotPrepare unless branches can be prepared in the file, over this connection."""
     files = yield Statement("PRAGMA database_list", reads=True)
     names = {name: file for _, name, file in files.rows}
     if not names.get("main"):
-        raise NotPossible("a database in memory cannot be prepared; use a file")
+        raise CannotPrepare("a database in memory cannot be prepared; use a file")
     if others := names.keys() - {"main", "temp"}:
-        raise NotPossible(f"the database {min(others)!r} is attached; detach it, and enlist a separate connection")
+        raise CannotPrepare(f"the database {min(others)!r} is attached; detach it, and enlist a separate connection")
     encoding = yield Statement("PRAGMA encoding", reads=True)
     if encoding.rows != [("UTF-8",)]:
-        raise NotPossible(
+        raise CannotPrepare(
             f"the file stores text as {encoding.rows[0][0]}, which raftcoord cannot restore exactly; use UTF-8"
         )
     mode = yield Statement("PRAGMA main.locking_mode", reads=True)
     if mode.rows != [("normal",)]:
-        raise NotPossible("PRAGMA locking_mode keeps the resolver out of the file; set it to NORMAL")
+        raise CannotPrepare("PRAGMA locking_mode keeps the resolver out of the file; set it to NORMAL")
     journal = yield Statement("PRAGMA main.journal_mode", reads=True)
     if journal.rows[0][0] in _NOT_ON_DISK:
-        raise NotPossible(
+        raise CannotPrepare(
             "PRAGMA journal_mode keeps no journal on the disk, and SQLite needs one to undo changes after a crash; set it to "
             "DELETE or WAL"
         )
     if (yield Statement("SELECT 1 FROM sqlite_temp_master LIMIT 1", reads=True)).rows:
-        raise NotPossible("the connection has temporary tables, which no other program can finish; drop them")
+        raise CannotPrepare("the connection has temporary tables, which no other program can finish; drop them")
     virtual = yield Statement(
         "SELECT name FROM sqlite_master WHERE type = 'table' AND sql LIKE 'CREATE VIRTUAL%'", reads=True
     )
     if virtual.rows:
-        raise NotPossible(
+        raise CannotPrepare(
             f"table {virtual.rows[0][0]!r} is virtual, and SQLite cannot freeze virtual tables; keep it in another file"
         )
 
@@ -114,7 +114,7 @@ def _keep_rowids() -> Steps[None]:
 
 
 def show_all_changes() -> Steps[None]:
-    """Make SQLite run triggers for every change, or raise NotPossible. In the branch's transaction, before its savepoint."""
+    """Make SQLite run triggers for every change, or raise CannotPrepare. In the branch's transaction, before its savepoint."""
     recursive = (yield Statement("PRAGMA recursive_triggers", reads=True)).rows == [(1,)]
     found = yield Statement(
         "SELECT type, name, sql FROM main.sqlite_master WHERE sql IS NOT NULL AND substr(name, 1, 10) <> 'raftcoord_' "
@@ -127,14 +127,14 @@ def show_all_changes() -> Steps[None]:
     elif recursive:
         for name, sql in triggers:
             if _IGNORES.search(sql):
-                raise NotPossible(
+                raise CannotPrepare(
                     f"trigger {name!r} uses RAISE(IGNORE), which hides deleted rows while PRAGMA recursive_triggers is on; "
                     "switch that off on this connection"
                 )
     else:
         for kind, name, sql in found.rows:
             if REPLACES.search(sql):
-                raise NotPossible(
+                raise CannotPrepare(
                     f"{kind} {name!r} can delete rows by REPLACE, and SQLite hides that from triggers if the file has "
                     "triggers of the program; set PRAGMA recursive_triggers = ON on the connection before it is enlisted"
                 )
@@ -169,7 +169,7 @@ class SqliteChecks(Checks):
         """Whether the file can be used, and whether this release of SQLite has a known bug."""
         try:
             yield from check_usable()
-        except NotPossible as error:
+        except CannotPrepare as error:
             what, _, fix = str(error).partition("; ")
             return [Finding(what, fix or "use a file", True)]
         version = str((yield Statement(self.version, reads=True)).rows[0][0])

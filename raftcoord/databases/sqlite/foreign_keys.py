@@ -26,7 +26,7 @@ from raftcoord.databases.sqlite.rows import (
     values_of,
     with_keys,
 )
-from raftcoord.databases.steps import NotPossible, Statement, Steps
+from raftcoord.databases.steps import CannotPrepare, Statement, Steps
 
 _DEFERRED: Final = re.compile(r"\bDEFERRED\b", re.IGNORECASE)
 _INTEGER: Final = re.compile("INT", re.IGNORECASE)
@@ -89,10 +89,10 @@ def violations_before(work: Work, foreign_keys: Sequence[ForeignKey]) -> Steps[l
 
 
 def check_after(checks: Sequence[ViolationCheck]) -> Steps[None]:
-    """Raise NotPossible if there are new violations, now that the work is applied."""
+    """Raise CannotPrepare if there are new violations, now that the work is applied."""
     for foreign_key, query, before in checks:
         if (yield from _violations(query)) - before:
-            raise NotPossible(
+            raise CannotPrepare(
                 f"FOREIGN KEY constraint failed: rows of table {foreign_key.child!r} refer to rows that do not exist in "
                 f"{foreign_key.parent!r}"
             )

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final, Self
 
 from raftcoord.databases.sqlite.file import REPLACES
-from raftcoord.databases.steps import NotPossible
+from raftcoord.databases.steps import CannotPrepare
 from raftcoord.errors import LocalProtocolError
 
 _BEFORE_FIRST_WORD: Final = re.compile(r"(?:\s|;|--[^\n]*(?:\n|$)|/\*.*?(?:\*/|$))*", re.DOTALL)
@@ -58,15 +58,15 @@ class Recorder:
         self._ended = True
 
     def check(self) -> None:
-        """Raise NotPossible unless all changes of the branch were made here and recorded by triggers."""
+        """Raise CannotPrepare unless all changes of the branch were made here and recorded by triggers."""
         begun = self._read(
             "SELECT changes, schema = (SELECT schema_version FROM pragma_schema_version) FROM raftcoord_open"
         )
         if not begun or not begun[1] or self._connection.total_changes - begun[0] != self._changes:
-            raise NotPossible("statements bypassed the connection that enlist() returned; use only that one")
+            raise CannotPrepare("statements bypassed the connection that enlist() returned; use only that one")
         self._compare()
         if self._unseen:
-            raise NotPossible(
+            raise CannotPrepare(
                 "it changed rows that triggers cannot see: in a table of SQLite or raftcoord, or behind a trigger with "
                 "RAISE(IGNORE). Such changes cannot be prepared"
             )

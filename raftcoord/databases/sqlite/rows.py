@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 import msgpack
 from msgpack import ExtType
 
-from raftcoord.databases.steps import NotPossible, SqlError, Statement, Steps
+from raftcoord.databases.steps import CannotPrepare, SqlError, Statement, Steps
 
 REPLAY_FAILED: Final = "RAFTCOORD_REPLAY"
 """The code of an SqlError that needs an operator: the prepared rows cannot be written as they were."""
@@ -121,7 +121,7 @@ class Touched(NamedTuple):
 
 
 def touched() -> Steps[Touched]:
-    """Read the touched rows, in the branch's transaction. Raises NotPossible for a table that cannot be written again."""
+    """Read the touched rows, in the branch's transaction. Raises CannotPrepare for a table that cannot be written again."""
     names = yield Statement(
         "SELECT tbl, sum(o0 IS NULL) - sum(n0 IS NULL) FROM main.raftcoord_touched GROUP BY tbl ORDER BY tbl",
         reads=True,
@@ -246,7 +246,7 @@ def _digest(rows: set[bytes]) -> bytes:
 
 
 def table_of(name: str) -> Steps[SqlTable]:
-    """The table, as the file describes it now. Raises NotPossible if its rows cannot be identified."""
+    """The table, as the file describes it now. Raises CannotPrepare if its rows cannot be identified."""
     found = yield Statement(f"PRAGMA main.table_xinfo({quoted(name)})", reads=True)
     columns = tuple(row[1] for row in found.rows if row[6] not in (_VIRTUAL_GENERATED, _STORED_GENERATED))
     derived = tuple(row[1] for row in found.rows if row[6] == _STORED_GENERATED)
@@ -254,14 +254,14 @@ def table_of(name: str) -> Steps[SqlTable]:
     taken = {row[1].lower() for row in found.rows}
     free = next((word for word in _ROWIDS if word not in taken), None)
     if free is None:
-        raise NotPossible(
+        raise CannotPrepare(
             f"table {name!r} has columns called rowid, oid and _rowid_, which hide the id of its rows; rename one"
         )
     try:
         yield Statement(f"SELECT {free} FROM main.{quoted(name)} LIMIT 0", reads=True)
     except SqlError:
         if len(key) > KEY_COLUMNS_MAX:
-            raise NotPossible(
+            raise CannotPrepare(
                 f"table {name!r} is WITHOUT ROWID, and its primary key has {len(key)} columns; at most {KEY_COLUMNS_MAX} are "
                 "supported"
             ) from None
@@ -288,7 +288,7 @@ def _touched_keys(table: SqlTable) -> Steps[list[tuple[Value, ...]]]:
 def _check_complete(table: SqlTable, is_complete: bool) -> None:
     """The triggers must have recorded every change, and the recorded keys must find every row."""
     if not is_complete:
-        raise NotPossible(f"not all rows of table {table.name!r} that it has changed could be found again")
+        raise CannotPrepare(f"not all rows of table {table.name!r} that it has changed could be found again")
 
 
 def _sequence() -> Steps[dict[str, list[Any]] | None]:

@@ -208,7 +208,7 @@ class _HttpHandlers:
     async def ready(self, request: Request) -> Response:
         """Ask for the status of an unknown txid. The answer comes after everything committed by now is applied."""
         check_site(request)
-        await self._ask(operations.STATUS, operations.OfTxid(TxId.new()), _READY_S)
+        await self._ask(operations.STATUS, operations.TxidRequest(TxId.new()), _READY_S)
         return PlainTextResponse("ready\n")
 
     async def measure(self, request: Request) -> Response:
@@ -217,7 +217,7 @@ class _HttpHandlers:
         handle = self._served[operations.NODE.name].handle
 
         def read(answer: OnAnswer) -> None:
-            handle(operations.Nothing(), HttpCaller(), lambda status: answer(self._metrics.facts(status)))
+            handle(operations.EmptyRequest(), HttpCaller(), lambda status: answer(self._metrics.facts(status)))
 
         facts = await self._gate.ask(read, _READY_S)
         return Response(self._metrics.text(facts), media_type=CONTENT_TYPE)
@@ -282,7 +282,7 @@ class _HttpHandlers:
     async def _stream(self, request: Request, given: dict[str, Any]) -> Response:
         """Stream outcomes from now on, or after the last event id that the client received. Ends if its credentials expire."""
         last_id = request.headers.get("last-event-id", "")
-        cluster = (await self._ask(operations.NODE, operations.Nothing(), _READY_S))["cluster"]
+        cluster = (await self._ask(operations.NODE, operations.EmptyRequest(), _READY_S))["cluster"]
         if not cluster:
             raise Unavailable("the cluster is not founded yet: a majority of the nodes must be up")
         if last_id:

@@ -24,18 +24,18 @@ _WHOLE: Final = (int, int | None)
 """The types of parameters that are whole numbers."""
 
 _LEFT_OUT: Final[dict[type, dict[str, Any]]] = {
-    operations.ToDecide: {"branches": (), "reason": "", "timeout_ms": TIMEOUT_MS},
-    operations.ToSubmit: {"timeout_ms": TIMEOUT_MS, "wait": fields.DECIDED},
-    operations.ToRunSaga: {"timeout_ms": TIMEOUT_MS, "wait": fields.DECIDED},
-    operations.ToResolve: {"timeout_ms": TIMEOUT_MS},
-    operations.ToResolveBranch: {"timeout_ms": TIMEOUT_MS},
-    operations.ToTakeBack: {"timeout_ms": TIMEOUT_MS},
-    operations.ToFinish: {"timeout_ms": TIMEOUT_MS},
-    operations.ToAwait: {"timeout_ms": TIMEOUT_MS},
-    operations.ToWatch: {"after": None, "prefix": "", "timeout_ms": TIMEOUT_MS},
-    operations.ToListInFlight: {"after": None},
-    operations.ToComplete: {"branches": None},
-    operations.ToReplaceParticipant: {"identity": None},
+    operations.DecideRequest: {"branches": (), "reason": "", "timeout_ms": TIMEOUT_MS},
+    operations.SubmitRequest: {"timeout_ms": TIMEOUT_MS, "wait": fields.DECIDED},
+    operations.SagaRequest: {"timeout_ms": TIMEOUT_MS, "wait": fields.DECIDED},
+    operations.ResolveRequest: {"timeout_ms": TIMEOUT_MS},
+    operations.ResolveBranchRequest: {"timeout_ms": TIMEOUT_MS},
+    operations.TakeBackRequest: {"timeout_ms": TIMEOUT_MS},
+    operations.FinishRequest: {"timeout_ms": TIMEOUT_MS},
+    operations.AwaitRequest: {"timeout_ms": TIMEOUT_MS},
+    operations.WatchRequest: {"after": None, "prefix": "", "timeout_ms": TIMEOUT_MS},
+    operations.InFlightRequest: {"after": None},
+    operations.CompleteRequest: {"branches": None},
+    operations.ReplaceParticipantRequest: {"identity": None},
 }
 """The defaults of parameters that are optional over HTTP but required on the client port."""
 

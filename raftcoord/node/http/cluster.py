@@ -55,9 +55,9 @@ def _question(name: str, request: type[Any]) -> Operation[Any, Any]:
     return Operation(name, request, answers.RECORD, {Role.OBSERVER: name}, reads=True)
 
 
-CLUSTER: Final = _question("cluster", operations.Nothing)
-WHY: Final = _question("why", operations.OfTxid)
-WAITING: Final = _question("waiting", operations.Nothing)
+CLUSTER: Final = _question("cluster", operations.EmptyRequest)
+WHY: Final = _question("why", operations.TxidRequest)
+WAITING: Final = _question("waiting", operations.EmptyRequest)
 SEARCH: Final = _question("search", Search)
 QUESTIONS: Final = (CLUSTER, WHY, WAITING, SEARCH)
 
@@ -101,7 +101,7 @@ class ClusterHandlers:
         """Close the connections to the nodes."""
         await self.client.close()
 
-    async def _look(self, request: operations.Nothing) -> dict[str, Any]:
+    async def _look(self, request: operations.EmptyRequest) -> dict[str, Any]:
         told = await self.client.nodes(timeout=_LOOK_S)
         leader = leader_among(told)
         return {
@@ -116,7 +116,7 @@ class ClusterHandlers:
             "problems": [problem.to_json() for problem in problems_of(told)],
         }
 
-    async def _why(self, request: operations.OfTxid) -> dict[str, Any]:
+    async def _why(self, request: operations.TxidRequest) -> dict[str, Any]:
         return (await self.client.why(request.txid, timeout=_WHY_S)).to_json()
 
     async def _search(self, request: Search) -> dict[str, Any]:
@@ -137,7 +137,7 @@ class ClusterHandlers:
 
     # -- open transactions ----------------------------------------------------------------------------------------
 
-    async def _waiting(self, request: operations.Nothing) -> dict[str, Any]:
+    async def _waiting(self, request: operations.EmptyRequest) -> dict[str, Any]:
         """The oldest open transactions, and for each branch that they wait for: why, and what to do.
 
         ``all``: whether the list is complete, so that the counts are exact.

@@ -32,7 +32,7 @@ from raftcoord.api.answers import NodeStatus
 from raftcoord.api.operations import OPERATIONS
 from raftcoord.api.problems import ProblemKind, problems_of
 from raftcoord.errors import AbortCause, InDoubt
-from raftcoord.node.replication import Agreement
+from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.telemetry import events
 from raftcoord.types import Cause, NodeName, State, Verdict
 
@@ -94,7 +94,7 @@ class Metrics(Collector):
 
     def __init__(
         self,
-        agreement: Agreement,
+        agreement: ReplicatedLedger,
         queues: Callable[[], Mapping[str, tuple[int, int]]],
         clock: Callable[[], float],
         data_dir: Path,

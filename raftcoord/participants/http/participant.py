@@ -16,7 +16,7 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import ClassVar, Final
 
 from raftcoord._internal.env import wall_ms
-from raftcoord._internal.sanitize import shown
+from raftcoord._internal.sanitize import sanitize
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
 from raftcoord.errors import ConfigError
@@ -95,7 +95,8 @@ class HttpParticipant(Participant):
         known = self._join({"cluster": checked_cluster_id(cluster)}).cluster
         if known != cluster:
             raise WrongCluster(
-                f"the state of {self._service.url} belongs to cluster {shown(known) or '(none)'}, not to {cluster}: connect it "
+                f"the state of {self._service.url} belongs to cluster {sanitize(known) or '(none)'}, not to {cluster}: "
+                "connect it "
                 "to its own cluster, or start this one with an empty state"
             )
 
@@ -213,7 +214,7 @@ class HttpParticipant(Participant):
                     raise
                 if str(error) != last:
                     last = str(error)
-                    _log.warning("waiting for the service: %s", shown(last))
+                    _log.warning("waiting for the service: %s", sanitize(last))
                 time.sleep(_PAUSE_S)
 
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import enum
 from typing import Any, Final, NamedTuple, NoReturn
 
-from raftcoord._internal.sanitize import shown
+from raftcoord._internal.sanitize import sanitize
 from raftcoord.api.payloads import checked_result
 from raftcoord.errors import AbortCause, LocalProtocolError
 from raftcoord.participants.http.service import Service, ServiceFailed
@@ -75,7 +75,7 @@ def read_vote(service: Service, answer: dict[str, Any]) -> Vote:
             retryable = answer.get("retryable")
             if not isinstance(retryable, bool | None):
                 _refuse(what, answer, '"retryable" is true or false')
-            reason = shown(answer["reason"]) if has_reason(answer) else _NO_REASON
+            reason = sanitize(answer["reason"]) if has_reason(answer) else _NO_REASON
             cause = AbortCause.UNAVAILABLE if retryable else AbortCause.VOTED_NO
             try:
                 return Vote.no(reason, answer.get("code"), cause=cause)
@@ -131,4 +131,4 @@ def _check_txid(what: str, answer: dict[str, Any], txid: TxId) -> None:
 
 
 def _refuse(what: str, answer: dict[str, Any], rule: str) -> NoReturn:
-    raise ServiceFailed(f"{what} was answered {shown(answer, _QUOTED_MAX)}: correct the service: {rule}")
+    raise ServiceFailed(f"{what} was answered {sanitize(answer, _QUOTED_MAX)}: correct the service: {rule}")

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from raftcoord._internal.sanitize import shown
+from raftcoord._internal.sanitize import sanitize
 from raftcoord._internal.text_files import credential, secret_in
 from raftcoord.config import Address
 from raftcoord.errors import ConfigError
@@ -169,7 +169,7 @@ class Service:
             raise self._unanswered(ServiceFailed, why) from None
         except (OSError, http.client.HTTPException) as error:
             why = error.strerror if isinstance(error, OSError) and error.strerror else repr(error)
-            why = f"{what} failed ({shown(why, _QUOTED_MAX)}): start the service, or correct its URL"
+            why = f"{what} failed ({sanitize(why, _QUOTED_MAX)}): start the service, or correct its URL"
             raise self._unanswered(ServiceFailed, why) from None
         self.trouble = ""
         return answer
@@ -329,7 +329,7 @@ class _TimedReader(io.RawIOBase):
 def _parse_url(url: str, has_query: bool) -> tuple[Address, bool, str]:
     """The address, whether it uses TLS, and the path with the query."""
     # There may be a password before an '@'.
-    shown_url = "the URL" if "@" in url else f"the URL {shown(url, _QUOTED_MAX)}"
+    shown_url = "the URL" if "@" in url else f"the URL {sanitize(url, _QUOTED_MAX)}"
     wrong = f"{shown_url} cannot be read: {_WRITE}"
     try:
         read = urlsplit(url)
@@ -353,9 +353,9 @@ def _parse_url(url: str, has_query: bool) -> tuple[Address, bool, str]:
 
 def _status_error(what: str, status: int, headers: http.client.HTTPMessage, answer: bytes) -> ServiceFailed:
     """An error that names the status, the reason or the target of a redirect, and the next step."""
-    quoted = shown(answer[:_QUOTED_MAX].decode("utf-8", "replace").strip(), _QUOTED_MAX)
+    quoted = sanitize(answer[:_QUOTED_MAX].decode("utf-8", "replace").strip(), _QUOTED_MAX)
     if target := headers.get("Location"):
-        quoted = f"to {shown(target, _QUOTED_MAX)}"
+        quoted = f"to {sanitize(target, _QUOTED_MAX)}"
     reason = http.client.responses.get(status, "")
     response = " ".join(filter(None, (str(status), reason, f"({quoted})" if quoted else "")))
     error = ServiceFailed(f"{what} was answered {response}: {_NEXT.get(_ALIASES.get(status, status), _OTHERWISE)}")
@@ -373,7 +373,7 @@ def _object(what: str, answer: bytes) -> dict[str, Any]:
     except (ValueError, RecursionError):
         made = None
     if not isinstance(made, dict):
-        quoted = shown(answer[:_QUOTED_MAX].decode("utf-8", "replace"), _QUOTED_MAX)
+        quoted = sanitize(answer[:_QUOTED_MAX].decode("utf-8", "replace"), _QUOTED_MAX)
         raise ServiceFailed(
             f"{what} was answered {quoted!r}, which is not a JSON object: check which program listens at that address"
         )

@@ -19,7 +19,7 @@ import urllib.request
 from types import TracebackType
 from typing import Final, Self
 
-from raftcoord._internal.sanitize import shown
+from raftcoord._internal.sanitize import sanitize
 from raftcoord.errors import ConfigError
 from raftcoord.participants.http.protocol import (
     ServiceState,
@@ -127,7 +127,7 @@ class ServiceUnderCheck:
                 time.sleep(_POLL_S)
         if reply.cluster not in ("", CLUSTER):
             raise ConfigError(
-                f"the service takes part in cluster {shown(reply.cluster)}, and is left alone: start it with a new state"
+                f"the service takes part in cluster {sanitize(reply.cluster)}, and is left alone: start it with a new state"
             )
 
     def restart(self) -> str:
@@ -149,7 +149,7 @@ class ServiceUnderCheck:
     def _last_output(self) -> str:
         size = self._output.seek(0, os.SEEK_END)
         self._output.seek(max(0, size - _OUTPUT_MAX))
-        return shown(self._output.read().decode("utf-8", "replace").strip()) or "it printed nothing"
+        return sanitize(self._output.read().decode("utf-8", "replace").strip()) or "it printed nothing"
 
     # -- requests -------------------------------------------------------------------------------------------------
 
@@ -204,5 +204,5 @@ class ServiceUnderCheck:
                 return bytes(page.read(ANSWER_BYTES_MAX))
         except (OSError, ValueError, urllib.error.URLError) as error:
             raise ConfigError(
-                f"--watch {shown(self.watch)} cannot be read ({error}): name a page of the service"
+                f"--watch {sanitize(self.watch)} cannot be read ({error}): name a page of the service"
             ) from None

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from time import perf_counter
 from typing import Final
 
-from raftcoord.databases.database import NotHere
+from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.processes.commands import python
 from raftcoord.resolver.listing import cluster_of
@@ -117,7 +117,7 @@ class Bank:
     def __init__(self, kind: str, branch: str) -> None:
         try:
             self._server = DatabaseServer(kind, durable=True)
-        except NotHere as error:
+        except ServerNotInstalled as error:
             raise ConfigError(f"{error}; or choose other pairs with --pairs") from None
         try:
             self._server.start()

@@ -37,14 +37,14 @@ _EMPTY_EVERY: Final = 20
 _CLIENTS: Final = 2
 
 
-class HeldDemo(NamedTuple):
+class InteractiveDemo(NamedTuple):
     """The address of the dashboard, and the cluster.yaml for commands in another terminal."""
 
     dashboard: str
     config: str
 
 
-OnReady = Callable[[HeldDemo], None]
+OnReady = Callable[[InteractiveDemo], None]
 
 
 def hold_demo(options: DemoOptions, on_ready: OnReady, on_event: OnEvent = lambda event: None) -> DrillReport:
@@ -76,7 +76,7 @@ def hold_demo(options: DemoOptions, on_ready: OnReady, on_event: OnEvent = lambd
         with trial.interruptible():
             async with asyncio.TaskGroup() as group, serve(nodes, controls) as address, trial.showing_progress():
                 paying = group.create_task(load.at_rate(islice(orders.orders(), ORDERS_MAX), RATE_PER_S, IN_FLIGHT_MAX))
-                on_ready(HeldDemo(address, str(trial.cluster.config_path)))
+                on_ready(InteractiveDemo(address, str(trial.cluster.config_path)))
                 await trial.rest(math.inf)
                 load.stop()
                 await controls.repair()

@@ -29,14 +29,14 @@ from raftcoord.tls.principals import Role
 from raftcoord.tools.demos.interactive import Controls
 
 
-class ToAct(NamedTuple):
+class ActionRequest(NamedTuple):
     """An action on a node or a participant of the demo."""
 
     what: Annotated[str, fields.WHAT]
     name: Annotated[str, fields.PARTICIPANT]
 
 
-ACT: Final = Operation("act", ToAct, answers.RECORD, {Role.OPERATOR: "act"}, repeatable=False)
+ACT: Final = Operation("act", ActionRequest, answers.RECORD, {Role.OPERATOR: "act"}, repeatable=False)
 _PASSED_ON: Final = (operations.DAMAGES, operations.ACKNOWLEDGE, operations.PARTICIPANTS)
 _SERVED: Final[Mapping[str, Operation[Any, Any]]] = {each.name: each for each in (*QUESTIONS, *_PASSED_ON, ACT)}
 

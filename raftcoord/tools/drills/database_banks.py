@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftcoord.databases import drivers
-from raftcoord.databases.database import NotHere
+from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.registry import named
 from raftcoord.databases.session import DriverSession
@@ -171,7 +171,7 @@ class DrillDatabases:
                     if (server := named(kind).server) is not None:
                         self.servers[kind] = DatabaseServer(kind, durable=True, settings=server.with_replicas)
                         self.start_server(kind)
-                except NotHere as error:
+                except ServerNotInstalled as error:
                     raise ConfigError(str(error)) from error
             for name, (kind, opening) in self._planned.items():
                 self.banks[name] = make_banks(self.servers.get(kind), name, self._directory)

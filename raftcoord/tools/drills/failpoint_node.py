@@ -21,20 +21,20 @@ from raftcoord.errors import ConfigError
 from raftcoord.limits import NodeBounds
 from raftcoord.node.main import Overrides, main
 from raftcoord.telemetry.events import Acknowledged, Asking, Decided, Delivering, Submitting, Voted
-from raftcoord.tools.drills.failpoints import NodePoint, PointHit, SlowJournalDisk, Wish, claim, read_wish
+from raftcoord.tools.drills.failpoints import FailpointConfig, NodePoint, PointHit, SlowJournalDisk, claim, read_wish
 from raftcoord.types import State, TxId, Vote, VoteKind
 
 RETIRE_MS: Final = 500
 """How often the leader checks what may be forgotten (ms). The usual minute is longer than a drill."""
 
 
-class Rig:
+class Failpoints:
     """Carries out the wishes for node ``name``. ``directory``: the data_dir of the cluster."""
 
     def __init__(self, directory: Path, name: str) -> None:
         self._directory = directory
         self._name = name
-        self._wish = Wish()
+        self._wish = FailpointConfig()
         self._silent: dict[TxId, set[str]] = {}
         """The branches without a yes vote, of each transaction that began after the wish."""
         self._decided: TxId | None = None
@@ -92,7 +92,7 @@ class Rig:
 def run(arguments: list[str]) -> int:
     """Run the node; its exit code."""
     try:
-        rig = Rig(Config.load(arguments[0]).data_dir, arguments[1])
+        rig = Failpoints(Config.load(arguments[0]).data_dir, arguments[1])
     except (ConfigError, IndexError):  # the main program reports it
         return main(arguments)
     rig.look()

@@ -36,7 +36,7 @@ class NodePoint(enum.StrEnum):
         return State.ABORTED if self in (NodePoint.SUBMITTED, NodePoint.VOTED) else State.COMMITTED
 
 
-class Wish(NamedTuple):
+class FailpointConfig(NamedTuple):
     """``point``: where to die; None: nowhere. ``clock_ms``: how far the clock is ahead (ms); negative: behind.
 
     ``sync_ms``: how much longer each sync of the journal takes (ms).
@@ -54,18 +54,18 @@ class PointHit(NamedTuple):
     txid: TxId
 
 
-def write_wish(directory: Path, name: str, wish: Wish) -> None:
+def write_wish(directory: Path, name: str, wish: FailpointConfig) -> None:
     """For node ``name``. ``directory``: the data_dir of the cluster."""
     _wish_file(directory, name).write_text(json.dumps(wish), encoding="utf-8")
 
 
-def read_wish(directory: Path, name: str) -> Wish:
+def read_wish(directory: Path, name: str) -> FailpointConfig:
     """The current wish for node ``name``."""
     try:
         point, *others = json.loads(_wish_file(directory, name).read_text(encoding="utf-8"))
     except FileNotFoundError:
-        return Wish()
-    return Wish(None if point is None else NodePoint(point), *others)
+        return FailpointConfig()
+    return FailpointConfig(None if point is None else NodePoint(point), *others)
 
 
 def _wish_file(directory: Path, name: str) -> Path:

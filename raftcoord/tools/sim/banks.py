@@ -11,7 +11,7 @@ from raftcoord import limits
 from raftcoord._internal.env import Env
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.sqlite import SqliteParticipant
-from raftcoord.tools.sim.shared_participant import Vault
+from raftcoord.tools.sim.shared_participant import SharedParticipant
 from raftcoord.types import Payload
 
 ACCOUNTS: Final = tuple(f"a{number}" for number in range(6))
@@ -29,12 +29,12 @@ def bank(directory: Path, env: Env, lock_waiters_max: int = limits.LOCK_WAITERS_
 
 def vault(directory: Path, env: Env) -> Participant:
     """The default participant with several instances."""
-    return Vault(directory / "vault.db", env, dict.fromkeys(ACCOUNTS, OPENING))
+    return SharedParticipant(directory / "vault.db", env, dict.fromkeys(ACCOUNTS, OPENING))
 
 
 def conserved(participants: Mapping[str, Participant]) -> str:
     """Check that the banks hold the original total. Returns the error, or ""."""
-    banks = [made for made in participants.values() if isinstance(made, SqliteParticipant | Vault)]
+    banks = [made for made in participants.values() if isinstance(made, SqliteParticipant | SharedParticipant)]
     total, expected = sum(made.total() for made in banks), len(banks) * len(ACCOUNTS) * OPENING
     return "" if total == expected else f"the banks hold {total}, and had {expected}"
 

@@ -35,7 +35,7 @@ from raftcoord.consensus.entries import members_in
 from raftcoord.consensus.group import Group
 from raftcoord.core.commands import KINDS, open_entry
 from raftcoord.core.tables.decisions import Decide
-from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.table import Command
 from raftcoord.telemetry.events import Observers
@@ -154,7 +154,7 @@ class Invariants(Branches):
         """
         if isinstance(command, Decide) and command.verdict is Verdict.ABORT:
             self.abort_names_all(name, command)
-        if isinstance(command, Retire):
+        if isinstance(command, AdvanceHorizon):
             latest = sorted(self.clocks(name), reverse=True)[self._majority - 1] - self.retention_ms + _CLOCK_SLACK_MS
             self.must(
                 command.before_ms <= latest,

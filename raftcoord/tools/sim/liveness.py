@@ -17,7 +17,7 @@ from raftcoord.tools.history.checker import judge
 from raftcoord.tools.sim import malformed_peers
 from raftcoord.tools.sim.database_world import DatabaseWorld
 from raftcoord.tools.sim.invariants import Invariants
-from raftcoord.tools.sim.lock_programs import Lockers
+from raftcoord.tools.sim.lock_programs import LockPrograms
 from raftcoord.tools.sim.nemesis import Nemesis
 from raftcoord.tools.sim.workload import Workload
 from raftcoord.tools.sim.world import World
@@ -33,7 +33,7 @@ class Cast:
     nemesis: Nemesis
     workload: Workload
     databases: DatabaseWorld | None
-    lockers: Lockers | None
+    lockers: LockPrograms | None
 
 
 LIVENESS_S: Final = 15.0
@@ -47,7 +47,7 @@ _BEAT_ENTRIES: Final = 20
 _PROBES: Final = 5
 
 
-class Healing:
+class LivenessCheck:
     """Checks a cluster whose faults stopped at ``since`` (virtual s)."""
 
     def __init__(self, cast: Cast, since: float) -> None:

@@ -39,7 +39,7 @@ class _Holding(NamedTuple):
     wound: bool
 
 
-class Lockers:
+class LockPrograms:
     """Runs ``count`` programs that take locks."""
 
     def __init__(self, world: World, invariants: Invariants, count: int) -> None:

@@ -35,7 +35,7 @@ class Machine:
     runner: SimRunner | None = None
     db: SimNodeDb | None = None
     node: Node | None = None
-    consensus: SufferingConsensus | None = None
+    consensus: FaultyConsensus | None = None
     participant: Participant | None = None
     worker: Worker | None = None
     damaged: bool = False
@@ -74,7 +74,7 @@ def serving(participants: Iterable[str], instances: Mapping[str, int]) -> dict[s
 
 
 @dataclass
-class Mischief:
+class MessageFaults:
     """Repeats or damages complete messages between nodes, above the network and below Raft. Rates are from 0 to 1.
 
     ``repeat_rate``: how often a message between nodes arrives twice, which Raft must tolerate. ``flip_rate``: how often a
@@ -98,10 +98,10 @@ class Mischief:
         return [params[0], bytes(chunk)]
 
 
-class SufferingConsensus(Consensus):
+class FaultyConsensus(Consensus):
     """Consensus with these faults applied to the messages that it receives."""
 
-    mischief: Mischief
+    mischief: MessageFaults
 
     def introduce_to(self, node: NodeName) -> dict[str, Any]:
         """The hello that this node would send to ``node``. Strangers copy it."""

@@ -18,16 +18,16 @@ from raftcoord.consensus.entries import members_in
 from raftcoord.core.commands import SINCE, open_entry
 from raftcoord.core.ledger import TABLES, Ledger
 from raftcoord.core.tables.audit_log import Acts, OperatorAct
-from raftcoord.core.tables.cluster_id import Enroll, Found
+from raftcoord.core.tables.cluster_id import Enroll, SetClusterId
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide
-from raftcoord.core.tables.horizon import Lower, Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.locks import Acquire, Break, Expire, LockTable, Release, Renew
 from raftcoord.core.tables.lost_range import Gap
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Command
-from raftcoord.core.tables.version import CAUSES, DIGESTS, Raise
+from raftcoord.core.tables.version import CAUSES, DIGESTS, RaiseVersion
 from raftcoord.types import State, TxId, Verdict
 
 LAST: Final = 1 << 62
@@ -78,7 +78,7 @@ class FoundingModel(TableModel):
 
     def apply(self, command: Command, term: int, index: int) -> None:
         match command:
-            case Found(cluster):
+            case SetClusterId(cluster):
                 self.cluster = self.cluster or cluster
             case Enroll(name, identity):
                 self.enrolled[name] = identity
@@ -116,7 +116,7 @@ class VersionModel(TableModel):
         self.too_early: Command | None = None
 
     def apply(self, command: Command, term: int, index: int) -> None:
-        if isinstance(command, Raise):
+        if isinstance(command, RaiseVersion):
             self.version = max(self.version, command.version)
         elif self._version_needed(command) > self.version:
             self.too_early = self.too_early or command
@@ -227,11 +227,11 @@ class HorizonModel(TableModel):
     def apply(self, command: Command, term: int, index: int) -> None:
         """Move the horizon, here and in the other tables."""
         match command:
-            case Retire() if command.before_ms > self.ms:
+            case AdvanceHorizon() if command.before_ms > self.ms:
                 self.retirements += 1
                 self._moves.append((index, command.before_ms))
                 self.models[DamagesModel].forget(command.before_ms)
-            case Lower(was_ms, horizon_ms, who, at_ms):
+            case LowerHorizon(was_ms, horizon_ms, who, at_ms):
                 is_lower = was_ms == self.ms > horizon_ms
                 if is_lower and self.models[DecisionsModel].lower(horizon_ms, was_ms, index):
                     self._moves.append((index, horizon_ms))

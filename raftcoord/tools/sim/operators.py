@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.core.tables.decision import Decision
-from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.tools.sim.loop import Killed
 from raftcoord.types import NodeName, Verdict
@@ -179,7 +179,7 @@ def move_horizon(world: World, name: str, ahead_ms: int) -> None:
     """Node ``name`` proposes a horizon in the future, as a leader of an older release with a wrong clock did."""
     machine = world.machines[name]
     if machine.consensus is not None and machine.process is not None:
-        command = Retire(world.now_ms + ahead_ms)
+        command = AdvanceHorizon(world.now_ms + ahead_ms)
         deadline = machine.process.local(world.loop.now) + 60.0
         with suppress(RaftcoordError):
             machine.consensus.group.propose(command, deadline, lambda result: None)  # no event, so no check

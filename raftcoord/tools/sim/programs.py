@@ -16,7 +16,7 @@ from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.txn.snapshots import AsyncSnapshot
 from raftcoord.client.txn.transaction import AsyncTransaction
 from raftcoord.databases.registry import named
-from raftcoord.databases.session import AsyncDriverSession, Base, DriverSession
+from raftcoord.databases.session import AsyncDriverSession, BaseSession, DriverSession
 from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement
 from raftcoord.errors import Aborted, Declined, InDoubt, RaftcoordError
 from raftcoord.tools.sim.blocking import Blocking
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _ANSWER_S: Final = limits.RESOURCE_ANSWER_MS / 1000
 
 
-class _Base(Base):
+class _Base(BaseSession):
     """The common part of all sessions."""
 
     connection: SimConnection

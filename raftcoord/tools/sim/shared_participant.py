@@ -48,7 +48,7 @@ _SHARED: Final[WeakValueDictionary[Path, _Shared]] = WeakValueDictionary()
 """By path, which differs in each simulation: a file can belong to one participant only."""
 
 
-class Vault(Participant):
+class SharedParticipant(Participant):
     """One instance. ``path``: the shared database; ``accounts``: the balances at the beginning."""
 
     def __init__(self, path: Path, env: Env, accounts: Mapping[str, int]) -> None:

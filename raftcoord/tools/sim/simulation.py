@@ -26,8 +26,8 @@ from raftcoord.tools.sim.events import Began, See, listening, observers
 from raftcoord.tools.sim.fault import Fault
 from raftcoord.tools.sim.faults import KINDS, draw, draw_for_databases, draw_for_services
 from raftcoord.tools.sim.invariants import CLOCKS_WITHIN_S, Invariants
-from raftcoord.tools.sim.liveness import Cast, Healing
-from raftcoord.tools.sim.lock_programs import NAMES, Lockers
+from raftcoord.tools.sim.liveness import Cast, LivenessCheck
+from raftcoord.tools.sim.lock_programs import NAMES, LockPrograms
 from raftcoord.tools.sim.loop import SimLoop
 from raftcoord.tools.sim.machines import serving
 from raftcoord.tools.sim.nemesis import Nemesis
@@ -187,7 +187,7 @@ class Simulation:
         nemesis = Nemesis(world, plan, databases)
         workload = Workload(world, invariants, settings.payloads, settings.audit, settings.clients, settings.gap_s)
         workload.sagas = settings.sagas
-        lockers = Lockers(world, invariants, settings.locks) if settings.locks else None
+        lockers = LockPrograms(world, invariants, settings.locks) if settings.locks else None
         workload.locks = NAMES if settings.locks else ()
         try:
             self._live(Cast(world, invariants, nemesis, workload, databases, lockers), report)
@@ -218,7 +218,7 @@ class Simulation:
         workload.stop()
         if cast.lockers is not None:
             cast.lockers.stop()
-        healing = Healing(cast, end)
+        healing = LivenessCheck(cast, end)
         report.settled_s = healing.settle()
         if report.violation is None:
             healing.audit()

@@ -20,9 +20,9 @@ from typing import Final, NamedTuple
 
 from raftcoord.consensus import engine
 from raftcoord.core.commands import open_entry
-from raftcoord.core.tables.cluster_id import Found
+from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.decisions import Complete, Decide
-from raftcoord.core.tables.horizon import Retire
+from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.table import Command
 from raftcoord.participants.interface import Abort, Commit, Prepare, Reply, Request
 from raftcoord.telemetry.events import Applied, LeaderChanged, LedgerCopied
@@ -140,9 +140,9 @@ def _in_words(command: Command) -> list[tuple[TxId | None, str]]:
             return [(txid, f"{verdict.name} for {', '.join(branches) or 'nobody'}{why}")]
         case Complete(acks):
             return [(txid, f"{', '.join(branches)} acknowledged") for txid, branches in acks]
-        case Retire(before_ms):
+        case AdvanceHorizon(before_ms):
             return [(None, f"what is older than {before_ms} is forgotten")]
-        case Found(cluster):
+        case SetClusterId(cluster):
             return [(None, f"this is cluster {cluster}")]
         case _:
             return [(getattr(command, "txid", None), str(command))]

@@ -28,7 +28,7 @@ from raftcoord.tools.sim import operators
 from raftcoord.tools.sim.disk import SimDisk, SimNodeDb, SimRunner, image_of_participant
 from raftcoord.tools.sim.events import Born, note
 from raftcoord.tools.sim.loop import Killed, Process, SimLoop
-from raftcoord.tools.sim.machines import Machine, Mischief, Points, SufferingConsensus, serving
+from raftcoord.tools.sim.machines import FaultyConsensus, Machine, MessageFaults, Points, serving
 from raftcoord.tools.sim.network import End, Network
 from raftcoord.tools.sim.small_limits import SmallLimits
 from raftcoord.tools.sim.watch import NodeWindow, WatchedParticipant
@@ -92,7 +92,7 @@ class World:
         """Nodes whose removal an operator has ever started."""
         self.watcher = watcher
         self.sync_s = _SYNC_S
-        self.mischief = Mischief(self.rng("mischief"))
+        self.mischief = MessageFaults(self.rng("mischief"))
         self.events = events
         self._root = root
         self.broken = on_error
@@ -185,7 +185,7 @@ class World:
         rng = self.rng(f"{name} {machine.lives} disk")
         machine.runner = runner = SimRunner(self.loop, process, rng, self.sync_s, point, quick_share=0.3)
         config = self._config_of(directory, machine.names)
-        machine.consensus = SufferingConsensus(
+        machine.consensus = FaultyConsensus(
             config, name, db, env, on_halt=halt, runner=runner, bounds=self.small_limits.node
         )
         machine.consensus.mischief = self.mischief
