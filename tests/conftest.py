@@ -17,13 +17,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.servers import SharedServers, initialized_once
 
 from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.errors import ConfigError
 from raftcoord.tools.database_servers import DatabaseServer
+from tests.support.servers import SharedServers, initialized_once
 
-pytest_plugins = ["support.effort", "support.markers"]
+pytest_plugins = ["tests.support.effort", "tests.support.markers"]
 
 NOT_TESTED = "NOT TESTED: "
 LEFT_OUT = pytest.StashKey[int]()

@@ -1,7 +1,7 @@
 """What the harnesses ``*_kills.py`` share: they kill each process in turn with kill -9, and then compare the books.
 
 Each has a function ``kill_everybody(directory, kills, tell)`` that returns the books, or raises AssertionError. Tests that are
-marked ``nightly`` call it with a few kills. ``python tests/.../*_kills.py`` makes 200.
+marked ``nightly`` call it with a few kills. ``python -m tests.PACKAGE.NAME_kills`` makes 200.
 """
 
 from __future__ import annotations
@@ -20,8 +20,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from support.until import until
-
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
 from raftcoord.databases.resource_config import ResourceConfig
@@ -29,6 +27,8 @@ from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.local_process import LocalProcess
 from raftcoord.tools.drills.database_banks import DrillDatabases, PlannedDatabase
 from raftcoord.types import Branch
+from tests.support.paths import program_environment
+from tests.support.until import until
 
 RAFTCOORD: Final = str(Path(sys.executable).with_name("raftcoord"))
 SETTLE_S: Final = 90.0
@@ -78,9 +78,14 @@ class Victims:
         self._programs[name].start()
         self.again[name] = partial(self._program_again, name)
 
+    def start_module(self, name: str, module: str, *arguments: str) -> None:
+        """Start ``python -m module``, where ``module`` is in the package ``tests``."""
+        path = program_environment()["PYTHONPATH"]
+        self.start(name, "env", f"PYTHONPATH={path}", sys.executable, "-m", module, *arguments)
+
     def start_role(self, name: str, harness: str, role: str = "") -> None:
-        """Start what ``harness`` runs as ``role`` (see ``main``), or as ``name``."""
-        self.start(name, sys.executable, harness, "--dir", str(self.directory), "--run", role or name)
+        """Start what the module ``harness`` runs as ``role`` (see ``main``), or as ``name``."""
+        self.start_module(name, harness, "--dir", str(self.directory), "--run", role or name)
 
     def kill(self, name: str) -> None:
         """kill -9 of a program."""

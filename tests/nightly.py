@@ -197,8 +197,8 @@ def drills(night: Night) -> None:
 def kills(night: Night) -> None:
     """The books add up after kill -9 of every program in turn: sagas, a shop, an outbox, a queue of jobs."""
     count = max(10, round(200 * min(1.0, night.minutes / MINUTES)))
-    for harness in ("participants/saga", "participants/shop", "participants/order", "outbox/outbox", "testing/page"):
-        night.check("programs", sys.executable, f"tests/{harness}_kills.py", "--kills", str(count))
+    for harness in ("participants.saga", "participants.shop", "participants.order", "outbox.outbox", "testing.page"):
+        night.check("programs", sys.executable, "-m", f"tests.{harness}_kills", "--kills", str(count))
 
 
 KAFKA: Final = """<project xmlns="http://maven.apache.org/POM/4.0.0">
@@ -215,7 +215,7 @@ def brokers(night: Night) -> None:
         copy = ("mvn", "-q", "-B", "-f", str(night.scratch / "pom.xml"), "dependency:copy-dependencies")
         night.call(*copy, f"-DoutputDirectory={jars}", "-DincludeScope=runtime")
     night.tests("tests", "-m", "", "tests/outbox/test_brokers.py", RAFTCOORD_KAFKA_LIBS=str(jars))
-    night.check("kills of brokers", sys.executable, "tests/outbox/broker_kills.py", RAFTCOORD_KAFKA_LIBS=str(jars))
+    night.check("kills of brokers", sys.executable, "-m", "tests.outbox.broker_kills", RAFTCOORD_KAFKA_LIBS=str(jars))
 
 
 def databases(night: Night) -> None:

@@ -11,6 +11,7 @@ from raftcoord._internal import strict_yaml
 from raftcoord.config import Address, Config, NodeConfig, Timing
 from raftcoord.errors import ConfigError
 from raftcoord.types import NodeName
+from tests.support.paths import ROOT
 
 GOOD = """\
 cluster: demo
@@ -39,7 +40,7 @@ def nodes(count: int, first_host: str = "127.0.0.1") -> str:
 
 
 def test_the_shipped_cluster_yaml_is_a_cluster_of_three_on_loopback() -> None:
-    config = Config.load(Path(__file__).parent.parent / "cluster.yaml")
+    config = Config.load(ROOT / "cluster.yaml")
     assert [node.name for node in config.nodes] == ["n1", "n2", "n3"]
     assert all(address.loopback for node in config.nodes for address in (node.peer, node.client))
     assert config.timing == Timing(50, 300, 600)
@@ -480,7 +481,7 @@ def test_no_text_about_a_resource_contains_its_password() -> None:
 
 
 def test_the_commented_resources_of_the_shipped_file_are_resources() -> None:
-    text = (Path(__file__).parent.parent / "cluster.yaml").read_text()
+    text = (ROOT / "cluster.yaml").read_text()
     head, marker, tail = text.partition("#resources:")
     assert marker
     lines = [line.removeprefix("#") for line in (marker + tail).splitlines()]

@@ -17,9 +17,6 @@ from pathlib import Path
 
 import click
 import pytest
-from support.command_page import command_page
-from support.pages import PAGES, README, ROOT, check_generated
-from support.until import until
 
 from raftcoord import Client, RaftcoordError, TxId, Verdict, limits
 from raftcoord.client.transport.deadlines import TIMEOUT_S
@@ -28,6 +25,10 @@ from raftcoord.limits import NodeBounds
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.tools.drills.catalog import DRILLS
 from raftcoord_cli.main import main
+from tests.support.command_page import command_page
+from tests.support.pages import PAGES, README, check_generated
+from tests.support.paths import ROOT
+from tests.support.until import until
 
 DOCS = [*PAGES, *sorted((ROOT / "docs" / "reference").glob("*.md")), *sorted((ROOT / "tests").glob("*.md"))]
 ALERTS = ROOT / "docs" / "monitoring" / "alerts.yml"

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from raftcoord.config import Config
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[1]
 DOCS = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 LINE = re.compile(r"^(\s*)```(.*)$")
 

@@ -12,12 +12,13 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
-from support.until import until
 
 from raftcoord import testing
 from raftcoord.participants.sqlite import SqliteParticipant
+from tests.support.paths import ROOT
+from tests.support.until import until
 
-EXAMPLES = Path(__file__).parents[1] / "docs" / "examples"
+EXAMPLES = ROOT / "docs" / "examples"
 ENVIRONMENT = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
 
 

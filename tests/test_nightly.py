@@ -5,9 +5,10 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-import nightly
 import pytest
-from nightly import Night
+
+from tests import nightly
+from tests.nightly import Night
 
 FAILS = "raise SystemExit(6)"
 INTERRUPTS = """

@@ -13,13 +13,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from support import forking
 
 from raftcoord._internal import permissions
 from raftcoord.errors import ConfigError
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.storage.node_db import NodeDb
+from tests.support import forking
 
 NOBODY = 65_534
 

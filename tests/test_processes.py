@@ -15,8 +15,6 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from support.ports import CLOSED_PORT
-from support.until import Stopwatch, until
 
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError, RaftcoordError
@@ -24,6 +22,8 @@ from raftcoord.processes import local_process
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.local_process import LocalProcess, look_at
 from raftcoord_cli.main import main
+from tests.support.ports import CLOSED_PORT
+from tests.support.until import Stopwatch, until
 
 READY = "import signal; print('raftcoord node x ready: here', flush=True); signal.pause()"
 

@@ -16,7 +16,8 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
-from browser import CHROMIUM, browser
+
+from tests.browser import CHROMIUM, browser
 
 pytestmark = pytest.mark.nightly
 

@@ -11,14 +11,14 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from support.until import until
 
 from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.databases.postgresql import server
 from raftcoord.tools import database_servers as servers
 from raftcoord.tools.database_servers import DatabaseServer
+from tests.support.paths import ROOT
+from tests.support.until import until
 
-ROOT = Path(__file__).parent.parent
 BINARIES = ("postgres", "initdb", "pg_isready")
 AT_WORK = "SELECT 1 FROM pg_stat_activity WHERE query LIKE '%generate_series%' AND pid != pg_backend_pid()"
 WITHOUT_MARIADB = """
@@ -88,7 +88,6 @@ def test_the_python_package_serves_where_the_machine_has_no_postgresql_and_its_c
 
 def test_skipped_servers_are_one_line_and_counted_in_the_summary(tmp_path: Path) -> None:
     shutil.copy(ROOT / "tests/conftest.py", tmp_path)
-    shutil.copytree(ROOT / "tests/support", tmp_path / "support", ignore=shutil.ignore_patterns("test_*"))
     (tmp_path / "test_it.py").write_text(WITHOUT_MARIADB)
     command = [
         sys.executable,
@@ -101,7 +100,7 @@ def test_skipped_servers_are_one_line_and_counted_in_the_summary(tmp_path: Path)
         str(tmp_path),
         str(tmp_path),
     ]
-    env = {**os.environ, "PATH": str(tmp_path), "PYTEST_ADDOPTS": "", "PYTHONPATH": str(ROOT / "tests")}
+    env = {**os.environ, "PATH": str(tmp_path), "PYTEST_ADDOPTS": "", "PYTHONPATH": str(ROOT)}
     done = subprocess.run(command, capture_output=True, text=True, check=False, env=env, cwd=tmp_path)
     lines = done.stdout.splitlines()
     assert done.returncode == 1, done.stdout + done.stderr

@@ -14,10 +14,10 @@ import click
 import pytest
 
 from raftcoord_cli.main import main
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.slow("the first of these tests parses every source file")
 
-ROOT = Path(__file__).parent.parent
 
 LEVELS = (
     ("limits",),

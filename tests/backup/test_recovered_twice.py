@@ -11,8 +11,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from consensus.cluster import Cluster, config_in
-from support.until import async_until
 
 from raftcoord.admin.backup import recovery as founding
 from raftcoord.config import Config
@@ -25,6 +23,8 @@ from raftcoord.core.tables.lost_range import LostSpan
 from raftcoord.core.tables.table import Part
 from raftcoord.errors import Superseded
 from raftcoord.storage.node_db import NodeDb
+from tests.consensus.cluster import Cluster, config_in
+from tests.support.until import async_until
 
 CLUSTER = "00112233aabbccdd"
 

@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from support.until import until
 
 from raftcoord import Client
 from raftcoord.admin.backup import archive, recovery, survivors
@@ -23,6 +22,7 @@ from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.types import Outcome, State, TxId, Verdict, Vote
 from raftcoord_cli.main import main
+from tests.support.until import until
 
 pytestmark = pytest.mark.cluster
 

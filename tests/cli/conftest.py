@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from support.shell import Site
 
 from raftcoord.client.synchronous import Client
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from tests.support.shell import Site
 
 
 @pytest.fixture(scope="package")

@@ -13,8 +13,6 @@ from typing import Any
 
 import msgpack
 import pytest
-from support.shell import Shell, Site
-from support.until import until
 
 from raftcoord import limits, testing
 from raftcoord.config import Address, Config
@@ -23,6 +21,8 @@ from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.rpc.hello import PROTOCOL_VERSION
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.types import TxId
+from tests.support.shell import Shell, Site
+from tests.support.until import until
 
 pytestmark = pytest.mark.cluster
 

@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import IO
 
 import pytest
-from support.shell import Shell, Site
-from support.until import until
 
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.types import State, TxId, Verdict
 from raftcoord_cli import node
+from tests.support.shell import Shell, Site
+from tests.support.until import until
 
 pytestmark = pytest.mark.cluster
 

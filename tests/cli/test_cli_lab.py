@@ -11,7 +11,6 @@ from xml.etree import ElementTree as Xml
 
 import pytest
 from click.testing import CliRunner, Result
-from lab.odd import ENDLESS
 
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.tools.lab import study
@@ -22,8 +21,10 @@ from raftcoord.tools.lab.scenario import END_S, alone, draw
 from raftcoord.tools.lab.study import judge
 from raftcoord.tools.sim.pool import SeedWorker
 from raftcoord_cli.main import main
+from tests.lab.odd import ENDLESS
+from tests.support.paths import ROOT
 
-EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
+EXAMPLES = ROOT / "docs" / "examples"
 
 
 def lab(*arguments: str) -> Result:
@@ -162,16 +163,16 @@ def test_a_failed_run_is_counted_and_the_others_continue() -> None:
 
 @pytest.mark.nightly
 def test_a_machine_that_never_returns_is_ended_and_the_others_continue() -> None:
-    (rulings,) = study.study(["lab.odd:STUCK", "2pc"], range(1), (), workers=1, run_s_max=0.25)
+    (rulings,) = study.study(["tests.lab.odd:STUCK", "2pc"], range(1), (), workers=1, run_s_max=0.25)
     cut_short = {ruling.protocol: ruling.cut_short for ruling in rulings}
-    assert cut_short["lab.odd:STUCK"] == "it took longer than 0.25 s"
+    assert cut_short["tests.lab.odd:STUCK"] == "it took longer than 0.25 s"
     assert "2pc" in cut_short
 
 
 @pytest.mark.nightly
 def test_a_protocol_that_never_ends_has_no_costs() -> None:
-    prices = study.measure(["lab.odd:DEAF", "2pc"], workers=1)
-    assert prices["lab.odd:DEAF"] == (None, None, [None] * len(study.SIZES))
+    prices = study.measure(["tests.lab.odd:DEAF", "2pc"], workers=1)
+    assert prices["tests.lab.odd:DEAF"] == (None, None, [None] * len(study.SIZES))
     assert prices["2pc"].commit == (16, 9, 3)
     assert prices["2pc"].latency_ms == sorted(prices["2pc"].latency_ms)
 

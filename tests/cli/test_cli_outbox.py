@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from support.ports import CLOSED_PORT
 
 from raftcoord.config import Address
 from raftcoord.databases.resource_config import ResourceConfig
@@ -18,6 +17,7 @@ from raftcoord.outbox import put
 from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.types import Branch
 from raftcoord_cli.main import main
+from tests.support.ports import CLOSED_PORT
 
 
 @pytest.fixture(autouse=True)

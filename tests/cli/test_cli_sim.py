@@ -15,8 +15,8 @@ from click.testing import CliRunner, Result
 
 from raftcoord.tools.sim.faults import KINDS
 from raftcoord_cli.main import main
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 PLANTED = "overwriting_for_the_cli:plant"
 
 

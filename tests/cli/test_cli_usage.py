@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 from click.shell_completion import ShellComplete
 from click.testing import CliRunner, Result
-from support.shell import PROGRAM
 
 from raftcoord import errors
 from raftcoord.config import Config
@@ -24,6 +23,7 @@ from raftcoord.tools.drills.report import DrillReport
 from raftcoord.types import Outcome, TxId
 from raftcoord_cli.errors import exit_code
 from raftcoord_cli.main import main
+from tests.support.shell import PROGRAM
 
 TXID = TxId.new()
 ONE_BRANCH = '{"branches": {"bank-a": []}}'

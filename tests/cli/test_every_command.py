@@ -17,13 +17,13 @@ import click
 import pytest
 from click.shell_completion import ShellComplete
 from click.testing import CliRunner, Result
-from support.shell import PROGRAM, Ended, process
-from support.until import until
 
 from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.tools.database_servers import children_of
 from raftcoord_cli.main import main
 from raftcoord_cli.options import Commands, summary
+from tests.support.shell import PROGRAM, Ended, process
+from tests.support.until import until
 
 DESIGNED = {
     *("demo", "init", "up", "down", "status", "top", "submit", "doctor", "participant run", "resolver run"),

@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
-from support.shell import Shell, Site
-from support.until import until
 
 from raftcoord import limits
 from raftcoord.core.tables.table import TableChange
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.storage.node_db import NodeDb, Write
+from tests.support.shell import Shell, Site
+from tests.support.until import until
 
 pytestmark = pytest.mark.cluster
 

@@ -6,12 +6,11 @@ import json
 from pathlib import Path
 
 import pytest
-from support.shell import raftcoord
 
 from raftcoord.config import Address, Config
 from raftcoord_cli.cluster_file import commented
-
-ROOT = Path(__file__).parent.parent.parent
+from tests.support.paths import ROOT
+from tests.support.shell import raftcoord
 
 
 @pytest.fixture(autouse=True)

@@ -14,12 +14,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from support.shell import PROGRAM, Shell
-from support.until import until
 
 from raftcoord import testing
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.testing import OneNodeCluster
+from tests.support.shell import PROGRAM, Shell
+from tests.support.until import until
 
 TOKEN = "import os; print(int(os.environ['RAFTCOORD_LOCK_TOKEN'])); raise SystemExit(7)"
 

@@ -8,9 +8,8 @@ import re
 import subprocess
 from pathlib import Path
 
-from support.shell import PROGRAM, Ended, Terminal, process, raftcoord
-
 from raftcoord import testing
+from tests.support.shell import PROGRAM, Ended, Terminal, process, raftcoord
 
 
 def told(typed: str, directory: Path, *arguments: str) -> Ended:

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from client.scripted_node import ScriptedNode, aborted
-from test_submit_many import CONFIG, PAY
-from test_submit_many import node as node  # a fixture
 
 from raftcoord import InDoubt, State, TxId
 from raftcoord._internal.abort_reasons import LOST_REASON
 from raftcoord.rpc import codes
 from raftcoord_cli.main import main
+from tests.cli.test_submit_many import CONFIG, PAY
+from tests.cli.test_submit_many import node as node  # a fixture
+from tests.client.scripted_node import ScriptedNode, aborted
 
 
 def submit(directory: Path, node: ScriptedNode, *options: str) -> Result:

@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
-from client.scripted_node import ScriptedNode, aborted, committed
-from support.shell import PROGRAM
 
 from raftcoord import TxId
 from raftcoord.rpc.codes import OVERLOADED, RpcError
 from raftcoord_cli.main import main
+from tests.client.scripted_node import ScriptedNode, aborted, committed
+from tests.support.shell import PROGRAM
 
 PAY = '{"branches": {"bank-a": "pay"}}'
 CONFIG = """cluster: demo

@@ -13,12 +13,12 @@ from collections.abc import Iterator
 
 import pytest
 from rich.console import Console
-from support.shell import PROGRAM, Terminal
 
 from raftcoord import Client, TxId, Verdict, testing
 from raftcoord.types import State
 from raftcoord_cli.top_screen import TopScreen, keys_in
 from raftcoord_cli.view import View
+from tests.support.shell import PROGRAM, Terminal
 
 COMMAND = [*PROGRAM, "top"]
 

@@ -6,8 +6,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from databases.banks import CLUSTER, OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from support.shell import raftcoord
 
 from raftcoord import TxId
 from raftcoord.databases import drivers
@@ -16,6 +14,8 @@ from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.steps import BranchStatus
 from raftcoord.processes.local_cluster import write_local_config
+from tests.databases.banks import CLUSTER, OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.support.shell import raftcoord
 
 KINDS = {"postgresql": PostgreSqlBank, "mariadb": MariaDbBank}
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from support.memory import MemoryLoop
 
-from .scripted_node import ClientOf, blocking_client_of
-from .scripted_node import client_of as asynchronous_client_of
+from tests.client.scripted_node import ClientOf, blocking_client_of
+from tests.client.scripted_node import client_of as asynchronous_client_of
+from tests.support.memory import MemoryLoop
 
 
 @pytest.fixture(params=[asynchronous_client_of, blocking_client_of], ids=["asynchronous", "synchronous"])

@@ -7,8 +7,6 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from functools import partial
 from typing import Any
 
-from support.memory import MemoryLoop
-
 from raftcoord import AsyncClient, Client, TxId, limits
 from raftcoord.api.leader import FOLLOWS, LEADING
 from raftcoord.client.transport.blocking_link import BlockingLink
@@ -17,6 +15,7 @@ from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.server import Server, listen
 from raftcoord.types import State
+from tests.support.memory import MemoryLoop
 
 CLUSTER = "00000000000000aa"
 GRACE_S = 0.3

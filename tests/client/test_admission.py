@@ -9,15 +9,25 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
-from support.until import async_until
 
-from client.scripted_node import GRACE_S, HANG_UP, SILENCE, ClientOf, ScriptedNode, cluster, committed, in_turn, took
 from raftcoord import COMMIT, AsyncClient, TxId, limits
 from raftcoord._internal.abort_reasons import LOST_REASON
 from raftcoord.client.transport import failover, preflight
 from raftcoord.errors import ForgottenTxid, FutureTxid, InDoubt, Overloaded, Unavailable
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import State
+from tests.client.scripted_node import (
+    GRACE_S,
+    HANG_UP,
+    SILENCE,
+    ClientOf,
+    ScriptedNode,
+    cluster,
+    committed,
+    in_turn,
+    took,
+)
+from tests.support.until import async_until
 
 HOUR_MS = 3_600_000
 FUTURE = RpcError("bad_request", "txid lies in the future", {"clock": True})

@@ -9,8 +9,7 @@ import pytest
 from raftcoord.databases.steps import CannotPrepare, ConnectionLost
 from raftcoord.errors import Aborted
 from raftcoord.types import Verdict
-
-from .scripted_io import Course, Step
+from tests.client.scripted_io import Course, Step
 
 
 class Spoken(Course):

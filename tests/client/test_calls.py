@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 from sqlalchemy import create_engine, text
-from support.until import until
 
 import raftcoord
 from raftcoord import AbortCause, Aborted, AsyncClient, Client, Declined, LocalProtocolError, State, Unavailable
@@ -22,6 +21,7 @@ from raftcoord.integrations.sqlalchemy import Session, attach
 from raftcoord.participants import worker
 from raftcoord.participants.steps import DatabaseStep, VoteNo
 from raftcoord.testing.one_node import OneNodeCluster
+from tests.support.until import until
 
 
 class Warehouse(DatabaseStep):

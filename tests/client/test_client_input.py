@@ -4,7 +4,6 @@ import asyncio
 from typing import Any
 
 import pytest
-from support.until import async_until
 
 from raftcoord import ABORT, COMMIT, AsyncClient, Client, ConfigError, LocalProtocolError, TxId, limits
 from raftcoord.api import fields
@@ -14,8 +13,8 @@ from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc import frames
 from raftcoord.rpc.codes import SILENT
 from raftcoord.rpc.connection import Connection
-
-from .scripted_node import ClientOf, ScriptedNode, cluster, committed, raw
+from tests.client.scripted_node import ClientOf, ScriptedNode, cluster, committed, raw
+from tests.support.until import async_until
 
 
 def nested(levels: int) -> Any:

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.until import until
 
 from raftcoord import COMMIT, AsyncClusters, Clusters, ConfigError, LocalProtocolError, State, TxId
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from tests.support.until import until
 
 KEYS = [f"order-{number}" for number in range(2_000)]
 

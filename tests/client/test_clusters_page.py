@@ -12,11 +12,11 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
-from support.pages import block
 
 from raftcoord.config import Config
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.processes.local_cluster import LocalCluster
+from tests.support.pages import block
 
 RAFTCOORD = Path(sys.executable).with_name("raftcoord")
 READY = """

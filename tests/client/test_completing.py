@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 import threading
 
-from support import memory
-
 from raftcoord.client.transport.acks import BATCH_MAX, AsyncAckBatcher
 from raftcoord.errors import Unavailable
 from raftcoord.types import TxId
+from tests.support import memory
 
 
 class Node:

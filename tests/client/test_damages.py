@@ -12,8 +12,7 @@ from raftcoord.api import answers
 from raftcoord.api.answers import DamagePage, DamageRow, UnreadableAnswer
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import State
-
-from .scripted_node import aborted, client_of, cluster, in_turn, raw
+from tests.client.scripted_node import aborted, client_of, cluster, in_turn, raw
 
 TXID = TxId.new()
 ROW: dict[str, Any] = {"txid": raw(TXID), "branch": "ledger", "what": "gone", "at_ms": 5, "acknowledged_by": ""}

@@ -10,8 +10,7 @@ from raftcoord import InDoubt, TxId, Verdict
 from raftcoord.consensus.proposals import NEVER_HANDED_OVER
 from raftcoord.errors import TxidUsed, Unavailable
 from raftcoord.rpc.codes import to_rpc
-
-from .scripted_node import HANG_UP, ClientOf, cluster, committed, in_turn
+from tests.client.scripted_node import HANG_UP, ClientOf, cluster, committed, in_turn
 
 
 @pytest.mark.parametrize("method", ["decide", "submit"])

@@ -5,8 +5,6 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
-from support.ports import CLOSED_PORT
-from support.until import async_until
 
 from raftcoord import (
     ABORT,
@@ -29,8 +27,7 @@ from raftcoord.client.transport.blocking_link import BlockingLink
 from raftcoord.errors import NotKnown, NotYet, TxidUsed
 from raftcoord.rpc.codes import RpcError, to_rpc
 from raftcoord.types import TicketState
-
-from .scripted_node import (
+from tests.client.scripted_node import (
     CLUSTER,
     HANG_UP,
     SILENCE,
@@ -43,7 +40,9 @@ from .scripted_node import (
     is_down,
     raw,
 )
-from .scripted_node import client_of as asynchronous_client_of
+from tests.client.scripted_node import client_of as asynchronous_client_of
+from tests.support.ports import CLOSED_PORT
+from tests.support.until import async_until
 
 UNAVAILABLE = RpcError("unavailable", "no leader is known")
 OVERLOADED = RpcError("overloaded", "the queue is full")

@@ -5,7 +5,6 @@ from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 
 import pytest
-from support.until import async_until
 
 from raftcoord import COMMIT, AsyncClient, Client, LocalProtocolError, TxId, limits
 from raftcoord.api.leader import LEADING
@@ -14,8 +13,8 @@ from raftcoord.client.transport import leader as following
 from raftcoord.client.transport.async_link import AsyncLink
 from raftcoord.client.transport.link import ClusterIdentity, Link, NodeAddress
 from raftcoord.limits import ClockBounds
-
-from .scripted_node import SILENCE, ClientOf, ScriptedNode, blocking_client_of, cluster, committed, is_down
+from tests.client.scripted_node import SILENCE, ClientOf, ScriptedNode, blocking_client_of, cluster, committed, is_down
+from tests.support.until import async_until
 
 Script = Callable[[list[ScriptedNode]], Awaitable[None]]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from .scripted_node import CLUSTER, client_of, cluster
+from tests.client.scripted_node import CLUSTER, client_of, cluster
 
 
 def test_the_clusters_id_is_waited_for_until_it_is_founded() -> None:

@@ -29,8 +29,7 @@ from raftcoord.errors import (
 )
 from raftcoord.telemetry.events import Acknowledged, Asking, Decided, Deciding, Delivering
 from raftcoord.types import State, TxId, Verdict
-
-from .scripted_io import Course, ScriptedIO, Step
+from tests.client.scripted_io import Course, ScriptedIO, Step
 
 CLIENT = Path(raftcoord.client.__file__).parent
 

@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from support.until import until
 
 from raftcoord import Client, NotLocked
 from raftcoord._internal.env import Env
@@ -19,8 +18,8 @@ from raftcoord.config import Config
 from raftcoord.participants.interface import Commit, Prepare
 from raftcoord.participants.worker import Worker
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-
-from .gated_bank import GatedBank
+from tests.client.gated_bank import GatedBank
+from tests.support.until import until
 
 PROGRAM = """
 import sys

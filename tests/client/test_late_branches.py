@@ -10,8 +10,7 @@ from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.errors import Aborted
 from raftcoord.types import TxId
-
-from .scripted_io import ScriptedIO, Session, Step
+from tests.client.scripted_io import ScriptedIO, Session, Step
 
 NAMES = ("ledger", "orders", "audit")
 

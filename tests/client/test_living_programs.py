@@ -16,7 +16,6 @@ from typing import Any
 
 import anyio
 import pytest
-from support.until import until
 
 import raftcoord
 from raftcoord import AbortCause, Aborted, Client, Declined, LocalProtocolError, State, TxId, Unavailable, Verdict, Vote
@@ -24,6 +23,7 @@ from raftcoord.api import operations
 from raftcoord.participants.interface import Participant
 from raftcoord.telemetry.events import Deciding
 from raftcoord.testing.one_node import OneNodeCluster
+from tests.support.until import until
 
 LONG_S = 120
 

@@ -12,13 +12,14 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from support.pages import block
-from support.shell import raftcoord
 
 from raftcoord import Client, ConfigError, LocalProtocolError
 from raftcoord.config import Config
 from raftcoord.processes.autostart import _written, start_another_node
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from tests.support.pages import block
+from tests.support.paths import ROOT
+from tests.support.shell import raftcoord
 
 pytestmark = pytest.mark.cluster
 
@@ -91,7 +92,7 @@ def test_the_node_gets_two_more_while_programs_run(home: Path) -> None:
 
 @pytest.mark.slow("it starts a node, a resolver and programs, as a new user does")
 def test_the_service_and_the_program_of_the_page_run_as_written(tmp_path: Path) -> None:
-    page = (Path(__file__).parents[2] / "docs" / "transactions.md").read_text()
+    page = (ROOT / "docs" / "transactions.md").read_text()
     for name, text in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", page, re.S):
         (tmp_path / name).write_text(text)
     warehouse = subprocess.Popen([sys.executable, "warehouse.py"], cwd=tmp_path, stdout=subprocess.PIPE, text=True)

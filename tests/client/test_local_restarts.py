@@ -14,8 +14,6 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from support.shell import raftcoord
-from support.until import until
 
 from raftcoord import AsyncClient, Client, ConfigError, State, TxId, Unavailable, Verdict
 from raftcoord.config import Config
@@ -23,6 +21,8 @@ from raftcoord.processes import commands, supervisor
 from raftcoord.processes.autostart import locked_directory
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.supervisor import LocalSupervisor
+from tests.support.shell import raftcoord
+from tests.support.until import until
 
 pytestmark = pytest.mark.cluster
 

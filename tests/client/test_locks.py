@@ -16,9 +16,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support import forking
-from support.ports import CLOSED_PORT
-from support.until import until
 
 import raftcoord.testing
 from raftcoord import (
@@ -39,8 +36,12 @@ from raftcoord.core.tables import locks as table
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.testing import OneNodeCluster
 from raftcoord.types import TicketState
+from tests.support import forking
+from tests.support.paths import ROOT
+from tests.support.ports import CLOSED_PORT
+from tests.support.until import until
 
-LATE = Path(__file__).parents[2] / "docs/examples/late.py"
+LATE = ROOT / "docs/examples/late.py"
 
 
 @pytest.fixture(scope="module")

@@ -4,14 +4,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from support.until import async_until
-
 from raftcoord import COMMIT, TxId
 from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.keepalive import Keepalive
-
-from .scripted_node import SILENCE, ClientOf, ScriptedNode, aborted, cluster, committed
+from tests.client.scripted_node import SILENCE, ClientOf, ScriptedNode, aborted, cluster, committed
+from tests.support.until import async_until
 
 LONG_S = 30.0
 """No test would wait for it."""

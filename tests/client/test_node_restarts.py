@@ -11,10 +11,10 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from support.until import until
 
 from raftcoord import Client
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from tests.support.until import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow("three nodes are restarted")]
 

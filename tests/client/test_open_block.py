@@ -10,8 +10,7 @@ import pytest
 
 from raftcoord import AsyncClient, Client
 from raftcoord.client.txn.context import warn_inside
-
-from .scripted_node import Awaited, ClientOf, cluster, committed
+from tests.client.scripted_node import Awaited, ClientOf, cluster, committed
 
 
 async def played(client_of: ClientOf, *, inside: bool) -> Any:

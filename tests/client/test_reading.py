@@ -7,8 +7,7 @@ from typing import Any
 import pytest
 
 from raftcoord.client.txn.branches import LOOKS_EVERY
-
-from .scripted_io import Course, Step
+from tests.client.scripted_io import Course, Step
 
 
 class Connection:

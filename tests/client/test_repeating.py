@@ -11,8 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from databases.banks import SqliteBank
-from support.ports import CLOSED_PORT
 
 from raftcoord import (
     AbortCause,
@@ -26,8 +24,9 @@ from raftcoord import (
     transactional,
 )
 from raftcoord.errors import NotYet
-
-from .scripted_node import CLUSTER, SILENCE, ClientOf, ScriptedNode, aborted, cluster, committed
+from tests.client.scripted_node import CLUSTER, SILENCE, ClientOf, ScriptedNode, aborted, cluster, committed
+from tests.databases.banks import SqliteBank
+from tests.support.ports import CLOSED_PORT
 
 TIMEOUT_S = 1.5
 SERVING = {"node": "n1", "cluster": CLUSTER, "cluster_name": "demo", "leader": "n1"}

@@ -11,9 +11,8 @@ import pytest
 from raftcoord import COMMIT, Client, TxId
 from raftcoord.client.transport import acks
 from raftcoord.rpc.codes import RpcError
-
-from .scripted_node import HANG_UP, SILENCE, ScriptedNode, committed, in_turn, raw
-from .test_synchronous_client import a_node
+from tests.client.scripted_node import HANG_UP, SILENCE, ScriptedNode, committed, in_turn, raw
+from tests.client.test_synchronous_client import a_node
 
 FAR_S = 30.0
 

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from support.until import async_until
 
 from raftcoord import AsyncClient, Client, InDoubt, LocalProtocolError, NoOutcome, Outcome, TxId, testing
 from raftcoord.errors import ForgottenTxid
@@ -20,8 +19,7 @@ from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.rpc.codes import to_rpc
 from raftcoord.rpc.connection import Connection
 from raftcoord.types import Vote
-
-from .scripted_node import (
+from tests.client.scripted_node import (
     HANG_UP,
     ClientOf,
     ScriptedNode,
@@ -31,6 +29,7 @@ from .scripted_node import (
     cluster,
     committed,
 )
+from tests.support.until import async_until
 
 PAYLOADS = {"bank": "pay"}
 ROOM = 4

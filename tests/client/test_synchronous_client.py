@@ -17,17 +17,15 @@ from time import monotonic
 from typing import Any
 
 import pytest
-from support import forking
-from support.ports import CLOSED_PORT
 
 from raftcoord import COMMIT, AsyncClient, Client, InDoubt, LocalProtocolError, State, TxId, Unavailable
 from raftcoord.client.transport.acks import Ack, Sent
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.rpc.blocking import PendingCall
-
-from .scripted_node import SILENCE, ScriptedNode, committed
-
-ROOT = Path(__file__).parent.parent.parent
+from tests.client.scripted_node import SILENCE, ScriptedNode, committed
+from tests.support import forking
+from tests.support.paths import ROOT
+from tests.support.ports import CLOSED_PORT
 
 
 @contextmanager

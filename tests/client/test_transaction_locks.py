@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from support.until import until
 
 import raftcoord.testing
 from raftcoord import (
@@ -30,8 +29,8 @@ from raftcoord.client.transport.failover import Call
 from raftcoord.node.http.as_json import request_of
 from raftcoord.participants.interface import Commit
 from raftcoord.testing import OneNodeCluster
-
-from .gated_bank import GatedBank
+from tests.client.gated_bank import GatedBank
+from tests.support.until import until
 
 ADD = [{"op": "add", "key": "alice", "amount": 1}]
 

@@ -10,8 +10,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Self
 
-from support.until import async_until
-
 from raftcoord._internal.env import Env
 from raftcoord.config import Address, Config, NodeConfig, Timing
 from raftcoord.consensus.consensus import Consensus
@@ -24,6 +22,7 @@ from raftcoord.node.handlers import change_members
 from raftcoord.processes.ports import free_ports
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.types import NodeName, TxId, Verdict
+from tests.support.until import async_until
 
 PATIENCE_S = 30.0
 """How long a condition may take on a busy machine; none of them takes it when all is well."""

@@ -13,7 +13,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT
+
 NEW = Path(__file__).parent / "a_new_table"
 LINES_MAX = 60
 
@@ -22,8 +23,8 @@ import asyncio, sqlite3, sys
 from pathlib import Path
 
 import raftcoord
-from cluster import Cluster, config_in
-from support.until import async_until
+from tests.consensus.cluster import Cluster, config_in
+from tests.support.until import async_until
 from raftcoord.core.tables.notes import Note, Notes
 from raftcoord.errors import NotYet
 from raftcoord.limits import NodeBounds
@@ -109,7 +110,7 @@ def test_a_table_is_added_by_one_file_and_one_entry(tmp_path: Path) -> None:
     after = before.replace('\n)\n"""In the order', '\n    Notes,\n)\n"""In the order')
     assert after != before
     listed.write_text(after.replace("from typing", "from raftcoord.core.tables.notes import Notes\nfrom typing", 1))
-    paths = os.pathsep.join(map(str, (source, ROOT / "tests/consensus", ROOT / "tests")))
+    paths = os.pathsep.join(map(str, (source, ROOT)))
     done = subprocess.run(
         [sys.executable, "-c", SCENARIO, str(tmp_path / "data"), str(source)],
         cwd=tmp_path,

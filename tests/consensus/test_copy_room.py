@@ -13,14 +13,14 @@ from typing import Any
 from zlib import crc32
 
 import pytest
-from storage.filling import SMALL, decision, puts, write
-from support.until import async_until
 
 from raftcoord import limits
 from raftcoord.consensus.snapshot_transfer import SnapshotReceiver, SnapshotSender, room_for
 from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.storage.node_db import NodeDb, SnapshotInfo
+from tests.storage.filling import SMALL, decision, puts, write
+from tests.support.until import async_until
 
 
 def test_an_empty_node_is_asked_for_the_room_that_a_copy_takes_until_it_is_installed(

@@ -11,15 +11,9 @@ import random
 import subprocess
 import sys
 from collections.abc import Callable, Collection
-from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import HeldRunner
-from one_node_engine import OneNodeEngine
-from support.until import async_until
-from test_group import a_decide, settle
-from world import ANCHOR, TIMING, founding, identity
 
 from raftcoord import config, limits
 from raftcoord.consensus.engine import MEMBERS, REGULAR, Engine, EngineTiming, Message, StoredLog
@@ -33,8 +27,14 @@ from raftcoord.storage.write import Write
 from raftcoord.telemetry.events import Observers
 from raftcoord.tools.sim.loop import SimLoop
 from raftcoord.types import State
+from tests.consensus.cluster import HeldRunner
+from tests.consensus.one_node_engine import OneNodeEngine
+from tests.consensus.test_group import a_decide, settle
+from tests.consensus.world import ANCHOR, TIMING, founding, identity
+from tests.support.paths import ROOT
+from tests.support.until import async_until
 
-ROOM = Path(__file__).parents[2] / "raftcoord" / "consensus"
+ROOM = ROOT / "raftcoord" / "consensus"
 
 
 def a_group_alone(now: float = 0.0) -> Group:

@@ -8,7 +8,6 @@ from typing import Any
 
 import msgpack
 import pytest
-from world import ANCHOR, World, a_group, founding
 
 from raftcoord import limits
 from raftcoord.consensus import engine, entries, group
@@ -25,6 +24,7 @@ from raftcoord.errors import Halt, LocalProtocolError, NotKnown, Overloaded, Rem
 from raftcoord.limits import NodeBounds
 from raftcoord.storage.write import Write
 from raftcoord.types import State, TxId, Verdict
+from tests.consensus.world import ANCHOR, World, a_group, founding
 
 EMPTY = StoredLog([ANCHOR], 0, None, 1)
 

@@ -17,11 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgpack
-import plants
 import pytest
-from cluster import Cluster, HeldRunner, config_in
-from support.until import async_until
-from world import ANCHOR, TIMING, Clocked, World
 
 from raftcoord.consensus import engine, wire
 from raftcoord.consensus.engine import StoredLog
@@ -37,6 +33,10 @@ from raftcoord.rpc import dial
 from raftcoord.storage.journal import JournalDisk
 from raftcoord.storage.node_db import Entry, NodeDb, Write
 from raftcoord.types import State, TxId, Verdict
+from tests.consensus import plants
+from tests.consensus.cluster import Cluster, HeldRunner, config_in
+from tests.consensus.world import ANCHOR, TIMING, Clocked, World
+from tests.support.until import async_until
 
 
 class Claim(NamedTuple):

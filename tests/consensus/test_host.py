@@ -12,9 +12,6 @@ from typing import Any
 
 import msgpack
 import pytest
-from cluster import PATIENCE_S, Cluster, HeldRunner, config_in
-from support.ports import CLOSED_PORT
-from support.until import async_until
 
 from raftcoord import limits
 from raftcoord.consensus import snapshot_transfer
@@ -41,6 +38,9 @@ from raftcoord.storage import node_db
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.telemetry import events
 from raftcoord.types import NodeName, State, TxId, Verdict
+from tests.consensus.cluster import PATIENCE_S, Cluster, HeldRunner, config_in
+from tests.support.ports import CLOSED_PORT
+from tests.support.until import async_until
 
 Test = Callable[[Cluster], Coroutine[Any, Any, None]]
 

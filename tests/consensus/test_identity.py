@@ -11,8 +11,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from cluster import Cluster, config_in
-from support.until import async_until
 
 from raftcoord import limits
 from raftcoord.config import Address
@@ -31,6 +29,8 @@ from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.processes.ports import free_ports
 from raftcoord.types import NodeName, State
+from tests.consensus.cluster import Cluster, config_in
+from tests.support.until import async_until
 
 N1, N2, N3, N4 = (NodeName(f"n{number}") for number in (1, 2, 3, 4))
 OWN, ONE, OTHER, FOURTH = "00" * 16, "01" * 16, "02" * 16, "03" * 16

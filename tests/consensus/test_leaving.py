@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from test_hazards import a_node
-from world import World
 
 from raftcoord.types import Verdict
+from tests.consensus.test_hazards import a_node
+from tests.consensus.world import World
 
 
 @pytest.mark.parametrize("nodes", [3, 5])

@@ -14,9 +14,6 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from cluster import Cluster, config_in
-from support.until import async_until
-from world import World, founding
 
 from raftcoord.client.transport.link import of_no_cluster
 from raftcoord.config import Config
@@ -33,6 +30,9 @@ from raftcoord.storage.records import log_crc, meta_crc, state_row
 from raftcoord.storage.schema import NODE_DB_ID, schema
 from raftcoord.storage.watermark import Reach, Watermark
 from raftcoord.types import NodeName, State, Verdict
+from tests.consensus.cluster import Cluster, config_in
+from tests.consensus.world import World, founding
+from tests.support.until import async_until
 
 N1, N2, N3, N4 = (NodeName(f"n{number}") for number in (1, 2, 3, 4))
 THREE = founded({name: (n, f"{n:032x}", "", "") for n, name in enumerate((N1, N2, N3), 1)}).confirmed()

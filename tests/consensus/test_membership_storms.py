@@ -8,14 +8,14 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from shelf import Shelf
-from test_world import TINY, Storm, tiny
-from world import Disk, Host, World, founding, identity
 
 from raftcoord.consensus.pysyncobj.raft import Raft
 from raftcoord.core.tables.members import Members, follows
 from raftcoord.errors import RaftcoordError, Unavailable
 from raftcoord.types import NodeName
+from tests.consensus.test_world import TINY, Storm, tiny
+from tests.consensus.world import Disk, Host, World, founding, identity
+from tests.shelf import Shelf
 
 __all__ = ["tiny"]
 

@@ -10,13 +10,13 @@ import random
 from typing import Any
 
 import pytest
-from world import ANCHOR, TIMING, Clocked, World
 
 from raftcoord.consensus import engine
 from raftcoord.consensus.engine import StoredLog
 from raftcoord.errors import Halt
 from raftcoord.storage.records import Entry
 from raftcoord.types import State, Verdict
+from tests.consensus.world import ANCHOR, TIMING, Clocked, World
 
 
 class Node:

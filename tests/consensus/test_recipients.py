@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from test_raft_paper import Node
-from world import TIMING
 
 from raftcoord.consensus.pysyncobj.recipients import LACK_MAX, SILENCE_S, Recipients
+from tests.consensus.test_raft_paper import Node
+from tests.consensus.world import TIMING
 
 HEARTBEAT = TIMING.heartbeat
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from test_hazards import a_node
-from world import TIMING, Clocked
+from tests.consensus.test_hazards import a_node
+from tests.consensus.world import TIMING, Clocked
 
 
 def a_leader(*terms: int, term: int) -> Clocked:

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from typing import Any, cast
 
 import pytest
-from test_raft_paper import Node
-from world import TIMING
 
 from raftcoord.consensus.round_trips import LAST, RoundTrips
 from raftcoord.tools.sim.loop import SimLoop
+from tests.consensus.test_raft_paper import Node
+from tests.consensus.world import TIMING
 
 
 def test_the_nearest_peers_that_complete_a_majority_determine_the_timeout() -> None:

@@ -5,7 +5,6 @@ once it is over. A seed that fails here is replayed by its number.
 from __future__ import annotations
 
 import pytest
-from world import EPOCH_MS, World
 
 from raftcoord import limits
 from raftcoord.core.tables.cluster_id import Enroll, SetClusterId
@@ -17,6 +16,7 @@ from raftcoord.core.tables.table import Command
 from raftcoord.errors import RaftcoordError
 from raftcoord.limits import NodeBounds
 from raftcoord.types import TxId, Verdict
+from tests.consensus.world import EPOCH_MS, World
 
 ONE, OTHER = "01" * 16, "02" * 16
 BRANCHES = ("a", "b", "c")

@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import msgpack
-from shelf import Shelf
 
 from raftcoord import limits
 from raftcoord.consensus import wire
@@ -34,6 +33,7 @@ from raftcoord.limits import NodeBounds
 from raftcoord.storage.records import Entry
 from raftcoord.storage.write import Write
 from raftcoord.types import NodeName, TxId, Verdict
+from tests.shelf import Shelf
 
 TIMING = EngineTiming(heartbeat=0.05, election_min=0.3, election_max=0.6)
 ANCHOR = Entry(b"\x01", 1, 0)

@@ -14,9 +14,9 @@ from urllib.parse import urlsplit
 
 import psycopg
 import pytest
-from support.until import async_until, until
 
 from raftcoord import AsyncClient, Client, TxId
+from tests.support.until import async_until, until
 
 RESOURCE: Final = "orders"
 TIMEOUT_S: Final = 120

@@ -19,8 +19,6 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
 
-from databases.banks import Bank
-
 from raftcoord import TxId
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.http.participant import HttpParticipant
@@ -29,6 +27,7 @@ from raftcoord.participants.interface import Participant
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.steps import DatabaseStep, RemoteStep
 from raftcoord.types import Vote
+from tests.databases.banks import Bank
 
 REFUSAL, CODE = "card declined, try again later", "card-declined"
 ORDERED_AT = datetime(2030, 1, 31, 9, 30, 0, 5, tzinfo=UTC)

@@ -16,15 +16,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from databases.banks import Bank, MariaDbBank, PostgreSqlBank
-from support.until import until
 
 import raftcoord.testing
 from raftcoord import AbortCause, Aborted, Client, Declined, State, TxId
 from raftcoord.tools.database_servers import DatabaseServer
-
-from .blocks import BLOCKS, RESOURCE, TIMEOUT_S, Block, Open, django_project
-from .services import REFUSAL, Accounts, FromScratch, InDatabase, OverHttp, Remote, Seller
+from tests.contract.blocks import BLOCKS, RESOURCE, TIMEOUT_S, Block, Open, django_project
+from tests.contract.services import REFUSAL, Accounts, FromScratch, InDatabase, OverHttp, Remote, Seller
+from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank
+from tests.support.until import until
 
 SELLERS = ("interface", "database", "database-step", "remote-step", "sqlite", "http")
 SLOW_S = 2.5

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from shelf import Shelf, fields
 
 from raftcoord import limits
 from raftcoord._internal.abort_reasons import LOST_REASON
@@ -17,6 +16,7 @@ from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.lost_range import LostSpan, RecordLostOutcome, widened
 from raftcoord.errors import InDoubt, LocalProtocolError
 from raftcoord.types import State, TxId, Verdict
+from tests.shelf import Shelf, fields
 
 SINCE_MS, UNTIL_MS = 1_750_000_000_000, 1_750_000_060_000
 BEFORE, FIRST, LAST, AFTER = (TxId.new(ms, bytes(10)) for ms in (SINCE_MS - 1, SINCE_MS, UNTIL_MS - 1, UNTIL_MS))

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from shelf import Shelf
 
 from raftcoord import limits
 from raftcoord.core.ledger import Ledger
@@ -22,6 +21,7 @@ from raftcoord.core.tables.participants import Bind, Binding
 from raftcoord.core.tables.table import Changes, Command, Done
 from raftcoord.errors import Halt
 from raftcoord.types import State, TxId, Verdict, first_txid_of
+from tests.shelf import Shelf
 
 T0_MS = 1_700_000_000_000
 ABORT, COMMIT = Verdict.ABORT, Verdict.COMMIT

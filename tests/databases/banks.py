@@ -14,7 +14,6 @@ from typing import Any, ClassVar
 
 import psycopg
 import pymysql
-from support.until import until
 
 from raftcoord.databases import drivers
 from raftcoord.databases.gid import Gid
@@ -23,6 +22,7 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import BranchStatus, SqlError, Statement
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
+from tests.support.until import until
 
 CLUSTER, OTHER_CLUSTER = secrets.token_hex(8), secrets.token_hex(8)
 """Each worker has its own, because a server lists the branches of all clusters."""

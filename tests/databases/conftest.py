@@ -13,9 +13,8 @@ from raftcoord import Client
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.tools.database_servers import DatabaseServer
-
-from .banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from .connecting import ASYNC, SYNC, Made
+from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.databases.connecting import ASYNC, SYNC, Made
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -13,8 +13,7 @@ from typing import Any
 import pytest
 
 from raftcoord.databases import registry
-
-from .banks import Bank, MariaDbBank, PostgreSqlBank
+from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank
 
 Made = tuple[str, Callable[[Bank], Any]]
 """The kind of database, and how a program connects to a bank of that kind."""

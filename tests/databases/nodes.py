@@ -8,10 +8,6 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from node.local_consensus import Log
-from node.world import Clock, Served, serving
-from shelf import fields
-
 from raftcoord import Client, TxId
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.damages import Damage
@@ -21,8 +17,10 @@ from raftcoord.core.tables.table import Command
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.databases import gid as gids
 from raftcoord.databases.gid import Gid
-
-from .banks import CLUSTER
+from tests.databases.banks import CLUSTER
+from tests.node.local_consensus import Log
+from tests.node.world import Clock, Served, serving
+from tests.shelf import fields
 
 
 class Nodes:

@@ -1,6 +1,6 @@
 """The recipe of docs/exactly-once.md, killed by itself before the STOP-th step of its transaction (from 1; 0: never).
 
-``python once.py CONFIG STOP URL OTHER_URL NOTES_URL``: OTHER_URL is a second SQLite file to work on, or "".
+``python -m tests.databases.once CONFIG STOP URL OTHER_URL NOTES_URL``: OTHER_URL is a second SQLite file to work on, or "".
 """
 
 from __future__ import annotations
@@ -10,15 +10,12 @@ import re
 import signal
 import sys
 from itertools import count
-from pathlib import Path
 from typing import Any
 
 from raftcoord import Client
 from raftcoord.databases import drivers
-
-sys.path.append(str(Path(__file__).parents[1]))  # a script: pytest finds it by itself
-from support.block_steps import before_each_step
-from support.pages import block
+from tests.support.block_steps import before_each_step
+from tests.support.pages import block
 
 WORK = re.compile(r"^( +)ledger\.cursor\(\)\.execute\(.*\n", re.MULTILINE)
 

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Iterator
 from types import SimpleNamespace
 
-from .banks import Bank, MariaDbBank, PostgreSqlBank
+from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank
 
 
 class Proxy:

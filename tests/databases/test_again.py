@@ -12,8 +12,7 @@ from psycopg import IsolationLevel
 
 from raftcoord import AbortCause, Aborted, Client, LocalProtocolError
 from raftcoord.tools.database_servers import DatabaseServer
-
-from .banks import Bank, MariaDbBank, PostgreSqlBank
+from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank
 
 
 @pytest.fixture(params=["pg", "my"])

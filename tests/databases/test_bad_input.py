@@ -9,14 +9,12 @@ from typing import Any
 
 import psycopg
 import pytest
-from support.until import until
 
 from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError
 from raftcoord.config import Config
 from raftcoord.databases.registry import DATABASES
-
-from .banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from .connecting import (
+from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.databases.connecting import (
     SERVERS,
     Made,
     add,
@@ -31,6 +29,7 @@ from .connecting import (
     say,
     sync_drivers,
 )
+from tests.support.until import until
 
 CHANGE = "UPDATE accounts SET amount = amount + 1 WHERE name = '{}'"
 

@@ -17,9 +17,8 @@ from raftcoord.databases.registry import named
 from raftcoord.databases.steps import CannotPrepare, ConnectionLost, Occupied, SqlError, Statement
 from raftcoord.errors import RaftcoordError
 from raftcoord.types import Branch
-
-from .banks import CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from .connecting import ASYNC, SYNC, connected
+from tests.databases.banks import CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.databases.connecting import ASYNC, SYNC, connected
 
 BRANCH = Branch("ledger")
 

@@ -10,7 +10,6 @@ from typing import Any
 import psycopg
 import pymysql
 import pytest
-from support.until import until
 
 from raftcoord import (
     Aborted,
@@ -29,8 +28,8 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.steps import BranchStatus, ConnectionLost
 from raftcoord.tools.database_servers import DatabaseServer
-
-from .banks import MariaDbBank, PostgreSqlBank
+from tests.databases.banks import MariaDbBank, PostgreSqlBank
+from tests.support.until import until
 
 
 class Meddled(Client):

@@ -6,21 +6,20 @@ import os
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
-from support.pages import block
 
 from raftcoord import Client
 from raftcoord.config import Config
 from raftcoord.databases import registry
 from raftcoord.databases.postgresql import checks
 from raftcoord.tools.database_servers import DatabaseServer
+from tests.databases.banks import MariaDbBank, PostgreSqlBank
+from tests.databases.connecting import ASYNC, SYNC
+from tests.support.pages import block
+from tests.support.paths import ROOT
 
-from .banks import MariaDbBank, PostgreSqlBank
-from .connecting import ASYNC, SYNC
-
-PAGE = (Path(__file__).parents[2] / "docs" / "databases.md").read_text()
+PAGE = (ROOT / "docs" / "databases.md").read_text()
 YES = {True: "yes", False: "no"}
 
 

@@ -17,9 +17,19 @@ import pytest
 
 from raftcoord import Aborted, AsyncClient, Client, Unavailable
 from raftcoord.config import Config
-
-from .banks import Bank, PostgreSqlBank, SqliteBank
-from .connecting import ASYNC, SERVERS, SYNC, Made, add, async_drivers, connected, import_or_skip, pg, sync_drivers
+from tests.databases.banks import Bank, PostgreSqlBank, SqliteBank
+from tests.databases.connecting import (
+    ASYNC,
+    SERVERS,
+    SYNC,
+    Made,
+    add,
+    async_drivers,
+    connected,
+    import_or_skip,
+    pg,
+    sync_drivers,
+)
 
 
 @asynccontextmanager

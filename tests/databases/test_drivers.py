@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.until import until
 
 from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError, TxId, Unavailable, databases
 from raftcoord.config import Config
@@ -19,9 +18,9 @@ from raftcoord.databases import drivers, gid
 from raftcoord.databases.session import OverlappingSession
 from raftcoord.databases.steps import BranchStatus
 from raftcoord.types import Branch
-
-from .banks import CLUSTER, Bank, SqliteBank
-from .connecting import ASYNC, SYNC, Made, add, async_drivers, commit, connected, finished, sync_drivers
+from tests.databases.banks import CLUSTER, Bank, SqliteBank
+from tests.databases.connecting import ASYNC, SYNC, Made, add, async_drivers, commit, connected, finished, sync_drivers
+from tests.support.until import until
 
 
 class TestSynchronous:

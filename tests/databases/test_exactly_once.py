@@ -5,7 +5,6 @@ So ``resolve`` never contradicts a stored txid.
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 import threading
@@ -21,9 +20,9 @@ from raftcoord.databases import drivers
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.resolver.resource import Resource
 from raftcoord.types import Branch
-
-from . import once
-from .banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.databases import once
+from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.support.paths import program_environment
 
 KINDS = ("postgresql", "mariadb", "sqlite")
 
@@ -161,8 +160,15 @@ class Recipe:
         """The exit code of the program."""
         where = (str(self.config.path), str(stop), self.bank.url)
         done = subprocess.run(
-            [sys.executable, "-m", "databases.once", *where, self.other.url if self.other else "", self.notes.url],
-            env={**os.environ, "PYTHONPATH": os.pathsep.join([str(Path(__file__).parents[1]), *sys.path])},
+            [
+                sys.executable,
+                "-m",
+                "tests.databases.once",
+                *where,
+                self.other.url if self.other else "",
+                self.notes.url,
+            ],
+            env=program_environment(),
             capture_output=True,
             text=True,
             timeout=60,

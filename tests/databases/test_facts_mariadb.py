@@ -24,9 +24,8 @@ from raftcoord.databases.steps import BranchStatus, CannotPrepare, Result, SqlEr
 from raftcoord.outbox.messages import ensure_tables
 from raftcoord.participants.records import Records, execute
 from raftcoord.tools.database_servers import DatabaseServer
-
-from .banks import CLUSTER, MariaDbBank, SqliteBank
-from .connecting import nightly
+from tests.databases.banks import CLUSTER, MariaDbBank, SqliteBank
+from tests.databases.connecting import nightly
 
 MY = named("mariadb").dialect
 

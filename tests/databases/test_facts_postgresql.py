@@ -10,7 +10,6 @@ from typing import Any
 import psycopg
 import psycopg2
 import pytest
-from support.until import until
 
 from raftcoord import Aborted, AsyncClient, Client, ConfigError, LocalProtocolError, State, TxId
 from raftcoord.config import Config
@@ -31,9 +30,9 @@ from raftcoord.databases.steps import (
     Steps,
 )
 from raftcoord.tools.database_servers import DatabaseServer
-
-from .banks import CLUSTER, OTHER_CLUSTER, PostgreSqlBank, SqliteBank
-from .connecting import ASYNC, SYNC, add, connected, nightly, say
+from tests.databases.banks import CLUSTER, OTHER_CLUSTER, PostgreSqlBank, SqliteBank
+from tests.databases.connecting import ASYNC, SYNC, add, connected, nightly, say
+from tests.support.until import until
 
 PG = named("postgresql").dialect
 

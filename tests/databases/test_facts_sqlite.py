@@ -17,8 +17,7 @@ from raftcoord.databases.registry import named
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.sqlite.rows import REPLAY_FAILED
 from raftcoord.databases.steps import BranchStatus, ConnectionLost, SqlError
-
-from .banks import SqliteBank
+from tests.databases.banks import SqliteBank
 
 LITE = named("sqlite").dialect
 CLUSTER = "00000000000000aa"

@@ -9,9 +9,6 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 
 import pytest
-from support.ports import CLOSED_PORT
-from support.standby import Pair, hung, primary_and_standby
-from support.until import until
 
 from raftcoord import COMMIT, ConfigError
 from raftcoord.databases import drivers, hosts
@@ -20,11 +17,13 @@ from raftcoord.databases.owners import Owner
 from raftcoord.databases.steps import ConnectionLost, Statement, Steps
 from raftcoord.resolver.failover import OtherHosts
 from raftcoord.tools.database_servers import DatabaseServer
-
-from .banks import PostgreSqlBank
-from .connecting import sync_drivers, the_only
-from .nodes import Nodes
-from .test_resolver import QUICK, Look, leave, looking, new_name, nodes
+from tests.databases.banks import PostgreSqlBank
+from tests.databases.connecting import sync_drivers, the_only
+from tests.databases.nodes import Nodes
+from tests.databases.test_resolver import QUICK, Look, leave, looking, new_name, nodes
+from tests.support.ports import CLOSED_PORT
+from tests.support.standby import Pair, hung, primary_and_standby
+from tests.support.until import until
 
 __all__ = ["looking", "nodes"]
 NAME = "split"

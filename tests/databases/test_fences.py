@@ -17,9 +17,8 @@ from raftcoord.databases.fences import make_table, moved
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.steps import CannotPrepare, Result, SqlError, Statement, Steps
 from raftcoord.types import Branch
-
-from .banks import Bank, MariaDbBank
-from .connecting import ASYNC, SERVERS, SYNC, Made, add, connected, nightly, sync_drivers
+from tests.databases.banks import Bank, MariaDbBank
+from tests.databases.connecting import ASYNC, SERVERS, SYNC, Made, add, connected, nightly, sync_drivers
 
 
 class HeldThen(NamedTuple):

@@ -10,7 +10,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from support.until import until
 
 from raftcoord import ABORT, COMMIT, Client, TxId
 from raftcoord.databases import drivers
@@ -24,10 +23,10 @@ from raftcoord.resolver import listing
 from raftcoord.resolver.holds import Hold
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch, Verdict
-
-from .banks import OTHER_CLUSTER, MariaDbBank
-from .nodes import Nodes
-from .test_resolver import Look, Looking, looking, new_name, nodes, prepare
+from tests.databases.banks import OTHER_CLUSTER, MariaDbBank
+from tests.databases.nodes import Nodes
+from tests.databases.test_resolver import Look, Looking, looking, new_name, nodes, prepare
+from tests.support.until import until
 
 __all__ = ["looking", "nodes"]
 

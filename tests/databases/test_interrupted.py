@@ -24,9 +24,19 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.databases.sqlite.drivers import SqliteSession
 from raftcoord.databases.steps import BranchStatus, Result, Statement, Steps
 from raftcoord.types import Branch
-
-from .banks import Bank, SqliteBank
-from .connecting import ASYNC, SERVERS, SYNC, Made, add, async_drivers, commit, connected, say, sync_drivers
+from tests.databases.banks import Bank, SqliteBank
+from tests.databases.connecting import (
+    ASYNC,
+    SERVERS,
+    SYNC,
+    Made,
+    add,
+    async_drivers,
+    commit,
+    connected,
+    say,
+    sync_drivers,
+)
 
 LITE = named("sqlite").dialect
 ADD = "UPDATE accounts SET amount = amount + 1 WHERE name = 'alice'"

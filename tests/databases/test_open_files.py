@@ -9,8 +9,7 @@ import pytest
 
 from raftcoord import Client
 from raftcoord.config import Config
-
-from .banks import PostgreSqlBank
+from tests.databases.banks import PostgreSqlBank
 
 PROGRAM = """
 import asyncio, os, resource, sys

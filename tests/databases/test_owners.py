@@ -20,9 +20,8 @@ from raftcoord.resolver.listing import make_marks
 from raftcoord.resolver.resource import Resource
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch
-
-from .banks import OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from .connecting import ASYNC, SERVERS, SYNC, add, async_drivers, connected, sync_drivers
+from tests.databases.banks import OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.databases.connecting import ASYNC, SERVERS, SYNC, add, async_drivers, connected, sync_drivers
 
 KINDS = ("postgresql", "mariadb", "sqlite")
 

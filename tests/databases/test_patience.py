@@ -15,9 +15,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import pytest
-from support import forking
-from support.ports import CLOSED_PORT
-from support.until import until
 
 from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError, Unavailable, limits
 from raftcoord.config import Config
@@ -25,10 +22,12 @@ from raftcoord.databases import drivers, gid, timeouts
 from raftcoord.databases.mariadb import drivers as mariadb_drivers
 from raftcoord.databases.postgresql import drivers as postgresql_drivers
 from raftcoord.databases.steps import BranchStatus, ConnectionLost
-
-from .banks import CLUSTER, Bank, SqliteBank
-from .connecting import ASYNC, SERVERS, SYNC, Made, add, async_drivers, connected, sync_drivers, the_only
-from .proxy import Proxy, mute, proxied
+from tests.databases.banks import CLUSTER, Bank, SqliteBank
+from tests.databases.connecting import ASYNC, SERVERS, SYNC, Made, add, async_drivers, connected, sync_drivers, the_only
+from tests.databases.proxy import Proxy, mute, proxied
+from tests.support import forking
+from tests.support.ports import CLOSED_PORT
+from tests.support.until import until
 
 _T = TypeVar("_T")
 

@@ -16,7 +16,6 @@ import pg8000.dbapi
 import psycopg
 import psycopg2
 import pytest
-from support.until import until
 
 from raftcoord import AsyncClient, Client, TxId
 from raftcoord.config import Config
@@ -27,8 +26,8 @@ from raftcoord.outbox import OutboxMessage, OutboxRelay, put
 from raftcoord.outbox.messages import ensure_tables
 from raftcoord.processes.ports import free_ports
 from raftcoord.tools.database_servers import DatabaseServer
-
-from .banks import CLUSTER, PostgreSqlBank, SqliteBank
+from tests.databases.banks import CLUSTER, PostgreSqlBank, SqliteBank
+from tests.support.until import until
 
 PROGRAMS = 4
 SESSIONS = 5

@@ -33,11 +33,10 @@ from raftcoord.resolver.sweep import SweepReport
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.tools.drills.crash_program import DRIVERS, execute_async, finished
 from raftcoord.types import Branch
-
-from .banks import MariaDbBank, PostgreSqlBank, SqliteBank
-from .connecting import nightly
-from .nodes import Nodes, running
-from .test_resolver import leave
+from tests.databases.banks import MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.databases.connecting import nightly
+from tests.databases.nodes import Nodes, running
+from tests.databases.test_resolver import leave
 
 MY = named("mariadb").dialect
 LOOKS_MAX = 500

@@ -14,8 +14,7 @@ from raftcoord.databases import drivers, gid
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import BranchEnded, CannotPrepare
-
-from .banks import CLUSTER, Bank, PostgreSqlBank, SqliteBank
+from tests.databases.banks import CLUSTER, Bank, PostgreSqlBank, SqliteBank
 
 LOOK = "SELECT amount FROM accounts WHERE name = 'alice'"
 ADD = "UPDATE accounts SET amount = amount + 1 WHERE name = 'alice'"

@@ -5,15 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from support.shell import Shell
-from support.until import until
 
 from raftcoord import Client, TxId, limits
 from raftcoord.api.problems import ProblemKind
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-
-from .banks import SqliteBank
+from tests.databases.banks import SqliteBank
+from tests.support.shell import Shell
+from tests.support.until import until
 
 
 def test_operators_see_a_database_that_is_down_and_a_resolver_that_is_gone(

@@ -14,7 +14,6 @@ from typing import Any
 
 import psycopg
 import pytest
-from support.until import Stopwatch, until
 
 from raftcoord import COMMIT, TxId, limits
 from raftcoord.core.tables.damages import Heuristic
@@ -35,10 +34,10 @@ from raftcoord.resolver.rules import ON_ANSWER, ON_EFFECT, ON_OPEN, Act, BranchT
 from raftcoord.resolver.sweep import SweepReport
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch, State, Verdict
-
-from .banks import OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from .nodes import Nodes, running
-from .proxy import proxied
+from tests.databases.banks import OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.databases.nodes import Nodes, running
+from tests.databases.proxy import proxied
+from tests.support.until import Stopwatch, until
 
 KINDS = ("postgresql", "mariadb", "sqlite")
 QUICK = ResolverBounds(settle_ms=20, every_ms=20, open_ms=20, retry_ms_max=40, damage_ms=100)

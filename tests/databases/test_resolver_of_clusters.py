@@ -10,16 +10,15 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from support.shell import PROGRAM, process, raftcoord
-from support.until import until
 
 from raftcoord import COMMIT, Client, State, TxId
 from raftcoord.config import Config
 from raftcoord.databases import gid as gids
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-
-from .banks import PostgreSqlBank
-from .test_resolver import leave
+from tests.databases.banks import PostgreSqlBank
+from tests.databases.test_resolver import leave
+from tests.support.shell import PROGRAM, process, raftcoord
+from tests.support.until import until
 
 pytestmark = pytest.mark.cluster
 

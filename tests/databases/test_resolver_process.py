@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import importlib
-import os
 import subprocess
 import sys
 import time
@@ -14,8 +13,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.shell import Shell, raftcoord
-from support.until import until
 
 from raftcoord import COMMIT, Client, TxId, limits
 from raftcoord.config import Config
@@ -28,11 +25,13 @@ from raftcoord.processes.ports import free_ports
 from raftcoord.resolver import listing, serve
 from raftcoord.resolver.resource import Resource
 from raftcoord.tools.database_servers import DatabaseServer
-
-from .banks import OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank
-from .paying import BRANCHES, STOPS
-from .proxy import proxied
-from .test_resolver import QUICK, leave, prepared_now
+from tests.databases.banks import OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank
+from tests.databases.paying import BRANCHES, STOPS
+from tests.databases.proxy import proxied
+from tests.databases.test_resolver import QUICK, leave, prepared_now
+from tests.support.paths import program_environment
+from tests.support.shell import Shell, raftcoord
+from tests.support.until import until
 
 WAIT_S = 30.0
 KEPT = ("between prepares", "between commits")
@@ -78,12 +77,12 @@ class Shop:
 
     def pay(self, stop: str) -> tuple[subprocess.Popen[str], TxId]:
         """A program that has reached ``stop``, and its transaction."""
-        env = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])}
+        env = program_environment()
         while True:
             txid = TxId.new()
             where = (str(self.path), self.pg.url, str(self.my.server.port), self.my.database, txid.hex(), stop)
             program = subprocess.Popen(
-                [sys.executable, str(Path(__file__).parent / "paying.py"), *where],
+                [sys.executable, "-m", "tests.databases.paying", *where],
                 stdout=subprocess.PIPE,
                 text=True,
                 env=env,

@@ -11,9 +11,8 @@ import pytest
 
 from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError
 from raftcoord.config import Config
-
-from .banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from .connecting import Made, add, async_drivers, connected, sync_drivers
+from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.databases.connecting import Made, add, async_drivers, connected, sync_drivers
 
 
 @pytest.fixture

@@ -16,8 +16,7 @@ from raftcoord.databases import drivers
 from raftcoord.databases.fences import make_table
 from raftcoord.outbox import OutboxMessage, OutboxRelay, put
 from raftcoord.outbox.messages import ensure_tables
-
-from .banks import PostgreSqlBank
+from tests.databases.banks import PostgreSqlBank
 
 FENCES_OF_2EAD508 = (
     "CREATE TABLE IF NOT EXISTS {0}rc_fences (name VARCHAR(200) NOT NULL PRIMARY KEY, token BIGINT NOT NULL, "

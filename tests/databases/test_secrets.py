@@ -20,9 +20,8 @@ from raftcoord.databases.steps import LoginRefused
 from raftcoord.resolver import listing
 from raftcoord.resolver.resource import Resource
 from raftcoord.types import Branch
-
-from .banks import MariaDbBank, PostgreSqlBank
-from .connecting import nightly, the_only
+from tests.databases.banks import MariaDbBank, PostgreSqlBank
+from tests.databases.connecting import nightly, the_only
 
 HARD = "s3c@ret/hid#den?se:cr%t"
 PARTS = ("s3c", "ret", "hid", "den", "cr%t", "cr%25t")

@@ -10,14 +10,13 @@ from contextlib import closing
 
 import psycopg
 import pytest
-from support.standby import primary_and_standby
-from support.until import until
 
 import raftcoord
 from raftcoord import AbortCause, Aborted, State
 from raftcoord.testing.one_node import OneNodeCluster
-
-from .banks import MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.databases.banks import MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.support.standby import primary_and_standby
+from tests.support.until import until
 
 SLOW_CHECK = """
     CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(2.2); RETURN NULL; END';

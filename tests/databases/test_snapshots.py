@@ -12,8 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.pages import block
-from support.until import until
 
 from raftcoord import COMMIT, AsyncClient, Client, ConfigError, LocalProtocolError, TxId, Unavailable
 from raftcoord.client.txn.snapshots import SnapshotCoordinator
@@ -22,11 +20,12 @@ from raftcoord.databases.owners import Owner
 from raftcoord.databases.steps import BranchStatus
 from raftcoord.node.commit_pauses import CommitPauses
 from raftcoord.types import Verdict
-
-from .banks import CLUSTER, Bank, SqliteBank
-from .connecting import ASYNC, Made, async_drivers, connected, finished, say, sync_drivers
-from .nodes import Nodes, running
-from .test_resolver import bank_of, leave, prepare
+from tests.databases.banks import CLUSTER, Bank, SqliteBank
+from tests.databases.connecting import ASYNC, Made, async_drivers, connected, finished, say, sync_drivers
+from tests.databases.nodes import Nodes, running
+from tests.databases.test_resolver import bank_of, leave, prepare
+from tests.support.pages import block
+from tests.support.until import until
 
 NAMES = ("ledger", "orders")
 PAIRS = (("postgresql", "mariadb"), ("mariadb", "sqlite"))

@@ -15,8 +15,6 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support import forking
-from support.effort import examples
 
 from raftcoord import LocalProtocolError, TxId
 from raftcoord.databases import drivers, gid
@@ -27,6 +25,8 @@ from raftcoord.databases.sqlite.dialect import Sqlite
 from raftcoord.databases.sqlite.drivers import SqliteSession
 from raftcoord.databases.sqlite.rows import REPLAY_FAILED
 from raftcoord.databases.steps import BranchEnded, BranchStatus, CannotPrepare, Result, SqlError, Statement
+from tests.support import forking
+from tests.support.effort import examples
 
 LITE = named("sqlite").dialect
 CLUSTER = "00000000000000aa"

@@ -11,8 +11,7 @@ import pytest
 
 from raftcoord import AsyncClient, Client, Unavailable
 from raftcoord.config import Config
-
-from .banks import SqliteBank
+from tests.databases.banks import SqliteBank
 
 
 async def test_tasks_of_one_loop_take_turns(config: Config, other: SqliteBank) -> None:

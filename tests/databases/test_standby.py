@@ -7,19 +7,18 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 
 import pytest
-from support.standby import Pair, hung, primary_and_standby, query
-from support.until import until
 
 from raftcoord import COMMIT, AbortCause, Aborted, AsyncClient, Client
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.steps import NotReplicated
 from raftcoord.tools.database_servers import DatabaseServer
-
-from .banks import PostgreSqlBank
-from .connecting import ASYNC, SYNC, add, connected, say
-from .nodes import Nodes
-from .test_resolver import Look, leave, looking, new_name, nodes, prepare
+from tests.databases.banks import PostgreSqlBank
+from tests.databases.connecting import ASYNC, SYNC, add, connected, say
+from tests.databases.nodes import Nodes
+from tests.databases.test_resolver import Look, leave, looking, new_name, nodes, prepare
+from tests.support.standby import Pair, hung, primary_and_standby, query
+from tests.support.until import until
 
 __all__ = ["looking", "nodes"]
 

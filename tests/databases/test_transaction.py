@@ -9,8 +9,7 @@ import pytest
 
 from raftcoord import Client, State
 from raftcoord.tools.database_servers import DatabaseServer
-
-from .banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 
 
 @pytest.fixture

@@ -11,15 +11,14 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from support.until import async_until, until
 
 from raftcoord import Aborted, AsyncClient, Client, NotLocked, Unavailable
 from raftcoord.config import Config
 from raftcoord.core.tables.lost_range import LostSpan
-
-from .banks import Bank, SqliteBank
-from .connecting import ASYNC, SYNC, Made, add
-from .nodes import running
+from tests.databases.banks import Bank, SqliteBank
+from tests.databases.connecting import ASYNC, SYNC, Made, add
+from tests.databases.nodes import running
+from tests.support.until import async_until, until
 
 DIES = """
 import os, signal, sys

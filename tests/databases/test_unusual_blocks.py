@@ -14,8 +14,6 @@ import asyncpg
 import psycopg
 import psycopg2
 import pytest
-from client.scripted_io import ScriptedIO
-from support import forking
 
 from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError, State, TxId
 from raftcoord.client.txn.coordinator import ClientCoordinator
@@ -24,8 +22,9 @@ from raftcoord.databases import drivers, gid
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.steps import BranchStatus, Statement
 from raftcoord.tools.database_servers import DatabaseServer
-
-from .banks import CLUSTER, MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.client.scripted_io import ScriptedIO
+from tests.databases.banks import CLUSTER, MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.support import forking
 
 AT_WORK = (
     "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND state = 'active' AND pid <> pg_backend_pid()"

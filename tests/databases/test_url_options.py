@@ -27,9 +27,8 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.steps import ConnectionLost, SqlError, Statement
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch
-
-from .connecting import SERVERS, import_or_skip, nightly, the_only
-from .proxy import mute
+from tests.databases.connecting import SERVERS, import_or_skip, nightly, the_only
+from tests.databases.proxy import mute
 
 MARIADB = ["pymysql", *nightly("MySQLdb", "mariadb")]
 POSTGRESQL = ["psycopg", "pg8000", *nightly("psycopg2")]

@@ -19,13 +19,13 @@ pytest.importorskip("starlette")
 pytest.importorskip("prometheus_client")
 
 import httpx
-from support.until import until
 
 from raftcoord.client.transport.link import NodeAddress
 from raftcoord.node.http.cluster import ClusterNodes
 from raftcoord.processes.ports import free_ports
 from raftcoord.tools.database_servers import children_of
 from raftcoord.tools.demos.interactive_page import served
+from tests.support.until import until
 
 COMMAND = [sys.executable, "-c", "from raftcoord_cli.main import main; main()", "demo", "--hold", "-o", "json"]
 

@@ -15,13 +15,13 @@ from typing import Any
 
 import pytest
 import yaml
-from tls.world import with_certificates
 
 from raftcoord.config import Address, Config
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.ports import free_ports
+from tests.support.paths import ROOT
+from tests.tls.world import with_certificates
 
-ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "docs" / "deploy"
 MANIFESTS = DEPLOY / "kubernetes"
 CONTAINERFILE = (DEPLOY / "Containerfile").read_text()

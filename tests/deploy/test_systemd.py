@@ -14,8 +14,8 @@ import pytest
 
 from raftcoord import COMMIT, Client, TxId
 from raftcoord.processes.local_cluster import write_local_config
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 UNITS = ROOT / "docs" / "deploy" / "systemd"
 INSTALLED = "/opt/raftcoord/bin/raftcoord"
 EXPOSURE_MAX = 15

@@ -10,9 +10,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from databases.banks import CLUSTER, OTHER_CLUSTER, Bank
-from databases.nodes import Nodes, running
-from databases.test_resolver import KINDS, bank_of, leave, new_name, prepare
 
 from raftcoord import COMMIT, TxId, limits, testing
 from raftcoord.admin.doctor.audit import Audit, AuditFinding, AuditReport, audit
@@ -28,6 +25,9 @@ from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.participants.clusters import parts_of
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.types import Branch, Verdict, Vote
+from tests.databases.banks import CLUSTER, OTHER_CLUSTER, Bank
+from tests.databases.nodes import Nodes, running
+from tests.databases.test_resolver import KINDS, bank_of, leave, new_name, prepare
 
 
 @pytest.fixture(params=KINDS)

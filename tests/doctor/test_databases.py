@@ -10,9 +10,6 @@ from pathlib import Path
 import psycopg
 import pymysql
 import pytest
-from databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from support.ports import CLOSED_PORT
-from support.shell import raftcoord
 
 from raftcoord import TxId
 from raftcoord.admin.doctor import branches, databases
@@ -26,8 +23,10 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch, State
-
-from .rows import having, lacking, troubles
+from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.doctor.rows import having, lacking, troubles
+from tests.support.ports import CLOSED_PORT
+from tests.support.shell import raftcoord
 
 OURS = "00000000000000aa"
 OTHER = "00000000000000bb"

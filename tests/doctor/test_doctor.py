@@ -15,11 +15,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from databases.banks import SqliteBank
-from node.local_consensus import Log
-from node.world import Clock, serving
-from support.shell import Shell, raftcoord
-from support.until import until
 
 from raftcoord import Client, TxId
 from raftcoord.admin.doctor import branches, clocks, databases, disks, nodes, runner
@@ -31,8 +26,12 @@ from raftcoord.databases import gid as gids
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.rpc import destination
 from raftcoord.types import State, Verdict
-
-from .rows import having
+from tests.databases.banks import SqliteBank
+from tests.doctor.rows import having
+from tests.node.local_consensus import Log
+from tests.node.world import Clock, serving
+from tests.support.shell import Shell, raftcoord
+from tests.support.until import until
 
 pytestmark = pytest.mark.cluster
 

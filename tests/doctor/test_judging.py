@@ -29,8 +29,7 @@ from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.storage.directory import kind_of
 from raftcoord.types import NodeName
-
-from .rows import having, lacking, run, troubles
+from tests.doctor.rows import having, lacking, run, troubles
 
 HOUR_MS = 3_600_000
 POSTGRESQL_SETTINGS = {

@@ -1,4 +1,4 @@
-"""A node with an injected bug: ``python -m drills.broken_node CLUSTER_YAML NAME``, with tests/ on the path.
+"""A node with an injected bug: ``python -m tests.drills.broken_node CLUSTER_YAML NAME``, from the repository root.
 
 RAFTCOORD_BUG names one of BUGS, and RAFTCOORD_BUG_IN the module that runs with it [default: raftcoord.node].
 """

@@ -12,8 +12,7 @@ import pytest
 from raftcoord.tools.drills import catalog, cluster, failpoints, trial
 from raftcoord.tools.drills.faults import nodes, storage
 from raftcoord.tools.drills.options import DrillOptions
-
-TESTS = Path(__file__).parents[1]
+from tests.support.paths import ROOT
 
 
 class InjectedBug(NamedTuple):
@@ -206,8 +205,10 @@ def test_an_injected_bug_is_found_by_its_judge(
         monkeypatch.setattr(cluster, "READY_TIMEOUT_S", 15.0)
     monkeypatch.setenv("RAFTCOORD_BUG", case.bug)
     monkeypatch.setenv("RAFTCOORD_BUG_IN", case.module)
-    monkeypatch.setenv("PYTHONPATH", str(TESTS), prepend=":")
-    report = catalog.run(case.drill, DrillOptions(rounds=case.rounds, rate=case.rate, node_module="drills.broken_node"))
+    monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=":")
+    report = catalog.run(
+        case.drill, DrillOptions(rounds=case.rounds, rate=case.rate, node_module="tests.drills.broken_node")
+    )
     assert report.violations, f"the bug was not found: {report.verdict}"
     assert report.verdict.startswith(f"BROKEN: {case.drill}: {report.violations[0].kind}")
     found = [each for each in report.violations if re.fullmatch(case.kind, each.kind) and case.says in each.what]

@@ -14,8 +14,9 @@ from raftcoord.errors import ConfigError
 from raftcoord.tools.drills.drill import EXPECTATIONS, KINDS, parse
 from raftcoord.tools.drills.faults.table import FAULTS
 from raftcoord_cli.main import main
+from tests.support.paths import ROOT
 
-DOCS = (Path(__file__).parents[2] / "docs" / "drills.md").read_text()
+DOCS = (ROOT / "docs" / "drills.md").read_text()
 (EXAMPLE,) = re.findall(r"^```yaml\n(name:.*?)^```$", DOCS, re.MULTILINE | re.DOTALL)
 HEAD = "name: mine\nsteps:\n  - load: 100\n"
 

@@ -10,10 +10,10 @@ from xml.etree import ElementTree as Xml
 import pytest
 from click.testing import CliRunner
 
-from drills.test_report_files import EVIL, SHOWN, TXID, report, run_of, text_of
 from raftcoord.tools.drills.html_report import page
 from raftcoord.tools.drills.series import LeftOut, SeriesReport
 from raftcoord_cli.main import main
+from tests.drills.test_report_files import EVIL, SHOWN, TXID, report, run_of, text_of
 
 
 def cli(*arguments: object) -> tuple[int, str]:

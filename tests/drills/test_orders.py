@@ -21,9 +21,10 @@ from raftcoord.tools.drills.orders import (
     text_of,
 )
 from raftcoord.types import checked_branch
+from tests.support.paths import ROOT
 
 HEADER = "order_id\taccount_from\tbank_to\taccount_to\tamount\tpurpose\n"
-REAL = Path(__file__).parents[2].parent / "shared/data/payment_orders.tsv"
+REAL = ROOT.parent / "shared/data/payment_orders.tsv"
 
 
 def parsed(*lines: str) -> tuple[Order, ...]:

@@ -22,8 +22,7 @@ from raftcoord.tools.drills import banks, catalog
 from raftcoord.tools.drills.node_link import NodeLink
 from raftcoord.tools.drills.options import DrillOptions
 from raftcoord.tools.drills.report import Event
-
-TESTS = Path(__file__).parents[1]
+from tests.support.paths import ROOT
 
 
 @pytest.fixture
@@ -69,8 +68,8 @@ def test_a_cluster_whose_leader_is_killed_holds_and_leaves_nothing_behind(temp: 
 @pytest.mark.nightly
 def test_nodes_that_reply_before_the_commit_are_called_broken(temp: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTCOORD_BUG", "reply-before-commit")
-    monkeypatch.setenv("PYTHONPATH", str(TESTS), prepend=":")
-    options = DrillOptions(rounds=1, rate=400, node_module="drills.broken_node")
+    monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=":")
+    options = DrillOptions(rounds=1, rate=400, node_module="tests.drills.broken_node")
     report = catalog.run("kill-all", options)
     assert not report.held
     told_wrongly = [violation for violation in report.violations if violation.kind in ("changed", "lost")]

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from storage.test_journal import lived
 
 from raftcoord.errors import CorruptionError
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.tools.drills.faults import storage
+from tests.storage.test_journal import lived
 
 
 @pytest.mark.parametrize(

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.shell import PROGRAM, raftcoord
-from support.until import until
 
 from raftcoord import COMMIT, TxId
 from raftcoord.client.synchronous import Client
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.tools.drills.user_nodes import UserNodes
+from tests.support.shell import PROGRAM, raftcoord
+from tests.support.until import until
 
 pytestmark = pytest.mark.cluster
 ACTIONS = ("kill", "start", "pause", "resume")

@@ -16,16 +16,15 @@ from typing import Any, Final
 import pytest
 from hypothesis import event, given
 from hypothesis import strategies as st
-from support.effort import examples
 
 from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError, StorageError
 from raftcoord.participants.interface import Abort, Commit, Prepare
 from raftcoord.participants.operations import is_amount
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.types import TxId, Vote
-
-from .shapes import NOW_MS, ints, texts
-from .test_node_db import spoiled
+from tests.fuzz.shapes import NOW_MS, ints, texts
+from tests.fuzz.test_node_db import spoiled
+from tests.support.effort import examples
 
 REFUSALS: Final = (CorruptionError, ConfigError, StorageError)
 COLUMNS: Final = {

@@ -12,8 +12,6 @@ from typing import Any
 
 from hypothesis import event, given
 from hypothesis import strategies as st
-from support import memory
-from support.effort import examples
 
 from raftcoord import limits
 from raftcoord._internal.env import Env
@@ -31,8 +29,9 @@ from raftcoord.rpc import codes, server
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.types import Answer, Outcome, State, TxId, TxnStatus, Verdict
-
-from .shapes import NOW_MS, altered, as_request, ints, texts, values
+from tests.fuzz.shapes import NOW_MS, altered, as_request, ints, texts, values
+from tests.support import memory
+from tests.support.effort import examples
 
 TXID = TxId.new(NOW_MS, bytes(10))
 CLUSTER = "00000000000000aa"

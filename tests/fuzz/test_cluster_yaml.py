@@ -11,12 +11,11 @@ import pytest
 import yaml
 from hypothesis import event, given
 from hypothesis import strategies as st
-from support.effort import examples
 
 from raftcoord.config import Address, Config
 from raftcoord.errors import ConfigError
-
-from .shapes import altered, damaged, ints, values
+from tests.fuzz.shapes import altered, damaged, ints, values
+from tests.support.effort import examples
 
 GOOD = """\
 # a cluster

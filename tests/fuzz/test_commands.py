@@ -8,14 +8,13 @@ from typing import Any
 import pytest
 from hypothesis import Phase, find, given, settings
 from hypothesis import strategies as st
-from support.effort import examples
 
 from raftcoord import limits
 from raftcoord.consensus.entries import acceptable
 from raftcoord.core.commands import KINDS, Sealed, encode_command, encode_entry, open_entry
 from raftcoord.errors import Halt, RemoteProtocolError
-
-from .shapes import altered, commands, damaged, fields, ints, packed, rows, wild
+from tests.fuzz.shapes import altered, commands, damaged, fields, ints, packed, rows, wild
+from tests.support.effort import examples
 
 numbers = st.integers(0, 9) | st.sampled_from([1 << 31, (1 << 63) - 1])
 written = st.builds(

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from hypothesis import event, given
 from hypothesis import strategies as st
-from support.effort import examples
 
 from raftcoord import limits
 from raftcoord.consensus import engine, wire
@@ -25,8 +24,8 @@ from raftcoord.core.tables.members import founded
 from raftcoord.errors import Halt, LocalProtocolError, RaftcoordError, RemoteProtocolError
 from raftcoord.limits import NodeBounds
 from raftcoord.types import NodeName
-
-from .shapes import altered, commands, damaged, ints, packed, values
+from tests.fuzz.shapes import altered, commands, damaged, ints, packed, values
+from tests.support.effort import examples
 
 DOCUMENTED: Final = (
     "invariant broken: two leaders in term",  # Raft 5.2: one leader a term

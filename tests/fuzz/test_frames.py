@@ -6,12 +6,11 @@ from typing import Any
 
 from hypothesis import given
 from hypothesis import strategies as st
-from support.effort import examples
 
 from raftcoord.errors import RemoteProtocolError
 from raftcoord.rpc import frames
-
-from .shapes import altered, damaged, ints, one_at_a_time, packed, pieces, texts, values
+from tests.fuzz.shapes import altered, damaged, ints, one_at_a_time, packed, pieces, texts, values
+from tests.support.effort import examples
 
 MAX_BYTES = 4096
 

@@ -10,9 +10,6 @@ from typing import Any
 
 from hypothesis import given
 from hypothesis import strategies as st
-from shelf import Shelf
-from storage.filling import opened, write
-from support.effort import examples
 
 from raftcoord.consensus.group import ledger_of
 from raftcoord.core.commands import encode_command, encode_entry, open_entry
@@ -24,8 +21,10 @@ from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Changes, Command
 from raftcoord.errors import Halt
 from raftcoord.types import TxId, Verdict
-
-from .shapes import TXIDS, commands, txids
+from tests.fuzz.shapes import TXIDS, commands, txids
+from tests.shelf import Shelf
+from tests.storage.filling import opened, write
+from tests.support.effort import examples
 
 TERM = 3
 KEPT = 2

@@ -16,8 +16,6 @@ from typing import Any, Final
 import pytest
 from hypothesis import event, given
 from hypothesis import strategies as st
-from storage.filling import contents, decision, files_of, fill, opened, puts, rows, write
-from support.effort import examples
 
 from raftcoord.consensus.snapshot_transfer import SnapshotReceiver
 from raftcoord.errors import (
@@ -30,8 +28,9 @@ from raftcoord.errors import (
 )
 from raftcoord.storage import watermark
 from raftcoord.storage.snapshot import SnapshotInfo, _size_and_crc, check_snapshot
-
-from .shapes import altered, damaged, ints, texts, values
+from tests.fuzz.shapes import altered, damaged, ints, texts, values
+from tests.storage.filling import contents, decision, files_of, fill, opened, puts, rows, write
+from tests.support.effort import examples
 
 REFUSALS: Final = (CorruptionError, ConfigError, StorageError)
 NODE: Final = ("meta", "decisions", "damages")

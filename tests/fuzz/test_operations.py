@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 from hypothesis import event, given
 from hypothesis import strategies as st
-from support.effort import examples
 
 from raftcoord.api.payloads import checked_payloads, checked_steps
 from raftcoord.errors import ConfigError, LocalProtocolError
@@ -22,8 +21,8 @@ from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.rpc import frames
 from raftcoord.types import TxId, Vote, VoteKind
 from raftcoord_cli.submit import read_work
-
-from .shapes import NOW_MS, altered, damaged, ints, texts, values
+from tests.fuzz.shapes import NOW_MS, altered, damaged, ints, texts, values
+from tests.support.effort import examples
 
 keys = st.sampled_from(["alice", "bob", "new", "x" * 200])
 amounts = st.integers(-150, 150) | st.sampled_from([AMOUNT_MIN, AMOUNT_MAX, AMOUNT_MAX + 1, 0])

@@ -16,9 +16,6 @@ from typing import Any
 
 from hypothesis import event, given
 from hypothesis import strategies as st
-from storage.filling import opened
-from support import memory
-from support.effort import examples
 
 from raftcoord import limits
 from raftcoord._internal.env import Env
@@ -31,11 +28,13 @@ from raftcoord.rpc import codes, dial, server
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.types import NodeName
-
-from .shapes import NOW_MS, altered, damaged, ints, texts, values
-from .test_consensus_messages import DOCUMENTED, checked, datas
-from .test_frames import framed
-from .test_node_db import copy_steps, whole
+from tests.fuzz.shapes import NOW_MS, altered, damaged, ints, texts, values
+from tests.fuzz.test_consensus_messages import DOCUMENTED, checked, datas
+from tests.fuzz.test_frames import framed
+from tests.fuzz.test_node_db import copy_steps, whole
+from tests.storage.filling import opened
+from tests.support import memory
+from tests.support.effort import examples
 
 IDENTITIES = {"n2": "0123456789abcdef" * 2, "n3": "fedcba9876543210" * 2}
 

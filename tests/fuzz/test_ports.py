@@ -11,11 +11,6 @@ from typing import Any
 
 from hypothesis import event, given
 from hypothesis import strategies as st
-from node.local_consensus import Log
-from node.world import NOW_MS, Caller, Clock, End, Served, dial, serving
-from rpc.ends import Recorder
-from support import memory
-from support.effort import examples
 
 from raftcoord import limits
 from raftcoord.errors import RaftcoordError
@@ -24,8 +19,12 @@ from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.frames import decode
 from raftcoord.types import State, TxId, Verdict
-
-from .shapes import altered, as_request, damaged, ints, one_at_a_time, packed, pieces, texts, values
+from tests.fuzz.shapes import altered, as_request, damaged, ints, one_at_a_time, packed, pieces, texts, values
+from tests.node.local_consensus import Log
+from tests.node.world import NOW_MS, Caller, Clock, End, Served, dial, serving
+from tests.rpc.ends import Recorder
+from tests.support import memory
+from tests.support.effort import examples
 
 TXIDS = [
     bytes(TxId.new(NOW_MS + step, bytes(10))) for step in (-1000, 0, 1, 2, limits.ClockBounds.future_ms_max, 86_400_000)

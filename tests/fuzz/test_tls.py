@@ -16,10 +16,6 @@ from typing import Any, Self
 
 from hypothesis import event, given
 from hypothesis import strategies as st
-from node.local_consensus import Log
-from node.world import NOW_MS, Clock, End, serving
-from support import memory
-from support.effort import PROFILE, examples
 
 from raftcoord.api.operations import OPERATIONS
 from raftcoord.errors import NotTrusted
@@ -29,9 +25,12 @@ from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Principal
 from raftcoord.tls.session import TlsSession
 from raftcoord.types import TxId
-
-from .shapes import damaged, pieces
-from .test_ports import framed, streams
+from tests.fuzz.shapes import damaged, pieces
+from tests.fuzz.test_ports import framed, streams
+from tests.node.local_consensus import Log
+from tests.node.world import NOW_MS, Clock, End, serving
+from tests.support import memory
+from tests.support.effort import PROFILE, examples
 
 GROWTH_BYTES_MAX = 2 << 20
 HELLO = framed([0, 1, "hello", [1, "client", {"name": "t"}]])

@@ -17,9 +17,8 @@ from hypothesis import strategies as st
 from raftcoord.tools.history import checker, rules
 from raftcoord.tools.history.operations import CallKind, Ending, RecordedCall
 from raftcoord.types import State, TxId, Verdict
-
-from .search import Search
-from .worlds import TXIDS, History, falsified, played
+from tests.history.search import Search
+from tests.history.worlds import TXIDS, History, falsified, played
 
 POOL = 4_000
 SEEDS = st.integers(0, 2**64 - 1)

@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from databases.conftest import client, config, pytest_pyfunc_call
 
 from raftcoord import Client
 from raftcoord.config import Config
 from raftcoord.tools.database_servers import DatabaseServer
-
-from .shop import Shop
-from .site import Site
-from .world import Astray
+from tests.databases.conftest import client, config, pytest_pyfunc_call
+from tests.integrations.shop import Shop
+from tests.integrations.site import Site
+from tests.integrations.world import Astray
 
 __all__ = ["client", "config", "pytest_pyfunc_call"]
 

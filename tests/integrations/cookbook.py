@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from raftcoord.config import Config
-
-from .shop import Shop, url
+from tests.integrations.shop import Shop, url
+from tests.support.paths import ROOT
 
 RECIPES = Path(__file__).parent / "recipes"
-DOCS = Path(__file__).parents[2] / "docs" / "sqlalchemy.md"
+DOCS = ROOT / "docs" / "sqlalchemy.md"
 
 
 def shown(name: str) -> None:

@@ -1,6 +1,6 @@
 """A plugin for SQLAlchemy's own tests, which replaces each sqlalchemy.orm.Session with raftcoord's.
 
-``pytest -p integrations.in_place_of_session``. Every PostgreSQL engine of a session is attached, and the client uses a real
+``pytest -p tests.integrations.in_place_of_session``. Every PostgreSQL engine of a session is attached, and the client uses a real
 node.
 """
 

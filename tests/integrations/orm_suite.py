@@ -1,6 +1,6 @@
 """Runs SQLAlchemy's own ORM tests on one PostgreSQL, with its Session and with raftcoord's. Both must have the same results.
 
-``python orm_suite.py [PATH ...]``: files or folders below test/orm of SQLAlchemy's source distribution, else TESTS. The
+``scripts/sqlalchemy [PATH ...]``: files or folders below test/orm of SQLAlchemy's source distribution, else TESTS. The
 distribution of the installed version is fetched with pip, or taken from $SQLALCHEMY_SOURCE (unpacked). Exit codes: 0 same
 results, 1 different results, 5 the source distribution is not available.
 """
@@ -22,8 +22,8 @@ import sqlalchemy
 from raftcoord.databases import drivers
 from raftcoord.databases.steps import Statement
 from raftcoord.tools.database_servers import DatabaseServer
+from tests.support.paths import ROOT
 
-ROOT: Final = Path(__file__).parents[2]
 FETCH_S: Final = 300
 RUN_S: Final = 3600
 TESTS: Final = (
@@ -95,7 +95,7 @@ def run(source: Path, server: DatabaseServer, name: str, tests: Iterable[str], *
         subprocess.run(
             [*command, "-p", "no:cacheprovider", "--dburi", uri, f"--junitxml={report}", *options, *paths],
             cwd=source,
-            env={**os.environ, "PYTHONPATH": os.pathsep.join(map(str, (source / "lib", ROOT / "tests", ROOT)))},
+            env={**os.environ, "PYTHONPATH": os.pathsep.join(map(str, (source / "lib", ROOT)))},
             stdout=log,
             stderr=log,
             timeout=RUN_S,
@@ -128,7 +128,7 @@ def main(tests: list[str]) -> int:
         try:
             server.start()
             plain = run(source, server, "plain", tests or TESTS)
-            ours = run(source, server, "ours", tests or TESTS, "-p", "integrations.in_place_of_session")
+            ours = run(source, server, "ours", tests or TESTS, "-p", "tests.integrations.in_place_of_session")
         finally:
             server.stop()
     differing = sorted(name for name in plain.keys() | ours.keys() if plain.get(name) != ours.get(name))

@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from databases.banks import Bank, MariaDbBank, PostgreSqlBank
 from sqlalchemy import create_engine
 from sqlalchemy.orm import sessionmaker
 from sqlalchemy.schema import CreateTable
 
 from raftcoord import ABORT, AsyncClient, Client, InDoubt, Outcome, TxId, Verdict
 from raftcoord.integrations.sqlalchemy import Session, attach
-
-from .recipes.model import Address, Base, User
-from .world import Astray, Banks
+from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank
+from tests.integrations.recipes.model import Address, Base, User
+from tests.integrations.world import Astray, Banks
 
 
 def create(engine: Any, model: type[Base]) -> None:

@@ -1,6 +1,6 @@
 """A program to kill: it creates a user with an address in two databases, stops at a point, prints that, and waits.
 
-``python signing_up.py CLUSTER_YAML PG_URL MY_PORT MY_DATABASE plain|ours STOP``. ``plain`` uses SQLAlchemy's
+``python -m tests.integrations.signing_up CLUSTER_YAML PG_URL MY_PORT MY_DATABASE plain|ours STOP``. ``plain`` uses SQLAlchemy's
 Session(twophase=True), and STOP is one of PLAIN_STOPS. ``ours`` uses raftcoord's, and STOP is one of stopping.STOPS, or
 "flush" or "end".
 """
@@ -15,11 +15,11 @@ from sqlalchemy import create_engine, event
 from sqlalchemy import orm as sa_orm
 from sqlalchemy.orm import sessionmaker
 
-from integrations.recipes.model import Address, User
-from integrations.shop import spongebob
-from integrations.stopping import STOPS, stop_before
 from raftcoord import Client, TxId
 from raftcoord.integrations.sqlalchemy import Session, attach
+from tests.integrations.recipes.model import Address, User
+from tests.integrations.shop import spongebob
+from tests.integrations.stopping import STOPS, stop_before
 
 PLAIN_STOPS = ("flush", "first prepare", "second prepare", "first commit", "second commit", "end")
 """The program stops just before the step. "end" is after the last one."""

@@ -5,10 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from databases.banks import Bank, SqliteBank
-
-from .django_site import configure
-from .world import Banks
+from tests.databases.banks import Bank, SqliteBank
+from tests.integrations.django_site import configure
+from tests.integrations.world import Banks
 
 
 class Site(Banks):

@@ -5,9 +5,8 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from support.block_steps import before_each_step
-
 from raftcoord.client.txn.transaction import Transaction
+from tests.support.block_steps import before_each_step
 
 STOPS = (
     "first prepare",

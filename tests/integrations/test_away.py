@@ -6,12 +6,10 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from databases.banks import Bank, MariaDbBank, PostgreSqlBank
 from sqlalchemy import create_engine, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
-from support.ports import CLOSED_PORT
 
 from raftcoord import AsyncClient, Client, Unavailable
 from raftcoord.config import Config
@@ -22,9 +20,10 @@ from raftcoord.databases.steps import ConnectionLost, LoginRefused
 from raftcoord.integrations.http import answer
 from raftcoord.integrations.sqlalchemy import AsyncSession, Session, attach
 from raftcoord.tools.database_servers import DatabaseServer
-
-from .shop import url
-from .site import Site
+from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank
+from tests.integrations.shop import url
+from tests.integrations.site import Site
+from tests.support.ports import CLOSED_PORT
 
 SERVERS = [driver for database in registry.DATABASES if database.server for driver in database.drivers]
 SQLALCHEMY = [(driver, name) for driver in SERVERS for name in driver.sqlalchemy]

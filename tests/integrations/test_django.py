@@ -16,10 +16,9 @@ import pytest
 from raftcoord import Aborted, Client, InDoubt, LocalProtocolError, State, TxId, Unavailable
 from raftcoord.databases import drivers
 from raftcoord.databases.fences import make_table
-
-from .site import Site
-from .stopping import STOPS
-from .world import Astray
+from tests.integrations.site import Site
+from tests.integrations.stopping import STOPS
+from tests.integrations.world import Astray
 
 pytest.importorskip("django")
 BRANCHES = {"default": "ledger", "orders_db": "orders"}
@@ -584,7 +583,9 @@ KILLS += [("first commit", "psycopg2,pymysql", "orders")]
 def test_a_program_killed_at_any_point_leaves_both_databases_equal(
     client: Client, site: Site, stop: str, drivers: str, second: str
 ) -> None:
-    txid = site.kill_at("django_site.py", stop, drivers, str(site.cache.path) if second == "cache" else "")
+    txid = site.kill_at(
+        "tests.integrations.django_site", stop, drivers, str(site.cache.path) if second == "cache" else ""
+    )
     site.resolve(client)
     committed = STOPS.index(stop) > STOPS.index("decision")
     paid = site.cache if second == "cache" else site.orders

@@ -13,14 +13,13 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from databases.banks import Bank
-from support.ports import CLOSED_PORT
 
 from raftcoord import Aborted, Client, InDoubt, TxId
-
-from .site import Site
-from .test_django import BRANCHES, atomic
-from .world import Astray
+from tests.databases.banks import Bank
+from tests.integrations.site import Site
+from tests.integrations.test_django import BRANCHES, atomic
+from tests.integrations.world import Astray
+from tests.support.ports import CLOSED_PORT
 
 pytest.importorskip("django")
 

@@ -9,9 +9,8 @@ import pytest
 
 from raftcoord import ABORT, Client, TxId, Unavailable
 from raftcoord.config import Config
-
-from . import cookbook
-from .shop import Shop, in_doubt
+from tests.integrations import cookbook
+from tests.integrations.shop import Shop, in_doubt
 
 ALICE = {"name": "alice", "email": "alice@example.org"}
 

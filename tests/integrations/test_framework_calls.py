@@ -14,7 +14,6 @@ import pytest
 import transaction as zope_transaction
 from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
-from support.until import until
 
 import raftcoord.testing
 from raftcoord import AbortCause, AsyncClient, Client, Declined, LocalProtocolError
@@ -23,9 +22,9 @@ from raftcoord.integrations.sqlalchemy import AsyncSession, Session, attach
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.typed import VoteNo
 from raftcoord.testing.one_node import OneNodeCluster
-
-from .site import Site
-from .test_django import BRANCHES
+from tests.integrations.site import Site
+from tests.integrations.test_django import BRANCHES
+from tests.support.until import until
 
 pytest.importorskip("django")
 TIMEOUT_S = 120

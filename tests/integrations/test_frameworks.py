@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import signal
 import sqlite3
@@ -18,16 +17,16 @@ import pytest
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 from sqlalchemy import MetaData, create_engine
-from support.until import until
 
 from raftcoord import Client
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.tools.database_servers import DatabaseServer
+from tests.integrations.world import Banks
+from tests.support.paths import ROOT, program_environment
+from tests.support.until import until
 
-from .world import TESTS, Banks
-
-DOCS = (TESTS.parent / "docs" / "frameworks.md").read_text()
+DOCS = (ROOT / "docs" / "frameworks.md").read_text()
 EXAMPLES = dict(re.findall(r"^```python (\w+)\n(.*?)^```$", DOCS, re.MULTILINE | re.DOTALL))
 BUYING = [name for name in EXAMPLES if name not in ("celery_submit", "alembic")]
 """Those that take 10 from alice in the ledger, and write an order."""
@@ -36,7 +35,7 @@ DJANGO_MODELS = """
 import os
 from django.conf import settings
 import django
-from integrations.django_site import choose_drivers
+from tests.integrations.django_site import choose_drivers
 from shop.settings import DATABASES
 settings.configure(DATABASES=DATABASES, ROOT_URLCONF="shop.urls", ALLOWED_HOSTS=["*"], SECRET_KEY="s")
 choose_drivers()
@@ -219,7 +218,7 @@ def visit(banks: Banks, directory: Path, framework: str, fate: str) -> str:
     done = subprocess.run(
         [sys.executable, "visit.py"],
         cwd=directory,
-        env={**os.environ, "PYTHONPATH": f"{TESTS}{os.pathsep}{TESTS.parent}", "FATE": fate},
+        env={**program_environment(), "FATE": fate},
         capture_output=True,
         text=True,
         timeout=120,

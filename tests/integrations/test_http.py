@@ -11,8 +11,8 @@ from raftcoord import AbortCause, Aborted, Declined, InDoubt, Overloaded, TxId, 
 from raftcoord.errors import ParticipantUnavailable
 from raftcoord.integrations.http import NOT_COMMITTED, STATUSES, answer
 from raftcoord.participants.typed import VoteNo
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 TXID = TxId.new()
 
 
@@ -86,7 +86,7 @@ def test_the_docs_show_the_table() -> None:
     [
         *(ROOT / "docs").glob("*.md"),
         ROOT / "README.md",
-        *(ROOT / "tests" / "integrations" / "recipes").glob("*.py"),
+        *(ROOT / "tests" / "integrations" / "recipes").glob("[!_]*.py"),
     ],
     ids=lambda path: path.name,
 )

@@ -9,8 +9,6 @@ from typing import Any
 
 import psycopg
 import pytest
-from databases.banks import MariaDbBank, PostgreSqlBank
-from databases.connecting import nightly
 from psycopg_pool import ConnectionPool
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import sessionmaker
@@ -18,9 +16,10 @@ from sqlalchemy.orm import sessionmaker
 from raftcoord import Aborted, Client, InDoubt, Unavailable
 from raftcoord.integrations.sqlalchemy import Session, attach
 from raftcoord.tools.database_servers import DatabaseServer
-
-from .shop import abort_once, in_doubt, url
-from .world import Astray
+from tests.databases.banks import MariaDbBank, PostgreSqlBank
+from tests.databases.connecting import nightly
+from tests.integrations.shop import abort_once, in_doubt, url
+from tests.integrations.world import Astray
 
 BANKS: dict[str, Any] = {"postgresql": PostgreSqlBank, "mariadb": MariaDbBank}
 DRIVERS = {"postgresql": "psycopg", "mariadb": "pymysql"}

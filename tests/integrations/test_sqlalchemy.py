@@ -8,25 +8,24 @@ from contextlib import closing
 from typing import Any
 
 import pytest
-from databases.test_fences import HeldThen
 from sqlalchemy import Engine, create_engine, event, select, text, update
 from sqlalchemy import orm as sa_orm
 from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError, OperationalError
 from sqlalchemy.orm import scoped_session, sessionmaker
 from sqlalchemy.pool import StaticPool
-from support.ports import CLOSED_PORT
-from support.until import until
 
 from raftcoord import Aborted, Client, ConfigError, InDoubt, LocalProtocolError, LockLost, State, TxId, Unavailable
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.fences import make_table
 from raftcoord.integrations.sqlalchemy import Session, attach
-
-from . import cookbook
-from .recipes.model import Address, User
-from .shop import Shop, abort_once, in_doubt, spongebob
-from .world import Astray
+from tests.databases.test_fences import HeldThen
+from tests.integrations import cookbook
+from tests.integrations.recipes.model import Address, User
+from tests.integrations.shop import Shop, abort_once, in_doubt, spongebob
+from tests.integrations.world import Astray
+from tests.support.ports import CLOSED_PORT
+from tests.support.until import until
 
 
 @pytest.fixture

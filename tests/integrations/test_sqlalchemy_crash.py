@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from support.until import until
 
 from raftcoord import Client, State
-
-from .shop import Shop
-from .signing_up import PLAIN_STOPS
-from .stopping import STOPS
+from tests.integrations.shop import Shop
+from tests.integrations.signing_up import PLAIN_STOPS
+from tests.integrations.stopping import STOPS
+from tests.support.until import until
 
 pytestmark = pytest.mark.nightly
 
@@ -19,7 +18,7 @@ COMMITS = {*STOPS[STOPS.index("first commit") :], "end"}
 
 @pytest.mark.parametrize("stop", ["flush", *STOPS, "end"])
 def test_a_program_killed_at_any_point_leaves_users_and_addresses_equal(shop: Shop, client: Client, stop: str) -> None:
-    txid = shop.kill_at("signing_up.py", "ours", stop)
+    txid = shop.kill_at("tests.integrations.signing_up", "ours", stop)
     shop.resolve(client)
     rows = 1 if stop in COMMITS else 0
     assert shop.rows() == (rows, rows)
@@ -58,7 +57,7 @@ def test_with_only_twophase_true_the_two_databases_diverge(shop: Shop, client: C
     diverged = []
     for stop in PLAIN_STOPS:
         shop.clear(client)
-        shop.kill_at("signing_up.py", "plain", stop)
+        shop.kill_at("tests.integrations.signing_up", "plain", stop)
         shop.orders.until_released()
         roll_back_blindly(shop)
         users, addresses = shop.rows()

@@ -10,9 +10,6 @@ from contextlib import asynccontextmanager, closing, suppress
 from typing import Any
 
 import pytest
-from databases.connecting import nightly
-from databases.proxy import proxied
-from databases.test_fences import HeldThen
 from sqlalchemy import func, select, text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
@@ -21,10 +18,12 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers as databases
 from raftcoord.databases.fences import make_table
 from raftcoord.integrations.sqlalchemy import AsyncSession, attach
-
-from .recipes.model import Address, User
-from .shop import AsyncAstray, Shop, abort_once, in_doubt, spongebob, url
-from .world import Astray
+from tests.databases.connecting import nightly
+from tests.databases.proxy import proxied
+from tests.databases.test_fences import HeldThen
+from tests.integrations.recipes.model import Address, User
+from tests.integrations.shop import AsyncAstray, Shop, abort_once, in_doubt, spongebob, url
+from tests.integrations.world import Astray
 
 MODULES = {"mysqldb": "MySQLdb", "mariadbconnector": "mariadb"}
 SYNC = [

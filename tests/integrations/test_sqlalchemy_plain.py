@@ -14,17 +14,16 @@ from typing import Any
 import pytest
 from sqlalchemy import event, select, text
 from sqlalchemy import orm as sa_orm
-from support.ports import CLOSED_PORT
 
 from raftcoord import Client, InDoubt, LocalProtocolError, State
 from raftcoord.config import Config
 from raftcoord.integrations import sqlalchemy as integration
 from raftcoord.integrations.sqlalchemy import Session
-
-from . import cookbook
-from .recipes.model import Address, User
-from .shop import Shop, in_doubt, spongebob
-from .world import Astray
+from tests.integrations import cookbook
+from tests.integrations.recipes.model import Address, User
+from tests.integrations.shop import Shop, in_doubt, spongebob
+from tests.integrations.world import Astray
+from tests.support.ports import CLOSED_PORT
 
 ENGINE_EVENTS = (
     "begin",

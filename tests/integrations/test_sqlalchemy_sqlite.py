@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from databases.banks import SqliteBank
 from sqlalchemy import create_engine, event, func, select
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import sessionmaker
@@ -15,10 +14,10 @@ from sqlalchemy.orm import sessionmaker
 from raftcoord import Aborted, Client, InDoubt, LocalProtocolError, TxId
 from raftcoord.databases.steps import BranchStatus
 from raftcoord.integrations.sqlalchemy import Session, attach
-
-from .recipes.model import User
-from .shop import Shop, abort_once, create, in_doubt, spongebob
-from .world import Astray
+from tests.databases.banks import SqliteBank
+from tests.integrations.recipes.model import User
+from tests.integrations.shop import Shop, abort_once, create, in_doubt, spongebob
+from tests.integrations.world import Astray
 
 
 @pytest.fixture

@@ -8,17 +8,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from databases.banks import SqliteBank
-from databases.test_fences import HeldThen
 
 from raftcoord import Aborted, Client, InDoubt, LocalProtocolError, LockLost, Outcome, State, TxId
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.fences import make_table
 from raftcoord.tools.database_servers import DatabaseServer
-
-from .stopping import STOPS
-from .world import Astray, Banks
+from tests.databases.banks import SqliteBank
+from tests.databases.test_fences import HeldThen
+from tests.integrations.stopping import STOPS
+from tests.integrations.world import Astray, Banks
 
 transaction = pytest.importorskip("transaction")
 
@@ -334,7 +333,7 @@ def test_a_savepoint_in_sqlite(client: Client, world: World, tmp_path: Path) -> 
 @pytest.mark.nightly
 @pytest.mark.parametrize("stop", STOPS)
 def test_a_program_killed_at_any_point_leaves_both_databases_equal(client: Client, world: World, stop: str) -> None:
-    txid = world.kill_at("zope_program.py", stop)
+    txid = world.kill_at("tests.integrations.zope_program", stop)
     world.resolve(client)
     committed = STOPS.index(stop) > STOPS.index("decision")
     assert world.balances() == ((90, 110) if committed else (100, 100))

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
-
-from databases.banks import Bank, MariaDbBank, PostgreSqlBank
-from support.until import until
 
 from raftcoord import Client, Outcome, TxId, Verdict
 from raftcoord.config import Config
@@ -18,8 +13,10 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.resolver.resource import Resource
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch
+from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank
+from tests.support.paths import program_environment
+from tests.support.until import until
 
-TESTS = Path(__file__).parents[1]
 NAMES = ("ledger", "orders", "cache")
 
 
@@ -75,16 +72,14 @@ class Banks:
             for each in found:
                 each.close()
 
-    def kill_at(self, program: str, *arguments: str) -> TxId:
-        """Run tests/integrations/``program`` until it reaches the point, and kill it with kill -9. Returns the txid that it
-        has printed.
-        """
+    def kill_at(self, module: str, *arguments: str) -> TxId:
+        """Run ``module`` until it reaches its stop point, kill it with kill -9, and return the txid that it printed."""
         where = [str(self.config.path), self.ledger.url, str(self.orders.server.port), self.orders.database]
         child = subprocess.Popen(
-            [sys.executable, str(TESTS / "integrations" / program), *where, *arguments],
+            [sys.executable, "-m", module, *where, *arguments],
             stdout=subprocess.PIPE,
             text=True,
-            env={**os.environ, "PYTHONPATH": os.pathsep.join([str(TESTS), str(TESTS.parent), *sys.path])},
+            env=program_environment(),
         )
         assert child.stdout is not None
         try:

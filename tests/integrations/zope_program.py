@@ -1,6 +1,6 @@
 """A payment under ``transaction.manager`` that stops before a step.
 
-``python zope_program.py CLUSTER_YAML PG_URL MY_PORT MY_DATABASE STOP``.
+``python -m tests.integrations.zope_program CLUSTER_YAML PG_URL MY_PORT MY_DATABASE STOP``.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raftcoord.integrations.zope import join
 
 
 def main(config: str, pg_url: str, my_port: str, my_database: str, stop: str) -> None:
-    from integrations.stopping import stop_before
+    from tests.integrations.stopping import stop_before
 
     stop_before(stop)
     pg = psycopg.connect(pg_url)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import re
-from pathlib import Path
 from typing import NamedTuple
 
 import pytest
@@ -15,8 +14,9 @@ from raftcoord.tools.lab.page import LabFindings, cost_rows
 from raftcoord.tools.lab.play import play
 from raftcoord.tools.lab.scenario import FAULTS, draw
 from raftcoord.tools.lab.study import Fate, Prices, bill, judge
+from tests.support.paths import ROOT
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = ROOT / "docs"
 PAGE = (DOCS / "protocols.md").read_text(encoding="utf-8")
 
 

@@ -6,12 +6,12 @@ import math
 from pathlib import Path
 
 import pytest
-from browser import CHROMIUM, browser  # tests/browser.py
 
 from raftcoord.tools.lab.catalog import PROTOCOLS
 from raftcoord.tools.lab.page import LabFindings, page
 from raftcoord.tools.lab.scenario import FAULTS
 from raftcoord.tools.lab.study import Record
+from tests.browser import CHROMIUM, browser  # tests/browser.py
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")

@@ -7,9 +7,7 @@ import math
 from pathlib import Path
 
 import pytest
-from test_tidy import SIDE_EFFECTS, imports, tree_of
 
-from lab.plants import ALL, CONTRADICTING, CRASHES, UNFORCED_COMMIT, UNFORCED_VOTE, Mistake
 from raftcoord.tools.lab import machine
 from raftcoord.tools.lab.catalog import PROTOCOLS, CommitProtocol
 from raftcoord.tools.lab.machine import COMMITTED, Begin, ComeBack, Hear, Sites, Tell, TimeIsUp, Whom, WriteLog
@@ -18,6 +16,8 @@ from raftcoord.tools.lab.protocols.paxos_commit import PaxosSite
 from raftcoord.tools.lab.scenario import Scenario, alone, draw
 from raftcoord.tools.lab.study import Ruling, bill, judge
 from raftcoord.tools.sim.fault import Fault
+from tests.lab.plants import ALL, CONTRADICTING, CRASHES, UNFORCED_COMMIT, UNFORCED_VOTE, Mistake
+from tests.test_tidy import SIDE_EFFECTS, imports, tree_of
 
 TABLES = [protocol for protocol in PROTOCOLS.values() if not protocol.is_own_code]
 every_protocol = pytest.mark.parametrize("protocol", PROTOCOLS.values(), ids=lambda protocol: protocol.name)

@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import IO, Any, Self
 
 import pytest
-from support.until import until
+
+from tests.support.until import until
 
 PACKAGES = {"ip": "iproute2", "vde_switch": "vde-switch", "wirefilter": "vde-wirefilter"}
 """The Debian package of each program."""

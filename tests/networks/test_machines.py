@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.until import until
 
 from raftcoord.config import Config
 from raftcoord.processes import commands
 from raftcoord.processes.certificates import prepare
-
-from .machines import Machines, skip_without_machines
+from tests.networks.machines import Machines, skip_without_machines
+from tests.support.paths import ROOT
+from tests.support.until import until
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
 
@@ -50,7 +50,7 @@ class Cluster:
             log = open_files.enter_context((directory / f"{name}.log").open("w"))
             machines.run(name, commands.node(path, name), log)
         command = [sys.executable, "-m", "tests.networks.clients", str(path), str(CLIENTS)]
-        self._clients = machines.run("clients", command, subprocess.PIPE, cwd=Path(__file__).parents[2])
+        self._clients = machines.run("clients", command, subprocess.PIPE, cwd=ROOT)
 
     def ask(self, what: str) -> Any:
         assert self._clients.stdin is not None

@@ -12,17 +12,17 @@ from pathlib import Path
 from typing import IO
 
 import pytest
-from support.until import until
 
 from raftcoord.config import Config
 from raftcoord.processes import commands
 from raftcoord.processes.certificates import prepare
-
-from .machines import Machines, skip_without_machines
+from tests.networks.machines import Machines, skip_without_machines
+from tests.support.paths import ROOT
+from tests.support.until import until
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
 
-CLUSTER = Path(__file__).parents[2] / "docs" / "deploy" / "kubernetes" / "cluster.yaml"
+CLUSTER = ROOT / "docs" / "deploy" / "kubernetes" / "cluster.yaml"
 WITH_HOSTS = ("unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"')
 """Before a file and a command: it finds the hosts of that file."""
 

@@ -12,7 +12,8 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from support.memory import MemoryLoop
+
+from tests.support.memory import MemoryLoop
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -10,8 +10,6 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
-from shelf import fields
-
 from raftcoord.consensus.consensus import Position
 from raftcoord.core.commands import encode_command, encode_entry, open_entry
 from raftcoord.core.ledger import Ledger
@@ -24,6 +22,7 @@ from raftcoord.core.tables.version import NEWEST
 from raftcoord.errors import NotKnown, RaftcoordError, Unavailable
 from raftcoord.telemetry.events import Applied, Observers
 from raftcoord.types import NodeName
+from tests.shelf import fields
 
 Done = Callable[[Result | RaftcoordError], None]
 MembersDone = Callable[[Members | RaftcoordError], None]

@@ -7,8 +7,6 @@ from typing import Any
 
 import pytest
 
-from node.test_closing import decided
-from node.world import Caller, Served, new_txid, serving_one
 from raftcoord.api.operations import CHANGE_MEMBERS, RECORD_OUTCOME
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.audit_log import OperatorAct
@@ -18,6 +16,8 @@ from raftcoord.core.tables.version import NEWEST
 from raftcoord.errors import Unavailable
 from raftcoord.node.audit_log import text_of
 from raftcoord.types import State, TicketState, TxnStatus, Verdict
+from tests.node.test_closing import decided
+from tests.node.world import Caller, Served, new_txid, serving_one
 
 
 async def did(served: Served, client: Caller, method: str, *params: Any) -> list[tuple[str, str, str]]:

@@ -7,10 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from support.until import async_until
 
-from node.local_consensus import Log
-from node.world import Bank, Caller, Served, new_txid, serving, serving_one
 from raftcoord import limits
 from raftcoord._internal.env import Env
 from raftcoord.config import Address
@@ -20,6 +17,9 @@ from raftcoord.limits import NodeBounds
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.worker import Worker
 from raftcoord.types import State, Verdict
+from tests.node.local_consensus import Log
+from tests.node.world import Bank, Caller, Served, new_txid, serving, serving_one
+from tests.support.until import async_until
 
 ONE, OTHER, THIRD = "1a" * 16, "2b" * 16, "3c" * 16
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from support.until import async_until
-
 from raftcoord.node import timers as module
 from raftcoord.node.timers import TimerQueue
+from tests.support.until import async_until
 
 
 async def test_alarms_ring_in_order_of_their_times_and_then_of_their_making() -> None:

@@ -13,15 +13,15 @@ from collections import defaultdict
 from typing import Any
 
 import pytest
-from support.until import async_until
 
-from node.local_consensus import Log
-from node.world import NO, READ_ONLY, Bank, Caller, Served, new_txid, serving
 from raftcoord.core.tables.locks import LockTable
 from raftcoord.limits import NodeBounds
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.types import State, TxId
+from tests.node.local_consensus import Log
+from tests.node.world import NO, READ_ONLY, Bank, Caller, Served, new_txid, serving
+from tests.support.until import async_until
 
 _HASTE = NodeBounds(
     delivery_retry_ms_min=5, delivery_retry_ms_max=20, delivery_answer_ms=60, redrive_every_ms=30, acks_gather_ms=5

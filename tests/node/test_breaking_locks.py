@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from support.until import async_until
 
-from node.world import NO, SILENCE, Bank, Caller, Served, new_txid, serving_one
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.locks import Break, LockTable, Release
 from raftcoord.limits import NodeBounds
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import State, TicketState, TxId
+from tests.node.world import NO, SILENCE, Bank, Caller, Served, new_txid, serving_one
+from tests.support.until import async_until
 
 HOLDER, NEXT = "a1" * 16, "b2" * 16
 

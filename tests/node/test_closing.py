@@ -5,10 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from support.until import async_until
 
-from node.local_consensus import Log
-from node.world import SILENCE, Bank, Caller, Served, new_txid, serving, serving_one
 from raftcoord import limits
 from raftcoord.core.tables.audit_log import Acts
 from raftcoord.core.tables.decision import Closing
@@ -17,6 +14,9 @@ from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.locks import Acquire, LockTable
 from raftcoord.errors import Unavailable
 from raftcoord.types import State, TxId, Verdict
+from tests.node.local_consensus import Log
+from tests.node.world import SILENCE, Bank, Caller, Served, new_txid, serving, serving_one
+from tests.support.until import async_until
 
 
 def decided(served: Served, *branches: str, verdict: Verdict = Verdict.COMMIT) -> TxId:

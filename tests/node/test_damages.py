@@ -7,11 +7,7 @@ from functools import partial
 from typing import Any
 
 import pytest
-from support.until import async_until
 
-from node import world
-from node.local_consensus import Log
-from node.world import SILENCE, Bank, Caller, Served, new_txid
 from raftcoord import limits
 from raftcoord.core.tables.damages import SETTLED, Acknowledge, Heuristic, Settle
 from raftcoord.core.tables.decision import Closing
@@ -21,6 +17,10 @@ from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import State, TxId, Verdict
+from tests.node import world
+from tests.node.local_consensus import Log
+from tests.node.world import SILENCE, Bank, Caller, Served, new_txid
+from tests.support.until import async_until
 
 NOT_PREPARED = RpcError("not_prepared", "never heard of it")
 

@@ -9,8 +9,6 @@ from unittest import mock
 
 import pytest
 
-from node.local_consensus import Log
-from node.world import NOW_MS, Bank, Caller, new_txid, serving, serving_one
 from raftcoord.core.tables.locks import Acquire
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import Overloaded
@@ -19,6 +17,8 @@ from raftcoord.node.decisions import DecideHandler
 from raftcoord.rpc.codes import RpcError
 from raftcoord.telemetry.events import Decided
 from raftcoord.types import State, TxId
+from tests.node.local_consensus import Log
+from tests.node.world import NOW_MS, Bank, Caller, new_txid, serving, serving_one
 
 Request = list[Any]
 

@@ -8,11 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from support.until import async_until
 
-from node import world
-from node.local_consensus import Log
-from node.world import SILENCE, YES, Bank, Caller, Served, new_txid
 from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
@@ -20,6 +16,10 @@ from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import State, TxId, Verdict
+from tests.node import world
+from tests.node.local_consensus import Log
+from tests.node.world import SILENCE, YES, Bank, Caller, Served, new_txid
+from tests.support.until import async_until
 
 BROKEN = RpcError("internal", "the disk is full")
 NOT_PREPARED = RpcError("not_prepared", "never heard of it")

@@ -6,12 +6,12 @@ import asyncio
 from typing import Any
 
 import pytest
-from support.until import async_until
 
-from node.world import Caller, new_txid, serving_one
 from raftcoord.limits import NodeBounds
 from raftcoord.node.sessions import NotDone, OnFinished, OnVote
 from raftcoord.types import State, TxId, Verdict, Vote
+from tests.node.world import Caller, new_txid, serving_one
+from tests.support.until import async_until
 
 
 class Here:

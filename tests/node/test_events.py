@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from support.until import async_until
 
-from node.world import NO, Bank, Caller, new_txid, serving_one
 from raftcoord.errors import LocalProtocolError
 from raftcoord.limits import NodeBounds
 from raftcoord.telemetry import events
 from raftcoord.types import State, Verdict, Vote
+from tests.node.world import NO, Bank, Caller, new_txid, serving_one
+from tests.support.until import async_until
 
 
 async def test_a_transaction_is_seen_from_its_submit_to_its_last_acknowledgement() -> None:

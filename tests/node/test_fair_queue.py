@@ -7,16 +7,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.until import async_until
 
-from node.local_consensus import Log
-from node.world import SILENCE, YES, Bank, Caller, Served, new_txid, serving, serving_one
 from raftcoord.core.tables.locks import LockTable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.fair_queue import Tenant
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import State
+from tests.node.local_consensus import Log
+from tests.node.world import SILENCE, YES, Bank, Caller, Served, new_txid, serving, serving_one
+from tests.support.until import async_until
 
 SHARE = 3
 PATIENT_MS = 60_000
@@ -164,10 +164,9 @@ async def test_so_much_may_be_open_and_one_more_is_overloaded(bounds: NodeBounds
 
 
 async def test_one_identity_is_one_tenant_over_all_its_connections(tmp_path: Path) -> None:
-    from tls.test_revoking import open_as
-
     from raftcoord.tls.authority import Authority
     from raftcoord.tls.principals import Principal
+    from tests.tls.test_revoking import open_as
 
     authority = Authority.init(tmp_path, "test")
     authority.issue(Principal.parse("node:n1"))

@@ -6,7 +6,6 @@ from typing import Annotated, Any, NamedTuple
 
 import pytest
 
-from node.world import Bank, Caller, new_txid, serving_one
 from raftcoord import AsyncClient, LocalProtocolError
 from raftcoord.api import answers, fields
 from raftcoord.api.answers import Codec
@@ -14,6 +13,7 @@ from raftcoord.api.operations import OPERATIONS, Operation
 from raftcoord.node import callers
 from raftcoord.rpc.codes import RpcError
 from raftcoord.tls.principals import Role
+from tests.node.world import Bank, Caller, new_txid, serving_one
 
 
 async def test_every_operation_of_the_table_is_served_to_those_who_may_ask_and_to_no_others() -> None:

@@ -18,13 +18,12 @@ from pathlib import Path
 
 import msgpack
 import pytest
-from support.until import Stopwatch
 
 from raftcoord import AsyncClient, Verdict
 from raftcoord.processes.ports import free_ports
 from raftcoord.types import TxId
-
-from .test_process import write_config
+from tests.node.test_process import write_config
+from tests.support.until import Stopwatch
 
 MEMORY_MB_MAX = 150
 LOG_LINES_MAX = 60

@@ -6,16 +6,16 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from support.until import async_until
 
-from node import world
-from node.local_consensus import Log
-from node.world import NO, SILENCE, YES, Bank, Caller, new_txid
 from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.limits import NodeBounds
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import State, Verdict
+from tests.node import world
+from tests.node.local_consensus import Log
+from tests.node.world import NO, SILENCE, YES, Bank, Caller, new_txid
+from tests.support.until import async_until
 
 SHORT = NodeBounds(acks_gather_ms=1, delivery_retry_ms_min=1)
 serving = partial(world.serving, bounds=SHORT)

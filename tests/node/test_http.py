@@ -12,7 +12,8 @@ from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
 
 import pytest
-from support.until import async_until
+
+from tests.support.until import async_until
 
 pytest.importorskip("uvicorn")
 pytest.importorskip("starlette")
@@ -21,8 +22,6 @@ pytest.importorskip("prometheus_client")
 import httpx
 from prometheus_client.parser import text_string_to_metric_families
 
-from node.local_consensus import Log
-from node.world import NO, SILENCE, Bank, Served, new_txid, serving
 from raftcoord import limits
 from raftcoord.api.operations import OPERATIONS
 from raftcoord.client.transport.link import NodeAddress
@@ -37,6 +36,8 @@ from raftcoord.node.http.port import HttpPort
 from raftcoord.rpc.codes import RpcError
 from raftcoord.tls.principals import Role
 from raftcoord.types import State, TxId, Verdict
+from tests.node.local_consensus import Log
+from tests.node.world import NO, SILENCE, Bank, Served, new_txid, serving
 
 REAL_TIME = True
 

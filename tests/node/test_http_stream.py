@@ -9,7 +9,8 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from support.until import async_until
+
+from tests.support.until import async_until
 
 pytest.importorskip("uvicorn")
 pytest.importorskip("starlette")
@@ -17,14 +18,14 @@ pytest.importorskip("prometheus_client")
 
 import httpx
 
-from node.test_http import World, served_over_http
-from node.test_watching import decided
-from node.world import new_txid
 from raftcoord import limits
 from raftcoord.api.watches import WatchedOutcome, WatchPage, WatchPosition
 from raftcoord.errors import Unavailable
 from raftcoord.node.http.stream import _events, written
 from raftcoord.types import State, TxId, Verdict
+from tests.node.test_http import World, served_over_http
+from tests.node.test_watching import decided
+from tests.node.world import new_txid
 
 REAL_TIME = True
 

@@ -4,14 +4,14 @@ import asyncio
 from typing import Any
 
 import pytest
-from support.until import async_until
 
-from node.local_consensus import Log
-from node.world import End, Served, dial, serving
 from raftcoord.api.leader import FOLLOWS, LEADING, Hint, Leader, read_hint
 from raftcoord.limits import LEADER_FULL, NodeBounds
 from raftcoord.node.leader_hints import OverloadDetector
 from raftcoord.rpc.connection import Connection
+from tests.node.local_consensus import Log
+from tests.node.world import End, Served, dial, serving
+from tests.support.until import async_until
 
 
 class Reader(End):

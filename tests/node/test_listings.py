@@ -6,10 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from support.until import async_until
 
-from node.local_consensus import Log
-from node.world import NOW_MS, Caller, Served, new_txid, serving, serving_one
 from raftcoord import limits
 from raftcoord.core.tables.damages import Heuristic, Settle
 from raftcoord.core.tables.decisions import Complete, Decide
@@ -20,6 +17,9 @@ from raftcoord.node import listings
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import Verdict
+from tests.node.local_consensus import Log
+from tests.node.world import NOW_MS, Caller, Served, new_txid, serving, serving_one
+from tests.support.until import async_until
 
 
 async def filled(served: Served, count: int) -> Caller:

@@ -6,11 +6,11 @@ import shutil
 from collections.abc import Iterator
 
 import pytest
-from support.until import until
 
 from raftcoord import Client
 from raftcoord.errors import Unavailable
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from tests.support.until import until
 
 pytestmark = pytest.mark.cluster
 

@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from node.local_consensus import Log
-from node.world import NOW_MS, Caller, Clock, Served, new_txid, serving, serving_one
 from raftcoord import limits
 from raftcoord.api.times import clock_text
 from raftcoord.core.tables.audit_log import OperatorAct
 from raftcoord.core.tables.horizon import LOWERED, AdvanceHorizon, LowerHorizon
 from raftcoord.types import NodeName, State, TxId, Verdict
+from tests.node.local_consensus import Log
+from tests.node.world import NOW_MS, Caller, Clock, Served, new_txid, serving, serving_one
 
 DAY_MS = 86_400_000
 MOVED_MS = NOW_MS + 2 * DAY_MS

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.paths import ROOT
+
 pytest.importorskip("uvicorn")
 pytest.importorskip("starlette")
 pytest.importorskip("prometheus_client")
@@ -17,14 +19,14 @@ pytest.importorskip("prometheus_client")
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
-from node.test_http import served_over_http
-from node.world import Bank, new_txid
 from raftcoord.telemetry.counters import BranchTally
 from raftcoord.telemetry.metrics import BranchMetrics
+from tests.node.test_http import served_over_http
+from tests.node.world import Bank, new_txid
 
 REAL_TIME = True
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = ROOT / "docs"
 MONITORING = DOCS / "monitoring"
 WITH_TLS = {"raftcoord_certificate_expiry_timestamp_seconds"}
 """tests/tls/test_http.py reads it."""

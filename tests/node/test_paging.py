@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from node.world import NOW_MS, Bank, Caller, new_txid, serving_one
 from raftcoord import AsyncClient, limits
 from raftcoord.api import answers
 from raftcoord.core.tables.damages import Damage
@@ -16,6 +15,7 @@ from raftcoord.limits import NodeBounds
 from raftcoord.node.listings import Portion, row
 from raftcoord.rpc import frames
 from raftcoord.types import Verdict
+from tests.node.world import NOW_MS, Bank, Caller, new_txid, serving_one
 
 NAMES = tuple(f"resource-of-a-long-name-{number:08}" for number in range(limits.BRANCHES_MAX))
 LARGEST = Decision(

@@ -10,8 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from node.test_why import NOW_MS, TXID, said, step, trace
-from node.world import new_txid
 from raftcoord import limits
 from raftcoord.api.explain import Why, explained
 from raftcoord.api.tracing import StepKind, Trace, TraceStep
@@ -22,6 +20,8 @@ from raftcoord.node.traces import RememberedTrace, TraceHistory
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.storage.trace_store import TraceStore
 from raftcoord.types import State, TxId
+from tests.node.test_why import NOW_MS, TXID, said, step, trace
+from tests.node.world import new_txid
 
 REAL_TIME = True
 

@@ -8,10 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any, cast
 
 import pytest
-from support.until import async_until
 
-from node.local_consensus import Log
-from node.world import Caller, Served, new_txid, serving, serving_one
 from raftcoord import COMMIT, AsyncClient, Client
 from raftcoord.api import operations
 from raftcoord.core.tables.decisions import Decide
@@ -24,6 +21,9 @@ from raftcoord.node.timers import TimerQueue
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import State, TxId, Verdict
+from tests.node.local_consensus import Log
+from tests.node.world import Caller, Served, new_txid, serving, serving_one
+from tests.support.until import async_until
 
 REAL_TIME = True
 

@@ -6,13 +6,13 @@ import time
 from pathlib import Path
 
 import pytest
-from storage.filling import fill, opened
-from support.until import until
 
 from raftcoord.processes import readiness
 from raftcoord.storage.directory import Reading
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.page_sums import SUMS_FILE
+from tests.storage.filling import fill, opened
+from tests.support.until import until
 
 
 def test_the_decisions_that_were_read_are_counted(tmp_path: Path) -> None:

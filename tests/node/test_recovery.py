@@ -6,15 +6,15 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from support.until import async_until
 
-from node import world
-from node.local_consensus import Log
-from node.world import SILENCE, Bank, Caller, new_txid
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.types import State, TxId, Verdict
+from tests.node import world
+from tests.node.local_consensus import Log
+from tests.node.world import SILENCE, Bank, Caller, new_txid
+from tests.support.until import async_until
 
 SHORT = NodeBounds(acks_gather_ms=1)
 serving = partial(world.serving, bounds=SHORT)

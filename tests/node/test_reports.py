@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from node.local_consensus import Log
-from node.world import Bank, Caller, Served, serving
 from raftcoord.node.sessions import REPORTERS_MAX
 from raftcoord.rpc.codes import RpcError
+from tests.node.local_consensus import Log
+from tests.node.world import Bank, Caller, Served, serving
 
 REAL_TIME = True
 

@@ -5,11 +5,7 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from shelf import fields
-from support.until import async_until
 
-from node.local_consensus import CLUSTER, Log
-from node.world import NOW_MS, Caller, Clock, Served, new_txid, serving, serving_one
 from raftcoord import limits
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.releases import EARLIER, NodeRelease, release_of
@@ -20,6 +16,10 @@ from raftcoord.core.tables.version import NEWEST, OLDEST, RaiseVersion
 from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.types import NodeName, State, TxId, Verdict
+from tests.node.local_consensus import CLUSTER, Log
+from tests.node.world import NOW_MS, Caller, Clock, Served, new_txid, serving, serving_one
+from tests.shelf import fields
+from tests.support.until import async_until
 
 STEP = NodeBounds.retire_step_ms_max
 NEAR, FAR = limits.ClockBounds.spread_ms_max, limits.ClockBounds.spread_ms_max + 1

@@ -6,13 +6,13 @@ import asyncio
 from typing import Any
 
 import pytest
-from support.until import async_until
 
-from node.world import NO, SILENCE, YES, Bank, Caller, Served, new_txid, serving_one
 from raftcoord import limits
 from raftcoord.api.explain import explained
 from raftcoord.api.tracing import TRACE, StepKind
 from raftcoord.types import State, TxId
+from tests.node.world import NO, SILENCE, YES, Bank, Caller, Served, new_txid, serving_one
+from tests.support.until import async_until
 
 
 def saga(client: Caller, txid: TxId, steps: dict[str, Any], wait: str = "decided", timeout_ms: int = 5000) -> Any:

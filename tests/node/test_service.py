@@ -6,10 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from support.until import async_until
 
-from node.local_consensus import CLUSTER, Log
-from node.world import NOW_MS, SILENCE, YES, Bank, Caller, Clock, End, dial, new_txid, serving, serving_one
 from raftcoord import limits
 from raftcoord.core.protocols.two_phase import BranchAcknowledged
 from raftcoord.core.tables.audit_log import OperatorAct
@@ -21,6 +18,9 @@ from raftcoord.limits import NodeBounds
 from raftcoord.node.transactions import RunningTransaction
 from raftcoord.rpc import codes
 from raftcoord.types import NodeName, State, TxId, Verdict
+from tests.node.local_consensus import CLUSTER, Log
+from tests.node.world import NOW_MS, SILENCE, YES, Bank, Caller, Clock, End, dial, new_txid, serving, serving_one
+from tests.support.until import async_until
 
 NOT_V7 = bytes(16)
 COMMIT, ABORT = int(Verdict.COMMIT), int(Verdict.ABORT)

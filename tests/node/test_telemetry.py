@@ -7,7 +7,8 @@ import sys
 from collections.abc import Iterator
 
 import pytest
-from support.until import async_until
+
+from tests.support.until import async_until
 
 pytest.importorskip("opentelemetry.sdk")
 
@@ -16,9 +17,9 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from node.world import NO, Bank, new_txid, serving_one
 from raftcoord import AsyncClient, TxId, limits
 from raftcoord.telemetry import tracing
+from tests.node.world import NO, Bank, new_txid, serving_one
 
 
 @pytest.fixture

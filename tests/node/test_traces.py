@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from support.until import async_until
-
-from node.world import NOW_MS, SILENCE, Bank, Caller, new_txid, serving_one
 from raftcoord.api.tracing import StepKind
 from raftcoord.limits import NodeBounds
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import State
+from tests.node.world import NOW_MS, SILENCE, Bank, Caller, new_txid, serving_one
+from tests.support.until import async_until
 
 BOUNDS = NodeBounds()
 

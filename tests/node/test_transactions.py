@@ -5,11 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from shelf import fields
-from support.until import async_until
 
-from node.local_consensus import CLUSTER, Log
-from node.world import NO, NOW_MS, READ_ONLY, SILENCE, YES, Bank, Caller, new_txid, serving, serving_one
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.core.tables.lost_range import LostSpan
@@ -18,6 +14,10 @@ from raftcoord.errors import Overloaded, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import State, Verdict
+from tests.node.local_consensus import CLUSTER, Log
+from tests.node.world import NO, NOW_MS, READ_ONLY, SILENCE, YES, Bank, Caller, new_txid, serving, serving_one
+from tests.shelf import fields
+from tests.support.until import async_until
 
 
 async def test_a_transaction_that_all_vote_for_is_committed_delivered_and_completed() -> None:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from node.local_consensus import Log
-from node.world import serving
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.overdue import waiting
 from raftcoord.types import TxId, Verdict
+from tests.node.local_consensus import Log
+from tests.node.world import serving
 
 
 async def test_the_oldest_are_found_where_more_wait_than_fit() -> None:

@@ -8,11 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from shelf import fields
-from support.until import async_until
 
-from node.local_consensus import CLUSTER, Log
-from node.world import NOW_MS, Caller, Served, new_txid, serving
 from raftcoord import AsyncClient, LocalProtocolError, OutcomesMissed, Overloaded, Unavailable, WatchedOutcome
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Complete, Decide
@@ -21,6 +17,10 @@ from raftcoord.core.tables.lost_range import LostSpan, RecordLostOutcome
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.limits import NodeBounds
 from raftcoord.types import State, TxId, Verdict
+from tests.node.local_consensus import CLUSTER, Log
+from tests.node.world import NOW_MS, Caller, Served, new_txid, serving
+from tests.shelf import fields
+from tests.support.until import async_until
 
 REAL_TIME = True
 

@@ -5,10 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from support.until import async_until
 
-from node.local_consensus import Log
-from node.world import NOW_MS, SILENCE, Bank, Caller, Served, new_txid, serving
 from raftcoord.api import operations
 from raftcoord.api.explain import Why, explained
 from raftcoord.api.times import span_text
@@ -18,6 +15,9 @@ from raftcoord.errors import LocalProtocolError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import Answer, State, Verdict
+from tests.node.local_consensus import Log
+from tests.node.world import NOW_MS, SILENCE, Bank, Caller, Served, new_txid, serving
+from tests.support.until import async_until
 
 
 def client_of(nodes: list[Served]) -> AsyncClient:

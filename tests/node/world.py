@@ -9,9 +9,6 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from support.until import async_until
-
-from node.local_consensus import LocalConsensus, Log
 from raftcoord import limits
 from raftcoord._internal.env import Env
 from raftcoord.config import Address, Config, NodeConfig
@@ -25,6 +22,8 @@ from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.dial import connect
 from raftcoord.types import Branch, NodeName, State, TxId, Verdict
+from tests.node.local_consensus import LocalConsensus, Log
+from tests.support.until import async_until
 
 NOW_MS = 1_750_000_000_000
 YES, NO, READ_ONLY = [1, ""], [0, "sold out"], [2, ""]

@@ -1,6 +1,6 @@
 """The outbox and a message broker under kill -9 of everybody in turn.
 
-    python tests/outbox/broker_kills.py [--kills 20] [--broker Kafka] [--messages 10000] [--dir DIRECTORY]
+    python -m tests.outbox.broker_kills [--kills 20] [--broker Kafka] [--messages 10000] [--dir DIRECTORY]
 
 A program writes messages for ten customers into a PostgreSQL database, and ``raftcoord outbox run`` sends them to the broker.
 Killed in turn are the program, the relay, the database server and the broker. In the end the broker must have every message,
@@ -11,20 +11,17 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
 import tempfile
 import time
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Final, NamedTuple
 
-sys.path.append(str(Path(__file__).parents[1]))  # a script: pytest finds it by itself
-from brokers import BROKERS, Broker, running
-from killing import RAFTCOORD, SETTLE_S, Tell, Victims
-from support.until import until
-
 from raftcoord.config import Config
 from raftcoord.outbox import put
+from tests.killing import RAFTCOORD, SETTLE_S, Tell, Victims
+from tests.outbox.brokers import BROKERS, Broker, running
+from tests.support.until import until
 
 CUSTOMERS: Final = tuple(f"customer {number}" for number in range(10))
 
@@ -73,9 +70,7 @@ def kill_everybody(
         world.command("outbox", "init", "ledger")
         world.start("relay", RAFTCOORD, "outbox", "run", "ledger", "--to", f"orders={broker.url}")
         began = time.monotonic()
-        world.start(
-            "program", sys.executable, __file__, "--dir", str(directory), "--messages", str(messages), "--write"
-        )
+        world.start_module("program", __spec__.name, "--dir", str(directory), "--messages", str(messages), "--write")
 
         def broker_again() -> None:
             broker.kill()

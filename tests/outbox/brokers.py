@@ -18,9 +18,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
-from support.until import until
-
 from raftcoord.processes.ports import free_ports
+from tests.support.until import until
 
 KAFKA_LIBS: Final = Path(os.environ.get("RAFTCOORD_KAFKA_LIBS", Path.home() / ".cache/raftcoord/kafka"))
 """The jars of Kafka. ``scripts/nightly brokers`` puts them there."""

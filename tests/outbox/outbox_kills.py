@@ -1,6 +1,6 @@
 """The outbox, while kill -9 ends one process after another.
 
-    python tests/outbox/outbox_kills.py [--kills 200] [--dir DIRECTORY]
+    python -m tests.outbox.outbox_kills [--kills 200] [--dir DIRECTORY]
 
 Two programs sell goods over two databases: the account is in PostgreSQL, with the message in the same transaction, and the order
 is in MariaDB. ``raftcoord outbox run`` sends the messages to a shop. The script kills the programs, the relay, the shop, the
@@ -13,16 +13,11 @@ from __future__ import annotations
 import json
 import random
 import sqlite3
-import sys
 import time
 from contextlib import ExitStack, closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, Final, NamedTuple
-
-sys.path.append(str(Path(__file__).parents[1]))  # a script: pytest finds it by itself
-from killing import RAFTCOORD, SETTLE_S, Tell, Victims, main
-from support.until import until
 
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
@@ -30,6 +25,8 @@ from raftcoord.databases import drivers
 from raftcoord.errors import RaftcoordError
 from raftcoord.outbox import put
 from raftcoord.processes.ports import free_ports
+from tests.killing import RAFTCOORD, SETTLE_S, Tell, Victims, main
+from tests.support.until import until
 
 CUSTOMERS: Final = ("alice", "bob", "carol")
 
@@ -106,10 +103,10 @@ class World(Victims):
         self.command("outbox", "init", "ledger")
         (port,) = free_ports(1)
         (directory / "port").write_text(str(port))
-        self.start_role("program", __file__)
-        self.start_role("another program", __file__, "program")
+        self.start_role("program", __spec__.name)
+        self.start_role("another program", __spec__.name, "program")
         self.start("relay", RAFTCOORD, "outbox", "run", "ledger", "--to", f"orders=http://127.0.0.1:{port}/hook")
-        self.start_role("shop", __file__)
+        self.start_role("shop", __spec__.name)
 
     def sales(self) -> int:
         """The number of sales."""

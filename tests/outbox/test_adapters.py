@@ -16,15 +16,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.until import until
-from targets import Hook, relaying, speaking
-from test_outbox import program
 
 from raftcoord.errors import ConfigError
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import OutboxMessage, put
 from raftcoord.outbox.adapters import RedisStream, Webhook
 from raftcoord.processes.ports import free_ports
+from tests.outbox.targets import Hook, relaying, speaking
+from tests.outbox.test_outbox import program
+from tests.support.until import until
 
 SECRET = b"a secret of some length"
 SOON = OutboxBounds(retry_ms_min=10, retry_ms_max=50)

@@ -12,14 +12,14 @@ from typing import Any
 
 import psycopg
 import pytest
-from support.until import until
-from targets import relaying, speaking
-from test_outbox import made, program
 
 from raftcoord import LocalProtocolError
 from raftcoord.outbox import NotDelivered, OutboxMessage, OutboxRelay, is_new, is_new_async, put, put_async
 from raftcoord.outbox.inbox import ensure_inbox
 from raftcoord.outbox.messages import waiting_in
+from tests.outbox.targets import relaying, speaking
+from tests.outbox.test_outbox import made, program
+from tests.support.until import until
 
 
 @pytest.fixture

@@ -11,11 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from brokers import BROKERS, Broker, Kafka, Nats, RabbitMq, running
-from support.ports import CLOSED_PORT
-from support.until import until
-from targets import relaying, speaking
-from test_outbox import program
 
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError, LocalProtocolError
@@ -26,10 +21,16 @@ from raftcoord.outbox.brokers import KafkaTopic
 from raftcoord.outbox.inbox import ensure_inbox
 from raftcoord.outbox.messages import OutboxMessage, waiting_in
 from raftcoord.outbox.relay import THREADS
+from tests.outbox.brokers import BROKERS, Broker, Kafka, Nats, RabbitMq, running
+from tests.outbox.targets import relaying, speaking
+from tests.outbox.test_outbox import program
+from tests.support.paths import ROOT
+from tests.support.ports import CLOSED_PORT
+from tests.support.until import until
 
 SOON = OutboxBounds(retry_ms_min=10, retry_ms_max=200)
 KEYS = ("alice", "Jürgen 7", "x/y?z")
-CONFIG = Config.load(Path(__file__).parents[2] / "cluster.yaml")
+CONFIG = Config.load(ROOT / "cluster.yaml")
 
 
 @pytest.fixture

@@ -15,8 +15,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from support.until import until
-from targets import Remembering, relaying, speaking
 
 import raftcoord.testing
 from raftcoord import LocalProtocolError
@@ -30,6 +28,8 @@ from raftcoord.outbox.messages import waiting_in
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
+from tests.outbox.targets import Remembering, relaying, speaking
+from tests.support.until import until
 
 KINDS = ("sqlite", "postgresql", "mariadb")
 

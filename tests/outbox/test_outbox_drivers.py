@@ -13,8 +13,6 @@ from typing import Any
 import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
-from targets import speaking
-from test_outbox import made
 
 import raftcoord.testing
 from raftcoord import LocalProtocolError
@@ -28,6 +26,8 @@ from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import is_new, is_new_async, messages, put, put_async
 from raftcoord.outbox.inbox import ensure_inbox
 from raftcoord.outbox.messages import ensure_tables
+from tests.outbox.targets import speaking
+from tests.outbox.test_outbox import made
 
 DRIVERS = [driver for database in registry.DATABASES for driver in database.drivers]
 SYNCHRONOUS = [driver for driver in DRIVERS if not driver.asynchronous]

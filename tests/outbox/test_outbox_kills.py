@@ -1,9 +1,10 @@
-"""The outbox survives some kills of each process. ``python tests/outbox/outbox_kills.py`` makes 200."""
+"""The outbox survives some kills of each process. ``python -m tests.outbox.outbox_kills`` makes 200."""
 
 from pathlib import Path
 
 import pytest
-from outbox_kills import kill_everybody
+
+from tests.outbox.outbox_kills import kill_everybody
 
 
 @pytest.mark.nightly

@@ -11,17 +11,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.until import until
-from targets import speaking
-from test_outbox import made
 
 import raftcoord.testing
 from raftcoord.databases.steps import Statement
 from raftcoord.outbox import put
 from raftcoord.outbox.inbox import ensure_inbox
 from raftcoord.outbox.messages import waiting_in
+from tests.outbox.targets import speaking
+from tests.outbox.test_outbox import made
+from tests.support.paths import ROOT
+from tests.support.until import until
 
-PAGE = (Path(__file__).parents[2] / "docs" / "outbox.md").read_text()
+PAGE = (ROOT / "docs" / "outbox.md").read_text()
 PLAIN, SEVERAL, PRINTER, CONSUMER = re.findall(r"^```python\n(.*?)^```$", PAGE, re.M | re.S)
 TABLES = "CREATE TABLE accounts (name TEXT, amount INTEGER); CREATE TABLE orders (customer TEXT);"
 

@@ -1,4 +1,4 @@
-"""Puts load on a SQLite participant until the process is killed: ``crash_load.py FILE SEED``.
+"""Puts load on a SQLite participant until the process is killed: arguments ``FILE SEED``.
 
 After ``run`` has returned a reply, it is written to stdout as one line: txid, answer, the accounts and the amount.
 """

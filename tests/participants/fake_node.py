@@ -5,8 +5,6 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-from support.until import async_until
-
 from raftcoord import limits
 from raftcoord._internal.env import Env
 from raftcoord.config import Address
@@ -17,6 +15,7 @@ from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.server import Server, listen
 from raftcoord.types import State, TxId
+from tests.support.until import async_until
 
 CLUSTER = "00000000000000aa"
 SILENCE = object()

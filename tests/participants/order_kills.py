@@ -1,6 +1,6 @@
 """Transactions over two databases and a service, while kill -9 ends one process after another.
 
-    python tests/participants/order_kills.py [--kills 200] [--dir DIRECTORY]
+    python -m tests.participants.order_kills [--kills 200] [--dir DIRECTORY]
 
 Programs take money from an account in PostgreSQL, call a service in Node.js (docs/examples/stock.mjs) that sends a parcel, and
 store the order with the number of the parcel in MariaDB. The script kills the programs, the service, its ``raftcoord participant
@@ -13,24 +13,20 @@ from __future__ import annotations
 import json
 import random
 import shutil
-import sys
 import time
 import urllib.request
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from shop_service import EXAMPLES
-
-sys.path.append(str(Path(__file__).parents[1]))  # a script: pytest finds it by itself
-from killing import RAFTCOORD, SETTLE_S, Tell, Victims, main
-from support.until import until
-
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.errors import RaftcoordError
 from raftcoord.processes.ports import free_ports
+from tests.killing import RAFTCOORD, SETTLE_S, Tell, Victims, main
+from tests.participants.shop_service import EXAMPLES
+from tests.support.until import until
 
 PROGRAMS: Final = 4
 
@@ -85,7 +81,7 @@ class World(Victims):
         self.start("service", "node", str(EXAMPLES / "stock.mjs"), str(port), "stock.log")
         self.start("its adapter", RAFTCOORD, "participant", "http", "stock", "--url", f"{self._url}/tcc")
         for number in range(PROGRAMS):
-            self.start_role(f"program {number + 1}", __file__, "program")
+            self.start_role(f"program {number + 1}", __spec__.name, "program")
 
     def orders(self) -> int:
         """The number of orders."""

@@ -1,6 +1,6 @@
 """Sagas, while kill -9 ends one process after another.
 
-    python tests/participants/saga_kills.py [--kills 200] [--dir DIRECTORY]
+    python -m tests.participants.saga_kills [--kills 200] [--dir DIRECTORY]
 
 Five processes take part: orders (a DatabaseStep), seats (a RemoteStep that calls an external service), money (a DatabaseStep),
 letters (which cannot be undone, and are sent after the decision), and the program that runs the sagas. The script kills each of
@@ -11,19 +11,12 @@ four places, and an aborted one in none.
 from __future__ import annotations
 
 import sqlite3
-import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
-
-from stepping import BoughtSeats, Orders
-
-sys.path.append(str(Path(__file__).parents[1]))  # a script: pytest finds it by itself
-from killing import SETTLE_S, Tell, Victims, main
-from support.until import until
 
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
@@ -32,6 +25,9 @@ from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.serve import serve
 from raftcoord.participants.steps import DatabaseStep, VoteNo
 from raftcoord.types import State, TxId
+from tests.killing import SETTLE_S, Tell, Victims, main
+from tests.participants.stepping import BoughtSeats, Orders
+from tests.support.until import until
 
 STEPS: Final = ("orders", "seats", "money", "letters")
 
@@ -113,7 +109,7 @@ def kill_everybody(directory: Path, kills: int, tell: Tell = lambda text: None) 
     with ExitStack() as opened:
         world = Victims(directory, opened)
         for name in (*STEPS, "program"):
-            world.start_role(name, __file__)
+            world.start_role(name, __spec__.name)
         world.kill_in_turn(kills, tell, partial(_done, directory))
         world.kill("program")
         return _compared(directory, world.client, kills)

@@ -1,6 +1,6 @@
 """The shop of docs/participants.md, while kill -9 ends one process after another.
 
-    python tests/participants/shop_kills.py [--kills 200] [--dir DIRECTORY]
+    python -m tests.participants.shop_kills [--kills 200] [--dir DIRECTORY]
 
 Orders, stock and payments are HTTP services in three languages: docs/examples/shop.py, stock.mjs and payment.go. The script kills
 each of them, its ``raftcoord participant http``, the leader and another node, while four customers buy tea. At the end it asks
@@ -25,16 +25,13 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from shop_service import EXAMPLES
-from theatre import written
-
-sys.path.append(str(Path(__file__).parents[1]))  # a script: pytest finds it by itself
-from killing import RAFTCOORD, SETTLE_S, Tell, Victims, main
-from support.until import until
-
 from raftcoord import Client, InDoubt, Overloaded, State, TxId, Unavailable
 from raftcoord.config import Config
 from raftcoord.processes.ports import free_ports
+from tests.killing import RAFTCOORD, SETTLE_S, Tell, Victims, main
+from tests.participants.shop_service import EXAMPLES
+from tests.participants.theatre import written
+from tests.support.until import until
 
 PLACES: Final = ("order", "stock", "payment")
 

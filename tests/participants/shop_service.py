@@ -11,7 +11,9 @@ from http.server import ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
+from tests.support.paths import ROOT
+
+EXAMPLES = ROOT / "docs" / "examples"
 
 _spec = importlib.util.spec_from_file_location("shop", EXAMPLES / "shop.py")
 assert _spec is not None

@@ -8,10 +8,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from theatre import Speaking, url_in
-
 from raftcoord.participants.steps import DatabaseStep, RemoteStep, VoteNo
 from raftcoord.types import TxId
+from tests.participants.theatre import Speaking, url_in
 
 
 class Orders(DatabaseStep):

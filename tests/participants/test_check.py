@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from shop_service import EXAMPLES, ShopService, answer, liar
-from support.until import until
 
 from raftcoord.participants.http.checks import OBLIGATIONS, check_all
 from raftcoord.participants.http.service import VARIABLE, Service
 from raftcoord.participants.http.service_under_test import ServiceUnderCheck
 from raftcoord.processes.ports import free_ports
 from raftcoord_cli.main import main
+from tests.participants.shop_service import EXAMPLES, ShopService, answer, liar
+from tests.support.until import until
 
 SECRET = "a secret of the tests"
 TEA = '{"name": "tea", "amount": 1}'

@@ -12,12 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import theatre
-from fake_node import FakeNode, listening
-from stepping import BoughtSeats
-from support.until import async_until
-from test_process import line_of, process
-from toys import Toy
 
 from raftcoord.core.participant import TABLE, Action, Ask, BranchState
 from raftcoord.errors import ConfigError
@@ -26,9 +20,16 @@ from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.interface import AlreadyCommitted, Commit, NotPrepared, Participant, Prepare, WrongCluster
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.types import State, TxId, Vote, VoteKind
+from tests.participants import theatre
+from tests.participants.fake_node import FakeNode, listening
+from tests.participants.stepping import BoughtSeats
+from tests.participants.test_process import line_of, process
+from tests.participants.toys import Toy
+from tests.support.paths import ROOT
+from tests.support.until import async_until
 
 EAST, WEST, NORTH = (f"00000000000000{end}" for end in ("ea", "aa", "0a"))
-RELEASES = Path(__file__).parents[1] / "releases"
+RELEASES = ROOT / "tests" / "releases"
 
 
 def seats_of(whole: Any) -> list[str]:
@@ -61,7 +62,7 @@ def second_of_seats(directory: Path) -> ClusterPart:
 
 @pytest.mark.slow("each obligation is tried with many payloads and restarts")
 class TestSecondClusterOfBank(ParticipantConformance):
-    importable = "test_clusters:second_of_bank"
+    importable = f"{__name__}:second_of_bank"
 
     def make(self, directory: Path) -> Participant:
         return second_of_bank(directory)
@@ -80,7 +81,7 @@ class TestSecondClusterOfBank(ParticipantConformance):
 
 @pytest.mark.slow("each obligation is tried with many payloads and restarts")
 class TestSecondClusterOfSeats(ParticipantConformance):
-    importable = "test_clusters:second_of_seats"
+    importable = f"{__name__}:second_of_seats"
 
     def make(self, directory: Path) -> Participant:
         return second_of_seats(directory)

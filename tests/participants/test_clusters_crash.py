@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.until import until
 
 from raftcoord import Clusters, RaftcoordError
 from raftcoord.config import Config
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.serve import serve
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from tests.support.until import until
 
 OPENING = 100_000
 NAMES = ("east", "west")
@@ -127,7 +127,7 @@ def test_every_payment_of_both_clusters_is_in_both_databases_or_in_none(
     options = [word for file in files for word in ("--config", file)]
     accounts = [word for payer in (*PAYERS, ONLY_EAST) for word in ("--open", f"{payer}={OPENING}")]
     bank_command = ("-m", "raftcoord.participants", "--name", "bank", "--db", "bank.db", *options, *accounts)
-    ledger_command = ("-c", "from test_clusters_crash import serve_ledger; serve_ledger()", *files)
+    ledger_command = ("-c", f"from {__name__} import serve_ledger; serve_ledger()", *files)
     bank, ledger = Process(tmp_path, *bank_command), Process(tmp_path, *ledger_command)
     stop, outcomes = threading.Event(), Counter[str]()
     try:

@@ -5,12 +5,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import toys
-from toys import Toy
 
 from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.sqlite import SqliteParticipant
+from tests.participants import toys
+from tests.participants.toys import Toy
 
 TESTS = [name for name in dir(ParticipantConformance) if name.startswith("test_")]
 
@@ -20,7 +20,7 @@ def make_bank(directory: Path) -> SqliteParticipant:
 
 
 class TestSqliteParticipant(ParticipantConformance):
-    importable = "test_conformance:make_bank"
+    importable = f"{__name__}:make_bank"
 
     def make(self, directory: Path) -> Participant:
         return make_bank(directory)
@@ -37,7 +37,7 @@ class TestSqliteParticipant(ParticipantConformance):
 
 
 class TestToy(ParticipantConformance):
-    importable = "toys:Toy"
+    importable = "tests.participants.toys:Toy"
     patience_s = 0.1
     kind: type[Toy] = Toy
 
@@ -58,7 +58,7 @@ class TestToy(ParticipantConformance):
 def failures_of(kind: type[Toy], tmp_path: Path) -> dict[str, str]:
     suite = TestToy()
     suite.kind = kind
-    suite.importable = f"toys:{kind.__name__}" if kind in KILLED else ""
+    suite.importable = f"tests.participants.toys:{kind.__name__}" if kind in KILLED else ""
     failed = {}
     for name in TESTS:
         directory = tmp_path / name

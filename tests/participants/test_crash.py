@@ -6,10 +6,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-import crash_load
-
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.types import TxId, Verdict
+from tests.participants import crash_load
 
 ROUNDS = 6
 
@@ -17,7 +16,7 @@ ROUNDS = 6
 def load_until_killed(path: Path, seed: str, lines_before: int) -> list[str]:
     """The complete lines that the load wrote before it was killed, but at least ``lines_before``."""
     process = subprocess.Popen(
-        [sys.executable, crash_load.__file__, str(path), seed],
+        [sys.executable, "-m", crash_load.__name__, str(path), seed],
         stdout=subprocess.PIPE,
         env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
     )

@@ -12,10 +12,6 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import pytest
-import theatre
-from support import forking
-from support.until import until
-from theatre import AnySeats, Till
 
 import raftcoord.testing
 from raftcoord.databases import drivers
@@ -27,6 +23,10 @@ from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Abort, Commit, NotPrepared, Participant, ParticipantFailed, Prepare
 from raftcoord.types import TxId, Vote, VoteKind
+from tests.participants import theatre
+from tests.participants.theatre import AnySeats, Till
+from tests.support import forking
+from tests.support.until import until
 
 KINDS = ("sqlite", "postgresql", "mariadb")
 every_kind = pytest.mark.parametrize("kind", KINDS)
@@ -43,7 +43,7 @@ def _server(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.mark.slow("each obligation is tried with many payloads and restarts")
 class SeatsConformance(ParticipantConformance):
-    importable = "theatre:make"
+    importable = "tests.participants.theatre:make"
     kind: ClassVar[str]
 
     def make(self, directory: Path) -> Participant:

@@ -5,10 +5,10 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
-from support.until import until
 
 from raftcoord import Outcome, TxId, testing
 from raftcoord.participants.sqlite import SqliteParticipant
+from tests.support.until import until
 
 TRANSFERS = 100
 

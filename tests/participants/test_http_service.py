@@ -16,8 +16,6 @@ from typing import Any
 
 import pytest
 import yaml
-from shop_service import Connection, ShopService, answer, liar
-from support.until import until
 
 import raftcoord.testing
 from raftcoord.errors import AbortCause, ConfigError, Unavailable
@@ -34,8 +32,11 @@ from raftcoord.participants.http.service import (
 )
 from raftcoord.participants.interface import Abort, Commit, Participant, Prepare, Request
 from raftcoord.types import TxId, Vote, VoteKind
+from tests.participants.shop_service import Connection, ShopService, answer, liar
+from tests.support.paths import ROOT
+from tests.support.until import until
 
-YAML = Path(__file__).parents[2] / "docs" / "participant-openapi.yaml"
+YAML = ROOT / "docs" / "participant-openapi.yaml"
 TEA = {"name": "tea", "amount": 1}
 
 

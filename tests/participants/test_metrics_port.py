@@ -10,16 +10,16 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from fake_node import FakeNode, listening, serving
-from support.until import async_until
-from test_process import cluster_yaml
-from toys import Toy
 
 from raftcoord.config import Address
 from raftcoord.errors import ConfigError
 from raftcoord.processes.ports import free_ports
 from raftcoord.telemetry.counters import BranchTally
 from raftcoord.types import TxId
+from tests.participants.fake_node import FakeNode, listening, serving
+from tests.participants.test_process import cluster_yaml
+from tests.participants.toys import Toy
+from tests.support.until import async_until
 
 pytest.importorskip("prometheus_client")
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from order_kills import kill_everybody
+
+from tests.participants.order_kills import kill_everybody
 
 
 @pytest.mark.nightly
 @pytest.mark.cluster
 def test_each_order_has_one_parcel_whatever_is_killed(tmp_path: Path) -> None:
-    """``python tests/participants/order_kills.py`` makes 200 kills."""
+    """``python -m tests.participants.order_kills`` makes 200 kills."""
     try:
         ordered = kill_everybody(tmp_path, 22)
     except LookupError as error:

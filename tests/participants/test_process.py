@@ -10,12 +10,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from fake_node import FakeNode, listening
-from support.until import async_until
 
 from raftcoord.participants.__main__ import main
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.types import State, TxId
+from tests.participants.fake_node import FakeNode, listening
+from tests.support.until import async_until
 
 ADD = [{"op": "add", "key": "alice", "amount": -10, "min": 0}]
 

@@ -1,9 +1,10 @@
-"""Sagas survive some kills of each process. ``python tests/participants/saga_kills.py`` makes 200 kills."""
+"""Sagas survive some kills of each process. ``python -m tests.participants.saga_kills`` makes 200 kills."""
 
 from pathlib import Path
 
 import pytest
-from saga_kills import kill_everybody
+
+from tests.participants.saga_kills import kill_everybody
 
 
 @pytest.mark.nightly

@@ -14,8 +14,9 @@ import pytest
 import raftcoord.testing
 from raftcoord import InDoubt, State
 from raftcoord.client.synchronous import Client
+from tests.support.paths import ROOT
 
-PAGE = (Path(__file__).parents[2] / "docs" / "saga.md").read_text()
+PAGE = (ROOT / "docs" / "saga.md").read_text()
 
 
 def written(language: str, first: str) -> str:

@@ -20,7 +20,6 @@ import msgpack
 import msgspec
 import pydantic
 import pytest
-from support.until import until
 
 import raftcoord.testing
 from raftcoord._internal.env import wall_ms
@@ -29,6 +28,7 @@ from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Abort, Commit, Participant, ParticipantFailed, Prepare
 from raftcoord.participants.steps import DatabaseStep, RemoteStep
 from raftcoord.types import TxId, Vote
+from tests.support.until import until
 
 NEVER_MS = 1 << 47
 BASES = (DatabaseParticipant, DatabaseStep, RemoteStep)

@@ -4,12 +4,12 @@ import json
 from pathlib import Path
 
 import pytest
-from killing import RAFTCOORD
-from shop_kills import in_three_languages, kill_everybody, open_shop
-from support.until import until
-from theatre import written
 
 from raftcoord import Aborted, Outcome
+from tests.killing import RAFTCOORD
+from tests.participants.shop_kills import in_three_languages, kill_everybody, open_shop
+from tests.participants.theatre import written
+from tests.support.until import until
 
 pytestmark = [
     pytest.mark.cluster,
@@ -21,7 +21,7 @@ pytestmark = [
 
 @pytest.mark.nightly
 def test_no_order_is_lost_or_doubled_whatever_is_killed(tmp_path: Path) -> None:
-    """``python tests/participants/shop_kills.py`` makes 200 kills of services in three languages."""
+    """``python -m tests.participants.shop_kills`` makes 200 kills of services in three languages."""
     assert kill_everybody(tmp_path, 16, instead={}).committed > 0
 
 

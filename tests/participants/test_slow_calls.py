@@ -9,9 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import theatre
-from fake_node import FakeNode, listening, running, serving
-from support.until import async_until
 
 from raftcoord._internal.env import Env, wall_ms
 from raftcoord.errors import AbortCause
@@ -23,6 +20,9 @@ from raftcoord.participants.steps import RemoteStep
 from raftcoord.participants.worker import Worker
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import TxId, Vote, VoteKind
+from tests.participants import theatre
+from tests.participants.fake_node import FakeNode, listening, running, serving
+from tests.support.until import async_until
 
 YES = [int(VoteKind.YES), ""]
 

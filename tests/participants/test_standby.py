@@ -6,14 +6,14 @@ from contextlib import closing
 from typing import Any
 
 import pytest
-from support.standby import Pair, hung, primary_and_standby, query
-from support.until import until
 
 from raftcoord.databases import drivers
 from raftcoord.databases.postgresql import DATABASE
 from raftcoord.participants import records
 from raftcoord.participants.steps import DatabaseStep, RemoteStep
 from raftcoord.types import TxId, Vote
+from tests.support.standby import Pair, hung, primary_and_standby, query
+from tests.support.until import until
 
 pytestmark = pytest.mark.slow("two servers are started, and the standby is restarted")
 nightly = pytest.mark.nightly

@@ -10,10 +10,6 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import pytest
-import stepping
-import theatre
-from stepping import BoughtSeats, Orders, Service
-from support import forking
 
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import LocalProtocolError
@@ -21,6 +17,9 @@ from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.interface import Abort, Commit, Participant, ParticipantFailed, Prepare
 from raftcoord.participants.steps import DatabaseStep, RemoteStep, VoteNo
 from raftcoord.types import TxId, Vote, VoteKind
+from tests.participants import stepping, theatre
+from tests.participants.stepping import BoughtSeats, Orders, Service
+from tests.support import forking
 
 SERVERS = ("postgresql", "mariadb")
 every_kind = pytest.mark.parametrize(
@@ -39,7 +38,7 @@ def _server(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 class OrdersConformance(ParticipantConformance):
-    importable = "stepping:orders"
+    importable = "tests.participants.stepping:orders"
     works_at_once = True
     kind: ClassVar[str]
 
@@ -72,7 +71,7 @@ class TestOrdersMariaDb(OrdersConformance):
 
 
 class TestBoughtSeats(ParticipantConformance):
-    importable = "stepping:seats"
+    importable = "tests.participants.stepping:seats"
     works_at_once = True
 
     def make(self, directory: Path) -> Participant:

@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 from raftcoord.core.participant import TABLE, Ask, BranchState
+from tests.support.paths import ROOT
 
 RAFTCOORD = Path(sys.executable).with_name("raftcoord")
-TUTORIAL = Path(__file__).parents[2] / "docs" / "tutorial.md"
+TUTORIAL = ROOT / "docs" / "tutorial.md"
 
 
 def blocks(language: str) -> list[str]:

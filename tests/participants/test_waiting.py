@@ -13,9 +13,6 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-import theatre
-from fake_node import FakeNode, listening
-from support.until import async_until, until
 
 from raftcoord.config import Config
 from raftcoord.databases import drivers
@@ -25,6 +22,9 @@ from raftcoord.participants import serve as serving
 from raftcoord.participants.interface import Participant
 from raftcoord.processes import daemon
 from raftcoord.tools.database_servers import DatabaseServer
+from tests.participants import theatre
+from tests.participants.fake_node import FakeNode, listening
+from tests.support.until import async_until, until
 
 CONFIG = "cluster: demo\ndata_dir: data\nnodes:\n  - {{name: n1, peer: 127.0.0.1:1, client: 127.0.0.1:{port}}}\n"
 
@@ -58,7 +58,7 @@ def started(url: str, directory: Path, port: int) -> Iterator[subprocess.Popen[b
     config.write_text(CONFIG.format(port=port))
     with (directory / "out").open("wb") as out, (directory / "err").open("wb") as err:
         running = subprocess.Popen(
-            [sys.executable, "-c", "from test_waiting import serve_seats; serve_seats()", url, str(config)],
+            [sys.executable, "-c", f"from {__name__} import serve_seats; serve_seats()", url, str(config)],
             stdout=out,
             stderr=err,
             env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},

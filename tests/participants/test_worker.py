@@ -10,8 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_node import CLUSTER, SILENCE, FakeNode, listening, serving
-from support.until import async_until
 
 from raftcoord import limits
 from raftcoord._internal import loops
@@ -27,6 +25,8 @@ from raftcoord.participants.worker import Worker
 from raftcoord.processes.ports import free_ports
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import Payload, State, TxId, Verdict, Vote, VoteKind
+from tests.participants.fake_node import CLUSTER, SILENCE, FakeNode, listening, serving
+from tests.support.until import async_until
 
 ADD = [{"op": "add", "key": "alice", "amount": -10, "min": 0}]
 YES = [int(VoteKind.YES), ""]

@@ -14,8 +14,9 @@ from typing import Any
 from raftcoord.databases import drivers
 from raftcoord.databases.steps import SqlError, Statement
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
+from tests.support.paths import ROOT
 
-PAGE = Path(__file__).parents[2] / "docs" / "participants.md"
+PAGE = ROOT / "docs" / "participants.md"
 SERVER = "RAFTCOORD_TEST_SERVER"
 """The URL of a server, with {} for the database; without it the database is a file in the directory."""
 

@@ -1,4 +1,4 @@
-"""``python -m releases.node_of_a_release CLUSTER_YAML NAME``: node NAME, as the release that was chosen for it."""
+"""``python -m tests.releases.node_of_a_release CLUSTER_YAML NAME``: node NAME, as the release that was chosen for it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 import sys
 from pathlib import Path
 
-MODULE = "releases.node_of_a_release"
+MODULE = "tests.releases.node_of_a_release"
 FIRST = "RAFTCOORD_FIRST_RELEASE"
 """The variable with the source of the release that runs where none was chosen."""
 

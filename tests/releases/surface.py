@@ -1,6 +1,6 @@
 """Records in ``surface.json`` what programs could use in a release.
 
-    python tests/releases/surface.py REVISION
+    python -m tests.releases.surface REVISION
 
 The script unpacks that commit and inspects it in a second process. It only adds to a record. A record has these parts:
 
@@ -152,4 +152,4 @@ if __name__ == "__main__":
         case [revision]:
             record(revision)
         case _:
-            sys.exit("usage: python tests/releases/surface.py REVISION")
+            sys.exit("usage: python -m tests.releases.surface REVISION")

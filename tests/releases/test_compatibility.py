@@ -1,7 +1,7 @@
 """Programs, commands and data of the released commits keep working.
 
 ``surface.json`` lists what programs could use in each release. Nothing may be removed from it. A new release adds its record
-with ``python tests/releases/surface.py REVISION``, and its data as ``data-of-REVISION.tar.gz``.
+with ``python -m tests.releases.surface REVISION``, and its data as ``data-of-REVISION.tar.gz``.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from typing import Any
 import click
 import pytest
 from click.testing import CliRunner
-from releases.surface import MODULES, RECORDED, options, parameters
-from support.until import until
 
 from raftcoord import Client, State
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord_cli.main import main
+from tests.releases.surface import MODULES, RECORDED, options, parameters
+from tests.support.until import until
 
 BEFORE: dict[str, dict[str, Any]] = json.loads(RECORDED.read_text())
 

@@ -12,8 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from releases.node_of_a_release import FIRST, MODULE, choose, chosen_for
-from support.shell import process
 
 from raftcoord._internal.loops import wait_until
 from raftcoord.core.tables.version import NEWEST
@@ -27,6 +25,8 @@ from raftcoord.tools.drills.faults.nodes import wipe_node
 from raftcoord.tools.drills.faults.record import Act, DrillFault, FaultStep, FaultSteps, PromiseBroken
 from raftcoord.tools.drills.faults.table import FAULTS
 from raftcoord.tools.drills.options import DrillOptions
+from tests.releases.node_of_a_release import FIRST, MODULE, choose, chosen_for
+from tests.support.shell import process
 
 pytestmark = pytest.mark.cluster
 
@@ -57,7 +57,7 @@ def before(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def run(monkeypatch: pytest.MonkeyPatch, place: Path, first: Path, rate: float, *acts: Act) -> dict[str, float]:
     """The figures of these faults, one after the other, in a cluster that begins with the release ``first``."""
     monkeypatch.setattr(tempfile, "tempdir", str(place))
-    monkeypatch.setenv("PYTHONPATH", f"{ROOT}:{ROOT / 'tests'}")
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.setenv(FIRST, str(first))
     faults = [DrillFault(f"step-{number}", "", act) for number, act in enumerate(acts)]
     for fault in faults:
@@ -219,7 +219,7 @@ def test_programs_and_participants_work_with_nodes_of_the_other_release(
         environment = {**os.environ, "PYTHONPATH": str(before if part in old else ROOT)}
         return {"args": [sys.executable, "-P", "-c", source], "cwd": tmp_path, "env": environment, "text": True}
 
-    monkeypatch.setenv("PYTHONPATH", f"{ROOT}:{ROOT / 'tests'}")
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.setenv(FIRST, str(before if "node" in old else ROOT))
     cluster = LocalCluster(write_local_config(tmp_path, nodes=1), throwaway=True, node_module=MODULE)
     with subprocess.Popen(**python("service", SERVICE), stdout=subprocess.PIPE) as service:

@@ -5,7 +5,6 @@ import logging
 from typing import Any
 
 import pytest
-from support.until import async_until
 
 from raftcoord import limits
 from raftcoord.errors import Halt, InDoubt, LocalProtocolError, RemoteProtocolError, Unavailable
@@ -13,8 +12,8 @@ from raftcoord.rpc import codes, frames
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.types import TxId
-
-from .ends import RawEnd, Recorder, body, dialed, framed, listening
+from tests.rpc.ends import RawEnd, Recorder, body, dialed, framed, listening
+from tests.support.until import async_until
 
 
 def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:

@@ -8,14 +8,13 @@ import logging
 from typing import Any
 
 import pytest
-from support.until import async_until
 
 from raftcoord import limits
 from raftcoord.rpc import codes, server
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
-
-from .ends import FRAME_BYTES_MAX, RawEnd, Recorder, dialed, framed, listening
+from tests.rpc.ends import FRAME_BYTES_MAX, RawEnd, Recorder, dialed, framed, listening
+from tests.support.until import async_until
 
 
 class Polite(Recorder):

@@ -11,15 +11,14 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from support.until import async_until
 
 from raftcoord.errors import Unavailable
 from raftcoord.rpc import blocking, dial, server
 from raftcoord.rpc import destination as destinations
 from raftcoord.tools.sim.loop import Process, SimLoop
 from raftcoord.tools.sim.network import Network
-
-from .ends import FRAME_BYTES_MAX, Recorder, listening
+from tests.rpc.ends import FRAME_BYTES_MAX, Recorder, listening
+from tests.support.until import async_until
 
 WAYS = ("asyncio", "uvloop", "in a thread")
 Ports = list[int]

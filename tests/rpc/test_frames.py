@@ -9,13 +9,12 @@ import msgpack
 import pytest
 from hypothesis import given as under
 from hypothesis import strategies as st
-from support.effort import examples
 
 from raftcoord import limits
 from raftcoord.errors import LocalProtocolError, RemoteProtocolError
 from raftcoord.rpc import frames
-
-from .ends import body, framed
+from tests.rpc.ends import body, framed
+from tests.support.effort import examples
 
 values = st.recursive(
     st.none()

@@ -8,14 +8,13 @@ import socket
 from typing import Any
 
 import pytest
-from support.until import async_until
 
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, RemoteProtocolError, Unavailable
 from raftcoord.rpc import codes, dial, server
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.dial import Dialer
-
-from .ends import FRAME_BYTES_MAX, RawEnd, Recorder, body, dialed, framed, listening
+from tests.rpc.ends import FRAME_BYTES_MAX, RawEnd, Recorder, body, dialed, framed, listening
+from tests.support.until import async_until
 
 
 def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from plants import Plant, both, replacing  # tests/consensus/plants.py
-
 from raftcoord.storage import files
 from raftcoord.storage.journal import RaftJournal
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.segment import Segment
 from raftcoord.storage.watermark import NOTHING
+from tests.consensus.plants import Plant, both, replacing
 
 JOURNALING: Final[dict[str, Plant]] = {}
 

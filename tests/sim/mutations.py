@@ -11,8 +11,6 @@ from pathlib import Path
 from typing import Any, Final
 from unittest import mock
 
-from plants import Plant, both, handling, replacing  # tests/consensus/plants.py
-
 from raftcoord.consensus import consensus, entries, proposals
 from raftcoord.consensus.group import Group
 from raftcoord.consensus.host import Host
@@ -48,6 +46,7 @@ from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.storage import snapshot
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.types import State, TxnStatus, Verdict
+from tests.consensus.plants import Plant, both, handling, replacing
 
 MUTATIONS: Final[dict[str, Plant]] = {}
 

@@ -10,8 +10,6 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from plants import Plant, replacing  # tests/consensus/plants.py
-
 from raftcoord.consensus.entries import DecodedEntries
 from raftcoord.consensus.group import Group
 from raftcoord.consensus.peers import Peers
@@ -32,6 +30,7 @@ from raftcoord.participants.locks import Locks
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.storage import snapshot
 from raftcoord.types import TxId, Verdict
+from tests.consensus.plants import Plant, replacing
 
 OVERSIGHTS: Final[dict[str, Plant]] = {}
 

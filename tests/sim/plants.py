@@ -11,18 +11,17 @@ from contextlib import suppress
 from typing import Any, Final
 from unittest import mock
 
-import plants as hazards  # tests/consensus/plants.py
-from plants import Plant, both, replacing
-
 from raftcoord.consensus import group, wire
 from raftcoord.consensus.entries import acceptable
 from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.consensus.pysyncobj.raft import Peer
 from raftcoord.errors import RemoteProtocolError
-from sim.journaling import JOURNALING
-from sim.mutations import MUTATIONS
-from sim.oversights import OVERSIGHTS
-from sim.resolving import RESOLVING
+from tests.consensus import plants as hazards
+from tests.consensus.plants import Plant, both, replacing
+from tests.sim.journaling import JOURNALING
+from tests.sim.mutations import MUTATIONS
+from tests.sim.oversights import OVERSIGHTS
+from tests.sim.resolving import RESOLVING
 
 # -- H8: pickle -------------------------------------------------------------------------------------------------------
 

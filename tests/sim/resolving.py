@@ -8,8 +8,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, Final
 
-from plants import Plant, replacing  # tests/consensus/plants.py
-
 from raftcoord.client.txn.calls import Calls
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.databases.gid import Gid
@@ -20,6 +18,7 @@ from raftcoord.errors import Declined, InDoubt
 from raftcoord.node.decisions import DecideHandler
 from raftcoord.resolver.sweep import Sweep
 from raftcoord.types import Answer, Outcome, State
+from tests.consensus.plants import Plant, replacing
 
 RESOLVING: Final[dict[str, Plant]] = {}
 

@@ -1,6 +1,6 @@
 """How soon the simulator finds each planted bug: seeds until found, from several starts, and by which invariant.
 
-    python tests/sim/table.py [--plant NAME]... [--starts 5] [--limit 2000] [--nodes 3] [--jobs 2] [--json FILE]
+    python -m tests.sim.table [--plant NAME]... [--starts 5] [--limit 2000] [--nodes 3] [--jobs 2] [--json FILE]
 
 Run it from the root of the repository. A seed counts only if it holds without the plant. The exit code is 1 if a plant was not
 found.
@@ -24,12 +24,9 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-if not __package__:  # a script: this package is found by its name, as it is by pytest
-    sys.path[0] = str(Path(__file__).parents[1])
-
 from raftcoord.tools.sim.fault import Fault
 from raftcoord.tools.sim.simulation import Settings, Simulation
-from sim.plants import NODES, PLANTS, Plant
+from tests.sim.plants import NODES, PLANTS, Plant
 
 START_GAP: Final = 1_000_003
 """Between two starts: far more than a run takes."""

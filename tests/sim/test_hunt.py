@@ -20,7 +20,7 @@ from raftcoord.tools.sim.faults import KINDS
 from raftcoord.tools.sim.pool import WORKERS_MAX
 from raftcoord.tools.sim.recipe import Recipe
 from raftcoord.tools.sim.seed_runner import SeedResult, Summary, hunt, run_one
-from sim import hunted
+from tests.sim import hunted
 
 SHORT = Recipe(duration_s=1.0)
 
@@ -46,7 +46,7 @@ def test_the_summary_is_the_same_whatever_the_number_of_workers_and_the_order(wo
 
 @pytest.mark.slow("another worker starts after each of the three")
 def test_a_seed_that_hangs_dies_or_raises_is_a_failure_that_names_it_and_the_others_are_run() -> None:
-    recipe = Recipe(duration_s=1.0, kinds=(), around="sim.hunted:misbehaving")
+    recipe = Recipe(duration_s=1.0, kinds=(), around="tests.sim.hunted:misbehaving")
     summary = summary_of(hunt(recipe, range(2, 9), workers=1, seed_s_max=1.0))
     assert summary.seeds == 7
     failures = {result.seed: result.failure for result in summary.failed}
@@ -60,12 +60,12 @@ def test_a_seed_that_hangs_dies_or_raises_is_a_failure_that_names_it_and_the_oth
 
 
 def test_a_worker_that_is_killed_after_its_last_seed_spoils_nothing() -> None:
-    assert summary_of(hunt(replace(SHORT, around="sim.hunted:killed_at_the_end"), range(2), workers=1)).held
+    assert summary_of(hunt(replace(SHORT, around="tests.sim.hunted:killed_at_the_end"), range(2), workers=1)).held
     assert multiprocessing.active_children() == []
 
 
 def test_the_time_for_which_a_seed_waits_for_a_processor_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    recipe = replace(SHORT, around="sim.hunted:slow")
+    recipe = replace(SHORT, around="tests.sim.hunted:slow")
     assert "took longer than 1 s" in summary_of(hunt(recipe, range(1), workers=1, seed_s_max=1.0)).verdict
     monkeypatch.setattr(pool, "queued_s", lambda pid: time.monotonic())
     assert summary_of(hunt(recipe, range(1), workers=1, seed_s_max=1.0)).held
@@ -124,11 +124,11 @@ def test_ctrl_c_is_for_the_parent_alone() -> None:
 
 
 def test_settings_may_be_the_users_own() -> None:
-    assert Recipe(settings="sim.hunted:SHORT").made() == hunted.SHORT
-    assert Recipe(settings="sim.hunted:five", duration_s=3.0, kinds=()).made() == replace(
+    assert Recipe(settings="tests.sim.hunted:SHORT").made() == hunted.SHORT
+    assert Recipe(settings="tests.sim.hunted:five", duration_s=3.0, kinds=()).made() == replace(
         hunted.five(), duration_s=3.0, kinds=()
     )
-    (result,) = hunt(Recipe(settings="sim.hunted:five", kinds=()), [1], workers=1)
+    (result,) = hunt(Recipe(settings="tests.sim.hunted:five", kinds=()), [1], workers=1)
     assert result.held
     assert result.injected == {}
     assert "n5" not in result.outcomes
@@ -145,11 +145,14 @@ def test_settings_may_be_the_users_own() -> None:
         (Recipe(around="nothing"), "'nothing' does not name anything; write module:attribute"),
         (Recipe(around=":x"), "does not name anything"),
         (Recipe(around="no.such.module:x"), "module no.such.module cannot be imported: ModuleNotFoundError"),
-        (Recipe(around="sim.hunted:absent"), "module sim.hunted has no absent"),
-        (Recipe(around="sim.hunted:NOT_SETTINGS"), "name a callable that returns a context manager"),
-        (Recipe(around="sim.hunted:not_a_context"), "sim.hunted:not_a_context() returned 7, not a context manager"),
-        (Recipe(settings="sim.hunted:NOT_SETTINGS"), "sim.hunted:NOT_SETTINGS is 7, not a"),
-        (Recipe(settings="sim.hunted:run"), "has no run"),
+        (Recipe(around="tests.sim.hunted:absent"), "module tests.sim.hunted has no absent"),
+        (Recipe(around="tests.sim.hunted:NOT_SETTINGS"), "name a callable that returns a context manager"),
+        (
+            Recipe(around="tests.sim.hunted:not_a_context"),
+            "tests.sim.hunted:not_a_context() returned 7, not a context manager",
+        ),
+        (Recipe(settings="tests.sim.hunted:NOT_SETTINGS"), "tests.sim.hunted:NOT_SETTINGS is 7, not a"),
+        (Recipe(settings="tests.sim.hunted:run"), "has no run"),
     ],
 )
 def test_what_cannot_be_run_is_refused_before_anything_is(recipe: Recipe, says: str) -> None:
@@ -166,8 +169,8 @@ def test_the_number_of_workers_has_bounds(workers: int) -> None:
 
 
 def test_what_cannot_be_entered_ends_the_hunt_and_says_so() -> None:
-    with pytest.raises(ConfigError, match=r"sim\.hunted:failing failed: RuntimeError: no such place"):
-        list(hunt(replace(SHORT, around="sim.hunted:failing"), range(4), workers=1))
+    with pytest.raises(ConfigError, match=r"hunted:failing failed: RuntimeError: no such place"):
+        list(hunt(replace(SHORT, around="tests.sim.hunted:failing"), range(4), workers=1))
     assert multiprocessing.active_children() == []
 
 

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from plants import Plant, replacing  # tests/consensus/plants.py
 
 import raftcoord.tools.sim
 from raftcoord.client.transport.side_channel import SideChannel
@@ -25,9 +24,10 @@ from raftcoord.tools.sim import sagas
 from raftcoord.tools.sim.fault import SERVERS, Fault
 from raftcoord.tools.sim.models import LocksModel, TicketModel
 from raftcoord.tools.sim.simulation import Settings
-from sim import test_locks, test_sagas
-from sim.plants import PLANTS
-from sim.table import run
+from tests.consensus.plants import Plant, replacing
+from tests.sim import test_locks, test_sagas
+from tests.sim.plants import PLANTS
+from tests.sim.table import run
 
 SEEDS = 25
 """How many are tried for each bug."""

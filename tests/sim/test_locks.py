@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from plants import Plant, replacing  # tests/consensus/plants.py
 
 from raftcoord.api.payloads import payload_with_token
 from raftcoord.client.locks import AsyncLock
@@ -20,7 +19,8 @@ from raftcoord.tools.sim.locks import settings
 from raftcoord.tools.sim.models import LocksModel
 from raftcoord.tools.sim.simulation import Settings, Simulation
 from raftcoord.types import TicketState
-from sim.table import run
+from tests.consensus.plants import Plant, replacing
+from tests.sim.table import run
 
 pytestmark = pytest.mark.nightly
 

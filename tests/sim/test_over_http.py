@@ -6,7 +6,6 @@ from contextlib import nullcontext
 from typing import Any
 
 import pytest
-from plants import Plant, replacing  # tests/consensus/plants.py
 
 from raftcoord.participants.http import protocol
 from raftcoord.participants.http.participant import HttpParticipant
@@ -16,7 +15,8 @@ from raftcoord.participants.worker import Worker
 from raftcoord.tools.sim.over_http import settings
 from raftcoord.tools.sim.simulation import Simulation
 from raftcoord.types import Vote
-from sim.table import run
+from tests.consensus.plants import Plant, replacing
+from tests.sim.table import run
 
 pytestmark = pytest.mark.nightly
 

@@ -1,6 +1,6 @@
 """The simulator finds every injected bug, and nothing in the same seed without it.
 
-These hunts run at night. In every run, test_injected_bugs.py has one bug for each invariant. ``python tests/sim/table.py`` prints
+These hunts run at night. In every run, test_injected_bugs.py has one bug for each invariant. ``python -m tests.sim.table`` prints
 how many seeds each bug takes.
 """
 
@@ -9,13 +9,13 @@ from __future__ import annotations
 import random
 
 import pytest
-from plants import replacing  # tests/consensus/plants.py
-from support.markers import end_of_tests, skip_after_the_end
 
 from raftcoord.consensus.proposals import Proposals
 from raftcoord.tools.sim import Settings
-from sim.plants import NODES, PLANTS
-from sim.table import hunt, run
+from tests.consensus.plants import replacing
+from tests.sim.plants import NODES, PLANTS
+from tests.sim.table import hunt, run
+from tests.support.markers import end_of_tests, skip_after_the_end
 
 PATIENCE = 25
 SEEDS_MAX = 2_000

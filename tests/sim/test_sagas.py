@@ -6,7 +6,6 @@ from contextlib import nullcontext
 from typing import Any
 
 import pytest
-from plants import Plant, replacing  # tests/consensus/plants.py
 
 from raftcoord.core.participant import BranchState
 from raftcoord.core.protocols.results import filled
@@ -15,7 +14,8 @@ from raftcoord.core.protocols.two_phase import Ballot, BallotEvent, SendPrepare
 from raftcoord.node.transactions import RunningTransaction
 from raftcoord.tools.sim.sagas import SteppingBank, settings
 from raftcoord.tools.sim.simulation import Simulation
-from sim.table import run
+from tests.consensus.plants import Plant, replacing
+from tests.sim.table import run
 
 pytestmark = pytest.mark.nightly
 

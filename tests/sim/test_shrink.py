@@ -18,9 +18,9 @@ from raftcoord.tools.sim.recipe import Recipe, check_plan, read_plan
 from raftcoord.tools.sim.seed_runner import run_one
 from raftcoord.tools.sim.simulation import BANKS, Settings, Simulation
 from raftcoord.tools.sim.timeline import Traced
-from sim import hunted
+from tests.sim import hunted
 
-PLANTED = Recipe(around="sim.hunted:overwriting", duration_s=3.0)
+PLANTED = Recipe(around="tests.sim.hunted:overwriting", duration_s=3.0)
 
 
 @pytest.fixture(scope="module")
@@ -80,7 +80,7 @@ def test_a_bound_on_the_runs_still_gives_a_plan_that_breaks_the_promise(case: Ca
 def test_a_seed_that_holds_cannot_be_shrunk() -> None:
     assert shrink(1, hunted.SHORT) is None
     with pytest.raises(RaftcoordError, match="seed 1 broke a promise in the first run but not in the second"):
-        explain(1, Recipe(settings="sim.hunted:SHORT"))
+        explain(1, Recipe(settings="tests.sim.hunted:SHORT"))
 
 
 def test_a_traced_run_is_the_same_run_and_tells_it_all() -> None:

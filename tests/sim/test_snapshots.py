@@ -7,14 +7,14 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from plants import Plant, replacing  # tests/consensus/plants.py
 
 from raftcoord.api.watches import WatchPage
 from raftcoord.client.txn.snapshots import SnapshotCoordinator
 from raftcoord.node.watches import OutcomeWatchers
 from raftcoord.tools.sim.simulation import Simulation
 from raftcoord.tools.sim.snapshots import settings
-from sim.table import run
+from tests.consensus.plants import Plant, replacing
+from tests.sim.table import run
 
 pytestmark = pytest.mark.nightly
 

@@ -2,28 +2,18 @@
 
 from __future__ import annotations
 
-import importlib.util
-import sys
-from pathlib import Path
+import importlib
 
 import pytest
 
-from sim.oversights import UNSEEN
-from sim.plants import PLANTS
-
-TESTS = Path(__file__).parents[1]
+from tests.sim.oversights import UNSEEN
+from tests.sim.plants import PLANTS
 
 
 @pytest.mark.parametrize("name", UNSEEN)
-def test_what_no_simulation_reaches_is_seen_by_its_test(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_no_simulation_reaches_is_seen_by_its_test(name: str) -> None:
     path, test = UNSEEN[name].test.split("::")
-    spec = importlib.util.spec_from_file_location(f"unseen_{Path(path).stem}", TESTS.parent / path)
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    monkeypatch.setitem(sys.modules, spec.name, module)
-    spec.loader.exec_module(module)
-    claim = getattr(module, test)
+    claim = getattr(importlib.import_module(path.removesuffix(".py").replace("/", ".")), test)
     claim()
     with UNSEEN[name].plant(), pytest.raises(AssertionError):
         claim()

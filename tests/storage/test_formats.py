@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from support import forking
 
 from raftcoord.core.tables.table import Part
 from raftcoord.core.tables.version import NEWEST, OLDEST
@@ -21,9 +20,9 @@ from raftcoord.storage import files, integrity, journal, schema, watermark
 from raftcoord.storage.files import ANCHOR
 from raftcoord.storage.node_db import Entry, NodeDb, SnapshotInfo
 from raftcoord.storage.records import log_crc, meta_crc
-
-from .filling import BINDINGS, contents, files_of, fill, items, opened, rows, write
-from .test_snapshot import info_of
+from tests.storage.filling import BINDINGS, contents, files_of, fill, items, opened, rows, write
+from tests.storage.test_snapshot import info_of
+from tests.support import forking
 
 
 def make_first_format(path: Path) -> None:

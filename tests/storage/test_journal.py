@@ -17,7 +17,6 @@ from typing import Any, Final
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.effort import examples
 
 from raftcoord._internal import permissions
 from raftcoord.errors import CorruptionError, StorageError
@@ -28,9 +27,9 @@ from raftcoord.storage.journal import HardState, JournalDisk, RaftJournal, creat
 from raftcoord.storage.node_db import Entry, NodeDb
 from raftcoord.storage.records import INDEX_MAX, LogBase
 from raftcoord.storage.segment import SECTOR, BrokenJournal
-
-from .filling import contents, decision, files_of, fill, opened, puts, rows, write
-from .test_damage import WAY_OUT, flip, refused, sample
+from tests.storage.filling import contents, decision, files_of, fill, opened, puts, rows, write
+from tests.storage.test_damage import WAY_OUT, flip, refused, sample
+from tests.support.effort import examples
 
 OWNER: Final = b"\x07" * 16
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import subprocess
 import sys
@@ -11,18 +10,18 @@ from pathlib import Path
 
 import pytest
 
-from .filling import items, opened
-from .writing_process import DECISIONS_PER_ENTRY, data_of, decisions_of, term_of
+from tests.storage.filling import items, opened
+from tests.storage.writing_process import DECISIONS_PER_ENTRY, data_of, decisions_of, term_of
+from tests.support.paths import program_environment
 
-PROGRAM = Path(__file__).with_name("writing_process.py")
-ROOT = PROGRAM.parent.parent.parent
+PROGRAM = "tests.storage.writing_process"
 
 
 def killed_writer(directory: Path, seed: int, acknowledgements: int) -> int:
     """Run a writer, kill it after so many acknowledgements; the last index that it acknowledged (0: none)."""
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    environment = program_environment()
     with subprocess.Popen(
-        [sys.executable, str(PROGRAM), str(directory), str(seed)], stdout=subprocess.PIPE, env=environment
+        [sys.executable, "-m", PROGRAM, str(directory), str(seed)], stdout=subprocess.PIPE, env=environment
     ) as writer:
         assert writer.stdout is not None
         heard = b"".join(writer.stdout.readline() for _ in range(acknowledgements))

@@ -29,8 +29,7 @@ from raftcoord.storage.reader import Reader
 from raftcoord.storage.records import INDEX_MAX
 from raftcoord.storage.write import Extent, extent_after
 from raftcoord.types import Verdict, first_txid_of
-
-from .filling import (
+from tests.storage.filling import (
     BINDINGS,
     START_MS,
     contents,
@@ -46,6 +45,7 @@ from .filling import (
     txid,
     write,
 )
+from tests.support.paths import program_environment
 
 
 def test_a_new_node_starts_from_the_anchor(tmp_path: Path) -> None:
@@ -528,8 +528,7 @@ def test_a_commit_is_synced_unless_it_need_not_be(tmp_path: Path) -> None:
 SYNCING = """
 import os, sys
 from pathlib import Path
-sys.path.insert(0, sys.argv[2])
-from storage.filling import opened, rows, write
+from tests.storage.filling import opened, rows, write
 db = opened(Path(sys.argv[1]))
 os.write(1, b"opened\\n")
 for index in range(2, 62):
@@ -543,10 +542,13 @@ os._exit(0)
 def test_a_sync_comes_before_each_acknowledgement(tmp_path: Path) -> None:
     """Seen from outside, as the operating system is asked for it: one write and one sync, but where a new segment begins."""
     trace = tmp_path / "trace"
-    program = [sys.executable, "-c", SYNCING, str(tmp_path / "n1"), str(Path(__file__).parent.parent)]
+    program = [sys.executable, "-c", SYNCING, str(tmp_path / "n1")]
     calls = "trace=fdatasync,fsync,write,pwrite64"
     done = subprocess.run(
-        ["strace", "-f", "-y", "-o", str(trace), "-e", calls, *program], capture_output=True, check=False
+        ["strace", "-f", "-y", "-o", str(trace), "-e", calls, *program],
+        env=program_environment(),
+        capture_output=True,
+        check=False,
     )
     if done.returncode != 0:
         pytest.skip("strace may not trace here")

@@ -22,8 +22,8 @@ from raftcoord.storage import files, watermark
 from raftcoord.storage.journal import JOURNAL_DISK, JournalDisk
 from raftcoord.storage.node_db import Entry, SnapshotInfo
 from raftcoord.storage.records import Identity
-
-from .filling import contents, decision, files_of, fill, opened, puts, rows, write
+from tests.storage.filling import contents, decision, files_of, fill, opened, puts, rows, write
+from tests.support.paths import program_environment
 
 BIG = [Entry(os.urandom(400_000), 21, 2)]
 
@@ -216,8 +216,7 @@ import os, resource, sys
 from pathlib import Path
 from raftcoord.errors import StorageError
 from raftcoord.storage.node_db import Entry, NodeDb
-sys.path.insert(0, sys.argv[2])
-from storage.filling import write
+from tests.storage.filling import write
 db = NodeDb.open(Path(sys.argv[1]), cluster_name="demo", node="n1")
 resource.setrlimit(resource.RLIMIT_FSIZE, (600_000, resource.RLIM_INFINITY))
 for index in range(2, 50):
@@ -236,7 +235,8 @@ db.close()
 
 def test_a_file_size_limit_stops_the_node_and_loses_nothing_acknowledged(tmp_path: Path) -> None:
     done = subprocess.run(
-        [sys.executable, "-c", LIMITED, str(tmp_path / "n1"), str(Path(__file__).parent.parent)],
+        [sys.executable, "-c", LIMITED, str(tmp_path / "n1")],
+        env=program_environment(),
         capture_output=True,
         text=True,
         check=True,

@@ -22,9 +22,8 @@ from raftcoord.storage import watermark
 from raftcoord.storage.node_db import Entry, NodeDb
 from raftcoord.storage.schema import NODE_DB_ID, SNAPSHOT_ID
 from raftcoord.types import State, TxId
-
-from .filling import START_MS, field, items, opened, write
-from .test_snapshot import SnapshotInfo, info_of
+from tests.storage.filling import START_MS, field, items, opened, write
+from tests.storage.test_snapshot import SnapshotInfo, info_of
 
 HERE = Path(__file__).parent
 MARK = watermark.Reach(3, 8)

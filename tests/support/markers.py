@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import pytest
 
-from support.until import Stopwatch, stalled_s
+from tests.support.until import Stopwatch, stalled_s
 
 NIGHTLY: Final = {"RAFTCOORD_TESTS_END", "RAFTCOORD_FUZZ"}
 """Where scripts/nightly has set one of these, every test may take long."""

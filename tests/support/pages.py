@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import re
-from pathlib import Path
 from typing import Any, Final
 
-ROOT: Final = Path(__file__).parents[2]
+from tests.support.paths import ROOT
+
 README: Final = ROOT / "README.md"
 PAGES: Final = (README, *(page for page in sorted((ROOT / "docs").glob("*.md")) if not page.is_symlink()))
 """Each once: a link is the former name of a page."""

@@ -21,7 +21,7 @@ from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord_cli.main import main
-from support.until import until
+from tests.support.until import until
 
 PROGRAM: Final = (sys.executable, "-c", "from raftcoord_cli.main import main; main()")
 """The command line that starts ``raftcoord`` as a process."""

@@ -20,7 +20,7 @@ from typing import Any
 import psycopg
 
 from raftcoord.tools.database_servers import DatabaseServer, children_of
-from support.until import until
+from tests.support.until import until
 
 
 def query(server: DatabaseServer, sql: str) -> list[tuple[Any, ...]]:

@@ -12,9 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.paths import ROOT
+
 pytest_plugins = ["pytester"]
 
-PYPROJECT = Path(__file__).parent.parent.parent / "pyproject.toml"
+PYPROJECT = ROOT / "pyproject.toml"
 
 
 def test_started_processes_keep_what_they_compile(tmp_path: Path) -> None:
@@ -70,9 +72,8 @@ def test_a_test_that_hangs_prints_its_stack_and_ends_the_run(pytester: pytest.Py
 def test_the_nightly_tests_that_did_not_run_are_counted(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tests = PYPROJECT.parent / "tests"
-    monkeypatch.setenv("PYTHONPATH", str(tests))
-    pytester.makeconftest((tests / "conftest.py").read_text("utf-8"))
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    pytester.makeconftest((ROOT / "tests" / "conftest.py").read_text("utf-8"))
     pytester.makepyfile(
         """
         import pytest

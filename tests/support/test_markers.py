@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from support import markers, until
+from tests.support import markers, until
 
 pytest_plugins = ["pytester"]
 
@@ -31,7 +31,7 @@ def run(
             replaced.setenv(variable, text)
         for name, value in (idle | measured).items():
             replaced.setattr(markers, name, value)
-        return pytester.runpytest_inprocess("-p", "support.markers", *options)
+        return pytester.runpytest_inprocess("-p", "tests.support.markers", *options)
 
 
 @pytest.mark.parametrize("marker", ["", '@pytest.mark.slow("a real timeout")', "@pytest.mark.nightly"])

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from support import servers
-from support.servers import SharedServers
+from tests.support import servers
+from tests.support.servers import SharedServers
 
 
 @pytest.fixture

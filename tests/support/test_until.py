@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from raftcoord.tools.sim.loop import SimLoop
-from support import until as module
-from support.until import Stopwatch, async_until, until
+from tests.support import until as module
+from tests.support.until import Stopwatch, async_until, until
 
 
 def looks(*values: Any) -> Callable[[], Any]:

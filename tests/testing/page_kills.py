@@ -1,6 +1,6 @@
 """Kills the programs of docs/exactly-once.md before each of their steps, and then compares the results.
 
-    python tests/testing/page_kills.py [--kills 200] [--dir DIRECTORY]
+    python -m tests.testing.page_kills [--kills 200] [--dir DIRECTORY]
 
 The programs take messages from a queue, or forms from a browser that repeats each one until it has an answer. Before each run
 there is new input. The program is killed before its first step, then before its second, and so on. After each kill it starts
@@ -25,17 +25,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-sys.path.append(str(Path(__file__).parents[1]))  # a script: pytest finds it by itself
-from killing import Tell, main
-from support import forking
-from support.pages import block
-from support.until import until
-
 from raftcoord import Client, TxId, testing
 from raftcoord.client.txn.io import ThreadIO
 from raftcoord.participants.sqlite import SqliteParticipant
+from tests.killing import Tell, main
+from tests.support import forking
+from tests.support.pages import block
+from tests.support.paths import ROOT, program_environment
+from tests.support.until import until
 
-PAGE = Path(__file__).parents[2] / "docs" / "exactly-once.md"
+PAGE = ROOT / "docs" / "exactly-once.md"
 AMOUNT = 10
 START = 1_000_000
 TABLES = {
@@ -188,9 +187,11 @@ def kill_everywhere(kind: str, directory: Path, kills: int) -> Paid:
         bank.open_accounts_once({"alice": START})
         cluster.serve(bank, "bank")
         shutil.copy(str(cluster.config.path), directory / "cluster.yaml")
-        command = [sys.executable, __file__, "--dir", str(directory), "--run", kind]
+        command = [sys.executable, "-m", __spec__.name, "--dir", str(directory), "--run", kind]
         while not messages or killed < kills:
-            done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+            done = subprocess.run(
+                command, env=program_environment(), capture_output=True, text=True, timeout=300, check=False
+            )
             assert done.returncode == 0, done.stderr
             messages += int(done.stdout)
             killed += int(done.stdout) - 1

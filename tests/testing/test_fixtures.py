@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from support.pages import block
+from tests.support.pages import block
 
 ENVIRONMENT = {
     **os.environ,

@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from support import forking
 
 from raftcoord import COMMIT, TxId, testing
 from raftcoord.resolver.resource import Resource
 from raftcoord.testing import forks
 from raftcoord.testing.one_node import OneNodeCluster
+from tests.support import forking
 
 
 @pytest.fixture

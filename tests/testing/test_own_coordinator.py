@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from support.pages import program
-from support.until import until
 
 from raftcoord import Client, TxId, testing
+from tests.support.pages import program
+from tests.support.until import until
 
 
 class Store:

@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 
 from raftcoord import LocalProtocolError, TxId, txid_for
-
-from .page_kills import kill_everywhere
+from tests.testing.page_kills import kill_everywhere
 
 EARLY = 100_000_000_000
 """The first Unix time (ms) that a key may have."""
@@ -22,7 +21,7 @@ EARLY = 100_000_000_000
 def test_a_message_is_paid_once_if_the_program_is_killed_at_any_point(
     tmp_path: Path, kind: str, steps_min: int
 ) -> None:
-    """``python tests/testing/page_kills.py`` makes 200 kills of each."""
+    """``python -m tests.testing.page_kills`` makes 200 kills of each."""
     assert kill_everywhere(kind, tmp_path, 0).kills >= steps_min
 
 

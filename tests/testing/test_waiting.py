@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from support.pages import program
 
 from raftcoord import ABORT, COMMIT, Answer, OutcomesMissed, State, TxId, testing
+from tests.support.pages import program
 
 
 class Told:

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from node.conftest import run_coroutine
 
 from raftcoord.tls.authority import Authority
 from raftcoord.tls.principals import Principal, Role
-
-from .world import CLUSTER, Keys
+from tests.node.conftest import run_coroutine
+from tests.tls.world import CLUSTER, Keys
 
 
 @pytest.hookimpl(tryfirst=True)

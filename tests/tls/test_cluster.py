@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from support.until import until
 
 from raftcoord import ABORT, COMMIT, Client, ConfigError, LocalProtocolError, RaftcoordError, State, TxId
 from raftcoord.consensus.link_ends import Outbound
@@ -23,8 +22,8 @@ from raftcoord.rpc import blocking
 from raftcoord.rpc.dial import connect
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Principal
-
-from .world import issued, issued_once, stranger, unseen, with_certificates
+from tests.support.until import until
+from tests.tls.world import issued, issued_once, stranger, unseen, with_certificates
 
 pytestmark = pytest.mark.cluster
 

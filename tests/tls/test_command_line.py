@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from support.until import until
 
 from raftcoord import COMMIT, Client, RaftcoordError, TxId
 from raftcoord.config import Config
@@ -20,6 +19,7 @@ from raftcoord.rpc import blocking
 from raftcoord.tls import issued, listing
 from raftcoord.tls.keyring import Keyring
 from raftcoord_cli.main import main
+from tests.support.until import until
 
 
 def run(*arguments: str, code: int = 0, given: str = "") -> Result:

@@ -10,10 +10,6 @@ import ssl
 from dataclasses import replace
 from pathlib import Path
 
-from node.local_consensus import Log
-from node.world import new_txid, serving
-from support.until import async_until
-
 from raftcoord.config import Address, Config
 from raftcoord.consensus.link_ends import Outbound
 from raftcoord.core.tables.decisions import Decide
@@ -26,8 +22,10 @@ from raftcoord.tls.authority import Authority
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Principal
 from raftcoord.types import Verdict
-
-from .world import CLUSTER, Keys, answer_to
+from tests.node.local_consensus import Log
+from tests.node.world import new_txid, serving
+from tests.support.until import async_until
+from tests.tls.world import CLUSTER, Keys, answer_to
 
 
 class Browser:

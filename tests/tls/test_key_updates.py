@@ -15,8 +15,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
 from raftcoord.errors import NotTrusted
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.session import TlsSession
-
-from .world import Keys
+from tests.tls.world import Keys
 
 _KEY_UPDATE = bytes([24, 0, 0, 1, 1])  # update_requested
 _HANDSHAKE = b"\x16"

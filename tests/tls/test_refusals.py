@@ -15,9 +15,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from node.local_consensus import Log
-from node.world import End, Served, serving
-from support.until import async_until
 
 from raftcoord import limits
 from raftcoord._internal import permissions
@@ -29,8 +26,10 @@ from raftcoord.tls import authority
 from raftcoord.tls.authority import Authority
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Principal
-
-from .world import CLUSTER, Keys, answer_to, stranger, unseen
+from tests.node.local_consensus import Log
+from tests.node.world import End, Served, serving
+from tests.support.until import async_until
+from tests.tls.world import CLUSTER, Keys, answer_to, stranger, unseen
 
 DAY = datetime.timedelta(days=1)
 Make = Callable[[Keys, Path], Keyring | None]

@@ -18,11 +18,12 @@ from raftcoord.processes.certificates import prepare, with_tls
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.resolver.serve import once
 from raftcoord.tls.keyring import VARIABLE
+from tests.support.paths import ROOT
 
 PROGRAM = """
 import os, signal, sqlite3, sys
 from raftcoord import Client
-from support.block_steps import before_each_step
+from tests.support.block_steps import before_each_step
 
 def run(stop):
     steps = iter(range(1, 100))
@@ -89,7 +90,7 @@ def test_a_resolver_with_certificates_finishes_the_branches_of_killed_programs(
     assert cluster.config.tls is not None
     stopped, finished = 0, set()
     command = [sys.executable, "-c", PROGRAM, str(cluster.config.path)]
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1]))
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as programs:
         assert programs.stdin is not None
         assert programs.stdout is not None

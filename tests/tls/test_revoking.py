@@ -6,9 +6,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from node.local_consensus import Log
-from node.world import Served, serving
-from support.until import async_until
 
 from raftcoord import ConfigError
 from raftcoord._internal.env import wall_ms
@@ -18,9 +15,11 @@ from raftcoord.tls import issued, keyring
 from raftcoord.tls.authority import Authority
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Principal
-
-from .test_refusals import dialed, greeted
-from .world import CLUSTER
+from tests.node.local_consensus import Log
+from tests.node.world import Served, serving
+from tests.support.until import async_until
+from tests.tls.test_refusals import dialed, greeted
+from tests.tls.world import CLUSTER
 
 SHOP = Principal.parse("client:shop")
 

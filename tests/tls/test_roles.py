@@ -6,11 +6,6 @@ import asyncio
 import re
 from typing import Any
 
-from api.test_operations import GIVEN
-from node.local_consensus import Log
-from node.world import Caller, End, Served, new_txid, serving
-from support.pages import check_generated
-
 from raftcoord import limits
 from raftcoord.api.operations import OPERATIONS, Operation
 from raftcoord.rpc.codes import RpcError
@@ -18,8 +13,11 @@ from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.dial import connect
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Role
-
-from .world import Keys
+from tests.api.test_operations import GIVEN
+from tests.node.local_consensus import Log
+from tests.node.world import Caller, End, Served, new_txid, serving
+from tests.support.pages import check_generated
+from tests.tls.world import Keys
 
 HEAD = """# Roles
 

@@ -18,8 +18,7 @@ from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.tls_socket import TlsSocket
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.session import TlsSession
-
-from .world import Keys
+from tests.tls.world import Keys
 
 _FRAME_BYTES_MAX = 4 << 20
 

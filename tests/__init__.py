@@ -1,0 +1,1 @@
+"""The tests of raftcoord. docs/testing.md describes their layout."""

@@ -1,0 +1,15 @@
+"""The root of the repository, and the environment for programs that import from ``tests``."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final
+
+ROOT: Final = Path(__file__).parents[2]
+
+
+def program_environment() -> dict[str, str]:
+    """This process's environment, with the repository first on ``PYTHONPATH``."""
+    paths = filter(None, (str(ROOT), os.environ.get("PYTHONPATH")))
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
