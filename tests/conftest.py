@@ -21,6 +21,7 @@ import pytest
 from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.errors import ConfigError
 from raftcoord.tools.database_servers import DatabaseServer
+from tests.support.paths import ROOT
 from tests.support.servers import SharedServers, initialized_once
 
 pytest_plugins = ["tests.support.effort", "tests.support.markers"]
@@ -37,7 +38,7 @@ def pytest_configure() -> None:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     # PyMySQL reads the system's certificate authorities for every connection, which takes 50 ms. This file has only one, and
     # its key was thrown away. No test connects to another host.
-    os.environ["SSL_CERT_FILE"] = str(Path(__file__).with_name("nobody.pem"))
+    os.environ["SSL_CERT_FILE"] = str(ROOT / "tests" / "support" / "unused_ca.pem")
     # A shell starts background jobs with SIGINT ignored, and child processes inherit that: Ctrl-C could not be tested.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -33,10 +33,10 @@ MINUTES: Final = 75.0
 DRILL_OVERHEAD_S: Final = 20.0
 """A drill starts a cluster, and in the end waits until nothing is in doubt."""
 
-INJECTED: Final = "planted or injected or test_plants or test_broken_nodes"
+INJECTED: Final = "planted or injected or test_broken_nodes"
 """Names of the tests that inject a bug, for pytest -k."""
 
-DATABASES: Final = ("tests/databases", "tests/outbox", "tests/integrations")
+DATABASES: Final = ("tests/databases", "tests/resolver", "tests/outbox", "tests/integrations")
 
 HUNTS: Final = {
     "--nodes 3": 0.3,

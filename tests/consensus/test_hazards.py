@@ -1,6 +1,6 @@
 """What PySyncObj 0.3.17 does that raftcoord must not (DESIGN section 3, H1 to H16), and proof that each correction is needed.
 
-Each claim is run twice: with the product as it is, where it holds, and with its correction taken out (plants.py), where it
+Each claim is run twice: with the product as it is, where it holds, and with its correction taken out (injected_bugs.py), where it
 fails. What it failed with is shown by ``pytest -rA``.
 """
 
@@ -33,7 +33,7 @@ from raftcoord.rpc import dial
 from raftcoord.storage.journal import JournalDisk
 from raftcoord.storage.node_db import Entry, NodeDb, Write
 from raftcoord.types import State, TxId, Verdict
-from tests.consensus import plants
+from tests.consensus import injected_bugs
 from tests.consensus.cluster import Cluster, HeldRunner, config_in
 from tests.consensus.world import ANCHOR, TIMING, Clocked, World
 from tests.support.until import async_until
@@ -43,13 +43,13 @@ class Claim(NamedTuple):
     """``without``: the plant that takes its correction out."""
 
     run: Callable[[], None]
-    without: plants.Plant
+    without: injected_bugs.Plant
 
 
 CLAIMS: dict[str, Claim] = {}
 
 
-def claim(hazard: str, *, without: plants.Plant) -> Callable[[Callable[[], None]], Callable[[], None]]:
+def claim(hazard: str, *, without: injected_bugs.Plant) -> Callable[[Callable[[], None]], Callable[[], None]]:
     def noted(run: Callable[[], None]) -> Callable[[], None]:
         CLAIMS[f"{hazard}-{run.__name__}"] = Claim(run, without)
         return run
@@ -128,7 +128,7 @@ A, B, C = (b"\x01a", 2, 1), (b"\x01b", 3, 1), (b"\x01c", 4, 1)
 # -- the log ----------------------------------------------------------------------------------------------------------
 
 
-@claim("H1", without=plants.h1_every_append_truncates)
+@claim("H1", without=injected_bugs.h1_every_append_truncates)
 def a_message_without_a_conflict_deletes_nothing() -> None:
     """It was overtaken, or sent twice: what it holds is here already, and what follows it may be acknowledged."""
     raft = a_node(A, B, C)
@@ -140,7 +140,7 @@ def a_message_without_a_conflict_deletes_nothing() -> None:
     assert raft.log[0:] == [ANCHOR, A, (b"\x01x", 3, 2)], "a real conflict gives way"
 
 
-@claim("H2", without=plants.h2_an_acknowledgement_moves_next_index_back)
+@claim("H2", without=injected_bugs.h2_an_acknowledgement_moves_next_index_back)
 def what_is_in_flight_is_not_sent_again() -> None:
     raft = a_leader()
     for _ in range(3):
@@ -153,7 +153,7 @@ def what_is_in_flight_is_not_sent_again() -> None:
     assert entries_sent(raft, to=2) == [6]
 
 
-@claim("H3", without=plants.h3_acknowledgements_of_any_term_count)
+@claim("H3", without=injected_bugs.h3_acknowledgements_of_any_term_count)
 def an_acknowledgement_of_an_earlier_term_does_not_count() -> None:
     """Between then and now the follower may have truncated what it acknowledged."""
     raft = a_leader(A, B)
@@ -164,14 +164,14 @@ def an_acknowledgement_of_an_earlier_term_does_not_count() -> None:
     assert raft.commit_index == 1
 
 
-@claim("H4", without=plants.h4_commit_up_to_the_last_index)
+@claim("H4", without=injected_bugs.h4_commit_up_to_the_last_index)
 def nothing_is_committed_that_the_message_did_not_verify() -> None:
     raft = a_node(A, B, C)
     raft.receive(2, append(2, (1, 0), A, commit=4))
     assert raft.commit_index == 2
 
 
-@claim("H4", without=plants.h4_commit_up_to_the_last_index)
+@claim("H4", without=injected_bugs.h4_commit_up_to_the_last_index)
 def a_leader_that_was_cut_off_does_not_acknowledge_what_it_alone_had() -> None:
     """Seen with PySyncObj: an unreplicated COMMIT is told as success, and becomes an ABORT afterwards."""
     world = World(3, seed=11, bounds=NodeBounds(append_entries_max=1, appends_per_pass_max=1))
@@ -209,7 +209,7 @@ def open_db(directory: Path) -> NodeDb:
     return NodeDb.open(directory, cluster_name="test", node="n1")
 
 
-@claim("H5", without=plants.h5_an_unreadable_copy_is_ignored)
+@claim("H5", without=injected_bugs.h5_an_unreadable_copy_is_ignored)
 def a_damaged_copy_of_the_ledger_is_refused_and_the_old_state_stands() -> None:
     async def run(directory: Path) -> None:
         async with Cluster(config_in(directory), NodeBounds(log_tail_entries=1, log_compact_slack=1)) as cluster:
@@ -250,7 +250,7 @@ def a_damaged_copy_of_the_ledger_is_refused_and_the_old_state_stands() -> None:
         asyncio.run(run(directory))
 
 
-@claim("H6", without=plants.h6_flush_before_sync)
+@claim("H6", without=injected_bugs.h6_flush_before_sync)
 def nothing_is_acknowledged_that_a_power_cut_could_take_back() -> None:
     world = World(3, seed=6)
     world.check_is_on_disk = lambda *_: None  # type: ignore[method-assign] - it would see the cause; this is the effect
@@ -286,7 +286,7 @@ class PhotographingDisk(JournalDisk):
         self.photograph()
 
 
-@claim("H7", without=plants.h7_compaction_empties_and_adds_again)
+@claim("H7", without=injected_bugs.h7_compaction_empties_and_adds_again)
 def a_kill_at_any_moment_of_compaction_loses_no_entry() -> None:
     rows = [Entry(b"\x01x" * 500, index, 1) for index in range(2, 12)]
     bounds, disk = NodeBounds(segment_bytes=1 << 12), PhotographingDisk()
@@ -316,7 +316,7 @@ def a_kill_at_any_moment_of_compaction_loses_no_entry() -> None:
             assert set(range(7, 12)) <= set(kept)
 
 
-@claim("H7", without=plants.h7_no_checksum)
+@claim("H7", without=injected_bugs.h7_no_checksum)
 def a_flipped_byte_in_the_log_is_not_applied() -> None:
     with a_data_directory() as directory:
         with closing(open_db(directory)) as db:
@@ -339,7 +339,7 @@ class Evil:
         return Evil.ran.append, ("code of the sender's",)
 
 
-@claim("H8", without=plants.h8_pickle_in_the_engine)
+@claim("H8", without=injected_bugs.h8_pickle_in_the_engine)
 def nothing_that_arrives_is_unpickled() -> None:
     """PySyncObj would unpickle a log entry, a long entry in pieces, and a snapshot."""
     Evil.ran.clear()
@@ -364,7 +364,7 @@ SOUND_ROWS: list[list[Any]] = [
 ]
 
 
-@claim("H8", without=plants.h8_whatever_comes_over_the_wire)
+@claim("H8", without=injected_bugs.h8_whatever_comes_over_the_wire)
 def only_numbers_flags_and_bytes_come_in() -> None:
     for row in SOUND_ROWS:
         wire.decode(row)
@@ -374,7 +374,7 @@ def only_numbers_flags_and_bytes_come_in() -> None:
                     wire.decode([*row[:position], stranger, *row[position + 1 :]])
 
 
-@claim("H9", without=plants.h9_a_bad_command_raises)
+@claim("H9", without=injected_bugs.h9_a_bad_command_raises)
 def a_bad_command_gets_an_answer_and_the_next_one_too() -> None:
     ledger, unknown = Ledger(), TxId.new(5, bytes(10))
     ledger.apply(AdvanceHorizon(10), 1, 2)
@@ -388,7 +388,7 @@ def a_bad_command_gets_an_answer_and_the_next_one_too() -> None:
 UNKNOWN_KIND = encode_entry(9, 9, 9, [msgpack.packb([99, b"from the future"])])
 
 
-@claim("H9", without=plants.h9_an_unknown_command_is_skipped)
+@claim("H9", without=injected_bugs.h9_an_unknown_command_is_skipped)
 def a_command_of_an_unknown_kind_halts() -> None:
     """A node that skips it goes on with another state than a newer one that applies it."""
     world = World(1)
@@ -398,7 +398,7 @@ def a_command_of_an_unknown_kind_halts() -> None:
         world.turns()
 
 
-@claim("H9", without=plants.h9_whatever_a_peer_proposes)
+@claim("H9", without=injected_bugs.h9_whatever_a_peer_proposes)
 def an_unreadable_entry_of_a_peer_never_reaches_the_log() -> None:
     world = World(3)
     leader = world.elect()
@@ -409,7 +409,7 @@ def an_unreadable_entry_of_a_peer_never_reaches_the_log() -> None:
     assert world.replica(leader).log.last_index == last
 
 
-@claim("H9", without=plants.h9_whatever_a_leader_sends)
+@claim("H9", without=injected_bugs.h9_whatever_a_leader_sends)
 def an_unreadable_entry_of_a_leader_never_reaches_a_follower_s_log() -> None:
     world = World(3)
     leader = world.elect()
@@ -432,7 +432,7 @@ def an_unreadable_entry_of_a_leader_never_reaches_a_follower_s_log() -> None:
 # -- elections --------------------------------------------------------------------------------------------------------
 
 
-@claim("H10", without=plants.h10_every_vote_counts)
+@claim("H10", without=injected_bugs.h10_every_vote_counts)
 def a_voter_counts_once() -> None:
     raft = a_node(peers=4)
     raft._start_election()
@@ -443,7 +443,7 @@ def a_voter_counts_once() -> None:
     assert raft.is_leader
 
 
-@claim("H11", without=plants.h11_leader_for_30_s)
+@claim("H11", without=injected_bugs.h11_leader_for_30_s)
 def a_leader_that_is_cut_off_steps_down_within_an_election_timeout() -> None:
     world = World(3, seed=2)
     cut_off = world.elect()
@@ -452,7 +452,7 @@ def a_leader_that_is_cut_off_steps_down_within_an_election_timeout() -> None:
     assert not world.replica(cut_off).raft.is_leader
 
 
-@claim("H11", without=plants.h11_reconnecting_waits_5_s)
+@claim("H11", without=injected_bugs.h11_reconnecting_waits_5_s)
 def a_link_that_broke_is_dialed_again_within_a_second_or_so() -> None:
     async def run() -> None:
         loop = asyncio.get_running_loop()
@@ -491,7 +491,7 @@ def a_link_that_broke_is_dialed_again_within_a_second_or_so() -> None:
     asyncio.run(run())
 
 
-@claim("H12", without=plants.h12_no_pre_vote)
+@claim("H12", without=injected_bugs.h12_no_pre_vote)
 def a_node_that_comes_back_deposes_nobody() -> None:
     world = World(5, seed=4)
     leader = world.elect()
@@ -508,7 +508,7 @@ def a_node_that_comes_back_deposes_nobody() -> None:
     assert {world.replica(n).raft.term for n in world.running} == {term}
 
 
-@claim("H12", without=plants.h12_a_vote_for_all_who_ask)
+@claim("H12", without=injected_bugs.h12_a_vote_for_all_who_ask)
 def who_hears_a_leader_helps_nobody_to_depose_it() -> None:
     raft = a_node(A)
     raft.receive(2, append(1, (2, 1)))
@@ -525,7 +525,7 @@ def who_hears_a_leader_helps_nobody_to_depose_it() -> None:
 # -- proposals --------------------------------------------------------------------------------------------------------
 
 
-@claim("H13", without=plants.h13_the_commit_index_waits_for_the_heartbeat)
+@claim("H13", without=injected_bugs.h13_the_commit_index_waits_for_the_heartbeat)
 def a_follower_learns_of_a_commit_at_once() -> None:
     """No time passes here: there is no heartbeat to wait for."""
     world = World(3, seed=1)
@@ -536,7 +536,7 @@ def a_follower_learns_of_a_commit_at_once() -> None:
     assert world.verdict(txid) is Verdict.COMMIT
 
 
-@claim("H14", without=plants.h14_a_proposal_may_wait_for_ever)
+@claim("H14", without=injected_bugs.h14_a_proposal_may_wait_for_ever)
 def every_proposal_is_answered_by_its_deadline() -> None:
     world = World(3, seed=1)
     leader = world.elect()
@@ -546,12 +546,12 @@ def every_proposal_is_answered_by_its_deadline() -> None:
     assert isinstance(world.answer(txid), NotKnown)
 
 
-@claim("H15", without=plants.h15_admin_commands_are_wired)
+@claim("H15", without=injected_bugs.h15_admin_commands_are_wired)
 def no_administrative_command_is_wired() -> None:
     assert a_node()._outbox._onUtilityMessageCallbacks == {}
 
 
-@claim("H15", without=plants.h15_admin_messages_pass)
+@claim("H15", without=injected_bugs.h15_admin_messages_pass)
 def no_administrative_message_comes_in() -> None:
     for kind in (
         "add",
@@ -574,7 +574,7 @@ def no_administrative_message_comes_in() -> None:
 # -- identities -------------------------------------------------------------------------------------------------------
 
 
-@claim("H16", without=plants.h16_a_wiped_node_is_taken_for_the_old_one)
+@claim("H16", without=injected_bugs.h16_a_wiped_node_is_taken_for_the_old_one)
 def a_wiped_node_elects_nobody_who_lacks_a_committed_decision() -> None:
     async def run(directory: Path) -> None:
         async with Cluster(config_in(directory)) as cluster:
@@ -604,7 +604,7 @@ def a_wiped_node_elects_nobody_who_lacks_a_committed_decision() -> None:
         asyncio.run(run(directory))
 
 
-@claim("H16", without=plants.h16_a_name_alone_is_believed)
+@claim("H16", without=injected_bugs.h16_a_name_alone_is_believed)
 def a_wiped_node_is_refused_by_all_and_whoever_dials() -> None:
     async def run(directory: Path) -> None:
         async with Cluster(config_in(directory)) as cluster:
@@ -629,7 +629,7 @@ def a_wiped_node_is_refused_by_all_and_whoever_dials() -> None:
         asyncio.run(run(directory))
 
 
-@claim("H16", without=plants.h16_an_identity_is_used_before_it_is_on_disk)
+@claim("H16", without=injected_bugs.h16_an_identity_is_used_before_it_is_on_disk)
 def a_peer_is_heard_only_when_its_identity_is_on_disk() -> None:
     async def run(directory: Path) -> None:
         async with Cluster(config_in(directory)) as cluster:
@@ -664,7 +664,7 @@ def not_admitted() -> Clocked:
     return raft
 
 
-@claim("H16", without=plants.h16_every_node_takes_part)
+@claim("H16", without=injected_bugs.h16_every_node_takes_part)
 def who_is_not_admitted_gives_no_vote() -> None:
     raft = not_admitted()
     raft.receive(3, {"type": "request_vote", "term": 2, "last_log_index": 9, "last_log_term": 1})
@@ -672,14 +672,14 @@ def who_is_not_admitted_gives_no_vote() -> None:
     assert (raft.term, raft.log.dirty) == (1, False)
 
 
-@claim("H16", without=plants.h16_every_node_takes_part)
+@claim("H16", without=injected_bugs.h16_every_node_takes_part)
 def who_is_not_admitted_gives_no_pre_vote() -> None:
     raft = not_admitted()
     raft.receive(3, {"type": "pre_vote", "term": 2, "last_log_index": 9, "last_log_term": 1})
     assert raft.take_messages() == []
 
 
-@claim("H16", without=plants.h16_every_node_takes_part)
+@claim("H16", without=injected_bugs.h16_every_node_takes_part)
 def who_is_not_admitted_acknowledges_nothing() -> None:
     raft = not_admitted()
     raft.receive(3, append(1, (2, 1), B))
@@ -687,7 +687,7 @@ def who_is_not_admitted_acknowledges_nothing() -> None:
     assert raft.log.last_index == 2
 
 
-@claim("H16", without=plants.h16_every_node_takes_part)
+@claim("H16", without=injected_bugs.h16_every_node_takes_part)
 def who_is_not_admitted_stands_for_nothing() -> None:
     raft = not_admitted()
     raft.now = 100.0 + 10 * TIMING.election_max
@@ -696,7 +696,7 @@ def who_is_not_admitted_stands_for_nothing() -> None:
     assert raft.term == 1
 
 
-@claim("H16", without=plants.h16_every_node_takes_part)
+@claim("H16", without=injected_bugs.h16_every_node_takes_part)
 def who_is_not_admitted_takes_no_copy() -> None:
     async def run(directory: Path) -> None:
         async with Cluster(config_in(directory)) as cluster:

@@ -15,7 +15,7 @@ from raftcoord.errors import RaftcoordError, Unavailable
 from raftcoord.types import NodeName
 from tests.consensus.test_world import TINY, Storm, tiny
 from tests.consensus.world import Disk, Host, World, founding, identity
-from tests.shelf import Shelf
+from tests.support.memory_store import Shelf
 
 __all__ = ["tiny"]
 

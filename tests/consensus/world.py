@@ -33,7 +33,7 @@ from raftcoord.limits import NodeBounds
 from raftcoord.storage.records import Entry
 from raftcoord.storage.write import Write
 from raftcoord.types import NodeName, TxId, Verdict
-from tests.shelf import Shelf
+from tests.support.memory_store import Shelf
 
 TIMING = EngineTiming(heartbeat=0.05, election_min=0.3, election_max=0.6)
 ANCHOR = Entry(b"\x01", 1, 0)

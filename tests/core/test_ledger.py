@@ -21,7 +21,7 @@ from raftcoord.core.tables.participants import Bind, Binding
 from raftcoord.core.tables.table import Changes, Command, Done
 from raftcoord.errors import Halt
 from raftcoord.types import State, TxId, Verdict, first_txid_of
-from tests.shelf import Shelf
+from tests.support.memory_store import Shelf
 
 T0_MS = 1_700_000_000_000
 ABORT, COMMIT = Verdict.ABORT, Verdict.COMMIT

@@ -14,7 +14,7 @@ from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from tests.databases.connecting import ASYNC, SYNC, Made
+from tests.databases.connections import ASYNC, SYNC, Made
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -20,7 +20,7 @@ from raftcoord.databases.gid import Gid
 from tests.databases.banks import CLUSTER
 from tests.node.local_consensus import Log
 from tests.node.world import Clock, Served, serving
-from tests.shelf import fields
+from tests.support.memory_store import fields
 
 
 class Nodes:

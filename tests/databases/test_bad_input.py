@@ -14,7 +14,7 @@ from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError
 from raftcoord.config import Config
 from raftcoord.databases.registry import DATABASES
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from tests.databases.connecting import (
+from tests.databases.connections import (
     SERVERS,
     Made,
     add,

@@ -18,7 +18,7 @@ from raftcoord.databases.steps import CannotPrepare, ConnectionLost, Occupied, S
 from raftcoord.errors import RaftcoordError
 from raftcoord.types import Branch
 from tests.databases.banks import CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from tests.databases.connecting import ASYNC, SYNC, connected
+from tests.databases.connections import ASYNC, SYNC, connected
 
 BRANCH = Branch("ledger")
 

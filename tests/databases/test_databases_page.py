@@ -15,7 +15,7 @@ from raftcoord.databases import registry
 from raftcoord.databases.postgresql import checks
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import MariaDbBank, PostgreSqlBank
-from tests.databases.connecting import ASYNC, SYNC
+from tests.databases.connections import ASYNC, SYNC
 from tests.support.pages import block
 from tests.support.paths import ROOT
 

@@ -19,7 +19,7 @@ from raftcoord.databases.session import OverlappingSession
 from raftcoord.databases.steps import BranchStatus
 from raftcoord.types import Branch
 from tests.databases.banks import CLUSTER, Bank, SqliteBank
-from tests.databases.connecting import ASYNC, SYNC, Made, add, async_drivers, commit, connected, finished, sync_drivers
+from tests.databases.connections import ASYNC, SYNC, Made, add, async_drivers, commit, connected, finished, sync_drivers
 from tests.support.until import until
 
 

@@ -20,7 +20,7 @@ from raftcoord.databases import drivers
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.resolver.resource import Resource
 from raftcoord.types import Branch
-from tests.databases import once
+from tests.databases import exactly_once_program
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 from tests.support.paths import program_environment
 
@@ -135,7 +135,7 @@ def test_the_recipe_pays_once_whatever_happened_to_earlier_attempts(client: Clie
     bank = SqliteBank(tmp_path / "bank.db")
     bank.sql("CREATE TABLE attempts (order_id INTEGER, txid CHAR(32))")
     bank.sql(f"INSERT INTO attempts VALUES (17, '{(died := TxId.new())}')")
-    pay, notes = once.recipe(bank.url, None), drivers.connect(bank.url).connection
+    pay, notes = exactly_once_program.recipe(bank.url, None), drivers.connect(bank.url).connection
     for _ in range(2):
         pay(client, bank.connect(), notes, 17)
         assert bank.balance() == 90
@@ -163,7 +163,7 @@ class Recipe:
             [
                 sys.executable,
                 "-m",
-                "tests.databases.once",
+                "tests.databases.exactly_once_program",
                 *where,
                 self.other.url if self.other else "",
                 self.notes.url,

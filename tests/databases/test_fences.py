@@ -18,7 +18,7 @@ from raftcoord.databases.owners import Owner
 from raftcoord.databases.steps import CannotPrepare, Result, SqlError, Statement, Steps
 from raftcoord.types import Branch
 from tests.databases.banks import Bank, MariaDbBank
-from tests.databases.connecting import ASYNC, SERVERS, SYNC, Made, add, connected, nightly, sync_drivers
+from tests.databases.connections import ASYNC, SERVERS, SYNC, Made, add, connected, nightly, sync_drivers
 
 
 class HeldThen(NamedTuple):

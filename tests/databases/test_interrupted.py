@@ -25,7 +25,7 @@ from raftcoord.databases.sqlite.drivers import SqliteSession
 from raftcoord.databases.steps import BranchStatus, Result, Statement, Steps
 from raftcoord.types import Branch
 from tests.databases.banks import Bank, SqliteBank
-from tests.databases.connecting import (
+from tests.databases.connections import (
     ASYNC,
     SERVERS,
     SYNC,

@@ -34,9 +34,9 @@ from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.tools.drills.crash_program import DRIVERS, execute_async, finished
 from raftcoord.types import Branch
 from tests.databases.banks import MariaDbBank, PostgreSqlBank, SqliteBank
-from tests.databases.connecting import nightly
+from tests.databases.connections import nightly
 from tests.databases.nodes import Nodes, running
-from tests.databases.test_resolver import leave
+from tests.resolver.test_resolver import leave
 
 MY = named("mariadb").dialect
 LOOKS_MAX = 500

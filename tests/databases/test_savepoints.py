@@ -12,7 +12,7 @@ import pytest
 from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError
 from raftcoord.config import Config
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from tests.databases.connecting import Made, add, async_drivers, connected, sync_drivers
+from tests.databases.connections import Made, add, async_drivers, connected, sync_drivers
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from raftcoord.resolver import listing
 from raftcoord.resolver.resource import Resource
 from raftcoord.types import Branch
 from tests.databases.banks import MariaDbBank, PostgreSqlBank
-from tests.databases.connecting import nightly, the_only
+from tests.databases.connections import nightly, the_only
 
 HARD = "s3c@ret/hid#den?se:cr%t"
 PARTS = ("s3c", "ret", "hid", "den", "cr%t", "cr%25t")

@@ -21,9 +21,9 @@ from raftcoord.databases.steps import BranchStatus
 from raftcoord.node.commit_pauses import CommitPauses
 from raftcoord.types import Verdict
 from tests.databases.banks import CLUSTER, Bank, SqliteBank
-from tests.databases.connecting import ASYNC, Made, async_drivers, connected, finished, say, sync_drivers
+from tests.databases.connections import ASYNC, Made, async_drivers, connected, finished, say, sync_drivers
 from tests.databases.nodes import Nodes, running
-from tests.databases.test_resolver import bank_of, leave, prepare
+from tests.resolver.test_resolver import bank_of, leave, prepare
 from tests.support.pages import block
 from tests.support.until import until
 

@@ -16,7 +16,7 @@ from raftcoord import Aborted, AsyncClient, Client, NotLocked, Unavailable
 from raftcoord.config import Config
 from raftcoord.core.tables.lost_range import LostSpan
 from tests.databases.banks import Bank, SqliteBank
-from tests.databases.connecting import ASYNC, SYNC, Made, add
+from tests.databases.connections import ASYNC, SYNC, Made, add
 from tests.databases.nodes import running
 from tests.support.until import async_until, until
 

@@ -27,7 +27,7 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.steps import ConnectionLost, SqlError, Statement
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch
-from tests.databases.connecting import SERVERS, import_or_skip, nightly, the_only
+from tests.databases.connections import SERVERS, import_or_skip, nightly, the_only
 from tests.databases.proxy import mute
 
 MARIADB = ["pymysql", *nightly("MySQLdb", "mariadb")]

@@ -22,9 +22,9 @@ from raftcoord.core.tables.table import Changes, Command
 from raftcoord.errors import Halt
 from raftcoord.types import TxId, Verdict
 from tests.fuzz.shapes import TXIDS, commands, txids
-from tests.shelf import Shelf
-from tests.storage.filling import opened, write
+from tests.storage.sample_data import opened, write
 from tests.support.effort import examples
+from tests.support.memory_store import Shelf
 
 TERM = 3
 KEPT = 2

@@ -29,7 +29,7 @@ from raftcoord.errors import (
 from raftcoord.storage import watermark
 from raftcoord.storage.snapshot import SnapshotInfo, _size_and_crc, check_snapshot
 from tests.fuzz.shapes import altered, damaged, ints, texts, values
-from tests.storage.filling import contents, decision, files_of, fill, opened, puts, rows, write
+from tests.storage.sample_data import contents, decision, files_of, fill, opened, puts, rows, write
 from tests.support.effort import examples
 
 REFUSALS: Final = (CorruptionError, ConfigError, StorageError)

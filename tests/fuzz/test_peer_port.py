@@ -32,7 +32,7 @@ from tests.fuzz.shapes import NOW_MS, altered, damaged, ints, texts, values
 from tests.fuzz.test_consensus_messages import DOCUMENTED, checked, datas
 from tests.fuzz.test_frames import framed
 from tests.fuzz.test_node_db import copy_steps, whole
-from tests.storage.filling import opened
+from tests.storage.sample_data import opened
 from tests.support import memory
 from tests.support.effort import examples
 

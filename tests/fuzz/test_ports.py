@@ -22,7 +22,7 @@ from raftcoord.types import State, TxId, Verdict
 from tests.fuzz.shapes import altered, as_request, damaged, ints, one_at_a_time, packed, pieces, texts, values
 from tests.node.local_consensus import Log
 from tests.node.world import NOW_MS, Caller, Clock, End, Served, dial, serving
-from tests.rpc.ends import Recorder
+from tests.rpc.endpoints import Recorder
 from tests.support import memory
 from tests.support.effort import examples
 

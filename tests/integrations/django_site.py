@@ -1,7 +1,7 @@
 """A Django project with one table in two databases, without files. As a program, a payment that stops before a step.
 
-``python -m tests.integrations.django_site CLUSTER_YAML PG_URL MY_PORT MY_DATABASE STOP DRIVERS SQLITE``; DRIVERS as ``psycopg2,pymysql``, or ""
-for Django's default; SQLITE is a file that replaces MariaDB in the payment, or "".
+``python -m tests.integrations.django_site CLUSTER_YAML PG_URL MY_PORT MY_DATABASE STOP DRIVERS SQLITE``; DRIVERS as
+``psycopg2,pymysql``, or "" for Django's default; SQLITE is a file that replaces MariaDB in the payment, or "".
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ urlpatterns: list[Any] = []
 
 
 def main(config: str, pg_url: str, my_port: str, my_database: str, stop: str, drivers: str, sqlite: str) -> None:
-    from tests.integrations.stopping import stop_before
+    from tests.integrations.stop_points import stop_before
 
     account = configure(pg_url, my_port, my_database, sqlite, drivers)
     second = {"cache_db": "cache"} if sqlite else {"orders_db": "orders"}

@@ -128,7 +128,7 @@ def main(tests: list[str]) -> int:
         try:
             server.start()
             plain = run(source, server, "plain", tests or TESTS)
-            ours = run(source, server, "ours", tests or TESTS, "-p", "tests.integrations.in_place_of_session")
+            ours = run(source, server, "ours", tests or TESTS, "-p", "tests.integrations.session_plugin")
         finally:
             server.stop()
     differing = sorted(name for name in plain.keys() | ours.keys() if plain.get(name) != ours.get(name))

@@ -17,7 +17,7 @@ from raftcoord import Aborted, Client, InDoubt, LocalProtocolError, State, TxId,
 from raftcoord.databases import drivers
 from raftcoord.databases.fences import make_table
 from tests.integrations.site import Site
-from tests.integrations.stopping import STOPS
+from tests.integrations.stop_points import STOPS
 from tests.integrations.world import Astray
 
 pytest.importorskip("django")

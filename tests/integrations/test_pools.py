@@ -17,7 +17,7 @@ from raftcoord import Aborted, Client, InDoubt, Unavailable
 from raftcoord.integrations.sqlalchemy import Session, attach
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import MariaDbBank, PostgreSqlBank
-from tests.databases.connecting import nightly
+from tests.databases.connections import nightly
 from tests.integrations.shop import abort_once, in_doubt, url
 from tests.integrations.world import Astray
 

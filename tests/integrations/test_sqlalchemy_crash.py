@@ -6,8 +6,8 @@ import pytest
 
 from raftcoord import Client, State
 from tests.integrations.shop import Shop
-from tests.integrations.signing_up import PLAIN_STOPS
-from tests.integrations.stopping import STOPS
+from tests.integrations.sqlalchemy_program import PLAIN_STOPS
+from tests.integrations.stop_points import STOPS
 from tests.support.until import until
 
 pytestmark = pytest.mark.nightly
@@ -18,7 +18,7 @@ COMMITS = {*STOPS[STOPS.index("first commit") :], "end"}
 
 @pytest.mark.parametrize("stop", ["flush", *STOPS, "end"])
 def test_a_program_killed_at_any_point_leaves_users_and_addresses_equal(shop: Shop, client: Client, stop: str) -> None:
-    txid = shop.kill_at("tests.integrations.signing_up", "ours", stop)
+    txid = shop.kill_at("tests.integrations.sqlalchemy_program", "ours", stop)
     shop.resolve(client)
     rows = 1 if stop in COMMITS else 0
     assert shop.rows() == (rows, rows)
@@ -57,7 +57,7 @@ def test_with_only_twophase_true_the_two_databases_diverge(shop: Shop, client: C
     diverged = []
     for stop in PLAIN_STOPS:
         shop.clear(client)
-        shop.kill_at("tests.integrations.signing_up", "plain", stop)
+        shop.kill_at("tests.integrations.sqlalchemy_program", "plain", stop)
         shop.orders.until_released()
         roll_back_blindly(shop)
         users, addresses = shop.rows()

@@ -18,7 +18,7 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers as databases
 from raftcoord.databases.fences import make_table
 from raftcoord.integrations.sqlalchemy import AsyncSession, attach
-from tests.databases.connecting import nightly
+from tests.databases.connections import nightly
 from tests.databases.proxy import proxied
 from tests.databases.test_fences import HeldThen
 from tests.integrations.recipes.model import Address, User

@@ -16,7 +16,7 @@ from raftcoord.databases.fences import make_table
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import SqliteBank
 from tests.databases.test_fences import HeldThen
-from tests.integrations.stopping import STOPS
+from tests.integrations.stop_points import STOPS
 from tests.integrations.world import Astray, Banks
 
 transaction = pytest.importorskip("transaction")

@@ -16,7 +16,7 @@ from raftcoord.integrations.zope import join
 
 
 def main(config: str, pg_url: str, my_port: str, my_database: str, stop: str) -> None:
-    from tests.integrations.stopping import stop_before
+    from tests.integrations.stop_points import stop_before
 
     stop_before(stop)
     pg = psycopg.connect(pg_url)

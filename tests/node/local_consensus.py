@@ -22,7 +22,7 @@ from raftcoord.core.tables.version import NEWEST
 from raftcoord.errors import NotKnown, RaftcoordError, Unavailable
 from raftcoord.telemetry.events import Applied, Observers
 from raftcoord.types import NodeName
-from tests.shelf import fields
+from tests.support.memory_store import fields
 
 Done = Callable[[Result | RaftcoordError], None]
 MembersDone = Callable[[Members | RaftcoordError], None]

@@ -11,9 +11,9 @@ pytest.importorskip("uvicorn")
 pytest.importorskip("starlette")
 pytest.importorskip("prometheus_client")
 
-from tests.browser import CHROMIUM, Browser, browser
 from tests.node.test_http import served_over_http
 from tests.node.world import Bank, new_txid
+from tests.support.browser import CHROMIUM, Browser, browser
 
 REAL_TIME = True
 

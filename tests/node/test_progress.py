@@ -11,7 +11,7 @@ from raftcoord.processes import readiness
 from raftcoord.storage.directory import Reading
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.page_sums import SUMS_FILE
-from tests.storage.filling import fill, opened
+from tests.storage.sample_data import fill, opened
 from tests.support.until import until
 
 

@@ -16,7 +16,7 @@ from raftcoord.rpc.codes import RpcError
 from raftcoord.types import State, Verdict
 from tests.node.local_consensus import CLUSTER, Log
 from tests.node.world import NO, NOW_MS, READ_ONLY, SILENCE, YES, Bank, Caller, new_txid, serving, serving_one
-from tests.shelf import fields
+from tests.support.memory_store import fields
 from tests.support.until import async_until
 
 

@@ -19,8 +19,8 @@ from typing import Final, NamedTuple
 
 from raftcoord.config import Config
 from raftcoord.outbox import put
-from tests.killing import RAFTCOORD, SETTLE_S, Tell, Victims
 from tests.outbox.brokers import BROKERS, Broker, running
+from tests.support.kill_harness import RAFTCOORD, SETTLE_S, Tell, Victims
 from tests.support.until import until
 
 CUSTOMERS: Final = tuple(f"customer {number}" for number in range(10))

@@ -25,7 +25,7 @@ from raftcoord.databases import drivers
 from raftcoord.errors import RaftcoordError
 from raftcoord.outbox import put
 from raftcoord.processes.ports import free_ports
-from tests.killing import RAFTCOORD, SETTLE_S, Tell, Victims, main
+from tests.support.kill_harness import RAFTCOORD, SETTLE_S, Tell, Victims, main
 from tests.support.until import until
 
 CUSTOMERS: Final = ("alice", "bob", "carol")

@@ -24,8 +24,8 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.errors import RaftcoordError
 from raftcoord.processes.ports import free_ports
-from tests.killing import RAFTCOORD, SETTLE_S, Tell, Victims, main
 from tests.participants.shop_service import EXAMPLES
+from tests.support.kill_harness import RAFTCOORD, SETTLE_S, Tell, Victims, main
 from tests.support.until import until
 
 PROGRAMS: Final = 4

@@ -25,8 +25,8 @@ from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.serve import serve
 from raftcoord.participants.steps import DatabaseStep, VoteNo
 from raftcoord.types import State, TxId
-from tests.killing import SETTLE_S, Tell, Victims, main
-from tests.participants.stepping import BoughtSeats, Orders
+from tests.participants.saga_steps import BoughtSeats, Orders
+from tests.support.kill_harness import SETTLE_S, Tell, Victims, main
 from tests.support.until import until
 
 STEPS: Final = ("orders", "seats", "money", "letters")

@@ -28,9 +28,9 @@ from typing import Any, Final, NamedTuple
 from raftcoord import Client, InDoubt, Overloaded, State, TxId, Unavailable
 from raftcoord.config import Config
 from raftcoord.processes.ports import free_ports
-from tests.killing import RAFTCOORD, SETTLE_S, Tell, Victims, main
+from tests.participants.seat_participant import written
 from tests.participants.shop_service import EXAMPLES
-from tests.participants.theatre import written
+from tests.support.kill_harness import RAFTCOORD, SETTLE_S, Tell, Victims, main
 from tests.support.until import until
 
 PLACES: Final = ("order", "stock", "payment")

@@ -20,11 +20,11 @@ from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.interface import AlreadyCommitted, Commit, NotPrepared, Participant, Prepare, WrongCluster
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.types import State, TxId, Vote, VoteKind
-from tests.participants import theatre
+from tests.participants import seat_participant
 from tests.participants.fake_node import FakeNode, listening
-from tests.participants.stepping import BoughtSeats
+from tests.participants.saga_steps import BoughtSeats
 from tests.participants.test_process import line_of, process
-from tests.participants.toys import Toy
+from tests.participants.toy_participants import Toy
 from tests.support.paths import ROOT
 from tests.support.until import async_until
 
@@ -35,7 +35,10 @@ RELEASES = ROOT / "tests" / "releases"
 def seats_of(whole: Any) -> list[str]:
     """The sold seats."""
     return [
-        seat for (seat,) in theatre.rows(whole._sessions._url, "SELECT seat FROM seats WHERE sold = 1 ORDER BY seat")
+        seat
+        for (seat,) in seat_participant.rows(
+            whole._sessions._url, "SELECT seat FROM seats WHERE sold = 1 ORDER BY seat"
+        )
     ]
 
 
@@ -54,7 +57,7 @@ def second_of_bank(directory: Path) -> ClusterPart:
 
 
 def second_of_seats(directory: Path) -> ClusterPart:
-    return second(theatre.make(directory))
+    return second(seat_participant.make(directory))
 
 
 # -- the part of a second cluster has all obligations of a participant
@@ -109,8 +112,8 @@ def kind(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Kin
     if request.param == "bank":
         return bank_in, lambda name: [{"op": "set", "key": name, "amount": 1}]
     if request.param != "sqlite":
-        monkeypatch.setenv(theatre.SERVER, request.getfixturevalue(request.param).url("{}"))
-    return theatre.make, lambda name: {"seat": name, "guest": "alice"}
+        monkeypatch.setenv(seat_participant.SERVER, request.getfixturevalue(request.param).url("{}"))
+    return seat_participant.make, lambda name: {"seat": name, "guest": "alice"}
 
 
 def joined(whole: SeveralClusters, **clusters: str) -> list[Participant]:

@@ -9,8 +9,8 @@ import pytest
 from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.sqlite import SqliteParticipant
-from tests.participants import toys
-from tests.participants.toys import Toy
+from tests.participants import toy_participants
+from tests.participants.toy_participants import Toy
 
 TESTS = [name for name in dir(ParticipantConformance) if name.startswith("test_")]
 
@@ -37,7 +37,7 @@ class TestSqliteParticipant(ParticipantConformance):
 
 
 class TestToy(ParticipantConformance):
-    importable = "tests.participants.toys:Toy"
+    importable = "tests.participants.toy_participants:Toy"
     patience_s = 0.1
     kind: type[Toy] = Toy
 
@@ -58,7 +58,7 @@ class TestToy(ParticipantConformance):
 def failures_of(kind: type[Toy], tmp_path: Path) -> dict[str, str]:
     suite = TestToy()
     suite.kind = kind
-    suite.importable = f"tests.participants.toys:{kind.__name__}" if kind in KILLED else ""
+    suite.importable = f"tests.participants.toy_participants:{kind.__name__}" if kind in KILLED else ""
     failed = {}
     for name in TESTS:
         directory = tmp_path / name
@@ -72,37 +72,37 @@ def failures_of(kind: type[Toy], tmp_path: Path) -> dict[str, str]:
     return failed
 
 
-KILLED = (toys.PreparesInMemory,)
+KILLED = (toy_participants.PreparesInMemory,)
 
 MEANT: dict[type[Toy], str] = {
-    toys.NoTombstone: "test_an_abort_refuses_the_prepare_that_comes_late",
-    toys.TombstoneInMemory: "test_an_abort_refuses_the_prepare_that_comes_late",
-    toys.CommitsTheUnknown: "test_commit_of_an_unknown_txid_raises_not_prepared",
-    toys.CommitsTheAborted: "test_commit_of_an_aborted_txid_raises_not_prepared",
-    toys.PreparesInMemory: "test_a_yes_survives_kill_9",
-    toys.CommitsInMemory: "test_a_commit_takes_effect_and_lasts",
-    toys.DecidesByTime: "test_a_prepared_branch_does_not_end_with_time",
-    toys.RunsAgain: "test_a_finished_txid_never_runs_again",
-    toys.TakesAnyPayload: "test_a_prepared_txid_with_another_payload_is_refused",
-    toys.SaysNoToARepeat: "test_a_repeated_prepare_gets_the_same_yes",
-    toys.ForgetsItsResult: "test_a_repeated_prepare_gets_the_same_yes",
-    toys.CommitsTwice: "test_repeated_outcomes_change_nothing",
-    toys.RaisesOnABadPayload: "test_a_bad_payload_is_a_no_with_a_reason",
-    toys.RaisesOnNothing: "test_no_payload_whatever_raises",
-    toys.GivesNoReason: "test_a_bad_payload_is_a_no_with_a_reason",
-    toys.UndoesACommit: "test_abort_of_a_committed_txid_raises_and_changes_nothing",
-    toys.ForgetsItsCluster: "test_the_first_cluster_is_remembered_and_any_other_refused",
-    toys.ForgetsItsIdentity: "test_the_identity_stays_with_the_state",
-    toys.IdentityInMemory: "test_the_identity_stays_with_the_state",
-    toys.IdentityOfTheProgram: "test_another_state_has_another_identity",
-    toys.ShowsTooEarly: "test_a_commit_takes_effect_and_lasts",
-    toys.LeavesATrace: "test_an_abort_leaves_no_trace",
-    toys.ListsTooFew: "test_a_yes_is_listed_as_prepared_until_its_outcome",
-    toys.LosesARequest: "test_a_batch_answers_each_request_once_and_lets_none_spoil_another",
+    toy_participants.NoTombstone: "test_an_abort_refuses_the_prepare_that_comes_late",
+    toy_participants.TombstoneInMemory: "test_an_abort_refuses_the_prepare_that_comes_late",
+    toy_participants.CommitsTheUnknown: "test_commit_of_an_unknown_txid_raises_not_prepared",
+    toy_participants.CommitsTheAborted: "test_commit_of_an_aborted_txid_raises_not_prepared",
+    toy_participants.PreparesInMemory: "test_a_yes_survives_kill_9",
+    toy_participants.CommitsInMemory: "test_a_commit_takes_effect_and_lasts",
+    toy_participants.DecidesByTime: "test_a_prepared_branch_does_not_end_with_time",
+    toy_participants.RunsAgain: "test_a_finished_txid_never_runs_again",
+    toy_participants.TakesAnyPayload: "test_a_prepared_txid_with_another_payload_is_refused",
+    toy_participants.SaysNoToARepeat: "test_a_repeated_prepare_gets_the_same_yes",
+    toy_participants.ForgetsItsResult: "test_a_repeated_prepare_gets_the_same_yes",
+    toy_participants.CommitsTwice: "test_repeated_outcomes_change_nothing",
+    toy_participants.RaisesOnABadPayload: "test_a_bad_payload_is_a_no_with_a_reason",
+    toy_participants.RaisesOnNothing: "test_no_payload_whatever_raises",
+    toy_participants.GivesNoReason: "test_a_bad_payload_is_a_no_with_a_reason",
+    toy_participants.UndoesACommit: "test_abort_of_a_committed_txid_raises_and_changes_nothing",
+    toy_participants.ForgetsItsCluster: "test_the_first_cluster_is_remembered_and_any_other_refused",
+    toy_participants.ForgetsItsIdentity: "test_the_identity_stays_with_the_state",
+    toy_participants.IdentityInMemory: "test_the_identity_stays_with_the_state",
+    toy_participants.IdentityOfTheProgram: "test_another_state_has_another_identity",
+    toy_participants.ShowsTooEarly: "test_a_commit_takes_effect_and_lasts",
+    toy_participants.LeavesATrace: "test_an_abort_leaves_no_trace",
+    toy_participants.ListsTooFew: "test_a_yes_is_listed_as_prepared_until_its_outcome",
+    toy_participants.LosesARequest: "test_a_batch_answers_each_request_once_and_lets_none_spoil_another",
 }
 
 # These mistakes also break tests of other obligations.
-TOUCHES_OTHERS = (toys.PreparesInMemory, toys.CommitsInMemory, toys.ShowsTooEarly)
+TOUCHES_OTHERS = (toy_participants.PreparesInMemory, toy_participants.CommitsInMemory, toy_participants.ShowsTooEarly)
 
 
 @pytest.mark.parametrize("kind", MEANT, ids=lambda kind: kind.__name__)
@@ -121,11 +121,11 @@ def test_every_scenario_has_a_broken_participant_that_it_catches() -> None:
 def test_a_participant_without_an_identity_gets_a_recommendation(tmp_path: Path) -> None:
     """Participants that were written for 4e3fdea have no identity."""
     suite = TestToy()
-    suite.kind = toys.WithoutIdentity
+    suite.kind = toy_participants.WithoutIdentity
     with pytest.raises(unittest.SkipTest, match="recommended"):
         suite.test_the_identity_stays_with_the_state(tmp_path)
 
 
 def test_a_failure_names_the_obligation(tmp_path: Path) -> None:
-    failed = failures_of(toys.CommitsTheUnknown, tmp_path)
+    failed = failures_of(toy_participants.CommitsTheUnknown, tmp_path)
     assert list(failed.values()) == ["obligation 4: commit of a txid that was never prepared did not raise NotPrepared"]

@@ -23,8 +23,8 @@ from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.interface import Abort, Commit, NotPrepared, Participant, ParticipantFailed, Prepare
 from raftcoord.types import TxId, Vote, VoteKind
-from tests.participants import theatre
-from tests.participants.theatre import AnySeats, Till
+from tests.participants import seat_participant
+from tests.participants.seat_participant import AnySeats, Till
 from tests.support import forking
 from tests.support.until import until
 
@@ -38,16 +38,16 @@ def _server(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
     call = getattr(request.node, "callspec", None)
     kind = getattr(request.cls, "kind", call and call.params.get("kind"))
     if kind and kind != "sqlite":
-        monkeypatch.setenv(theatre.SERVER, request.getfixturevalue(kind).url("{}"))
+        monkeypatch.setenv(seat_participant.SERVER, request.getfixturevalue(kind).url("{}"))
 
 
 @pytest.mark.slow("each obligation is tried with many payloads and restarts")
 class SeatsConformance(ParticipantConformance):
-    importable = "tests.participants.theatre:make"
+    importable = "tests.participants.seat_participant:make"
     kind: ClassVar[str]
 
     def make(self, directory: Path) -> Participant:
-        return theatre.make(directory)
+        return seat_participant.make(directory)
 
     def good_payload(self, number: int) -> Any:
         return {"seat": f"A{number}", "guest": "alice"}
@@ -57,7 +57,9 @@ class SeatsConformance(ParticipantConformance):
 
     def observe(self, participant: Participant) -> object:
         assert isinstance(participant, DatabaseParticipant)
-        return theatre.rows(participant._sessions._url, "SELECT seat, guest FROM seats WHERE sold = 1 ORDER BY seat")
+        return seat_participant.rows(
+            participant._sessions._url, "SELECT seat, guest FROM seats WHERE sold = 1 ORDER BY seat"
+        )
 
 
 class TestSqlite(SeatsConformance):
@@ -77,7 +79,7 @@ class TestMariaDb(SeatsConformance):
 
 def filled(url: str, free: int = 1_000) -> Till:
     till = Till("till", url)
-    if not theatre.rows(url, "SELECT 1 FROM money"):
+    if not seat_participant.rows(url, "SELECT 1 FROM money"):
         session = drivers.connect(url)
         session.execute(Statement(f"INSERT INTO money VALUES (1, {free}, 0, 0, 0)"))
         session.close()
@@ -133,7 +135,7 @@ def killed_after(name: str, url: str, statements: int, together: bool) -> tuple[
 def test_kill_9_at_every_statement_loses_nothing_and_does_nothing_twice(
     kind: str, together: bool, tmp_path: Path
 ) -> None:
-    url = theatre.url_in(tmp_path)
+    url = seat_participant.url_in(tmp_path)
     filled(url).close()
     taken = 0
     for statements in range(1, 100):
@@ -150,7 +152,7 @@ def test_kill_9_at_every_statement_loses_nothing_and_does_nothing_twice(
                 till.abort(DONE)
             till.abort(UNDONE)
         taken += AMOUNT if "yes-done" in said else 0
-        ((free, held, total, calls),) = theatre.rows(url, "SELECT free, held, taken, calls FROM money")
+        ((free, held, total, calls),) = seat_participant.rows(url, "SELECT free, held, taken, calls FROM money")
         assert (free, held, total) == (1_000 - taken, 0, taken), (statements, said)
         assert calls % 2 == 0, "a reserve without its end, or an end that took effect twice"
         assert till.prepare(DONE, AMOUNT).kind is till.prepare(UNDONE, AMOUNT).kind is VoteKind.NO
@@ -168,35 +170,35 @@ class Mistaken(Till):
     """The payload says which mistake reserve makes."""
 
     def reserve(self, connection: Any, payload: Any) -> None:
-        theatre.Speaking(connection).execute("UPDATE money SET free = free - 1, held = held + 1")
+        seat_participant.Speaking(connection).execute("UPDATE money SET free = free - 1, held = held + 1")
         if payload == "commit":
             connection.commit()
         elif payload == "rollback":
             connection.rollback()
         elif payload == "swallow":
             try:
-                theatre.Speaking(connection).execute("SELECT nonsense FROM money")
+                seat_participant.Speaking(connection).execute("SELECT nonsense FROM money")
             except Exception:
                 return
         elif payload == "constraint":
-            theatre.Speaking(connection).execute("INSERT INTO money VALUES (1, 0, 0, 0, 0)")
+            seat_participant.Speaking(connection).execute("INSERT INTO money VALUES (1, 0, 0, 0, 0)")
         elif payload == "bug":
             raise KeyError("seat")
 
     def cancel(self, connection: Any, payload: Any) -> None:
-        theatre.Speaking(connection).execute("UPDATE money SET free = free + 1, held = held - 1")
+        seat_participant.Speaking(connection).execute("UPDATE money SET free = free + 1, held = held - 1")
 
 
 @every_kind
 @pytest.mark.parametrize("mistake", ["commit", "rollback"])
 def test_a_function_that_ends_its_transaction_gets_no_yes(kind: str, mistake: str, tmp_path: Path) -> None:
-    url = theatre.url_in(tmp_path)
+    url = seat_participant.url_in(tmp_path)
     filled(url).close()
     mistaken, txid = Mistaken("till", url), TxId.new()
     with pytest.raises(ParticipantFailed, match="reserve of participant till has ended its transaction"):
         mistaken.prepare(txid, mistake)
     mistaken.abort(txid)
-    assert theatre.rows(url, "SELECT free, held FROM money") == [(1_000, 0)]
+    assert seat_participant.rows(url, "SELECT free, held FROM money") == [(1_000, 0)]
     mistaken.close()
 
 
@@ -204,7 +206,7 @@ def test_a_function_that_ends_its_transaction_gets_no_yes(kind: str, mistake: st
 def test_an_exception_is_a_no_and_undoes_everything(
     kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    url = theatre.url_in(tmp_path)
+    url = seat_participant.url_in(tmp_path)
     filled(url).close()
     mistaken = Mistaken("till", url)
     vote = mistaken.prepare(TxId.new(), "constraint")
@@ -215,7 +217,7 @@ def test_an_exception_is_a_no_and_undoes_everything(
         "reserve failed with KeyError: 'seat'; see the log of participant till", cause=AbortCause.PARTICIPANT_FAILED
     )
     assert "Traceback" in caplog.text
-    assert theatre.rows(url, "SELECT free, held FROM money") == [(1_000, 0)]
+    assert seat_participant.rows(url, "SELECT free, held FROM money") == [(1_000, 0)]
     assert not mistaken.prepared()
     mistaken.close()
 
@@ -233,7 +235,7 @@ class Returning(Mistaken):
 
 
 def test_returning_a_no_instead_of_raising_it_is_an_error(tmp_path: Path) -> None:
-    url, txid = theatre.url_in(tmp_path), TxId.new()
+    url, txid = seat_participant.url_in(tmp_path), TxId.new()
     filled(url).close()
     returning = Returning("till", url)
     for no in "vote", "false", "text":
@@ -245,7 +247,7 @@ def test_returning_a_no_instead_of_raising_it_is_an_error(tmp_path: Path) -> Non
     with pytest.raises(ParticipantFailed, match="confirm of participant till has returned False"):
         returning.commit(txid)
     assert returning.prepared() == (txid,)
-    assert theatre.rows(url, "SELECT free, held, taken FROM money") == [(999, 1, 0)]
+    assert seat_participant.rows(url, "SELECT free, held, taken FROM money") == [(999, 1, 0)]
     returning.close()
 
 
@@ -265,7 +267,7 @@ class Parcels(DatabaseParticipant):
 
 
 def test_what_reserve_returns_is_in_the_vote_and_given_to_confirm_and_cancel(tmp_path: Path) -> None:
-    url, sent, cancelled = theatre.url_in(tmp_path), TxId.new(), TxId.new()
+    url, sent, cancelled = seat_participant.url_in(tmp_path), TxId.new(), TxId.new()
     parcels = Parcels("parcels", url)
     assert parcels.prepare(sent, "tea") == Vote.yes({"id": 1})
     assert parcels.prepare(cancelled, "tea") == Vote.yes({"id": 2})
@@ -273,9 +275,9 @@ def test_what_reserve_returns_is_in_the_vote_and_given_to_confirm_and_cancel(tmp
     parcels = Parcels("parcels", url)
     assert parcels.prepare(sent, "tea") == Vote.yes({"id": 1})
     parcels.abort(cancelled)
-    assert theatre.rows(url, "SELECT id, sent FROM parcels") == [(1, 0)]
+    assert seat_participant.rows(url, "SELECT id, sent FROM parcels") == [(1, 0)]
     parcels.commit(sent)
-    assert theatre.rows(url, "SELECT id, sent FROM parcels") == [(1, 1)]
+    assert seat_participant.rows(url, "SELECT id, sent FROM parcels") == [(1, 1)]
     parcels.close()
 
 
@@ -292,13 +294,13 @@ class AsyncTill(Till):
 
 
 def test_functions_may_be_asynchronous(tmp_path: Path) -> None:
-    url, txid = theatre.url_in(tmp_path), TxId.new()
+    url, txid = seat_participant.url_in(tmp_path), TxId.new()
     filled(url).close()
     till = AsyncTill("till", url)
     assert till.prepare(txid, 7) == Vote.yes()
     assert till.prepare(TxId.new(), 5_000) == Vote.no("there is not enough")
     till.commit(txid)
-    assert theatre.rows(url, "SELECT free, held, taken FROM money") == [(993, 0, 7)]
+    assert seat_participant.rows(url, "SELECT free, held, taken FROM money") == [(993, 0, 7)]
     till.close()
 
 
@@ -311,13 +313,13 @@ class Interrupted(Mistaken):
 
 @every_kind
 def test_the_next_transaction_does_not_commit_the_work_of_an_interrupted_one(kind: str, tmp_path: Path) -> None:
-    url = theatre.url_in(tmp_path)
+    url = seat_participant.url_in(tmp_path)
     filled(url).close()
     interrupted, txid = Interrupted("till", url), TxId.new()
     with pytest.raises(KeyboardInterrupt):
         interrupted.prepare(txid, "ctrl-c")
     assert interrupted.prepare(TxId.new(), "x") == Vote.yes()
-    assert theatre.rows(url, "SELECT free, held FROM money") == [(999, 1)]
+    assert seat_participant.rows(url, "SELECT free, held FROM money") == [(999, 1)]
     assert txid not in interrupted.prepared()
     interrupted.close()
 
@@ -327,8 +329,8 @@ def test_ctrl_c_before_a_response_is_read_does_not_confuse_later_statements(
 ) -> None:
     import pymysql.connections
 
-    monkeypatch.setenv(theatre.SERVER, mariadb.url("{}"))
-    url, txid = theatre.url_in(tmp_path), TxId.new()
+    monkeypatch.setenv(seat_participant.SERVER, mariadb.url("{}"))
+    url, txid = seat_participant.url_in(tmp_path), TxId.new()
     filled(url).close()
     till = Till("till", url)
 
@@ -341,15 +343,15 @@ def test_ctrl_c_before_a_response_is_read_does_not_confuse_later_statements(
             till.prepare(TxId.new(), 1)
     assert till.prepare(txid, 7) == Vote.yes()
     till.commit(txid)  # before, it was not found
-    assert theatre.rows(url, "SELECT free, held, taken FROM money") == [(993, 0, 7)]
+    assert seat_participant.rows(url, "SELECT free, held, taken FROM money") == [(993, 0, 7)]
     till.close()
 
 
 def test_a_transaction_that_postgresql_has_aborted_gets_no_yes(
     postgresql: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(theatre.SERVER, postgresql.url("{}"))
-    url = theatre.url_in(tmp_path)
+    monkeypatch.setenv(seat_participant.SERVER, postgresql.url("{}"))
+    url = seat_participant.url_in(tmp_path)
     filled(url).close()
     mistaken = Mistaken("till", url)
     with pytest.raises(ParticipantFailed, match="continued after an error"):
@@ -361,7 +363,7 @@ def test_a_transaction_that_postgresql_has_aborted_gets_no_yes(
 def test_a_batch_has_one_commit_and_its_requests_do_not_affect_each_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    url, said = theatre.url_in(tmp_path), []
+    url, said = seat_participant.url_in(tmp_path), []
     filled(url).close()
     till, deadline_ms, execute = Mistaken("till", url), int(time.time() * 1000) + 10_000, SqliteSession.execute
 
@@ -378,7 +380,7 @@ def test_a_batch_has_one_commit_and_its_requests_do_not_affect_each_other(
     kinds = [reply.kind for _, reply in till.run([*good, Commit(TxId.new())]) if isinstance(reply, Vote)]
     assert kinds == [VoteKind.YES, VoteKind.NO, VoteKind.YES, VoteKind.NO, VoteKind.YES]
     assert said.count("COMMIT") == 1
-    assert theatre.rows(url, "SELECT free, held FROM money") == [(997, 3)]
+    assert seat_participant.rows(url, "SELECT free, held FROM money") == [(997, 3)]
 
     with_a_mistake = prepares("x", "commit", "y", "rollback", "z")
     replies = {id(request): reply for request, reply in till.run(with_a_mistake)}
@@ -387,7 +389,7 @@ def test_a_batch_has_one_commit_and_its_requests_do_not_affect_each_other(
         assert isinstance(replies[id(request)], expected), request
     till.run([Abort(request.txid) for request in (*good, *with_a_mistake)])
     assert not till.prepared()
-    assert theatre.rows(url, "SELECT free, held FROM money") == [(1_000, 0)]
+    assert seat_participant.rows(url, "SELECT free, held FROM money") == [(1_000, 0)]
     till.close()
 
 
@@ -406,7 +408,7 @@ class Stubborn(Till):
 
 
 def test_a_confirm_that_fails_is_undone_and_called_again(tmp_path: Path) -> None:
-    url, txid = theatre.url_in(tmp_path), TxId.new()
+    url, txid = seat_participant.url_in(tmp_path), TxId.new()
     filled(url).close()
     stubborn = Stubborn("till", url)
     deadline_ms = int(time.time() * 1000) + 10_000
@@ -415,7 +417,7 @@ def test_a_confirm_that_fails_is_undone_and_called_again(tmp_path: Path) -> None
     assert "which only reserve may do" in str(stubborn.run([Commit(txid)])[0][1])
     assert stubborn.prepared() == (txid,)
     assert stubborn.run([Commit(txid)])[0][1] is None
-    assert theatre.rows(url, "SELECT free, held, taken, calls FROM money") == [(995, 0, 5, 2)]
+    assert seat_participant.rows(url, "SELECT free, held, taken, calls FROM money") == [(995, 0, 5, 2)]
     stubborn.close()
 
 
@@ -434,7 +436,7 @@ class Busy(Till):
 
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
 def test_several_transactions_run_at_a_time(kind: str, tmp_path: Path) -> None:
-    url = theatre.url_in(tmp_path)
+    url = seat_participant.url_in(tmp_path)
     filled(url).close()
     Busy.together = threading.Barrier(4)
     busy = Busy("till", url)
@@ -444,13 +446,13 @@ def test_several_transactions_run_at_a_time(kind: str, tmp_path: Path) -> None:
     assert set(busy.prepared()) == {prepare.txid for prepare in prepares}
     outcomes = [Commit(prepare.txid) for prepare in prepares]
     assert [reply for _, reply in busy.run([*outcomes, *outcomes])] == [None] * 8
-    assert theatre.rows(url, "SELECT free, held, taken, calls FROM money") == [(996, 0, 4, 8)]
+    assert seat_participant.rows(url, "SELECT free, held, taken, calls FROM money") == [(996, 0, 4, 8)]
     busy.close()
 
 
 @every_kind
 def test_two_instances_never_prepare_and_abort_the_same_txid(kind: str, tmp_path: Path) -> None:
-    url = theatre.url_in(tmp_path)
+    url = seat_participant.url_in(tmp_path)
     filled(url).close()
     one, other = Till("till", url), Till("till", url)
     assert one.identity() == other.identity()
@@ -462,7 +464,7 @@ def test_two_instances_never_prepare_and_abort_the_same_txid(kind: str, tmp_path
             aborting.result()
             with pytest.raises(NotPrepared):
                 one.commit(txid)
-    assert theatre.rows(url, "SELECT free, held, taken FROM money") == [(1_000, 0, 0)]
+    assert seat_participant.rows(url, "SELECT free, held, taken FROM money") == [(1_000, 0, 0)]
     assert not one.prepared()
     one.close()
     other.close()
@@ -470,7 +472,7 @@ def test_two_instances_never_prepare_and_abort_the_same_txid(kind: str, tmp_path
 
 @every_kind
 def test_a_lock_of_another_program_only_delays_a_branch(kind: str, tmp_path: Path) -> None:
-    url, txid = theatre.url_in(tmp_path), TxId.new()
+    url, txid = seat_participant.url_in(tmp_path), TxId.new()
     filled(url).close()
     till, other = Till("till", url), drivers.connect(url)
     assert till.prepare(txid, 1) == Vote.yes()
@@ -481,7 +483,7 @@ def test_a_lock_of_another_program_only_delays_a_branch(kind: str, tmp_path: Pat
     other.execute(Statement("COMMIT"))
     other.close()
     till.commit(txid)
-    assert theatre.rows(url, "SELECT free, held, taken FROM money") == [(989, 0, 1)]
+    assert seat_participant.rows(url, "SELECT free, held, taken FROM money") == [(989, 0, 1)]
     till.close()
 
 
@@ -489,13 +491,13 @@ class OneOfThree(Till):
     """Its payload is the row that it updates."""
 
     def reserve(self, connection: Any, row: Any) -> None:
-        theatre.Speaking(connection).execute(f"UPDATE money SET held = held + 1 WHERE id = {row}")
+        seat_participant.Speaking(connection).execute(f"UPDATE money SET held = held + 1 WHERE id = {row}")
 
 
 @every_kind
 def test_a_blocked_prepare_does_not_delay_others(kind: str, tmp_path: Path) -> None:
     """SQLite locks the whole file. There all prepares wait, and each gets the reason at its deadline."""
-    url = theatre.url_in(tmp_path)
+    url = seat_participant.url_in(tmp_path)
     filled(url).close()
     till, other = OneOfThree("till", url), drivers.connect(url)
     other.execute(Statement("INSERT INTO money VALUES (2, 0, 0, 0, 0), (3, 0, 0, 0, 0)"))
@@ -526,14 +528,14 @@ def test_a_blocked_prepare_does_not_delay_others(kind: str, tmp_path: Path) -> N
 
 
 def test_two_participants_can_share_a_database(tmp_path: Path) -> None:
-    url, txid = theatre.url_in(tmp_path), TxId.new()
+    url, txid = seat_participant.url_in(tmp_path), TxId.new()
     filled(url).close()
     one, other = Till("one", url), Till("other", url)
     assert one.identity() != other.identity()
     assert one.prepare(txid, 1) == other.prepare(txid, 1) == Vote.yes()
     one.commit(txid)
     other.commit(txid)
-    assert theatre.rows(url, "SELECT taken FROM money") == [(2,)]
+    assert seat_participant.rows(url, "SELECT taken FROM money") == [(2,)]
     one.close()
     other.close()
 
@@ -542,26 +544,26 @@ def test_two_participants_can_share_a_database(tmp_path: Path) -> None:
 
 
 def test_old_branches_are_deleted_and_never_run_again(tmp_path: Path) -> None:
-    url = theatre.url_in(tmp_path)
+    url = seat_participant.url_in(tmp_path)
     filled(url).close()
     till, done, waiting = Till("till", url, retention_ms=60_000), TxId.new(), TxId.new()
     assert till.prepare(done, 1) == till.prepare(waiting, 1) == Vote.yes()
     till.commit(done)
     with SeatsConformance().later():
         assert till.prepared() == (waiting,)
-    assert theatre.rows(url, "SELECT txid FROM raftcoord_branches") == [(str(waiting),)]
+    assert seat_participant.rows(url, "SELECT txid FROM raftcoord_branches") == [(str(waiting),)]
     reason = till.prepare(done, 1).reason
     assert "older than what this participant remembers" in reason, "even though the clock was set back"
     till.commit(waiting)
-    assert theatre.rows(url, "SELECT taken FROM money") == [(2,)]
+    assert seat_participant.rows(url, "SELECT taken FROM money") == [(2,)]
     till.close()
 
 
 def test_prepared_branches_survive_the_loss_of_the_server(
     postgresql: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(theatre.SERVER, postgresql.url("{}"))
-    url, txid = theatre.url_in(tmp_path), TxId.new()
+    monkeypatch.setenv(seat_participant.SERVER, postgresql.url("{}"))
+    url, txid = seat_participant.url_in(tmp_path), TxId.new()
     filled(url).close()
     till = Till("till", url)
     assert till.prepare(txid, 3) == Vote.yes()
@@ -578,7 +580,7 @@ def test_prepared_branches_survive_the_loss_of_the_server(
     monkeypatch.undo()
     till.commit(txid)
     assert till.state_trouble() == ""
-    assert theatre.rows(url, "SELECT taken FROM money") == [(3,)]
+    assert seat_participant.rows(url, "SELECT taken FROM money") == [(3,)]
     till.close()
 
 
@@ -594,11 +596,11 @@ def cluster() -> Iterator[Any]:
 
 
 def test_the_example_of_the_page_takes_part(cluster: Any, tmp_path: Path) -> None:
-    seats = theatre.Seats("seats", f"sqlite:///{tmp_path}/seats.db")
+    seats = seat_participant.Seats("seats", f"sqlite:///{tmp_path}/seats.db")
     cluster.serve(seats, "seats")
     with cluster.client() as client:
         assert client.submit({"seats": {"seat": "A1", "guest": "alice"}}, wait="completed").committed
         assert client.submit({"seats": {"seat": "A1", "guest": "bob"}}).reason == "seat A1 is taken"
         wrong = client.submit({"seats": {"seta": "A1", "guest": "alice"}})
         assert wrong.reason == "there is no field 'seta'; did you mean 'seat'?"
-    assert theatre.rows(seats._sessions._url, "SELECT seat, guest, sold FROM seats") == [("A1", "alice", 1)]
+    assert seat_participant.rows(seats._sessions._url, "SELECT seat, guest, sold FROM seats") == [("A1", "alice", 1)]

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from raftcoord import Aborted, Outcome
-from tests.killing import RAFTCOORD
+from tests.participants.seat_participant import written
 from tests.participants.shop_kills import in_three_languages, kill_everybody, open_shop
-from tests.participants.theatre import written
+from tests.support.kill_harness import RAFTCOORD
 from tests.support.until import until
 
 pytestmark = [

@@ -20,7 +20,7 @@ from raftcoord.participants.steps import RemoteStep
 from raftcoord.participants.worker import Worker
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import TxId, Vote, VoteKind
-from tests.participants import theatre
+from tests.participants import seat_participant
 from tests.participants.fake_node import FakeNode, listening, running, serving
 from tests.support.until import async_until
 
@@ -191,7 +191,7 @@ class Sleeper(DatabaseParticipant):
 
 
 def test_with_one_thread_a_reply_does_not_wait_for_the_slow_calls_behind_it(tmp_path: Path) -> None:
-    with closing(Sleeper("sleeper", theatre.url_in(tmp_path))) as sleeper:
+    with closing(Sleeper("sleeper", seat_participant.url_in(tmp_path))) as sleeper:
         sleeper._start_threads(lambda: None)
         first, second = (Prepare(TxId.new(), [0.06, 0], wall_ms() + 60_000) for _ in range(2))
         assert sleeper.run([first, second]) == [(first, Vote.yes())]
@@ -200,7 +200,7 @@ def test_with_one_thread_a_reply_does_not_wait_for_the_slow_calls_behind_it(tmp_
 
 
 def test_a_failing_outcome_in_a_group_is_called_once(tmp_path: Path) -> None:
-    with closing(Sleeper("sleeper", theatre.url_in(tmp_path))) as sleeper:
+    with closing(Sleeper("sleeper", seat_participant.url_in(tmp_path))) as sleeper:
         txid = TxId.new()
         sleeper.prepare(txid, [0, 0])
         replies = sleeper.run([Abort(txid), Prepare(TxId.new(), [0, 0], wall_ms() + 60_000)])
@@ -210,8 +210,8 @@ def test_a_failing_outcome_in_a_group_is_called_once(tmp_path: Path) -> None:
 def test_functions_have_the_deadline_and_the_limit_of_their_class(
     postgresql: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setenv(theatre.SERVER, postgresql.url("{}"))
-    with closing(Sleeper("sleeper", theatre.url_in(tmp_path))) as sleeper:
+    monkeypatch.setenv(seat_participant.SERVER, postgresql.url("{}"))
+    with closing(Sleeper("sleeper", seat_participant.url_in(tmp_path))) as sleeper:
         txid = TxId.new()
         ((_, vote),) = sleeper.run([Prepare(TxId.new(), [5, 0], wall_ms() + 500)])
         assert isinstance(vote, Vote)

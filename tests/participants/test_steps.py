@@ -17,8 +17,8 @@ from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.interface import Abort, Commit, Participant, ParticipantFailed, Prepare
 from raftcoord.participants.steps import DatabaseStep, RemoteStep, VoteNo
 from raftcoord.types import TxId, Vote, VoteKind
-from tests.participants import stepping, theatre
-from tests.participants.stepping import BoughtSeats, Orders, Service
+from tests.participants import saga_steps, seat_participant
+from tests.participants.saga_steps import BoughtSeats, Orders, Service
 from tests.support import forking
 
 SERVERS = ("postgresql", "mariadb")
@@ -34,16 +34,16 @@ def _server(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
     call = getattr(request.node, "callspec", None)
     kind = getattr(request.cls, "kind", call and call.params.get("kind"))
     if kind and kind != "sqlite":
-        monkeypatch.setenv(theatre.SERVER, request.getfixturevalue(kind).url("{}"))
+        monkeypatch.setenv(seat_participant.SERVER, request.getfixturevalue(kind).url("{}"))
 
 
 class OrdersConformance(ParticipantConformance):
-    importable = "tests.participants.stepping:orders"
+    importable = "tests.participants.saga_steps:orders"
     works_at_once = True
     kind: ClassVar[str]
 
     def make(self, directory: Path) -> Participant:
-        return stepping.orders(directory)
+        return saga_steps.orders(directory)
 
     def good_payload(self, number: int) -> Any:
         return {"name": f"A{number}", "amount": 5}
@@ -53,7 +53,7 @@ class OrdersConformance(ParticipantConformance):
 
     def observe(self, participant: Participant) -> object:
         assert isinstance(participant, Orders)
-        return theatre.rows(participant._sessions._url, "SELECT name, amount FROM orders ORDER BY name")
+        return seat_participant.rows(participant._sessions._url, "SELECT name, amount FROM orders ORDER BY name")
 
 
 class TestOrdersSqlite(OrdersConformance):
@@ -71,11 +71,11 @@ class TestOrdersMariaDb(OrdersConformance):
 
 
 class TestBoughtSeats(ParticipantConformance):
-    importable = "tests.participants.stepping:seats"
+    importable = "tests.participants.saga_steps:seats"
     works_at_once = True
 
     def make(self, directory: Path) -> Participant:
-        return stepping.seats(directory)
+        return saga_steps.seats(directory)
 
     def good_payload(self, number: int) -> Any:
         return {"seat": f"A{number}"}
@@ -151,7 +151,7 @@ def settled(step: Participant, said: set[str]) -> None:
 
 @every_kind
 def test_after_kill_9_at_any_statement_a_step_is_done_once_or_undone(kind: str, tmp_path: Path) -> None:
-    url = theatre.url_in(tmp_path)
+    url = seat_participant.url_in(tmp_path)
     Orders("first", url).close()
     for moments in range(1, 100):
         name = f"orders{moments}"  # a new participant, without any txid
@@ -159,12 +159,12 @@ def test_after_kill_9_at_any_statement_a_step_is_done_once_or_undone(kind: str, 
         said, was_killed = killed_after(partial(Orders, name, url), payloads, moments)
         step = Orders(name, url)
         settled(step, said)
-        left = theatre.rows(url, f"SELECT name FROM orders WHERE name LIKE '{moments}%'")
+        left = seat_participant.rows(url, f"SELECT name FROM orders WHERE name LIKE '{moments}%'")
         assert left == ([(f"{moments}a",)] if "yes-done" in said else []), (moments, said)
         step.close()
         if not was_killed:
-            calls = theatre.rows(url, "SELECT what, count(*) FROM calls GROUP BY what ORDER BY what")
-            ((orders,),) = theatre.rows(url, "SELECT count(*) FROM orders")
+            calls = seat_participant.rows(url, "SELECT what, count(*) FROM calls GROUP BY what ORDER BY what")
+            ((orders,),) = seat_participant.rows(url, "SELECT count(*) FROM orders")
             assert dict(calls)["do"] - dict(calls)["undo"] == orders, "one took effect twice"
             assert moments > 15, "it was never killed"
             return
@@ -175,8 +175,8 @@ def test_after_kill_9_at_any_call_of_a_service_a_step_is_done_once_or_undone(tmp
     for moments in range(1, 100):
         directory = tmp_path / str(moments)
         directory.mkdir()
-        said, was_killed = killed_after(partial(stepping.seats, directory), ({"seat": "A1"}, {"seat": "A2"}), moments)
-        step = stepping.seats(directory)
+        said, was_killed = killed_after(partial(saga_steps.seats, directory), ({"seat": "A1"}, {"seat": "A2"}), moments)
+        step = saga_steps.seats(directory)
         settled(step, said)
         assert step.service.seats() == (["A1"] if "yes-done" in said else []), (moments, said)
         step.close()
@@ -191,8 +191,8 @@ def test_after_kill_9_at_any_call_of_a_service_a_step_is_done_once_or_undone(tmp
 
 def test_a_repeated_prepare_gets_the_same_result(tmp_path: Path) -> None:
     for step, payload in (
-        (stepping.orders(tmp_path), {"name": "a", "amount": 1}),
-        (stepping.seats(tmp_path), {"seat": "A1"}),
+        (saga_steps.orders(tmp_path), {"name": "a", "amount": 1}),
+        (saga_steps.seats(tmp_path), {"seat": "A1"}),
     ):
         txid = TxId.new()
         first = step.prepare(txid, payload)
@@ -236,12 +236,12 @@ class Careless(Orders):
     ],
 )
 def test_an_invalid_result_gets_no_yes_and_is_undone(returned: str, why: str, tmp_path: Path) -> None:
-    url = theatre.url_in(tmp_path)
+    url = seat_participant.url_in(tmp_path)
     step = Careless("orders", url)
     vote = step.prepare(TxId.new(), returned)
     assert vote.kind is VoteKind.NO
     assert why in vote.reason
-    assert theatre.rows(url, "SELECT * FROM orders") == []
+    assert seat_participant.rows(url, "SELECT * FROM orders") == []
     assert not step.prepared()
     step.close()
 
@@ -261,7 +261,7 @@ class Stubborn(Orders):
 
 
 def test_an_undo_that_fails_is_called_again_and_takes_effect_once(tmp_path: Path) -> None:
-    url, txid = theatre.url_in(tmp_path), TxId.new()
+    url, txid = seat_participant.url_in(tmp_path), TxId.new()
     step = Stubborn("orders", url)
     step.prepare(txid, {"name": "a", "amount": 1})
     assert "out of paper" in str(step.run([Abort(txid)])[0][1])
@@ -271,7 +271,7 @@ def test_an_undo_that_fails_is_called_again_and_takes_effect_once(tmp_path: Path
     assert "which only do may do" in str(refused)
     assert step.prepared() == (txid,)
     assert step.run([Abort(txid)])[0][1] is None
-    assert theatre.rows(url, "SELECT what FROM calls") == [("do",), ("undo",)]
+    assert seat_participant.rows(url, "SELECT what FROM calls") == [("do",), ("undo",)]
     step.close()
 
 
@@ -292,11 +292,11 @@ def test_a_call_without_an_answer_is_undone(tmp_path: Path) -> None:
     step.close()
 
 
-@pytest.mark.parametrize("make", [stepping.orders, stepping.seats])
+@pytest.mark.parametrize("make", [saga_steps.orders, saga_steps.seats])
 def test_a_step_does_not_start_after_its_deadline(make: Callable[[Path], Participant], tmp_path: Path) -> None:
     """It waited behind other requests. By then its saga is aborted."""
     step, txid = make(tmp_path), TxId.new()
-    late = Prepare(txid, {"name": "A1", "amount": 5} if make is stepping.orders else {"seat": "A1"}, 1)
+    late = Prepare(txid, {"name": "A1", "amount": 5} if make is saga_steps.orders else {"seat": "A1"}, 1)
     ((_, vote),) = step.run([late])
     assert isinstance(vote, Vote)
     assert (vote.kind, vote.reason) == (VoteKind.NO, "the prepare came after its deadline")
@@ -314,7 +314,7 @@ def test_a_step_that_another_instance_aborts_is_undone(tmp_path: Path) -> None:
 
     class Slow(BoughtSeats):
         def do(self, txid: TxId, payload: Any) -> Any:
-            other = stepping.seats(tmp_path)
+            other = saga_steps.seats(tmp_path)
             other.abort(txid)
             other.close()
             self.service.call("DELETE FROM sold")  # the service does not store cancelled keys
@@ -335,7 +335,7 @@ def test_two_instances_both_vote_yes_to_the_same_step(kind: str, tmp_path: Path)
     class Twice(BoughtSeats):
         def do(self, txid: TxId, payload: Any) -> Any:
             if not votes:
-                other = stepping.seats(tmp_path)
+                other = saga_steps.seats(tmp_path)
                 votes.append(other.prepare(txid, payload))
                 other.close()
             return super().do(txid, payload)
@@ -351,7 +351,7 @@ def test_two_instances_both_vote_yes_to_the_same_step(kind: str, tmp_path: Path)
 @pytest.mark.parametrize("is_begun", [False, True])
 def test_work_of_another_instance_during_an_abort_is_undone(is_begun: bool, tmp_path: Path) -> None:
     """The other instance votes yes after abort has read the state of the branch, but before it stores the new one."""
-    other, txid, asked = stepping.seats(tmp_path), TxId.new(), {"seat": "A1"}
+    other, txid, asked = saga_steps.seats(tmp_path), TxId.new(), {"seat": "A1"}
 
     class Looking(BoughtSeats):
         has_looked = False
@@ -389,7 +389,7 @@ def test_a_no_does_not_end_the_work_of_another_instance(tmp_path: Path) -> None:
 
     class Refused(BoughtSeats):
         def do(self, txid: TxId, payload: Any) -> Any:
-            other = stepping.seats(tmp_path)
+            other = saga_steps.seats(tmp_path)
             assert other.prepare(txid, payload).kind is VoteKind.YES
             other.close()
             raise VoteNo("that seat was sold a moment ago")
@@ -412,7 +412,7 @@ def test_undo_is_repeated_if_another_instance_called_it_too_early(fails: str, tm
         is_down = True
 
         def do(self, txid: TxId, payload: Any) -> Any:
-            other = stepping.seats(tmp_path)
+            other = saga_steps.seats(tmp_path)
             other.abort(txid)
             other.close()
             self.service.call("DELETE FROM sold")  # the service does not store cancelled keys

@@ -9,7 +9,7 @@ import socket
 import pytest
 
 from raftcoord.rpc import server
-from tests.rpc.ends import FRAME_BYTES_MAX, Recorder
+from tests.rpc.endpoints import FRAME_BYTES_MAX, Recorder
 
 
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")  # asyncio forgets the socket that it has accepted

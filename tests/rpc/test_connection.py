@@ -12,7 +12,7 @@ from raftcoord.rpc import codes, frames
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.types import TxId
-from tests.rpc.ends import RawEnd, Recorder, body, dialed, framed, listening
+from tests.rpc.endpoints import RawEnd, Recorder, body, dialed, framed, listening
 from tests.support.until import async_until
 
 

@@ -13,7 +13,7 @@ from raftcoord import limits
 from raftcoord.rpc import codes, server
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
-from tests.rpc.ends import FRAME_BYTES_MAX, RawEnd, Recorder, dialed, framed, listening
+from tests.rpc.endpoints import FRAME_BYTES_MAX, RawEnd, Recorder, dialed, framed, listening
 from tests.support.until import async_until
 
 

@@ -17,7 +17,7 @@ from raftcoord.rpc import blocking, dial, server
 from raftcoord.rpc import destination as destinations
 from raftcoord.tools.sim.loop import Process, SimLoop
 from raftcoord.tools.sim.network import Network
-from tests.rpc.ends import FRAME_BYTES_MAX, Recorder, listening
+from tests.rpc.endpoints import FRAME_BYTES_MAX, Recorder, listening
 from tests.support.until import async_until
 
 WAYS = ("asyncio", "uvloop", "in a thread")

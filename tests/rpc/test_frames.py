@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from raftcoord import limits
 from raftcoord.errors import LocalProtocolError, RemoteProtocolError
 from raftcoord.rpc import frames
-from tests.rpc.ends import body, framed
+from tests.rpc.endpoints import body, framed
 from tests.support.effort import examples
 
 values = st.recursive(

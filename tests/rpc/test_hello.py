@@ -13,7 +13,7 @@ from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Re
 from raftcoord.rpc import codes, dial, server
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.dial import Dialer
-from tests.rpc.ends import FRAME_BYTES_MAX, RawEnd, Recorder, body, dialed, framed, listening
+from tests.rpc.endpoints import FRAME_BYTES_MAX, RawEnd, Recorder, body, dialed, framed, listening
 from tests.support.until import async_until
 
 

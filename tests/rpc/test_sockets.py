@@ -11,7 +11,7 @@ import pytest
 from raftcoord.errors import ConfigError
 from raftcoord.rpc import server
 from raftcoord.rpc.sockets import to_bind
-from tests.rpc.ends import FRAME_BYTES_MAX, Recorder
+from tests.rpc.endpoints import FRAME_BYTES_MAX, Recorder
 
 V4 = (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("10.0.0.1", 7601))
 V6 = (socket.AF_INET6, socket.SOCK_STREAM, 6, "", ("fd00::1", 7601, 0, 0))

@@ -18,7 +18,19 @@ from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.records import NO_EPOCHS, field_row, read_state, state_row
 from raftcoord.types import Verdict
-from tests.storage.filling import MEMBERS, contents, decision, files_of, fill, items, opened, puts, rows, txid, write
+from tests.storage.sample_data import (
+    MEMBERS,
+    contents,
+    decision,
+    files_of,
+    fill,
+    items,
+    opened,
+    puts,
+    rows,
+    txid,
+    write,
+)
 
 WAY_OUT = "it then copies the ledger from the others"
 

@@ -27,7 +27,7 @@ from raftcoord.storage.journal import HardState, JournalDisk, RaftJournal, creat
 from raftcoord.storage.node_db import Entry, NodeDb
 from raftcoord.storage.records import INDEX_MAX, LogBase
 from raftcoord.storage.segment import SECTOR, BrokenJournal
-from tests.storage.filling import contents, decision, files_of, fill, opened, puts, rows, write
+from tests.storage.sample_data import contents, decision, files_of, fill, opened, puts, rows, write
 from tests.storage.test_damage import WAY_OUT, flip, refused, sample
 from tests.support.effort import examples
 

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.storage.filling import items, opened
-from tests.storage.writing_process import DECISIONS_PER_ENTRY, data_of, decisions_of, term_of
+from tests.storage.sample_data import items, opened
+from tests.storage.writer_program import DECISIONS_PER_ENTRY, data_of, decisions_of, term_of
 from tests.support.paths import program_environment
 
-PROGRAM = "tests.storage.writing_process"
+PROGRAM = "tests.storage.writer_program"
 
 
 def killed_writer(directory: Path, seed: int, acknowledgements: int) -> int:

@@ -29,7 +29,7 @@ from raftcoord.storage.reader import Reader
 from raftcoord.storage.records import INDEX_MAX
 from raftcoord.storage.write import Extent, extent_after
 from raftcoord.types import Verdict, first_txid_of
-from tests.storage.filling import (
+from tests.storage.sample_data import (
     BINDINGS,
     START_MS,
     contents,
@@ -528,7 +528,7 @@ def test_a_commit_is_synced_unless_it_need_not_be(tmp_path: Path) -> None:
 SYNCING = """
 import os, sys
 from pathlib import Path
-from tests.storage.filling import opened, rows, write
+from tests.storage.sample_data import opened, rows, write
 db = opened(Path(sys.argv[1]))
 os.write(1, b"opened\\n")
 for index in range(2, 62):

@@ -22,7 +22,7 @@ from raftcoord.storage import files, watermark
 from raftcoord.storage.journal import JOURNAL_DISK, JournalDisk
 from raftcoord.storage.node_db import Entry, SnapshotInfo
 from raftcoord.storage.records import Identity
-from tests.storage.filling import contents, decision, files_of, fill, opened, puts, rows, write
+from tests.storage.sample_data import contents, decision, files_of, fill, opened, puts, rows, write
 from tests.support.paths import program_environment
 
 BIG = [Entry(os.urandom(400_000), 21, 2)]
@@ -216,7 +216,7 @@ import os, resource, sys
 from pathlib import Path
 from raftcoord.errors import StorageError
 from raftcoord.storage.node_db import Entry, NodeDb
-from tests.storage.filling import write
+from tests.storage.sample_data import write
 db = NodeDb.open(Path(sys.argv[1]), cluster_name="demo", node="n1")
 resource.setrlimit(resource.RLIMIT_FSIZE, (600_000, resource.RLIM_INFINITY))
 for index in range(2, 50):

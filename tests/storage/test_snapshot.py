@@ -19,7 +19,7 @@ from raftcoord.core.tables.version import NEWEST
 from raftcoord.errors import ConfigError, CorruptionError, Halt, StorageError
 from raftcoord.storage import snapshot
 from raftcoord.storage.node_db import Entry, NodeDb, SnapshotInfo
-from tests.storage.filling import contents, decision, files_of, fill, items, opened, puts, rows, write
+from tests.storage.sample_data import contents, decision, files_of, fill, items, opened, puts, rows, write
 
 
 @pytest.fixture

@@ -28,8 +28,8 @@ from typing import Any, NamedTuple
 from raftcoord import Client, TxId, testing
 from raftcoord.client.txn.io import ThreadIO
 from raftcoord.participants.sqlite import SqliteParticipant
-from tests.killing import Tell, main
 from tests.support import forking
+from tests.support.kill_harness import Tell, main
 from tests.support.pages import block
 from tests.support.paths import ROOT, program_environment
 from tests.support.until import until

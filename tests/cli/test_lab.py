@@ -1,0 +1,184 @@
+"""`raftcoord lab`: invalid options are reported before anything runs, and an interrupted study shows its results."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree as Xml
+
+import pytest
+from click.testing import CliRunner, Result
+
+from raftcoord.errors import ConfigError, RaftcoordError
+from raftcoord.tools.lab import study
+from raftcoord.tools.lab.catalog import PROTOCOLS
+from raftcoord.tools.lab.machine import INITIAL, Transition
+from raftcoord.tools.lab.play import LETTERS_MAX, play
+from raftcoord.tools.lab.scenario import END_S, alone, draw
+from raftcoord.tools.lab.study import judge
+from raftcoord.tools.sim.pool import SeedWorker
+from raftcoord_cli.main import main
+from tests.support.paths import ROOT
+from tests.tools.lab.nonterminating_protocols import ENDLESS
+
+EXAMPLES = ROOT / "docs" / "examples"
+
+
+def lab(*arguments: str) -> Result:
+    result = CliRunner().invoke(main, ["lab", *arguments], prog_name="raftcoord")
+    assert "Traceback" not in result.output
+    return result
+
+
+@pytest.fixture
+def no_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+    def never(worker: SeedWorker) -> None:
+        raise AssertionError("a worker was started")
+
+    monkeypatch.setattr(SeedWorker, "start", never)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "says"),
+    [
+        (["run", "4pc"], "the lab has no protocol '4pc'; did you mean "),
+        (["run", "quorum"], "the lab has no protocol 'quorum'; there are 2pc, 2pc-pa, 3pc, "),
+        (["run", "json:dumps"], "not a raftcoord.tools.lab.catalog.CommitProtocol"),
+        (["run", "absent:PROTOCOL"], "module absent cannot be imported"),
+        (["run", "--faults", "rain"], "the lab has no fault 'rain'; choose from: kill, power, outage, split, "),
+        (["run", "--seeds", "5:5"], "there is no seed in 5:5"),
+        (["run", "--workers", "0"], "there are 1 to 256 workers, not 0"),
+        (["run", "--report", "absent/lab.html"], "the report absent/lab.html cannot be written: No such file"),
+        (["replay", "2pc", "x"], "'x' is not a seed"),
+        (["replay", "2pc", "1", "--svg", "absent/a.svg"], "cannot be written: No such file"),
+        (["explain", "2pc", "--svg", "absent/a.svg"], "cannot be written: No such file"),
+    ],
+)
+def test_invalid_options_are_reported_before_anything_runs(
+    arguments: list[str], says: str, no_worker: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    result = lab(*arguments)
+    assert (result.exit_code, result.stdout) == (2, ""), result.output
+    assert says in result.stderr
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_study_is_shown_to_people_and_programs_and_on_a_page(tmp_path: Path) -> None:
+    """Seed 7: the coordinator of two-phase commit is lost after the votes."""
+    path = tmp_path / "lab.html"
+    result = lab("run", "2pc", "paxos-commit", "--seeds", "6:9", "--workers", "1", "--report", str(path), "-o", "json")
+    assert result.exit_code == 0, result.output
+    found = json.loads(result.stdout)
+    assert (found["seeds_run"], found["ended_early"]) == (3, "")
+    two_phase, paxos = found["protocols"]
+    assert (two_phase["held_up_for_ever"], two_phase["worst_seed"], two_phase["held_up_s_p99"]) == (5, 7, None)
+    assert (paxos["held_up_for_ever"], paxos["contradicted"]) == (0, 0)
+    assert {row["what"]: (row["paper"], row["measured"]) for row in paxos["costs"]}["messages"] == (17, 17)
+    written = path.read_text(encoding="utf-8")
+    assert not re.search(r"<script|<link|<img|<iframe|\bsrc=|url\(|@import", written)
+    root = Xml.fromstring(written)
+    text = "\n".join(root.itertext())
+    assert "raftcoord lab replay 2pc 7" in text
+    assert "in doubt indefinitely: p1, p2, p3, p4, p5" in text
+    assert len([svg for svg in root.iter() if svg.tag.endswith("svg")]) == 4, "two plots, two diagrams"
+
+
+@pytest.mark.parametrize(
+    ("error", "code", "says"),
+    [(KeyboardInterrupt(), 130, "Ctrl-C"), (RaftcoordError("a worker has died"), 1, "a worker has died")],
+)
+def test_an_interrupted_study_shows_the_results_so_far(
+    error: BaseException, code: int, says: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def two_seeds(protocols: Any, seeds: range, kinds: Any, **_: Any) -> Any:
+        for seed in seeds[:2]:
+            yield [judge(play(PROTOCOLS[name], draw(seed, kinds))) for name in protocols]
+        raise error
+
+    monkeypatch.setattr(study, "study", two_seeds)
+    path = tmp_path / "lab.html"
+    result = lab("run", "2pc", "3pc", "--report", str(path))
+    assert result.exit_code == code
+    assert f"interrupted after 2 seeds: {says}" in result.stdout
+    assert "CONTRADICTED" in result.stdout, "seed 0 of 3pc"
+    assert f"2 seeds from 0, then {says}" in path.read_text()
+
+
+def test_a_protocol_that_never_ends_is_ended() -> None:
+    course = play(ENDLESS, alone(2))
+    assert LETTERS_MAX < len(course.letters) < 2 * LETTERS_MAX
+    assert "it was ended after 20,000 messages" in judge(course).cut_short
+
+
+def test_a_protocol_that_waits_forever_is_ended_in_virtual_time() -> None:
+    tick = {(INITIAL, "start"): Transition("a", waits_s=0.5), ("a", "timeout"): Transition("a", waits_s=0.5)}
+    course = play(ENDLESS._replace(tables={"coordinator": tick, "participant": {}}), alone(2))
+    assert (course.end_s, course.cut_short) == (END_S, "")
+
+
+def test_the_same_seed_is_the_same_run() -> None:
+    first, again = (lab("replay", "raftcoord", "3") for _ in range(2))
+    assert first.stdout == again.stdout
+    assert first.exit_code == 0
+
+
+@pytest.mark.parametrize("name", PROTOCOLS)
+def test_every_protocol_explains_itself(name: str, tmp_path: Path) -> None:
+    picture = tmp_path / "commit.svg"
+    found = json.loads(lab("explain", name, "--svg", str(picture), "-o", "json").stdout)
+    assert found["tables"]
+    commit = "\n".join(found["commit"])
+    assert commit.count("--- prepare --->") >= 1
+    assert commit.count(" committed") >= 2
+    texts = [element.text for element in Xml.parse(picture).iter() if element.tag.endswith("text")]
+    assert texts.count("prepare") == 2
+    assert texts.count("committed") >= 2
+
+
+@pytest.mark.nightly
+def test_a_custom_protocol_runs_next_to_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The protocol of docs/protocols.md, whose text is on the page as well."""
+    monkeypatch.chdir(EXAMPLES)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    result = lab("run", "one_phase:PROTOCOL", "--seeds", "6:7", "--workers", "1")
+    assert result.exit_code == 0, result.output
+    assert "one_phase:PROTOCOL, seed 6: CONTRADICTED, committed: c, p1, p2; refused: p" in result.stdout
+    page = (EXAMPLES.parent / "protocols.md").read_text()
+    (shown,) = re.findall(r"^```python\n(COORDINATOR.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    assert shown in (EXAMPLES / "one_phase.py").read_text()
+
+
+def test_a_failed_run_is_counted_and_the_others_continue() -> None:
+    seeds = list(study.study(["2pc", "tests_that_are_absent:X"], range(2), (), workers=1))
+    assert len(seeds) == 2
+    for rulings in seeds:
+        cut_short = {ruling.protocol: ruling.cut_short for ruling in rulings}
+        assert cut_short["2pc"] == ""
+        assert "it raised ConfigError" in cut_short["tests_that_are_absent:X"]
+
+
+@pytest.mark.nightly
+def test_a_machine_that_never_returns_is_ended_and_the_others_continue() -> None:
+    (rulings,) = study.study(
+        ["tests.tools.lab.nonterminating_protocols:STUCK", "2pc"], range(1), (), workers=1, run_s_max=0.25
+    )
+    cut_short = {ruling.protocol: ruling.cut_short for ruling in rulings}
+    assert cut_short["tests.tools.lab.nonterminating_protocols:STUCK"] == "it took longer than 0.25 s"
+    assert "2pc" in cut_short
+
+
+@pytest.mark.nightly
+def test_a_protocol_that_never_ends_has_no_costs() -> None:
+    prices = study.measure(["tests.tools.lab.nonterminating_protocols:DEAF", "2pc"], workers=1)
+    assert prices["tests.tools.lab.nonterminating_protocols:DEAF"] == (None, None, [None] * len(study.SIZES))
+    assert prices["2pc"].commit == (16, 9, 3)
+    assert prices["2pc"].latency_ms == sorted(prices["2pc"].latency_ms)
+
+
+def test_wrong_faults_are_refused_at_once() -> None:
+    with pytest.raises(ConfigError):
+        study.study(["2pc"], range(1), ("rain",))

@@ -1,0 +1,152 @@
+"""How much of its disk a node needs for a copy of the ledger, and under which names."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import threading
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from zlib import crc32
+
+import pytest
+
+from raftcoord import limits
+from raftcoord.consensus.snapshot_transfer import SnapshotReceiver, SnapshotSender, room_for
+from raftcoord.errors import Unavailable
+from raftcoord.limits import NodeBounds
+from raftcoord.storage.node_db import NodeDb, SnapshotInfo
+from tests.storage.sample_data import SMALL, decision, puts, write
+from tests.support.until import async_until
+
+
+def test_an_empty_node_is_asked_for_the_room_that_a_copy_takes_until_it_is_installed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sender = NodeDb.open(tmp_path / "n1", cluster_name="c", node="n1", bounds=SMALL)
+    sender.write(write(changes=puts(*(decision(n, outstanding=()) for n in range(5_000)))))
+    copy = tmp_path / "n2" / "copy-incoming.tmp"
+    receiver = NodeDb.open(copy.parent, cluster_name="c", node="n2", bounds=SMALL)
+    info = sender.snapshot_to(copy)
+    node_db, wal = copy.with_name("node.db"), copy.with_name("node.db-wal")
+    asked, taken = room_for(info.bytes, node_db), info.bytes
+    checkpoint = receiver._checkpoint
+
+    def measured(mode: str) -> None:
+        nonlocal taken
+        taken += wal.stat().st_size
+        checkpoint(mode)  # type: ignore[arg-type]
+        taken += node_db.stat().st_size
+
+    monkeypatch.setattr(receiver, "_checkpoint", measured)
+    receiver.install(copy, info)
+    assert 2 * info.bytes < taken <= asked
+    sender.close()
+    receiver.close()
+
+
+def test_the_room_of_a_copy_that_broke_off_is_there_for_the_next_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else a disk with room for one copy refuses all that follow the first, until the node is started again."""
+    size = 100_000
+    room = room_for(size, tmp_path / "node.db") + limits.COPY_SPARE_BYTES
+    usage = shutil.disk_usage(tmp_path)
+
+    def measured(directory: Path) -> object:
+        used = sum(file.stat().st_size for file in directory.iterdir())
+        return usage._replace(total=room, used=used, free=room - used)
+
+    monkeypatch.setattr(shutil, "disk_usage", measured)
+    incoming = SnapshotReceiver(tmp_path)
+    for _ in range(2):
+        incoming.begin(1, [1, 9, 1, size, 0], lambda *_: None)
+        incoming.chunk(1, [0, bytes(size // 2)])
+
+
+def test_who_led_until_now_and_still_sends_its_copy_has_broken_no_rule(tmp_path: Path) -> None:
+    """Otherwise the link to it is cut, and the log speaks of a peer that does not follow the protocol."""
+    incoming = SnapshotReceiver(tmp_path)
+    for sender in (1, 2):
+        incoming.begin(sender, [1, 9, 1, 10, 0], lambda *_: None)
+        incoming.chunk(sender, [0, b"abc"])
+    with pytest.raises(Unavailable, match="another node leads"):
+        incoming.chunk(1, [3, b"abc"])
+    incoming.chunk(2, [3, b"abc"])
+
+
+class Receiver:
+    """The link to a peer that gets a copy. ``may_end``: set when it may have the rest."""
+
+    def __init__(self) -> None:
+        self.said = 0
+        self.got = b""
+        self.may_end = asyncio.Event()
+        self.installed = False
+
+    async def request(self, step: str, params: list[Any]) -> bool:
+        if step == "copy_begin":
+            self.said = params[-1]
+            await self.may_end.wait()
+        elif step == "copy_chunk":
+            self.got += params[1]
+        else:
+            self.installed = crc32(self.got) == self.said
+        return True
+
+
+def sending(tmp_path: Path, test: Callable[[NodeDb, SnapshotSender, dict[int, Receiver]], Any]) -> None:
+    """``test`` with a leader that has two peers, 3 and 4, both called n3."""
+
+    async def within() -> None:
+        with closing(NodeDb.open(tmp_path / "n1", cluster_name="c", node="n1", bounds=SMALL)) as db:
+            db.write(write(changes=puts(*(decision(n, outstanding=()) for n in range(500)))))
+            receivers = {3: Receiver(), 4: Receiver()}
+            peers: Any = SimpleNamespace(connection=receivers.get, name_of=lambda node: "n3")
+            await test(
+                db, SnapshotSender(db, tmp_path / "n1", "n1", peers, NodeBounds(copy_chunk_bytes=1_000)), receivers
+            )
+
+    asyncio.run(within())
+
+
+def test_a_node_that_was_replaced_does_not_take_the_copy_of_the_new_one_with_it(tmp_path: Path) -> None:
+    async def test(db: NodeDb, outgoing: SnapshotSender, receivers: dict[int, Receiver]) -> None:
+        for node, receiver in receivers.items():
+            outgoing.serve({node}, 1)
+            await async_until(lambda receiver=receiver: receiver.said, "the copy to be begun")  # type: ignore[misc]
+        for receiver in receivers.values():
+            receiver.may_end.set()
+            await async_until(lambda receiver=receiver: receiver.installed, "the copy to arrive")  # type: ignore[misc]
+        await async_until(lambda: not list(db.directory.glob("*.tmp")), "the files to be deleted")
+
+    sending(tmp_path, test)
+
+
+def test_copies_are_made_one_after_the_other_as_each_first_looks_at_the_room_that_is_left(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two at a time would find the same room, and fill the disk of a leader."""
+    making = threading.Lock()
+    make = NodeDb.snapshot_to
+
+    def alone(db: NodeDb, path: Path) -> SnapshotInfo:
+        assert making.acquire(blocking=False), "another one is being made"
+        try:
+            threading.Event().wait(0.05)
+            return make(db, path)
+        finally:
+            making.release()
+
+    async def test(db: NodeDb, outgoing: SnapshotSender, receivers: dict[int, Receiver]) -> None:
+        outgoing.serve(set(receivers), 1)
+        for receiver in receivers.values():
+            receiver.may_end.set()
+        await async_until(lambda: all(each.said for each in receivers.values()), "both copies")
+        await outgoing.stop()
+
+    monkeypatch.setattr(NodeDb, "snapshot_to", alone)
+    sending(tmp_path, test)

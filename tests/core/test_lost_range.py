@@ -1,0 +1,188 @@
+"""What may have been decided on a disk that is lost: nothing is decided anew, and nothing is guessed."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftcoord import limits
+from raftcoord._internal.abort_reasons import LOST_REASON
+from raftcoord.core import outcome_queries, repairs
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.outcome_queries import Propose, ReadBarrier
+from raftcoord.core.tables.decisions import Complete, Decide
+from raftcoord.core.tables.horizon import AdvanceHorizon
+from raftcoord.core.tables.lost_range import LostSpan, RecordLostOutcome, widened
+from raftcoord.errors import InDoubt, LocalProtocolError
+from raftcoord.types import State, TxId, Verdict
+from tests.support.memory_store import Shelf, fields
+
+SINCE_MS, UNTIL_MS = 1_750_000_000_000, 1_750_000_060_000
+BEFORE, FIRST, LAST, AFTER = (TxId.new(ms, bytes(10)) for ms in (SINCE_MS - 1, SINCE_MS, UNTIL_MS - 1, UNTIL_MS))
+COMMIT, ABORT = Verdict.COMMIT, Verdict.ABORT
+
+
+class Recovered:
+    """A node of a recovered cluster."""
+
+    def __init__(self) -> None:
+        self.ledger = Ledger(fields(gap=LostSpan(1, SINCE_MS, UNTIL_MS), horizon_ms=SINCE_MS))
+        self.applied_term, self.applied_index = 7, 0
+
+    def apply(self, command: Any) -> Any:
+        self.applied_index += 1
+        return self.ledger.apply(command, self.applied_term, self.applied_index)
+
+    def ask(self, question: Any) -> Any:
+        """Carry it out: what it returns."""
+        came = None
+        while True:
+            try:
+                step = question.send(came)
+            except StopIteration as end:
+                return end.value
+            match step:
+                case ReadBarrier():
+                    came = (self.applied_term, self.applied_index)
+                case Propose(command):
+                    came = self.apply(command)
+
+
+@pytest.fixture
+def here() -> Recovered:
+    return Recovered()
+
+
+def decide(txid: TxId, verdict: Verdict = COMMIT, *branches: str) -> Decide:
+    return Decide(txid, verdict, branches, "", "", 5)
+
+
+def fill(txid: TxId, verdict: Verdict = COMMIT, *branches: str) -> RecordLostOutcome:
+    return RecordLostOutcome(txid, verdict, branches, "ann", "bank-a has it", 5)
+
+
+@pytest.mark.parametrize(
+    ("txid", "state"),
+    [(BEFORE, State.FORGOTTEN), (FIRST, State.FORGOTTEN), (LAST, State.FORGOTTEN), (AFTER, State.COMMITTED)],
+    ids=["before", "first", "last", "after"],
+)
+def test_nothing_is_decided_in_the_gap(here: Recovered, txid: TxId, state: State) -> None:
+    assert here.apply(decide(txid)).state is state
+    assert here.ledger.state(txid) is state
+
+
+@pytest.mark.parametrize(
+    "ask", [outcome_queries.status, lambda *args: outcome_queries.resolve(args[0], args[1], UNTIL_MS, args[2])]
+)
+def test_a_branch_in_the_gap_is_told_no_outcome(here: Recovered, ask: Any) -> None:
+    """Elsewhere FORGOTTEN means ABORTED to a branch that is prepared: here it could contradict what another branch has done."""
+    known = here.ask(ask(here, LAST, "bank-a"))
+    assert (known.state, known.reason) == (State.FORGOTTEN, LOST_REASON)
+    assert here.ask(ask(here, BEFORE, "bank-a")).state is State.ABORTED
+    here.apply(AdvanceHorizon(UNTIL_MS + 5))
+    assert here.ask(ask(here, LAST, "bank-a")).state is State.FORGOTTEN, "also when the horizon has passed it"
+
+
+def test_no_transaction_begins_in_the_gap(here: Recovered) -> None:
+    with pytest.raises(InDoubt, match="that decision is lost"):
+        outcome_queries.check_new(here, LAST, (), UNTIL_MS, limits.ClockBounds())
+    outcome_queries.check_new(here, AFTER, (), UNTIL_MS, limits.ClockBounds())
+
+
+def test_what_was_decided_before_is_known_as_ever() -> None:
+    shelf = Shelf(gap=LostSpan(1, SINCE_MS, UNTIL_MS), horizon_ms=SINCE_MS)
+    kept = Ledger()
+    kept.apply(decide(LAST, COMMIT, "a"), 1, 1)
+    shelf.store(kept.take_changes())
+    here = Recovered()
+    here.ledger = shelf.ledger(10)
+    assert here.ask(outcome_queries.status(here, LAST, "a")).state is State.COMMITTED
+
+
+def test_a_person_fills_it_once_and_nowhere_else(here: Recovered) -> None:
+    made = here.apply(fill(LAST, COMMIT, "a"))
+    assert (made.state, made.first, made.decision.outstanding) == (State.COMMITTED, True, ("a",))
+    assert made.decision.reason == "recorded by ann: bank-a has it"
+    later = here.apply(fill(LAST, ABORT))
+    assert (later.state, later.first) == (State.COMMITTED, False)
+    assert here.apply(decide(LAST, ABORT)).state is State.COMMITTED
+    assert here.ask(outcome_queries.status(here, LAST, "a")).state is State.COMMITTED
+    assert here.apply(Complete(((LAST, ("a",)),))).changed
+    assert here.apply(fill(AFTER)).state is State.FORGOTTEN
+    assert here.ledger.state(AFTER) is State.UNDECIDED
+
+
+def test_a_branch_that_the_person_has_not_named_commits_with_the_others(here: Recovered) -> None:
+    """Its database was away, or the name was mistyped. Its COMMIT is lost, so nothing says that it was not part of it."""
+    here.apply(fill(LAST, COMMIT, "bank-b"))
+    for ask in (outcome_queries.status(here, LAST, "bank-c"), outcome_queries.resolve(here, LAST, UNTIL_MS, "bank-c")):
+        assert here.ask(ask).state is State.COMMITTED
+    here.ask(outcome_queries.complete(here, LAST, ("bank-c",)))
+    assert here.ledger.decision(LAST).outstanding == ("bank-b",)  # type: ignore[union-attr]
+    here.ask(repairs.report(here, LAST, "bank-c", "rolled back by hand", UNTIL_MS, 10))
+    assert here.ledger.damage(LAST, "bank-c") is not None
+
+
+def test_who_submits_again_is_given_what_a_person_has_recorded(here: Recovered) -> None:
+    """The digest is lost with the decision. Whoever heard "use a new txid" would pay twice."""
+    here.apply(fill(LAST, COMMIT, "bank-b"))
+    here.apply(decide(AFTER, COMMIT, "bank-b"))
+    recorded, of_a_program = here.ledger.decision(LAST), here.ledger.decision(AFTER)
+    assert recorded is not None
+    assert of_a_program is not None
+    assert outcome_queries.is_same(recorded, "0123456789abcdef", here)
+    assert not outcome_queries.is_same(recorded, "", here)
+    assert not outcome_queries.is_same(of_a_program, "0123456789abcdef", here)
+
+
+def test_a_branch_that_a_known_commit_does_not_name_is_aborted_as_ever() -> None:
+    shelf = Shelf(gap=LostSpan(1, SINCE_MS, UNTIL_MS), horizon_ms=SINCE_MS)
+    kept = Ledger()
+    kept.apply(decide(LAST, COMMIT, "a"), 1, 1)
+    shelf.store(kept.take_changes())
+    here = Recovered()
+    here.ledger = shelf.ledger(10)
+    assert here.ask(outcome_queries.status(here, LAST, "b")).state is State.ABORTED
+
+
+def test_an_outcome_is_recorded_only_where_one_was_lost(here: Recovered) -> None:
+    def record(txid: TxId, verdict: Verdict) -> Any:
+        return here.ask(outcome_queries.record(here, txid, verdict, ("a",), "ann", "seen", UNTIL_MS))
+
+    assert record(FIRST, ABORT).state is State.ABORTED
+    assert record(FIRST, COMMIT).state is State.ABORTED
+    with pytest.raises(LocalProtocolError, match="no decision of transaction"):
+        record(AFTER, COMMIT)
+    here.apply(AdvanceHorizon(UNTIL_MS + 5))
+    with pytest.raises(LocalProtocolError, match="older than the retention"):
+        record(LAST, COMMIT)
+
+
+def test_who_completes_what_was_lost_is_not_sent_to_decide_it(here: Recovered) -> None:
+    with pytest.raises(LocalProtocolError, match="that decision is lost"):
+        here.ask(outcome_queries.complete(here, LAST, None))
+    with pytest.raises(LocalProtocolError, match="decide it first"):
+        here.ask(outcome_queries.complete(here, AFTER, None))
+
+
+def test_an_outcome_needs_the_name_of_its_operator() -> None:
+    assert fill(LAST).bounds_error(0) == ""
+    assert "without the name" in fill(LAST)._replace(who="").bounds_error(0)
+    assert fill(LAST)._replace(who="x" * (limits.WHO_LENGTH_MAX + 1)).bounds_error(0)
+    assert fill(LAST)._replace(branches=("a",) * (limits.BRANCHES_MAX + 1)).bounds_error(0)
+    assert fill(LAST)._replace(why="x" * (limits.REASON_LENGTH_MAX + 1)).bounds_error(0)
+
+
+def test_who_records_an_outcome_may_say_as_much_as_an_operator_may(here: Recovered) -> None:
+    """With the name it was too long for a reason, and every other node hung up on the one that had it in its log."""
+    longest = fill(LAST)._replace(who="x" * limits.WHO_LENGTH_MAX, why="y" * limits.REASON_LENGTH_MAX)
+    assert longest.bounds_error(0) == ""
+    assert len(here.apply(longest).decision.reason) == limits.REASON_LENGTH_MAX
+
+
+def test_the_gap_only_grows() -> None:
+    first = widened(None, 5, 9)
+    assert first == (1, 5, 9)
+    assert widened(first, 7, 8) == (2, 5, 10), "it ends later each time: nodes of before are known by that"
+    assert widened(first, 3, 12) == (2, 3, 12)

@@ -1,0 +1,72 @@
+"""The recipe of docs/exactly-once.md, killed by itself before the STOP-th step of its transaction (from 1; 0: never).
+
+``python -m tests.databases.exactly_once_program CONFIG STOP URL OTHER_URL NOTES_URL``: OTHER_URL is a second SQLite
+file to work on, or "".
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import sys
+from itertools import count
+from typing import Any
+
+from raftcoord import Client
+from raftcoord.databases import drivers
+from tests.support.block_steps import before_each_step
+from tests.support.pages import block
+
+WORK = re.compile(r"^( +)ledger\.cursor\(\)\.execute\(.*\n", re.MULTILINE)
+
+
+def recipe(notes_url: str, other: Any) -> Any:
+    """The function of the page; for notes in SQLite with its placeholder; with work on a second resource if there is one."""
+    program = block("python exactly once")
+    if notes_url.startswith("sqlite"):
+        program = program.replace("%s", "?")
+    if other is not None:
+        second = (
+            """tx.enlist(other, 'other').execute("UPDATE accounts SET amount = amount + 10 WHERE name = 'alice'")"""
+        )
+        program, found = WORK.subn(rf"\g<0>\g<1>{second}\n", program)
+        assert found == 1
+    names: dict[str, Any] = {"other": other}
+    exec(program, names)
+    return names["pay"]
+
+
+def stop_before(stop: int) -> None:
+    steps = count(1)
+
+    def look(*_: object) -> None:
+        if next(steps) == stop:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    before_each_step(look)
+
+
+def connected(url: str) -> Any:
+    """A connection as a program has one."""
+    connection = drivers.connect(url).connection
+    if url.startswith("sqlite"):
+        connection.isolation_level = ""
+    elif callable(connection.autocommit):
+        connection.autocommit(False)
+    else:
+        connection.autocommit = False
+    return connection
+
+
+def main(config: str, stop: str, url: str, other_url: str, notes_url: str) -> None:
+    other = connected(other_url) if other_url else None
+    notes = drivers.connect(notes_url).connection
+    pay = recipe(notes_url, other)
+    with Client.from_config(config) as client:
+        stop_before(int(stop))
+        pay(client, connected(url), notes, 17)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

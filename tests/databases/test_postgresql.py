@@ -1,0 +1,575 @@
+"""Behaviour of PostgreSQL that can lose data, on a real server, and how raftcoord handles it."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import psycopg
+import psycopg2
+import pytest
+
+from raftcoord import Aborted, AsyncClient, Client, ConfigError, LocalProtocolError, State, TxId
+from raftcoord.config import Config
+from raftcoord.databases import drivers, gid
+from raftcoord.databases.gid import POSTGRESQL_BYTES_MAX, Gid
+from raftcoord.databases.owners import Owner
+from raftcoord.databases.postgresql.drivers import _classified
+from raftcoord.databases.postgresql.server import find
+from raftcoord.databases.registry import named
+from raftcoord.databases.steps import (
+    BranchStatus,
+    CannotPrepare,
+    ConnectionLost,
+    Occupied,
+    Result,
+    SqlError,
+    Statement,
+    Steps,
+)
+from raftcoord.tools.database_servers import DatabaseServer
+from tests.databases.banks import CLUSTER, OTHER_CLUSTER, PostgreSqlBank, SqliteBank
+from tests.databases.connections import ASYNC, SYNC, add, connected, nightly, say
+from tests.support.until import until
+
+PG = named("postgresql").dialect
+
+
+@pytest.fixture
+def bank(pg: PostgreSqlBank) -> PostgreSqlBank:
+    return pg
+
+
+def new_gid(cluster: str = CLUSTER) -> Gid:
+    return gid.make(cluster, TxId.new(), "bank")
+
+
+def login(bank: PostgreSqlBank, name: str) -> str:
+    """The URL of a new user, who is not a superuser and may change the bank's accounts."""
+    user = f"{name}_{bank.database}"
+    bank.sql(f"CREATE ROLE {user} LOGIN")
+    bank.sql(f"GRANT SELECT, UPDATE ON accounts TO {user}")
+    return bank.url.replace("postgres@", f"{user}@")
+
+
+def prepared(bank: PostgreSqlBank, *, marks: bool = True, cluster: str = CLUSTER, amount: int = 1) -> Gid:
+    """A branch that adds ``amount``, prepared by a program that has died."""
+    made = new_gid(cluster)
+    connection = bank.connect()
+    session = drivers.session(connection, made.branch)
+    session.run(PG.begin(made, checked=False))
+    if amount:
+        bank.add(connection, amount)
+    session.run(PG.prepare(made, marks=marks))
+    connection.close()
+    return made
+
+
+def test_prepare_in_a_failed_transaction_prepares_nothing_and_returns_no_error(bank: PostgreSqlBank) -> None:
+    """tpc_prepare raises no error either. Only the command tag shows it."""
+    for connect in (psycopg.connect, psycopg2.connect):
+        connection: Any = connect(bank.url)
+        connection.tpc_begin(connection.xid(1, str(TxId.new()), "b"))
+        with pytest.raises((psycopg.Error, psycopg2.Error)):
+            connection.cursor().execute("SELECT 1/0")
+        connection.tpc_prepare()
+        assert not bank.sql("SELECT gid FROM pg_prepared_xacts WHERE database = current_database()")
+        connection.close()
+
+
+def _saying(statement: Statement) -> Steps[Result]:
+    return (yield statement)
+
+
+@pytest.mark.parametrize("driver", ["psycopg", *nightly("psycopg2", "pg8000")])
+def test_a_failed_statement_that_the_program_ignores_aborts_the_transaction(
+    postgresql: DatabaseServer, client: Client, driver: str, other: SqliteBank
+) -> None:
+    bank = PostgreSqlBank(postgresql)
+    connect: Any = {
+        "psycopg": lambda: psycopg.connect(bank.url),
+        "psycopg2": lambda: psycopg2.connect(bank.url),
+        "pg8000": lambda: __import__("pg8000.dbapi").dbapi.connect(
+            host="127.0.0.1", port=postgresql.port, user="postgres", database=bank.database
+        ),
+    }[driver]
+    for alone in (False, True):
+        connection = connect()
+
+        def block(connection: Any = connection, alone: bool = alone) -> None:
+            with client.transaction() as tx:
+                bank.add(tx.enlist(connection, "bank"), 1)
+                if not alone:
+                    other.add(tx.enlist(other.connect(), "other"), -1)
+                with contextlib.suppress(Exception):  # the program's mistake
+                    connection.cursor().execute("SELECT 1/0")
+
+        with pytest.raises(Aborted, match="one of its statements failed") as raised:
+            block()
+        assert raised.value.branch == "bank"
+        bank.add(connection, 0)  # the connection stays usable
+        connection.close()
+    assert (bank.balance(), other.balance()) == (100, 100)
+    bank.close()
+
+
+@pytest.mark.parametrize(("steps", "word"), [(PG.commit_one_phase, "COMMIT"), (PG.prepare, "PREPARE TRANSACTION")])
+def test_without_the_first_statement_the_command_tag_still_shows_a_failed_transaction(
+    bank: PostgreSqlBank, steps: Any, word: str
+) -> None:
+    """The second guard alone: the test answers the first statement itself, and sends only the second one."""
+    made = new_gid()
+    session = drivers.session(bank.connect(), made.branch)
+    session.run(PG.begin(made, checked=False))
+    with pytest.raises(psycopg.Error):
+        session.connection.execute("SELECT 1/0")
+    running = steps(made, marks=False) if word != "COMMIT" else steps(made, 9.0)
+    statement = next(running)
+    assert statement.sql.startswith(word)
+    tag = session.execute(Statement(statement.sql)).tag
+    assert tag == "ROLLBACK"
+    with pytest.raises(CannotPrepare, match=f"answered {word} with ROLLBACK"):
+        running.send(Result([], tag, -1))
+    session.close()
+
+
+@pytest.mark.parametrize("connect", [psycopg.connect, psycopg2.connect], ids=["at once", "one by one"])
+def test_if_the_first_statement_fails_no_later_one_is_executed(bank: PostgreSqlBank, connect: Any) -> None:
+    """The first guard alone, even if all statements are sent at once: the transaction of another program is not prepared."""
+    made = new_gid()
+    session = drivers.session(connect(bank.url), made.branch)
+    session.run(PG.begin(made, checked=False))
+    session.connection.commit()
+    bank.add(session.connection, 1)
+    statement = next(PG.prepare(made, marks=True))
+    with pytest.raises(SqlError, match="22011"):
+        session.run(_saying(statement))
+    assert not bank.prepared()
+    session.close()
+    assert bank.balance() == 100
+
+
+@pytest.mark.parametrize("connect", [psycopg.connect, psycopg2.connect], ids=["at once", "one by one"])
+def test_statements_ahead_are_executed_in_order(bank: PostgreSqlBank, connect: Any) -> None:
+    session = drivers.session(connect(bank.url), new_gid().branch)
+    many = Statement(
+        "SELECT 1 FROM accounts WHERE amount = 8",
+        ahead=("UPDATE accounts SET amount = 7", "UPDATE accounts SET amount = amount + 1"),
+    )
+    assert session.run(_saying(many)) == Result([(1,)] if not session.at_once else [], "SELECT", 1)
+    assert bank.balance() == 100
+    session.clean()
+    session.close()
+
+
+def test_without_both_the_list_of_prepared_transactions_still_shows_it(bank: PostgreSqlBank) -> None:
+    """The last guard alone: the driver shows no command tag, and the server reported success for everything."""
+    made = new_gid()
+    steps = PG.prepare(made, marks=False)
+    assert next(steps).sql == f"PREPARE TRANSACTION '{made}'"
+    listing = steps.send(Result([], None, -1))
+    with pytest.raises(CannotPrepare, match="does not list the branch"):
+        steps.send(bank.other.execute(listing))
+
+
+@pytest.mark.parametrize(
+    "statement",
+    ["LISTEN news", "NOTIFY news", "CREATE TEMPORARY TABLE t (x int)", "DECLARE c CURSOR WITH HOLD FOR SELECT 1"],
+)
+def test_work_that_cannot_be_prepared_aborts_with_the_reason(
+    client: Client, bank: PostgreSqlBank, other: SqliteBank, statement: str
+) -> None:
+    connection = bank.connect()
+
+    def block() -> None:
+        with client.transaction() as tx:
+            other.add(tx.enlist(other.connect(), "other"), -1)
+            bank.add(tx.enlist(connection, "bank"), 1)
+            connection.execute(statement)
+
+    with pytest.raises(Aborted, match="cannot be prepared: keep them out") as raised:
+        block()
+    assert raised.value.branch == "bank"
+    assert (bank.balance(), other.balance()) == (100, 100)
+    bank.add(connection, 1)
+    connection.commit()
+    connection.close()
+
+
+@pytest.mark.slow("starts a server with a setting of its own")
+def test_max_prepared_transactions_0_is_an_error_of_enlist_with_its_fix(client: Client) -> None:
+    server = DatabaseServer("postgresql", settings={"max_prepared_transactions": "0"})
+    try:
+        server.start()
+        connection = psycopg.connect(server.url())
+        with (
+            client.transaction() as tx,
+            pytest.raises(ConfigError, match=r"max_prepared_transactions is 0.*ALTER SYSTEM SET"),
+        ):
+            tx.enlist(connection, "bank")
+        assert connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
+        session = drivers.connect(server.url())
+        (finding, *_) = session.run(session.database.checks.check())
+        assert finding.fatal
+        assert "max_prepared_transactions" in finding.what
+        session.close()
+        connection.close()
+    finally:
+        server.stop()
+
+
+@pytest.mark.parametrize("ending", ["commit", "rollback"])
+def test_a_later_transaction_on_the_connection_is_not_mistaken_for_the_branch(
+    client: Client, bank: PostgreSqlBank, other: SqliteBank, ending: str
+) -> None:
+    """A pool that gets the connection back too early gives it to another task, which then works on it."""
+    connection = bank.connect()
+
+    def block() -> None:
+        with client.transaction() as tx:
+            other.add(tx.enlist(other.connect(), "other"), -1)
+            tx.enlist(connection, "bank")
+            getattr(connection, ending)()
+            bank.add(connection, 1)
+
+    with pytest.raises(LocalProtocolError, match=r"'bank'.*was ended inside the block"):
+        block()
+    assert (bank.balance(), other.balance()) == (100, 100)
+    assert not bank.prepared()
+    assert not other.prepared()
+    connection.close()
+
+
+def test_the_marker_shows_whether_a_missing_branch_was_committed(bank: PostgreSqlBank) -> None:
+    committed = prepared(bank)
+    assert bank.other.run(PG.commit_prepared(committed)) is BranchStatus.COMMITTED
+    assert bank.other.run(PG.commit_prepared(committed)) is BranchStatus.COMMITTED
+    rolled_back = prepared(bank)
+    bank.sql(f"ROLLBACK PREPARED '{rolled_back}'")  # by hand
+    assert bank.other.run(PG.commit_prepared(rolled_back)) is BranchStatus.ABSENT
+    assert bank.other.run(PG.rollback_prepared(committed)) is BranchStatus.COMMITTED
+    assert bank.balance() == 101
+
+
+def test_without_a_table_of_markers_the_effect_is_unknown(postgresql: DatabaseServer) -> None:
+    bank = PostgreSqlBank(postgresql, marks=False)
+    made = prepared(bank, marks=False)
+    assert bank.other.run(PG.commit_prepared(made)) is BranchStatus.COMMITTED
+    assert bank.other.run(PG.commit_prepared(made)) is BranchStatus.UNKNOWN
+    bank.close()
+
+
+def test_other_databases_of_the_server_list_a_branch_but_cannot_end_it(
+    bank: PostgreSqlBank, postgresql: DatabaseServer
+) -> None:
+    made = prepared(bank)
+    stranger = drivers.connect(postgresql.url())
+    (listed,) = [each for each in stranger.run(PG.list_prepared(CLUSTER)) if each.gid == made]
+    assert (listed.here, listed.database) == (False, bank.database)
+    assert listed.age_s is not None
+    assert 0 <= listed.age_s < 30
+    with pytest.raises(SqlError) as raised:
+        stranger.run(PG.commit_prepared(made))
+    assert raised.value.code in ("0A000", "55000")
+    assert bank.other.run(PG.rollback_prepared(made)) is BranchStatus.ABSENT
+    stranger.close()
+
+
+def test_two_clusters_on_one_server_list_only_their_own_branches(bank: PostgreSqlBank) -> None:
+    mine, second = prepared(bank), prepared(bank, cluster=OTHER_CLUSTER, amount=0)
+    assert [each.gid for each in bank.other.run(PG.list_prepared(CLUSTER))] == [mine]
+    assert [each.gid for each in bank.other.run(PG.list_prepared(OTHER_CLUSTER))] == [second]
+    assert {each.gid for each in bank.other.run(PG.list_prepared(None))} >= {mine, second}
+    for each in (mine, second):
+        assert bank.other.run(PG.rollback_prepared(each)) is BranchStatus.ABSENT
+
+
+def test_markers_are_deleted_by_age_and_cluster(bank: PostgreSqlBank) -> None:
+    made = prepared(bank)
+    bank.other.run(PG.commit_prepared(made))
+    later = TxId.new(made.txid.ms + 1000)
+    assert bank.other.run(PG.forget_marks(OTHER_CLUSTER, later)) == 0
+    assert bank.other.run(PG.forget_marks(CLUSTER, TxId.new(made.txid.ms - 1000))) == 0
+    assert bank.other.run(PG.forget_marks(CLUSTER, later)) == 1
+    assert bank.other.run(PG.proof(made)) is BranchStatus.ABSENT
+
+
+def test_search_path_does_not_hide_the_table_of_markers(
+    client: Client, bank: PostgreSqlBank, other: SqliteBank
+) -> None:
+    bank.sql("CREATE SCHEMA tenant")
+    connection = bank.connect()
+    with client.transaction() as tx:
+        bank.add(tx.enlist(connection, "bank"), 1)
+        other.add(tx.enlist(other.connect(), "other"), -1)
+        connection.execute("SET search_path = tenant")
+    assert bank.other.run(PG.proof(gid.make(client.cluster_id(), tx.txid, "bank"))) is BranchStatus.COMMITTED
+    connection.close()
+
+
+def test_a_server_that_was_built_without_libxml_can_take_part(
+    client: Client, bank: PostgreSqlBank, other: SqliteBank
+) -> None:
+    """That is the default of configure. The test makes all functions for XML fail by taking away the right to use them."""
+    bank.sql("REVOKE EXECUTE ON FUNCTION query_to_xml FROM PUBLIC")
+    owner, url = Owner(client.cluster_id(), "bank"), login(bank, "clerk")
+    bank.other.run(PG.add_owner(owner))
+    session = drivers.connect(url)
+    assert session.run(PG.owners()) == {owner}
+    session.close()
+    with psycopg.connect(url) as connection, client.transaction() as tx:
+        bank.add(tx.enlist(connection, "bank"), 1)
+        other.add(tx.enlist(other.connect(), "other"), -1)
+    assert (bank.balance(), other.balance()) == (101, 99)
+
+
+def test_row_factories_of_the_program_do_not_matter(client: Client, bank: PostgreSqlBank, other: SqliteBank) -> None:
+    connection = psycopg.connect(bank.url, row_factory=psycopg.rows.dict_row)
+    with client.transaction() as tx:
+        bank.add(tx.enlist(connection, "bank"), 1)
+        other.add(tx.enlist(other.connect(), "other"), -1)
+    assert client.status(tx.txid).state is State.COMMITTED
+    connection.close()
+
+
+PARTITIONED = (
+    "CREATE TABLE paid (n int) PARTITION BY RANGE (n); CREATE TABLE old PARTITION OF paid FOR VALUES FROM (0) TO (10); "
+    "CREATE TABLE new PARTITION OF paid FOR VALUES FROM (10) TO (20); INSERT INTO paid VALUES (1), (11)"
+)
+
+
+@pytest.mark.parametrize(
+    ("before", "during", "table", "count"),
+    [
+        (
+            "CREATE TABLE paid AS SELECT 1 AS n",
+            "CREATE TABLE next AS TABLE paid; DROP TABLE paid; ALTER TABLE next RENAME TO paid",
+            "paid",
+            0,
+        ),
+        (PARTITIONED, "DROP TABLE old", "paid", 1),
+        (PARTITIONED, "ALTER TABLE paid DETACH PARTITION old", "paid", 1),
+        (
+            f"{PARTITIONED}; CREATE TABLE more AS SELECT 21 AS n",
+            "ALTER TABLE paid ATTACH PARTITION more FOR VALUES FROM (20) TO (30)",
+            "paid",
+            3,
+        ),
+        (
+            "CREATE TABLE paid (n int); CREATE TABLE old () INHERITS (paid); INSERT INTO old VALUES (1)",
+            "DROP TABLE old",
+            "paid",
+            0,
+        ),
+        (PARTITIONED, "INSERT INTO paid VALUES (2)", "", 2),
+    ],
+    ids=["replaced", "partition dropped", "partition detached", "partition attached", "child dropped", "rows only"],
+)
+def test_a_snapshot_reports_tables_that_were_replaced_or_emptied_meanwhile(
+    bank: PostgreSqlBank, before: str, during: str, table: str, count: int
+) -> None:
+    """PostgreSQL, section 13.6, Caveats. Nightly jobs that load or delete data do this."""
+    made = new_gid()
+    bank.other.run(PG.add_owner(Owner(made.cluster, made.branch)))
+    bank.other.execute(Statement(before))
+    session = drivers.session(bank.connect(), made.branch)
+    session.run(PG.see(made))
+    bank.other.execute(Statement(during))
+    assert session.connection.execute("SELECT count(*) FROM paid").fetchone() == (count,)
+    with pytest.raises(Occupied, match=f"table {table} during the block") if table else contextlib.nullcontext():
+        session.run(PG.still_seen())
+    session.close()
+
+
+ISOLATION = "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"
+
+
+@pytest.mark.parametrize("driver", [name for name, (kind, _) in SYNC.items() if kind == "postgresql"])
+def test_a_program_can_choose_the_isolation_level_in_the_block(
+    client: Client, bank: PostgreSqlBank, driver: str
+) -> None:
+    """PostgreSQL refuses that after a query. enlist runs a query only the first time on a connection."""
+    connection = SYNC[driver][1](bank)
+    for _ in range(2):
+        with client.transaction() as tx:
+            cursor = tx.enlist(connection, "bank").cursor()
+            cursor.execute(ISOLATION)
+            bank.add(connection, 1)
+            cursor.execute("SHOW transaction_isolation")
+            assert tuple(cursor.fetchone()) == ("serializable",)
+    assert bank.balance() == 102
+    connection.close()
+
+
+@pytest.mark.parametrize("driver", [name for name, (kind, _) in ASYNC.items() if kind == "postgresql"])
+async def test_an_asynchronous_program_can_choose_the_isolation_level_in_the_block(
+    config: Config, bank: PostgreSqlBank, driver: str
+) -> None:
+    async with AsyncClient.from_config(config) as client, connected(ASYNC[driver], bank) as connection:
+        for _ in range(2):
+            async with client.transaction() as tx:
+                await tx.enlist(connection, "bank")
+                await say(connection, ISOLATION)
+                await add(connection, 1)
+    assert bank.balance() == 102
+
+
+@pytest.fixture(scope="module")
+def counting() -> Iterator[DatabaseServer]:
+    """A server that counts statements by their text, with constants in queries replaced."""
+    if not [*(find().parent / "lib").rglob("pg_stat_statements.*")]:
+        pytest.skip("this PostgreSQL has no pg_stat_statements")
+    server = DatabaseServer("postgresql", settings={"shared_preload_libraries": "pg_stat_statements"})
+    try:
+        server.start()
+        yield server
+    finally:
+        server.stop()
+
+
+def test_pg_stat_statements_gets_new_entries_only_for_statements_with_a_gid(
+    client: Client, counting: DatabaseServer, other: SqliteBank
+) -> None:
+    """Before PostgreSQL 17 it stores the gids in PREPARE TRANSACTION and COMMIT PREPARED, and before 18 those in SET."""
+    bank, counts = PostgreSqlBank(counting), []
+    bank.sql("CREATE EXTENSION pg_stat_statements")
+    connection, file = bank.connect(), other.connect()
+    for _ in range(3):
+        with client.transaction() as tx:
+            bank.add(tx.enlist(connection, "bank"), 1)
+            other.add(tx.enlist(file, "other"), -1)
+        counts += bank.sql(
+            "SELECT count(*) FROM pg_stat_statements WHERE query !~ '(PREPARE TRANSACTION|COMMIT PREPARED|SET LOCAL)'"
+        )
+    assert counts[1] == counts[2]
+    connection.close()
+    bank.close()
+
+
+def test_55000_for_a_branch_that_another_session_is_ending_is_explained(counting: DatabaseServer) -> None:
+    """The other session waits for a synchronous standby that does not exist."""
+    bank = PostgreSqlBank(counting)
+    made, other = prepared(bank), drivers.connect(bank.url)
+    bank.sql("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")
+    bank.sql("SELECT pg_reload_conf()")
+    ending = threading.Thread(target=other.run, args=(PG.commit_prepared(made),))
+    until(lambda: other.execute(Statement("SHOW synchronous_standby_names", reads=True)).rows == [("nobody",)])
+    try:
+        bank.sql("CHECKPOINT")  # set by the process that makes commits wait, after it has read the setting
+        ending.start()
+        waiting = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+        until(lambda: bank.sql(waiting))
+        with pytest.raises(SqlError) as raised:
+            bank.other.run(PG.commit_prepared(made))
+    finally:
+        bank.sql("ALTER SYSTEM RESET synchronous_standby_names")
+        bank.sql("SELECT pg_reload_conf()")
+        ending.join()
+    assert raised.value.code == "55000"
+    assert "another session is ending it" in named("postgresql").explained(raised.value)
+    assert bank.balance() == 101
+    other.close()
+    bank.close()
+
+
+def test_a_session_whose_database_was_dropped_is_lost() -> None:
+    """57P04, which a standby sends."""
+    for code in ("57P01", "57P02", "57P03", "57P04", "57P05"):
+        assert isinstance(_classified(Exception("terminating connection"), code), ConnectionLost)
+
+
+def test_resource_init_works_without_the_right_to_create_if_the_table_exists(bank: PostgreSqlBank) -> None:
+    """CREATE SCHEMA IF NOT EXISTS needs the right to create schemas even if the schema exists."""
+    session = drivers.connect(login(bank, "clerk"))
+    session.run(PG.create_marks())
+    assert "right to DELETE" in " ".join(each.what for each in session.run(session.database.checks.check()))
+    bank.sql("DROP TABLE raftcoord.marks")
+    with pytest.raises(SqlError) as raised:
+        session.run(PG.create_marks())
+    assert raised.value.code == "42501"
+    session.close()
+
+
+# -- the behaviour of the server itself ---------------------------------------------------------------
+
+
+def refused(bank: PostgreSqlBank, sql: str) -> str:
+    """The SQLSTATE with which the server refuses ``sql``."""
+    with pytest.raises(SqlError) as raised:
+        bank.other.execute(Statement(sql, outside=True))
+    return raised.value.code
+
+
+def test_ending_a_branch_again_fails_with_42704(bank: PostgreSqlBank) -> None:
+    made = prepared(bank)
+    bank.sql(f"COMMIT PREPARED '{made}'")
+    assert refused(bank, f"COMMIT PREPARED '{made}'") == "42704"
+    assert refused(bank, f"ROLLBACK PREPARED '{made}'") == "42704"
+    assert bank.balance() == 101
+
+
+def test_only_the_user_who_prepared_a_branch_and_superusers_can_end_it(bank: PostgreSqlBank) -> None:
+    bank.sql(f"CREATE ROLE clerk_{bank.database} LOGIN")
+    mine = prepared(bank)
+    clerk = drivers.connect(bank.url.replace("postgres@", f"clerk_{bank.database}@"))
+    with pytest.raises(SqlError) as raised:
+        clerk.run(PG.commit_prepared(mine))
+    assert raised.value.code == "42501"
+    assert bank.other.run(PG.proof(mine)) is BranchStatus.PREPARED
+    theirs = new_gid()
+    for sql in ("BEGIN", f"PREPARE TRANSACTION '{theirs}'"):
+        clerk.execute(Statement(sql))
+    assert bank.other.run(PG.rollback_prepared(theirs)) is BranchStatus.ABSENT
+    assert bank.other.run(PG.commit_prepared(mine)) is BranchStatus.COMMITTED
+    clerk.close()
+
+
+def test_a_gid_has_fewer_than_200_bytes(bank: PostgreSqlBank) -> None:
+    longest = "g" * POSTGRESQL_BYTES_MAX
+    for sql in ("BEGIN", f"PREPARE TRANSACTION '{longest}'", f"ROLLBACK PREPARED '{longest}'", "BEGIN"):
+        bank.other.execute(Statement(sql))
+    assert refused(bank, f"PREPARE TRANSACTION '{longest}g'") == "22023"
+    bank.other.execute(Statement("ROLLBACK"))
+
+
+@pytest.mark.parametrize("what", ["LISTEN news", "CREATE TEMPORARY TABLE t (x int)"])
+def test_listen_and_temporary_tables_fail_with_0a000_at_prepare(bank: PostgreSqlBank, what: str) -> None:
+    for sql in ("BEGIN", what):
+        bank.other.execute(Statement(sql))
+    assert refused(bank, f"PREPARE TRANSACTION '{new_gid()}'") == "0A000"
+    assert not bank.prepared()
+
+
+def test_a_commit_in_another_database_fails_with_0a000(bank: PostgreSqlBank, postgresql: DatabaseServer) -> None:
+    made, elsewhere = prepared(bank), PostgreSqlBank(postgresql)
+    assert refused(elsewhere, f"COMMIT PREPARED '{made}'") == "0A000"
+    elsewhere.close()
+    assert bank.other.run(PG.rollback_prepared(made)) is BranchStatus.ABSENT
+
+
+def test_a_serialization_failure_at_prepare_advises_to_try_again(
+    client: Client, bank: PostgreSqlBank, other: SqliteBank
+) -> None:
+    bank.sql("INSERT INTO accounts VALUES ('bob', 100)")
+    mine, rival = bank.connect(), bank.connect()
+    for connection in (mine, rival):
+        connection.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
+
+    def block() -> None:
+        with client.transaction() as tx:
+            other.add(tx.enlist(other.connect(), "other"), -1)
+            tx.enlist(mine, "bank")
+            mine.execute("SELECT sum(amount) FROM accounts WHERE name = 'bob'")
+            bank.add(mine, 1)
+            rival.execute("SELECT sum(amount) FROM accounts WHERE name = 'alice'")
+            rival.execute("UPDATE accounts SET amount = amount + 1 WHERE name = 'bob'")
+            rival.commit()
+
+    with pytest.raises(Aborted, match=r"\(40001\); try the transaction again"):
+        block()
+    assert (bank.balance(), other.balance()) == (100, 100)
+    assert not bank.prepared()
+    mine.close()
+    rival.close()

@@ -1,0 +1,422 @@
+"""A database that does not answer blocks no program indefinitely: with every driver, an error is raised in time."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import select
+import socket
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+import pytest
+
+from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError, Unavailable, limits
+from raftcoord.config import Config
+from raftcoord.databases import drivers, gid, timeouts
+from raftcoord.databases.mariadb import drivers as mariadb_drivers
+from raftcoord.databases.postgresql import drivers as postgresql_drivers
+from raftcoord.databases.steps import BranchStatus, ConnectionLost
+from tests.databases.banks import CLUSTER, Bank, SqliteBank
+from tests.databases.connections import (
+    ASYNC,
+    SERVERS,
+    SYNC,
+    Made,
+    add,
+    async_drivers,
+    connected,
+    sync_drivers,
+    the_only,
+)
+from tests.databases.proxy import Proxy, mute, proxied
+from tests.support import forking
+from tests.support.ports import CLOSED_PORT
+from tests.support.until import until
+
+_T = TypeVar("_T")
+
+GRACE_S = 0.3
+
+
+def in_time(do: Callable[[], _T]) -> _T:
+    """The result of ``do``. Fails if that takes half a minute."""
+    ended: list[Any] = []
+
+    def run() -> None:
+        try:
+            ended.append((do(), None))
+        except BaseException as error:
+            ended.append((None, error))
+
+    thread = threading.Thread(target=run, daemon=True)
+    thread.start()
+    thread.join(30)
+    assert ended, "it waits for ever"
+    value, error = ended[0]
+    if error is not None:
+        raise error
+    return value  # type: ignore[no-any-return]
+
+
+@pytest.fixture
+def impatient(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
+    if "client" in request.fixturenames:
+        monkeypatch.setattr(request.getfixturevalue("client")._client, "grace", GRACE_S)
+    monkeypatch.setattr(limits, "RESOURCE_ANSWER_MS", 300)
+
+
+class TestOurOwnConnections:
+    """The connections of the resolver and the doctor."""
+
+    @pytest.fixture(params=sync_drivers(*SERVERS))
+    def name(self, request: pytest.FixtureRequest) -> str:
+        return str(request.param)
+
+    @pytest.fixture
+    def driver(self, name: str) -> Made:
+        return SYNC[name]
+
+    @pytest.fixture
+    def only(self, name: str, driver: Made, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Make this the only installed driver."""
+        module = {"mysqlclient": "MySQLdb"}.get(name, name)
+        pytest.importorskip(module)
+        assert the_only(module, monkeypatch) == driver[0]
+
+    def test_a_protocol_ends_without_an_answer(self, impatient: None, only: None, bank: Bank) -> None:
+        with proxied(bank) as (behind, proxy):
+            session = drivers.connect(behind.url)
+            assert session.run(bank.dialect.list_prepared(CLUSTER)) == []
+            proxy.silence()
+            with pytest.raises(ConnectionLost, match=r"did not answer within 0\.3 s"):
+                in_time(lambda: session.run(bank.dialect.list_prepared(CLUSTER)))
+            session.close()
+
+    def test_connecting_ends_without_a_greeting_of_the_server(
+        self, only: None, bank: Bank, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        for module in (postgresql_drivers, mariadb_drivers):
+            monkeypatch.setattr(module, "CONNECT_S", 1)
+        with mute() as port:
+            url = bank.url.replace(f":{bank.server.port}/", f":{port}/")  # type: ignore[attr-defined]
+            with pytest.raises(ConnectionLost):
+                in_time(lambda: drivers.connect(url))
+
+    def test_the_kernel_checks_whether_the_host_is_up(self, only: None, bank: Bank) -> None:
+        session = drivers.connect(bank.url)
+        with socket.socket(fileno=os.dup(session.fileno())) as twin:
+            assert twin.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+            waits_s = twin.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
+            waits_s += twin.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL) * 2
+            assert waits_s * 1000 <= limits.RESOURCE_SILENT_MS
+            assert twin.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == limits.RESOURCE_SILENT_MS
+        assert session.answer_s == limits.RESOURCE_ANSWER_MS / 1000
+        session.close()
+
+
+class TestTheCallersConnections:
+    @pytest.fixture(params=sync_drivers(*SERVERS))
+    def driver(self, request: pytest.FixtureRequest) -> Made:
+        return SYNC[request.param]
+
+    def test_a_prepare_without_an_answer_aborts(
+        self, impatient: None, client: Client, driver: Made, bank: Bank, other: SqliteBank
+    ) -> None:
+        with proxied(bank) as (behind, proxy):
+            connection = driver[1](behind)
+
+            def block() -> None:
+                with client.transaction(timeout=1) as tx:
+                    other.add(tx.enlist(other.connect(), "other"), -1)
+                    bank.add(tx.enlist(connection, "bank"), 1)
+                    proxy.silence()
+
+            with pytest.raises(Aborted, match="did not answer within") as raised:
+                in_time(block)
+            assert raised.value.branch == "bank"
+        assert other.balance() == 100
+        assert not other.prepared()
+        until_rolled_back(bank)
+
+    def test_an_enlist_without_an_answer_is_refused(
+        self, impatient: None, client: Client, driver: Made, bank: Bank
+    ) -> None:
+        with proxied(bank) as (behind, proxy):
+            connection = driver[1](behind)
+            proxy.silence()
+
+            def block() -> None:
+                with client.transaction(timeout=0.5) as tx:
+                    tx.enlist(connection, "bank")
+
+            with pytest.raises((Unavailable, LocalProtocolError), match=r"did not answer within|is closed"):
+                in_time(block)
+
+    def test_a_connection_that_no_node_admitted_is_closed_by_the_program(self, driver: Made, bank: Bank) -> None:
+        with Client.from_addresses([f"127.0.0.1:{CLOSED_PORT}"]) as nobody, nobody.transaction(timeout=0.3) as tx:
+            before = sockets()
+            connection = driver[1](bank)
+            with pytest.raises(Unavailable):
+                tx.enlist(connection, "bank")
+            connection.close()
+            assert sockets() <= before
+
+    def test_a_commit_without_an_answer_is_a_success_and_the_resolver_finishes(
+        self, impatient: None, config: Config, driver: Made, bank: Bank, other: SqliteBank
+    ) -> None:
+        with proxied(bank) as (behind, proxy), Silencing.from_config(config, grace=GRACE_S) as client:
+            client.proxy = proxy
+            connection = driver[1](behind)
+
+            def block() -> Any:
+                with client.transaction(timeout=1) as tx:
+                    other.add(tx.enlist(other.connect(), "other"), -1)
+                    bank.add(tx.enlist(connection, "bank"), 1)
+                return tx
+
+            tx = in_time(block)
+            assert tx.outcome.committed
+            assert bank.prepared() == [tx.txid]
+            made = gid.make(client.cluster_id(), tx.txid, "bank")
+        bank.until_released()
+        assert bank.other.run(bank.dialect.commit_prepared(made)) is BranchStatus.COMMITTED
+        assert (bank.balance(), other.balance()) == (101, 99)
+
+
+def sockets() -> set[str]:
+    """The open sockets of this process."""
+    found = set()
+    for number in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(OSError):
+            found.add(str(number.readlink()))
+    return {each for each in found if each.startswith("socket:")}
+
+
+class Silencing(Client):
+    """The databases stop answering after the decision."""
+
+    proxy: Proxy
+
+    def decide(self, *args: Any, **kwargs: Any) -> Any:
+        outcome = super().decide(*args, **kwargs)
+        self.proxy.silence()
+        return outcome
+
+
+class TestTheCallersAsynchronousConnections:
+    @pytest.fixture(params=async_drivers(*SERVERS))
+    def driver(self, request: pytest.FixtureRequest) -> Made:
+        return ASYNC[request.param]
+
+    async def test_a_prepare_without_an_answer_aborts(
+        self, impatient: None, config: Config, client: Client, driver: Made, bank: Bank, other: SqliteBank
+    ) -> None:
+        with proxied(bank) as (behind, proxy):
+            async with (
+                AsyncClient.from_config(config, grace=GRACE_S) as asynchronous,
+                connected(driver, behind) as connection,
+            ):
+
+                async def block() -> None:
+                    async with asynchronous.transaction(timeout=1) as tx:
+                        other.add(await tx.enlist(other.connect(), "other"), -1)
+                        await add(await tx.enlist(connection, "bank"), 1)
+                        proxy.silence()
+
+                with pytest.raises(Aborted, match="did not answer within") as raised:
+                    await block()
+                assert raised.value.branch == "bank"
+        assert other.balance() == 100
+        until_rolled_back(bank)
+
+    async def test_an_enlist_without_an_answer_is_refused(
+        self, impatient: None, config: Config, client: Client, driver: Made, bank: Bank
+    ) -> None:
+        with proxied(bank) as (behind, proxy):
+            async with (
+                AsyncClient.from_config(config, grace=GRACE_S) as asynchronous,
+                connected(driver, behind) as connection,
+            ):
+                proxy.silence()
+                with pytest.raises(Unavailable, match="did not answer within"):
+                    async with asynchronous.transaction(timeout=0.5) as tx:
+                        await tx.enlist(connection, "bank")
+
+
+def until_rolled_back(bank: Bank) -> None:
+    """Wait until the server has noticed that the connection is closed, and has rolled back what was not prepared."""
+    bank.until_released()
+    assert bank.balance() == 100
+    assert not bank.prepared()
+
+
+class Line:
+    """Stands for a session: both ends of a socket."""
+
+    def __init__(self) -> None:
+        self._near, self.far = socket.socketpair()
+
+    def fileno(self) -> int:
+        return self._near.fileno()
+
+    def hung_up(self) -> bool:
+        """Whether the socket is shut down within 20 s."""
+        self.far.settimeout(20)
+        return self.far.recv(1) == b""
+
+    def is_left_alone_for(self, seconds: float) -> bool:
+        """Whether the socket stays open for that time."""
+        return not select.select([self.far], [], [], seconds)[0]
+
+
+def test_a_statement_that_ends_in_time_keeps_its_connection_and_the_next_one_is_limited_too() -> None:
+    quick, slow = Line(), Line()
+    with timeouts.within(quick, 0.05):
+        pass
+    with timeouts.within(slow, 0.05):
+        assert slow.hung_up()
+    quick.far.setblocking(False)
+    with pytest.raises(BlockingIOError):
+        quick.far.recv(1)
+
+
+def test_each_statement_is_limited_and_a_closed_connection_is_not_kept_open() -> None:
+    line, other = Line(), Line()
+    one = timeouts.StatementWatchdog()
+    for _ in range(3):
+        with one.within(line, 60):
+            pass
+    with pytest.raises(ConnectionLost, match=r"did not answer within 0\.05 s"), one.within(line, 0.05):
+        raise ConnectionLost(f"as the driver says it: {line.hung_up()}")
+    with one.within(other, 60):
+        pass
+    other._near.close()
+    assert other.hung_up(), "a connection that was closed stays open"
+
+
+def test_a_connection_that_was_closed_although_the_answer_came_is_not_used_again() -> None:
+    """The program was suspended after the answer, for longer than the limit."""
+    line, one = Line(), timeouts.StatementWatchdog()
+    with one.within(line, 0.05):
+        assert line.hung_up()
+    with pytest.raises(ConnectionLost, match="the connection was closed"), one.within(line, 60):
+        pass
+
+
+@pytest.mark.parametrize("end", ["let_go", "forget"])
+def test_an_interrupted_statement_does_not_close_the_connection_of_another_session(
+    end: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Ctrl-C, or the time limit of a task queue, may come just before the end of a statement is recorded."""
+    one, leave = timeouts.StatementWatchdog(), timeouts._Wait.__exit__
+
+    def interrupted(*_: object) -> None:
+        monkeypatch.setattr(timeouts._Wait, "__exit__", leave)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(timeouts._Wait, "__exit__", interrupted)
+    line = Line()
+    with pytest.raises(KeyboardInterrupt), one.within(line, 0.1):
+        pass
+    one.let_go() if end == "let_go" else one.forget(line)
+    line._near.close()
+    others = [Line() for _ in range(3)]  # one of them gets the number of the socket that was closed
+    assert Line().is_left_alone_for(0.5)
+    assert all(other.is_left_alone_for(0) for other in others)
+
+
+def test_an_answer_that_arrives_at_the_time_limit_keeps_the_connection() -> None:
+    """The watching thread has already seen that the time is over."""
+    line, watch = Line(), timeouts._Watch()
+    wait = timeouts._Wait(line, 60)
+    with wait:
+        pass
+    watch._hang_up(wait, time.monotonic() + 120)
+    assert not wait.hung_up
+    assert line.is_left_alone_for(0)
+
+
+class Collecting(set[Any]):
+    """A set that runs ``finalizer`` during the first ``add``, as the garbage collector may at any moment."""
+
+    def __init__(self, finalizer: Callable[[], object]) -> None:
+        super().__init__()
+        self._finalizers = [finalizer]
+
+    def add(self, wait: Any) -> None:
+        super().add(wait)
+        if self._finalizers:
+            self._finalizers.pop()()
+
+
+@pytest.mark.parametrize("where", ["in the thread that speaks", "in the thread that looks at the clock"])
+def test_a_finalizer_may_use_a_database_at_any_moment(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    watch, slow = timeouts._Watch(), Line()
+    monkeypatch.setattr(timeouts, "_watch", watch)
+
+    def speak() -> None:
+        timeouts._Wait(slow, 0.05).__enter__()
+
+    first = timeouts._Wait(Line(), 60 if where == "in the thread that speaks" else 0.05)
+    if where == "in the thread that speaks":
+        watch._waits = Collecting(speak)
+    else:
+        shut_down = timeouts.shut_down
+
+        def finalizing(fileno: int) -> None:
+            monkeypatch.setattr(timeouts, "shut_down", shut_down)
+            speak()
+
+        monkeypatch.setattr(timeouts, "shut_down", finalizing)
+    threading.Thread(target=first.__enter__, daemon=True).start()
+    assert slow.hung_up()
+
+
+def test_a_session_is_not_kept_after_a_slow_statement(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a session that a program drops keeps its connection, its transaction and its locks."""
+    monkeypatch.setattr(timeouts, "_watch", timeouts._Watch())
+    slow = Line()
+    with timeouts.within(slow, 0.05):
+        assert slow.hung_up()  # so the thread has seen it
+    dropped = weakref.ref(slow)
+    del slow
+    until(lambda: dropped() is None, "the session is freed", seconds=5)
+
+
+def test_other_errors_are_not_replaced() -> None:
+    with pytest.raises(ConnectionLost, match="by itself"), timeouts.within(Line(), 60):
+        raise ConnectionLost("by itself")
+    with pytest.raises(ZeroDivisionError), timeouts.within(Line(), 60):
+        raise ZeroDivisionError
+
+
+def test_statements_of_a_forked_child_are_limited_too() -> None:
+    with timeouts.within(Line(), 60):
+        pass  # to start the thread, which the child does not inherit
+    child = forking.fork()
+    if not child:
+        slow = Line()
+        with timeouts.within(slow, 0.05):
+            os._exit(0 if slow.hung_up() else 1)
+    assert os.waitstatus_to_exitcode(forking.wait(child)) == 0
+
+
+def test_a_cancellation_is_not_reported_as_a_timeout() -> None:
+    async def main() -> None:
+        async def waits() -> None:
+            with timeouts.within_loop(asyncio.get_running_loop().call_later, lambda: None, 60):
+                await asyncio.Event().wait()
+
+        task = asyncio.create_task(waits())
+        await asyncio.sleep(0)
+        task.cancel()
+        await task
+
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(main())

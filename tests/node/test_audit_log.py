@@ -1,0 +1,88 @@
+"""What operators have done is listed under the name of the one who did it, and of nobody who came later."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from raftcoord.api.operations import CHANGE_MEMBERS, RECORD_OUTCOME
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.tables.audit_log import OperatorAct
+from raftcoord.core.tables.lost_range import RecordLostOutcome
+from raftcoord.core.tables.table import Command, Part
+from raftcoord.core.tables.version import NEWEST
+from raftcoord.errors import Unavailable
+from raftcoord.node.audit_log import text_of
+from raftcoord.types import State, TicketState, TxnStatus, Verdict
+from tests.node.test_close_branch import decided
+from tests.node.world import Caller, Served, new_txid, serving_one
+
+
+async def did(served: Served, client: Caller, method: str, *params: Any) -> list[tuple[str, str, str]]:
+    """The newest act of an operator after that."""
+    served.clock.ms += 1
+    await client.ask(method, *params)
+    return [(act["who"], act["what"], act["why"]) for act in await client.ask("acts", {"limit": 1})]
+
+
+async def test_who_acknowledges_what_is_acknowledged_has_done_nothing() -> None:
+    async with serving_one() as served:
+        client, txid = await Caller.of(served), decided(served, "a")
+        assert await did(served, client, "report_damage", txid, "a", "gone") == []
+        first = [("ann", f"damage of branch a of {txid} acknowledged", "")]
+        assert await did(served, client, "acknowledge", txid, "a", "ann") == first
+        assert await did(served, client, "acknowledge", txid, "a", "bob") == first
+        assert await did(served, client, "acknowledge_all", None, served.clock.ms, "bob") == first
+
+
+async def test_who_closes_what_is_closed_has_done_nothing() -> None:
+    async with serving_one() as served:
+        client, txid = await Caller.of(served), decided(served, "a", "b", "c")
+        await client.ask("complete", txid, ["a"])
+        first = [("ann", f"closed: b of {txid}", "it was sold")]
+        assert await did(served, client, "close", [[txid, ["a", "b"]]], "ann", "it was sold") == first
+        assert await did(served, client, "close", [[txid, ["b"]]], "bob", "again") == first
+        assert await did(served, client, "close", [[txid, ["b", "c"]]], "bob", "it burnt") == [
+            ("bob", f"closed: c of {txid}", "it burnt")
+        ]
+
+
+def test_who_records_another_outcome_than_there_is_has_recorded_none() -> None:
+    text = text_of(RECORD_OUTCOME)
+    txid = new_txid()
+    ann = RECORD_OUTCOME.given(txid, Verdict.COMMIT, ["a"], "ann", "a has committed it")
+    bob = RECORD_OUTCOME.given(txid, Verdict.ABORT, [], "bob", "nobody has it")
+    stands = TxnStatus(State.COMMITTED, RecordLostOutcome(*ann, 0).decision.reason, "", 1, 1)
+    assert text is not None
+    assert text(ann, stands, Ledger()) == f"outcome of {txid} recorded: COMMITTED"
+    assert text(bob, stands, Ledger()) == ""
+
+
+def test_a_step_of_the_members_is_recorded_once_and_also_if_its_first_answer_was_lost() -> None:
+    """Who removes the leader hears of it from the next one, for whom it was done before."""
+    text, ledger = text_of(CHANGE_MEMBERS), Ledger({"version": Part({"version": NEWEST})})
+    assert text is not None
+    asked, done = CHANGE_MEMBERS.given("remove", "n1", "it burnt"), {"epoch": 3}
+    what = text(asked, done, ledger)
+    assert what == "members: remove of node n1 (epoch 3)"
+    ledger.apply(OperatorAct(new_txid(), "ann", what, "it burnt"), 1, 1)
+    assert text(asked, done, ledger) == ""
+    assert text(asked, {"epoch": 5}, ledger)
+
+
+async def test_a_lock_that_is_broken_is_not_called_unavailable_because_nobody_could_record_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with serving_one() as served:
+        client, propose = await Caller.of(served), served.consensus.propose
+        assert (await client.ask("lock", "a" * 32, 1, ["stuck"], False, "job", 1, 5000, 1000))[1] == TicketState.HELD
+
+        def refuse_acts(command: Command, deadline: float, done: Callable[[Any], None]) -> None:
+            if isinstance(command, OperatorAct):
+                raise Unavailable("no leader is known")
+            propose(command, deadline, done)
+
+        monkeypatch.setattr(served.consensus, "propose", refuse_acts)
+        assert await client.ask("break_lock", "stuck", "ann", "its host is gone") is True

@@ -1,0 +1,91 @@
+"""scripts/environment installs packages with uv if possible, and with pip otherwise."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+PIP = """#!/bin/sh
+case "$*" in
+    "-m pip config list") echo "{settings}" ;;
+    *" --only-binary :all: uv") echo "pip installs uv"; {install_uv} ;;
+    *) echo "pip installs ${{@: -1}}" ;;
+esac
+"""
+UV = """#!/bin/sh
+echo "uv installs ${{@: -1}}"; exit {code}
+"""
+
+
+def program(path: Path, text: str) -> None:
+    """Write an executable program."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text.replace("#!/bin/sh", "#!/bin/bash"))
+    path.chmod(0o755)
+
+
+@pytest.mark.parametrize(
+    ("version", "is_taken"), [((3, 10), False), ((3, 11), True), ((3, 14), True), ((3, 15), False)]
+)
+def test_a_python_that_pip_would_refuse_is_not_used(tmp_path: Path, version: tuple[int, int], is_taken: bool) -> None:
+    python = tmp_path / "python"
+    program(python, f'#!/bin/sh\nexec {sys.executable} -c "import sys; sys.version_info = {version}; $2"\n')
+    done = subprocess.run(
+        ["bash", "-euc", f". {ROOT}/scripts/environment; find_python; echo $python"],
+        capture_output=True,
+        text=True,
+        check=False,
+        env={**os.environ, "PYTHON": str(python)},
+    )
+    assert done.stdout.strip() == (str(python) if is_taken else "")
+    assert ("Python 3.11 to 3.14 is needed" in done.stderr) is not is_taken
+    allowed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["requires-python"]
+    assert allowed == ">=3.11,<3.15"
+
+
+@pytest.mark.parametrize(
+    ("settings", "uv", "installed"),
+    [
+        ("", 0, ["pip installs uv", "uv installs this"]),
+        ("", 1, ["pip installs uv", "uv installs this", "pip installs this"]),
+        ("", None, ["pip installs uv", "pip installs this"]),
+        ("global.index-url='https://packages.example'", 0, ["pip installs this"]),
+        (":env:.proxy='http://proxy.example'", 0, ["pip installs this"]),
+    ],
+    ids=["uv", "uv fails", "uv cannot be installed", "an own index", "a proxy"],
+)
+def test_packages_are_installed_with_and_without_uv(
+    tmp_path: Path, settings: str, uv: int | None, installed: list[str]
+) -> None:
+    program(tmp_path / "uv", UV.format(code=uv))
+    install_uv = f"mv {tmp_path}/uv {tmp_path}/venv/bin/uv" if uv is not None else "exit 1"
+    program(tmp_path / "venv/bin/python", PIP.format(settings=settings, install_uv=install_uv))
+    (tmp_path / "bin").mkdir()  # without a uv of this machine
+    for name in ("dirname", "grep", "mv"):
+        (tmp_path / "bin" / name).symlink_to(str(shutil.which(name)))
+    done = subprocess.run(
+        [str(shutil.which("bash")), "-euc", f". {ROOT}/scripts/environment; install_packages this"],
+        capture_output=True,
+        text=True,
+        check=True,
+        env={"RAFTCOORD_VENV": str(tmp_path / "venv"), "PATH": str(tmp_path / "bin")},
+    )
+    assert done.stdout.splitlines() == installed
+
+
+def test_scripts_that_are_loaded_together_define_each_function_once() -> None:
+    defined = [
+        name
+        for script in ("environment", "servers")
+        for name in re.findall(r"^(\w+)\(\) *\{", (ROOT / "scripts" / script).read_text(), re.MULTILINE)
+    ]
+    assert len(defined) == len(set(defined)) > 5, sorted(defined)

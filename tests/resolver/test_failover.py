@@ -1,0 +1,150 @@
+"""With several hosts in its URL, the resolver follows a failover, even if the old primary hangs or still answers."""
+
+from __future__ import annotations
+
+import copy
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import dataclass, replace
+
+import pytest
+
+from raftcoord import COMMIT, ConfigError
+from raftcoord.databases import drivers, hosts
+from raftcoord.databases.gid import Gid
+from raftcoord.databases.owners import Owner
+from raftcoord.databases.steps import ConnectionLost, Statement, Steps
+from raftcoord.resolver.failover import OtherHosts
+from raftcoord.tools.database_servers import DatabaseServer
+from tests.databases.banks import PostgreSqlBank
+from tests.databases.connections import sync_drivers, the_only
+from tests.databases.nodes import Nodes
+from tests.resolver.test_resolver import QUICK, Look, leave, looking, new_name, nodes
+from tests.support.ports import CLOSED_PORT
+from tests.support.standby import Pair, hung, primary_and_standby
+from tests.support.until import until
+
+__all__ = ["looking", "nodes"]
+NAME = "split"
+
+
+@dataclass
+class Split:
+    """Two primaries after a failover without fencing. ``url``: the old one first; ``new``: the bank on the new one."""
+
+    pair: Pair
+    url: str
+    new: PostgreSqlBank
+
+    def decided(self, nodes: Nodes) -> Gid:
+        """A branch that is prepared on the new primary only, with a COMMIT."""
+        gid = leave(self.new, nodes.gid(NAME), 0)
+        nodes.client.decide(gid.txid, COMMIT, [NAME])
+        return gid
+
+
+@pytest.fixture(scope="module")
+def split(postgresql: DatabaseServer, nodes: Nodes) -> Iterator[Split]:
+    with primary_and_standby() as pair:
+        old = PostgreSqlBank(pair.primary)
+        with closing(old.other):
+            old.other.run(old.dialect.add_owner(Owner(nodes.gid(NAME).cluster, NAME)))
+        pair.promote()
+        new = copy.copy(old)
+        new.server = pair.standby
+        new._open(pair.standby.url(old.database))
+        with closing(new.other):
+            yield Split(pair, pair.url(old.database), new)
+
+
+@pytest.fixture(autouse=True)
+def no_failures_yet(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hosts, "_failed_at", {})
+
+
+@pytest.fixture
+def unwatched(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Switch off the regular look at the other hosts, which would find the new primary first."""
+    monkeypatch.setattr(OtherHosts, "watch", lambda self: None)
+
+
+def test_the_resolver_leaves_a_hung_primary_and_tries_it_last(
+    split: Split, nodes: Nodes, looking: Look, unwatched: None
+) -> None:
+    resolver = looking(split.new, NAME, url=f"{split.url}&connect_timeout=25", bounds=replace(QUICK, listing_ms=200))
+    resolver.look()
+    gid = split.decided(nodes)
+    with hung(split.pair.primary):
+        started = time.monotonic()
+        until(lambda: resolver.resource.look() and not nodes.outstanding(gid.txid))
+        assert time.monotonic() - started < 20
+
+
+def test_the_resolver_asks_the_other_hosts_before_it_records_damage(
+    split: Split, nodes: Nodes, looking: Look, unwatched: None, caplog: pytest.LogCaptureFixture
+) -> None:
+    gid = split.decided(nodes)
+    resolver = looking(split.new, NAME, url=split.url)
+    until(lambda: resolver.resource.look() and not nodes.outstanding(gid.txid), seconds=10)
+    assert not nodes.client.damages(gid.txid).total
+    assert f"127.0.0.1:{split.pair.standby.port} was promoted after it" in caplog.text
+
+
+def test_an_undecided_branch_on_the_new_primary_is_found(split: Split, nodes: Nodes, looking: Look) -> None:
+    leave(split.new, nodes.gid(NAME), 0)
+    resolver = looking(split.new, NAME, url=split.url)
+    until(lambda: resolver.resource.look() and not split.new.prepared(), seconds=10)
+
+
+def test_a_branch_that_the_new_primary_lacks_is_damage_although_the_old_one_answers(
+    split: Split, nodes: Nodes, looking: Look
+) -> None:
+    gid = split.decided(nodes)
+    split.new.roll_back_by_hand(gid)
+    resolver = looking(split.new, NAME, url=split.url)
+    until(lambda: resolver.resource.look() and nodes.client.damages(gid.txid).total, seconds=10)
+    for _ in range(3):
+        resolver.look()
+    session = resolver.resource._session
+    assert session is not None
+    assert session.host.name == f"127.0.0.1:{split.pair.standby.port}"
+
+
+def test_a_database_that_always_lists_slowly_is_still_swept(
+    pg: PostgreSqlBank, looking: Look, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def slowly(cluster: str | None) -> Steps[list[object]]:
+        yield Statement("SELECT pg_sleep(0.25)", reads=True)
+        return []
+
+    resolver = looking(pg, new_name(), bounds=replace(QUICK, listing_ms=10))
+    with monkeypatch.context() as patched:
+        patched.setattr(pg.dialect, "list_prepared", slowly)
+        resolver.look()
+        resolver.look()
+
+
+@pytest.mark.parametrize("name", sync_drivers("postgresql"))
+def test_each_driver_tries_all_hosts_and_names_each_failure(
+    name: str, postgresql: DatabaseServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    the_only(name, monkeypatch)
+    ports = f"{CLOSED_PORT},{postgresql.port}"
+    url = f"postgresql://postgres@127.0.0.1:{CLOSED_PORT},127.0.0.1:{postgresql.port}/postgres"
+    for each in (url, f"postgresql://postgres@/postgres?host=127.0.0.1,127.0.0.1&port={ports}"):
+        with closing(drivers.connect(each)) as session:
+            assert session.host.name == f"127.0.0.1:{postgresql.port}"
+    with pytest.raises(ConnectionLost) as raised:
+        drivers.connect(f"{url}?target_session_attrs=standby")
+    assert all(f"127.0.0.1:{port}: " in str(raised.value) for port in ports.split(","))
+
+
+def test_hosts_keep_their_login_and_options_and_must_accept_writes() -> None:
+    first, second = drivers.Connector("postgresql://a:p%40,x@[::1]:7,%2FRun%2Fpg/shop?application_name=a+b%20c").hosts
+    assert (first.name, second.name) == ("::1:7", "/Run/pg:5432")
+    assert first.url == (
+        "postgresql://a:p%40,x@/shop?application_name=a%2Bb%20c&host=%3A%3A1&port=7&target_session_attrs=read-write"
+    )
+    with pytest.raises(ConfigError, match="same number"):
+        drivers.Connector("postgresql:///shop?host=a,b,c&port=1,2")

@@ -1,0 +1,445 @@
+"""Programs, the resolver and database servers are killed with kill -9: both sides stay equal, and no branch stays prepared."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftcoord import COMMIT, Client, TxId, limits
+from raftcoord.config import Config
+from raftcoord.databases import drivers
+from raftcoord.databases import gid as gids
+from raftcoord.databases.owners import Owner
+from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from raftcoord.processes.local_process import LocalProcess
+from raftcoord.processes.ports import free_ports
+from raftcoord.resolver import listing, serve
+from raftcoord.resolver.resource import Resource
+from raftcoord.tools.database_servers import DatabaseServer
+from tests.databases.banks import OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank
+from tests.databases.proxy import proxied
+from tests.resolver.test_resolver import QUICK, leave, prepared_now
+from tests.resolver.transfer_program import BRANCHES, STOPS
+from tests.support.paths import program_environment
+from tests.support.shell import Shell, raftcoord
+from tests.support.until import until
+
+WAIT_S = 30.0
+KEPT = ("between prepares", "between commits")
+"""The points at which a program is killed in every run; the others are for the night."""
+COMMITS = {"after decision", "between commits", "before complete"}
+
+
+class Shop:
+    """A PostgreSQL and a MariaDB in a cluster of one node, with the ``raftcoord`` command for its cluster.yaml."""
+
+    def __init__(self, directory: Path, pg: PostgreSqlBank, my: MariaDbBank) -> None:
+        self.pg, self.my = pg, my
+        config = write_local_config(directory, nodes=1)
+        assert config.path is not None
+        self.path = config.path
+        orders = f"mysql://${{MY_USER}}@127.0.0.1:{my.server.port}/{my.database}"
+        rows = f"  - {{name: ledger, url: '{pg.url}'}}\n  - {{name: orders, url: '{orders}'}}\n"
+        self.path.write_text(config.to_yaml() + "resources:\n" + rows)
+        self.config = Config.load(self.path)
+        self.cluster = LocalCluster(self.config)
+        self.shell = Shell(self.config)
+
+    def run(self, *arguments: str) -> tuple[int, str]:
+        """Exit code and output of ``raftcoord``."""
+        ended = self.shell.run(*arguments)
+        return ended.code, ended.stdout + ended.stderr
+
+    def json(self, *arguments: str, code: int = 0) -> dict[str, Any]:
+        return self.shell.json(*arguments, code=code)
+
+    @functools.cached_property
+    def id(self) -> str:
+        with Client.from_config(self.path) as client:
+            return client.cluster_id(timeout=WAIT_S)
+
+    def sum(self) -> int:
+        return self.pg.balance() + self.my.balance()
+
+    def left(self) -> list[TxId]:
+        """The prepared branches of this cluster."""
+        listed = [each for bank in (self.pg, self.my) for each in bank.other.run(bank.dialect.list_prepared(self.id))]
+        return [each.gid.txid for each in listed if each.here]
+
+    def pay(self, stop: str) -> tuple[subprocess.Popen[str], TxId]:
+        """A program that has reached ``stop``, and its transaction."""
+        env = program_environment()
+        while True:
+            txid = TxId.new()
+            where = (str(self.path), self.pg.url, str(self.my.server.port), self.my.database, txid.hex(), stop)
+            program = subprocess.Popen(
+                [sys.executable, "-m", "tests.resolver.transfer_program", *where],
+                stdout=subprocess.PIPE,
+                text=True,
+                env=env,
+            )
+            assert program.stdout is not None
+            if (said := program.stdout.readline()) == "there\n":
+                return program, txid
+            assert said == "late\n"
+            program.communicate()
+
+
+@pytest.fixture(scope="module")
+def shop(
+    postgresql: DatabaseServer, mariadb: DatabaseServer, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Shop]:
+    made = Shop(tmp_path_factory.mktemp("shop"), PostgreSqlBank(postgresql), MariaDbBank(mariadb))
+    patch = pytest.MonkeyPatch()
+    patch.setenv("MY_USER", "root")
+    try:
+        up = made.json("up", "-d")
+        assert up["resolver"] == made.cluster.resolver.pid
+        yield made
+    finally:
+        made.cluster.stop_all()
+        patch.undo()
+        made.pg.close()
+        made.my.close()
+
+
+# -- the command line ---------------------------------------------------------------------------------------------
+
+
+def test_up_starts_the_resolver_and_status_shows_it(shop: Shop) -> None:
+    pid = shop.json("status")["resolver"]
+    assert pid == shop.cluster.resolver.pid
+    assert f"resolver: running (pid {pid})" in shop.run("status")[1]
+    shop.cluster.resolver.kill()
+    assert shop.json("status")["resolver"] is None
+    assert "none was started from here" in shop.run("status")[1]
+    assert shop.json("up", "-d")["started"] == []
+    assert shop.json("status")["resolver"] not in (None, pid)
+    assert shop.json("up", "-d")["resolver"] == shop.json("status")["resolver"]
+
+
+def test_the_resolver_shows_no_credentials_in_its_arguments_or_its_log(shop: Shop) -> None:
+    pid = shop.cluster.resolver.pid
+    arguments = Path(f"/proc/{pid}/cmdline").read_bytes().decode().split("\0")
+    assert arguments[1:4] == ["-m", "raftcoord.resolver", str(shop.path)]
+    assert not [argument for argument in arguments if "://" in argument]
+    assert "://" not in shop.cluster.resolver.log_path.read_text()
+
+
+def test_resource_init_and_ls(shop: Shop) -> None:
+    assert [each["name"] for each in shop.json("resource", "init")["resources"]] == ["ledger", "orders"]
+    assert "the table of markers exists, with its name" in shop.run("resource", "init", "ledger")[1]
+    refused = shop.json("resource", "init", "stock", code=2)["error"]["message"]
+    assert "its resources are ledger, orders" in refused
+    foreign = leave(shop.pg, gids.make(OTHER_CLUSTER, TxId.new(), "ledger"), 0)
+    rows = {each["name"]: each["prepared"] for each in shop.json("resource", "ls")["resources"]}
+    (row,) = [row for row in rows["ledger"] if row["txid"] == str(foreign.txid)]
+    assert (row["ours"], row["cluster"], row["branch"], row["here"]) == (False, OTHER_CLUSTER, "ledger", True)
+    text = shop.run("resource", "ls")[1]
+    assert f"cluster {OTHER_CLUSTER}" in text
+    shop.pg.other.run(shop.pg.dialect.rollback_prepared(foreign))
+
+
+def test_an_unset_variable_is_an_error_before_anything_is_started(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("MY_USER")
+    message = shop.json("up", "-d", code=2)["error"]["message"]
+    (line,) = [number for number, text in enumerate(shop.path.read_text().splitlines(), 1) if "orders" in text]
+    assert message.startswith(f"{shop.path}:{line}: the environment variable MY_USER is not set")
+    for command in (("resolver", "run", "--once"), ("resource", "ls"), ("resource", "init")):
+        assert "MY_USER is not set" in shop.json(*command, code=2)["error"]["message"]
+    assert shop.run("status")[0] == 0  # it needs none
+    with Client.from_config(shop.path) as client:
+        assert client.node_info()["node"] == "n1"
+
+
+def test_resolver_run_prints_a_line_when_it_is_ready_and_ends_at_sigterm(shop: Shop, tmp_path: Path) -> None:
+    program = "from raftcoord_cli.main import main; main()"
+    (port,) = free_ports(1)
+    for arguments in (
+        [sys.executable, "-c", program, "resolver", "run", "--metrics", f"127.0.0.1:{port}", "-c"],
+        [sys.executable, "-m", "raftcoord.resolver"],
+        [sys.executable, "-m", "raftcoord.databases.resolver"],
+    ):
+        process = LocalProcess("resolver", [*arguments, str(shop.path)], tmp_path / "log", tmp_path / "pid")
+        process.start()
+        process.wait_ready()
+        if "--metrics" in arguments:
+            until(lambda: 'raftcoord_resource_reachable{branch="orders"} 1.0' in scraped(port))
+        assert process.terminate()
+        process.wait_stopped(30)
+        assert process.ended() == (True, 0)
+    assert "resolver demo ready: ledger, orders" in (tmp_path / "log").read_text()
+
+
+def test_the_former_name_of_the_package_leads_to_the_same_modules() -> None:
+    former = importlib.import_module("raftcoord.databases.resolver.serve")
+    assert former is serve
+    assert importlib.import_module("raftcoord.databases.resolver").listing is listing
+
+
+def scraped(port: int) -> str:
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as answer:
+        text: str = answer.read().decode()
+    return text
+
+
+def test_metrics_and_once_exclude_each_other(shop: Shop) -> None:
+    said = shop.json("resolver", "run", "--once", "--metrics", "127.0.0.1:9464", code=2)
+    assert "leave out --once" in said["error"]["message"]
+
+
+def test_without_resources_there_is_nothing_to_resolve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No node is asked."""
+    path = write_local_config(tmp_path, nodes=1).path
+    asked: list[Config] = []
+    monkeypatch.setattr(listing, "cluster_of", asked.append)
+    for command in (["resolver", "run", "--once"], ["resource", "ls"], ["resource", "init"]):
+        ended = raftcoord(*command, "-c", str(path))
+        assert (ended.code, "names no resources" in ended.stderr) == (2, True)
+    done = subprocess.run(
+        [sys.executable, "-m", "raftcoord.resolver", str(path)], capture_output=True, text=True, check=False
+    )
+    assert (done.returncode, "names no resources" in done.stderr) == (2, True)
+    assert not asked
+
+
+# -- crashes ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow("the resolver leaves an undecided branch to its program for a second")
+@pytest.mark.parametrize(
+    "stop", [stop if stop in KEPT else pytest.param(stop, marks=pytest.mark.nightly) for stop in STOPS]
+)
+def test_a_program_killed_anywhere_leaves_both_sides_equal_and_nothing_prepared(shop: Shop, stop: str) -> None:
+    before = (shop.pg.balance(), shop.my.balance())
+    program, txid = shop.pay(stop)
+    program.kill()
+    program.communicate()
+    until(lambda: not shop.left(), "nothing is prepared")
+    paid = 10 if stop in COMMITS else 0
+    assert (shop.pg.balance(), shop.my.balance()) == (before[0] - paid, before[1] + paid)
+    with Client.from_config(shop.path) as client:
+        if paid:
+            until(lambda: not client.show(txid)["outstanding"], "every branch acknowledged")  # type: ignore[index]
+        assert str(client.status(txid).state) == ("COMMITTED" if paid else "ABORTED")
+        assert client.damages(txid).total == 0
+
+
+@pytest.mark.nightly
+def test_a_running_program_can_finish_its_own_branches(shop: Shop) -> None:
+    """Of the programs that wait before their decision, only one that exceeds the safety interval is aborted."""
+    before = shop.sum()
+    safety_s = limits.RESOLVER_SAFETY_MS / 1000
+    for _ in range(20):
+        began = time.monotonic()
+        program, txid = shop.pay("between prepares")
+        try:
+            time.sleep(safety_s / 4)
+            with Client.from_config(shop.path) as client:
+                state, left = str(client.status(txid).state), shop.left()
+            took_s = time.monotonic() - began
+        finally:
+            program.kill()
+            program.communicate()
+        until(lambda: not shop.left())
+        assert shop.sum() == before
+        if took_s < safety_s:
+            assert (state, left) == ("UNDECIDED", [txid])
+            return
+    pytest.skip("the machine is too slow to look within the safety interval")
+
+
+@pytest.mark.nightly
+def test_a_resolver_killed_again_and_again_loses_nothing(shop: Shop) -> None:
+    """It has no state. Wherever it is killed, the next one continues from the databases and the ledger."""
+    shop.pg.sql("CREATE TABLE payments (number INT PRIMARY KEY)")
+    shop.my.sql("CREATE TABLE payments (number INT PRIMARY KEY)")
+    shop.cluster.resolver.kill()
+    with Client.from_config(shop.path) as client:
+        cluster = shop.id
+        txids = [TxId.new() for _ in range(40)]
+        for number, txid in enumerate(txids):
+            for bank, branch in ((shop.pg, "ledger"), (shop.my, "orders")):
+                _pay(bank, gids.make(cluster, txid, branch), number)
+            if number % 2:
+                client.decide(txid, COMMIT, BRANCHES)
+        kills = 0
+        while _open(shop, client, txids):
+            shop.cluster.start_resolver()
+            # the first pause covers the safety interval, so that the later ones interrupt its work
+            until_work = limits.RESOLVER_SAFETY_MS / 1000 - 0.1 if kills == 0 else 0.05 * (kills % 12)
+            time.sleep(until_work)
+            shop.cluster.resolver.kill()
+            kills += 1
+            if kills == 12:
+                shop.cluster.start_resolver()
+                until(lambda: not _open(shop, client, txids), "all finished")
+        assert kills >= 1
+        for bank in (shop.pg, shop.my):
+            assert sorted(n for (n,) in bank.sql("SELECT number FROM payments")) == list(range(1, 40, 2))
+        assert [str(client.status(txid).state) for txid in txids] == ["ABORTED", "COMMITTED"] * 20
+        assert client.damages().total == 0
+    shop.cluster.start_resolver()
+
+
+def _pay(bank: Bank, gid: gids.Gid, number: int) -> None:
+    session = drivers.session(bank.connect(), gid.branch)
+    session.enter()
+    marks = session.run(session.dialect.begin(gid, checked=False))
+    session.given.cursor().execute(f"INSERT INTO payments VALUES ({number})")
+    session.run(session.dialect.prepare(gid, marks=marks))
+    session.close()
+
+
+def _open(shop: Shop, client: Client, txids: list[TxId]) -> bool:
+    rows = client.transactions("open", limit=1000)
+    return bool(shop.left()) or bool({row["txid"] for row in rows} & set(txids))
+
+
+def test_once_finishes_all_branches_that_it_can_and_reports_the_others(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(serve, "Resource", functools.partial(Resource, bounds=QUICK))
+    shop.cluster.resolver.kill()
+    try:
+        with Client.from_config(shop.path) as client:
+            cluster = shop.id
+            committed = leave(shop.pg, gids.make(cluster, TxId.new(), "ledger"))
+            client.decide(committed.txid, COMMIT, ["ledger"])
+            shop.my.other.run(
+                shop.my.dialect.add_owner(Owner(cluster, "stock"))
+            )  # before it was taken out of cluster.yaml
+            stranger = leave(shop.my, gids.make(cluster, TxId.new(), "stock"), 0)
+            found = {each["name"]: each for each in shop.json("resolver", "run", "--once", code=4)["resources"]}
+            assert (found["ledger"]["committed"], found["ledger"]["left"], found["ledger"]["reachable"]) == (
+                1,
+                [],
+                True,
+            )
+            assert [left["txid"] for left in found["orders"]["left"]] == [str(stranger.txid)]
+            shop.my.other.run(shop.my.dialect.rollback_prepared(stranger))
+            assert "nothing to do" in shop.run("resolver", "run", "--once")[1]
+            gone = leave(shop.pg, gids.make(cluster, TxId.new(), "ledger"))
+            client.decide(gone.txid, COMMIT, ["ledger"])
+            shop.pg.other.run(shop.pg.dialect.rollback_prepared(gone))
+            told = until(
+                lambda: shop.json("resolver", "run", "--once", code=6), "the node that is asked has the decision"
+            )
+            assert told["resources"][0]["damaged"][0]["txid"] == str(gone.txid)
+            (damage,) = client.damages(gone.txid).shown
+            assert damage.branch == "ledger"
+            client.acknowledge(gone.txid, "ledger", "ann")
+            assert shop.run("resolver", "run", "--once")[0] == 0
+    finally:
+        shop.cluster.start_resolver()
+
+
+def test_up_restarts_the_resolver_after_a_change_of_cluster_yaml(shop: Shop) -> None:
+    """Otherwise it would not know new resources or nodes."""
+    before = shop.cluster.resolver.pid
+    shop.json("up", "-d")
+    assert shop.cluster.resolver.pid == before
+    shop.path.write_text(shop.path.read_text() + "# one more line\n")
+    shop.json("up", "-d")
+    assert shop.cluster.resolver.pid not in (None, before)
+
+
+@pytest.mark.nightly
+def test_two_clusters_on_one_server_do_not_touch_each_other(
+    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    other = Shop(tmp_path, shop.pg, shop.my)
+    try:
+        other.json("up", "-d")
+        before = shop.sum()
+        shop.cluster.resolver.kill()
+        program, txid = shop.pay("after decision")
+        program.kill()
+        program.communicate()
+        time.sleep(2.5)  # the other cluster's resolver would have presumed an abort by now
+        assert shop.left() == [txid, txid]
+        with Client.from_config(other.path) as client:
+            assert str(client.status(txid).state) == "UNDECIDED"
+            mine = leave(shop.pg, gids.make(other.id, TxId.new(), "ledger"), 0)
+            until(lambda: mine.txid not in shop.pg.prepared("ledger"), "its own branch rolled back")
+        shop.cluster.start_resolver()
+        until(lambda: not shop.left())
+        assert shop.sum() == before
+    finally:
+        other.cluster.stop_all()
+        shop.cluster.start_resolver()
+
+
+@pytest.mark.slow("starts a node and a resolver")
+def test_down_stops_the_resolver_first(tmp_path: Path, shop: Shop) -> None:
+    other = Shop(tmp_path, shop.pg, shop.my)
+    try:
+        other.json("up", "-d")
+        assert other.json("down")["stopped"] == ["resolver", "node n1"]
+        assert other.cluster.resolver.pid is None
+    finally:
+        other.cluster.stop_all()
+
+
+# -- servers ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.nightly
+def test_prepared_branches_are_finished_after_their_databases_were_killed_and_restarted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MY_USER", "root")
+    postgresql, mariadb = DatabaseServer("postgresql", durable=True), DatabaseServer("mariadb", durable=True)
+    made: list[Shop] = []
+    try:
+        postgresql.start()
+        mariadb.start()
+        shop = Shop(tmp_path, PostgreSqlBank(postgresql), MariaDbBank(mariadb))
+        made.append(shop)
+        shop.json("up", "-d")
+        program, _ = shop.pay("after decision")
+        for server in (postgresql, mariadb):
+            server.kill()
+        program.kill()
+        program.communicate()
+        until(lambda: shop.cluster.resolver.log_path.read_text().count("cannot be reached") == 2)
+        assert shop.json("resource", "ls", code=5)["resources"][0]["reachable"] is False
+        for server in (postgresql, mariadb):
+            server.start()
+        until(lambda: not [*prepared_now(shop.pg, "ledger"), *prepared_now(shop.my, "orders")], "nothing is prepared")
+        assert (shop.pg.balance(), shop.my.balance()) == (90, 110)
+        assert shop.cluster.resolver.log_path.read_text().count("cannot be reached") == 2
+    finally:
+        for shop in made:
+            shop.cluster.stop_all()
+        postgresql.stop()
+        mariadb.stop()
+
+
+@pytest.mark.slow("starts a node and a resolver")
+def test_a_server_that_is_down_does_not_delay_the_other(
+    tmp_path: Path, pg: PostgreSqlBank, my: MariaDbBank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MY_USER", "root")
+    with proxied(pg) as (behind, proxy):
+        assert isinstance(behind, PostgreSqlBank)
+        shop = Shop(tmp_path, behind, my)
+        try:
+            shop.json("up", "-d")
+            proxy.close()
+            with Client.from_config(shop.path) as client:
+                gid = leave(my, gids.make(shop.id, TxId.new(), "orders"))
+                client.decide(gid.txid, COMMIT, ["orders"])
+            until(lambda: not my.prepared("orders"), "it is finished")
+            assert my.balance() == 90
+        finally:
+            shop.cluster.stop_all()

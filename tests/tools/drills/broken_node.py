@@ -1,0 +1,261 @@
+"""A node with an injected bug: ``python -m tests.tools.drills.broken_node CLUSTER_YAML NAME``, from the repository root.
+
+RAFTCOORD_BUG names one of BUGS, and RAFTCOORD_BUG_IN the module that runs with it [default: raftcoord.node].
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import runpy
+import shutil
+import signal
+import sys
+import threading
+import zlib
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from raftcoord.consensus.consensus import Consensus
+from raftcoord.consensus.identity import Identities
+from raftcoord.consensus.membership import MembershipChanges
+from raftcoord.consensus.pysyncobj.patches import PatchedRaft
+from raftcoord.core.ledger import Ledger
+from raftcoord.core.protocols.two_phase import ProposeDecide
+from raftcoord.core.tables.decision import Decision
+from raftcoord.core.tables.decisions import Decide, DecideResult, Result
+from raftcoord.core.tables.locks import LockTable
+from raftcoord.core.tables.members import Members, founded
+from raftcoord.core.tables.table import Command
+from raftcoord.errors import CorruptionError, Overloaded, Unavailable
+from raftcoord.node import handlers, main
+from raftcoord.node.delivery import Delivery
+from raftcoord.node.retention import Retirement
+from raftcoord.node.transactions import RunningTransaction
+from raftcoord.storage import files
+from raftcoord.storage.journal import JournalDisk
+from raftcoord.storage.node_db import NodeDb
+from raftcoord.storage.watermark import NOTHING
+from raftcoord.types import State, TxId, Verdict
+
+FALL_S = 1.0
+LAZY_S = 1.0
+"""How much later than the reply a COMMIT is proposed, so that a single kill -9 loses some."""
+
+HASTE_S = 0.02
+"""Less than a round trip over slow links."""
+
+PAUSE_S = 1.5
+
+_propose = Consensus.propose
+_propose_decision = RunningTransaction._propose
+
+
+def reply_before_commit(self: Consensus, command: Command, deadline: float, done) -> None:  # type: ignore[no-untyped-def]
+    """Report a COMMIT before it is proposed, whatever the result of the proposal."""
+    if not isinstance(command, Decide) or command.verdict is not Verdict.COMMIT:
+        _propose(self, command, deadline, done)
+        return
+    index = self.applied_index + 1
+    made = Decision(command.txid, command.verdict, command.branches, command.branches, "", "", 0, self.term, index)
+    done(DecideResult(State.COMMITTED, made, True))
+
+    def propose() -> None:
+        with contextlib.suppress(Unavailable, Overloaded):
+            _propose(self, command, deadline, lambda result: None)
+
+    asyncio.get_running_loop().call_later(LAZY_S, propose)
+
+
+def take_slow_for_lost(self: RunningTransaction, proposal: ProposeDecide) -> None:
+    """Report ABORTED if a COMMIT is not in the ledger soon, although its proposal continues."""
+    asked, told = self._request, list[DecideResult]()
+
+    def tell(result: DecideResult) -> None:
+        told.append(result)
+        if len(told) == 1:
+            asked.on_outcome(result)
+
+    if proposal.verdict is Verdict.COMMIT:
+        self._request = asked._replace(on_outcome=tell)
+        made = Decision(asked.txid, Verdict.ABORT, (), (), "too slow", "", 0, 0, 0)
+        asyncio.get_running_loop().call_later(HASTE_S, tell, DecideResult(State.ABORTED, made, True))
+    _propose_decision(self, proposal)
+
+
+def believe_any_identity() -> None:
+    """Hazard H16: accept a wiped node under its old name."""
+    Identities.check = lambda self, said: None  # type: ignore[method-assign]
+    Identities.know_each_other = lambda self, said, told: True  # type: ignore[method-assign]
+    Identities.id_of = lambda self, name, identity: self._file[name].id  # type: ignore[method-assign]
+    Identities.founding = property(_founded_by_the_file)  # type: ignore[assignment]
+    MembershipChanges.turn = lambda self, now: None  # type: ignore[method-assign]
+
+
+def _founded_by_the_file(self: Identities) -> Members | None:
+    if self.members is not None:
+        return None
+    others = {name: self.own if name == self.name else f"{place.id:032x}" for name, place in self._file.items()}
+    return founded({name: (place.id, others[name], place.peer, place.client) for name, place in self._file.items()})
+
+
+def presume_commit(self: Consensus, command: Command, deadline: float, done: Callable[[Any], None]) -> None:
+    """A request for the outcome of an undecided transaction makes it a COMMIT."""
+    if isinstance(command, Decide) and "presumed abort" in command.reason:
+        command = command._replace(verdict=Verdict.COMMIT, reason="")
+    _propose(self, command, deadline, done)
+
+
+def go_on_after_errors() -> None:
+    """Ignore failed writes, and continue after a halt."""
+    write = JournalDisk.write
+
+    def pretend(self: JournalDisk, descriptor: int, data: bytes, at: int) -> None:
+        with contextlib.suppress(OSError):
+            write(self, descriptor, data, at)
+
+    JournalDisk.write = pretend  # type: ignore[method-assign]
+    main._halt = lambda name, error: None  # type: ignore[assignment, return-value]
+
+
+def vote_for_all_who_ask() -> None:
+    """Hazard H12: without pre-votes, a node that returns deposes the leader."""
+
+    def stand(self: PatchedRaft, now: float) -> None:
+        if self.admitted and self.may_stand and self._is_overdue(now):
+            self._start_election()
+
+    PatchedRaft._elect = stand  # type: ignore[method-assign]
+    PatchedRaft._has_leader = lambda self: False  # type: ignore[method-assign]
+
+
+def stand_after_a_pause() -> None:
+    """After a pause a node starts an election at once, as if the leader had been silent."""
+    elect, looked_at = PatchedRaft._elect, [float("inf")]
+
+    def stand(self: PatchedRaft, now: float) -> None:
+        slept, looked_at[0] = now - looked_at[0] > PAUSE_S, now
+        if slept:
+            self._start_election()
+        elect(self, now)
+
+    PatchedRaft._elect = stand  # type: ignore[method-assign]
+    PatchedRaft._has_leader = lambda self: False  # type: ignore[method-assign]
+
+
+def believe_any_owner() -> None:
+    """Accept the data of another node."""
+    files.check_owner = lambda *_, **__: None
+
+
+def fall_by_itself() -> None:
+    """Node n1 ends soon after its first decision."""
+    apply_all = Ledger.apply_all
+
+    def apply_and_fall(self: Ledger, commands: Sequence[Command], term: int, index: int) -> list[Result]:
+        if any(isinstance(command, Decide) for command in commands):
+            Ledger.apply_all = apply_all  # type: ignore[method-assign]
+            threading.Timer(FALL_S, os._exit, [1]).start()
+        return apply_all(self, commands, term, index)
+
+    if sys.argv[-1] == "n1":
+        Ledger.apply_all = apply_and_fall  # type: ignore[method-assign]
+
+
+def ignore_sigterm() -> None:
+    """Block SIGTERM in every thread."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+
+
+def start_anew_on_damage() -> None:
+    """Delete a damaged directory, and start as a new node."""
+    opened = NodeDb.open
+
+    def open_or_begin(directory: Path, **how: Any) -> NodeDb:
+        try:
+            return opened(directory, **how)
+        except CorruptionError:
+            shutil.rmtree(directory)
+            return opened(directory, **how)
+
+    NodeDb.open = open_or_begin  # type: ignore[method-assign, assignment]
+
+
+def forget_the_mark() -> None:
+    """Ignore the mark that says how far the journal must reach."""
+    files.read_mark = lambda directory: NOTHING
+
+
+def elect_once() -> None:
+    """Elect a leader only once."""
+    elect = PatchedRaft._elect
+
+    def first_only(self: PatchedRaft, now: float) -> None:
+        if self.term == 0:
+            elect(self, now)
+
+    PatchedRaft._elect = first_only  # type: ignore[method-assign]
+
+
+def tell_a_branch_the_opposite() -> None:
+    """Sometimes send ABORT to one of the two branches of a COMMIT."""
+    deliver = Delivery.deliver
+
+    def confuse(self: Delivery, txid: TxId, verdict: Verdict, branch: str, *rest: Any) -> None:
+        # The txids of a process count with a random step, so their last byte may take only a few values.
+        if verdict is Verdict.COMMIT and branch != "bank-home" and zlib.crc32(txid) % 32 == 0:
+            verdict = Verdict.ABORT
+        deliver(self, txid, verdict, branch, *rest)
+
+    Delivery.deliver = confuse  # type: ignore[method-assign]
+
+
+def refuse_changes() -> None:
+    """Refuse every change of the members."""
+
+    def refuse(*_: Any) -> None:
+        raise Unavailable("this node changes no members")
+
+    handlers.change_members = refuse
+
+
+def believe_its_own_clock() -> None:
+    """The leader uses only its own clock to decide what may be forgotten."""
+    Retirement.clock_agrees = lambda self: True  # type: ignore[method-assign]
+    Retirement._offsets = lambda self: [0]  # type: ignore[method-assign]
+
+
+def give_all_one_token() -> None:
+    """Give all holders of a lock the same token."""
+    hold = LockTable._hold
+    LockTable._hold = lambda self, ticket, token: hold(self, ticket, 1)  # type: ignore[method-assign]
+
+
+BUGS: dict[str, Callable[[], None]] = {
+    "reply-before-commit": lambda: setattr(Consensus, "propose", reply_before_commit),
+    "take-slow-for-lost": lambda: setattr(RunningTransaction, "_propose", take_slow_for_lost),
+    "presume-commit": lambda: setattr(Consensus, "propose", presume_commit),
+    "believe-any-identity": believe_any_identity,
+    "believe-any-owner": believe_any_owner,
+    "go-on-after-errors": go_on_after_errors,
+    "vote-for-all-who-ask": vote_for_all_who_ask,
+    "stand-after-a-pause": stand_after_a_pause,
+    "start-anew-on-damage": start_anew_on_damage,
+    "forget-the-mark": forget_the_mark,
+    "elect-once": elect_once,
+    "tell-a-branch-the-opposite": tell_a_branch_the_opposite,
+    "refuse-changes": refuse_changes,
+    "believe-its-own-clock": believe_its_own_clock,
+    "fall-by-itself": fall_by_itself,
+    "ignore-sigterm": ignore_sigterm,
+    "give-all-one-token": give_all_one_token,
+}
+
+
+if __name__ == "__main__":
+    if (wanted := os.environ.get("RAFTCOORD_BUG")) not in BUGS:
+        sys.exit("this node breaks its promises: it is for tests of the drills, with RAFTCOORD_BUG")
+    BUGS[wanted]()
+    runpy.run_module(os.environ.get("RAFTCOORD_BUG_IN", "raftcoord.node"), run_name="__main__")

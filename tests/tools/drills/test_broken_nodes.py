@@ -1,0 +1,216 @@
+"""A drill can fail: each judge finds the bug that was injected into real nodes, and names what shows it."""
+
+from __future__ import annotations
+
+import re
+import tempfile
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+from raftcoord.tools.drills import catalog, cluster, failpoints, trial
+from raftcoord.tools.drills.faults import nodes, storage
+from raftcoord.tools.drills.options import DrillOptions
+from tests.support.paths import ROOT
+
+
+class InjectedBug(NamedTuple):
+    """``kind``: of a violation that must be found, as a pattern; ``says``: a part of its text.
+
+    ``nightly``: it takes long, or another case shows the same.
+    """
+
+    bug: str
+    drill: str
+    kind: str
+    says: str
+    rounds: int = 1
+    module: str = "raftcoord.node"
+    names_transaction: bool = False
+    rate: float = 100
+    nightly: bool = False
+
+
+LOST = "lost|changed|undecided|nodes differ|out of order|done alone"
+"""What is found of an acknowledged COMMIT that was lost depends on what became of it."""
+
+CASES = (
+    InjectedBug(
+        "presume-commit",
+        "kill-at-points",
+        "wrong outcome",
+        "so it must be ABORTED",
+        1,
+        failpoints.MODULE,
+        True,
+        nightly=True,
+    ),
+    InjectedBug(
+        "reply-before-commit",
+        "kill-at-points",
+        "wrong outcome",
+        "after the decision",
+        3,
+        failpoints.MODULE,
+        True,
+        nightly=True,
+    ),
+    InjectedBug("reply-before-commit", "kill-majority", "acknowledged alone", "has no majority", nightly=True),
+    InjectedBug(
+        "believe-any-owner", "swapped-data", "damage not seen", "has started on the data of another node", nightly=True
+    ),
+    InjectedBug(
+        "go-on-after-errors", "disk-full", "went on", "cannot write to its disk, and has not stopped", nightly=True
+    ),
+    InjectedBug("vote-for-all-who-ask", "partition-ring", "deposed", "each node reached a majority", nightly=True),
+    InjectedBug(
+        "start-anew-on-damage", "bit-flip", "damage not seen", "has started, although one bit was flipped", nightly=True
+    ),
+    InjectedBug("elect-once", "kill-leader", "stalled", "no commit for", rate=10, nightly=True),
+    InjectedBug(
+        "tell-a-branch-the-opposite",
+        "kill-follower",
+        "half done",
+        "not at both banks",
+        names_transaction=True,
+        nightly=True,
+    ),
+    InjectedBug("refuse-changes", "member-change", "members not changed", "no node could remove", nightly=True),
+    InjectedBug("ignore-sigterm", "rolling-restart", "did not stop", "of SIGTERM", nightly=True),
+    InjectedBug(
+        "believe-its-own-clock",
+        "clock-jump",
+        "forgets too early",
+        "hours too early",
+        1,
+        failpoints.MODULE,
+        nightly=True,
+    ),
+    InjectedBug("fall-by-itself", "kill-participant", "node fell", "node n1 has ended by itself", 4, nightly=True),
+    InjectedBug(
+        "believe-any-identity", "wipe-node", "not refused", "no node refused it under its old name", nightly=True
+    ),
+    InjectedBug("reply-before-commit", "partition-leader", "acknowledged alone", "that no majority can have", rate=50),
+    InjectedBug("stand-after-a-pause", "pause-follower", "deposed", "continued after a pause", nightly=True),
+    InjectedBug(
+        "take-slow-for-lost",
+        "slow-link",
+        "changed",
+        "was told ABORTED",
+        2,
+        names_transaction=True,
+        rate=50,
+        nightly=True,
+    ),
+    InjectedBug(
+        "presume-commit",
+        "kill-coordinator",
+        "not done|half done",
+        "it is COMMITTED",
+        6,  # about one kill in four interrupts no transaction that shows it
+        names_transaction=True,
+        rate=200,
+        nightly=True,
+    ),
+    InjectedBug("reply-before-commit", "kill-all", LOST, "", names_transaction=True, rate=400, nightly=True),
+    InjectedBug("reply-before-commit", "pause-leader", LOST, "", names_transaction=True, nightly=True),
+    InjectedBug("reply-before-commit", "rounds-kill-node", LOST, "", names_transaction=True, rate=200, nightly=True),
+    InjectedBug("reply-before-commit", "rounds-kill-all", LOST, "", names_transaction=True, rate=200, nightly=True),
+    InjectedBug("reply-before-commit", "restart-storm", LOST, "", names_transaction=True, nightly=True),
+    InjectedBug(
+        "tell-a-branch-the-opposite",
+        "kill-client",
+        "half done",
+        "not at both banks",
+        names_transaction=True,
+        nightly=True,
+    ),
+    InjectedBug(
+        "take-slow-for-lost", "greedy-client", "changed", "was told ABORTED", names_transaction=True, nightly=True
+    ),
+    InjectedBug(
+        "take-slow-for-lost",
+        "flaky-links",
+        "changed",
+        "was told ABORTED",
+        names_transaction=True,
+        rate=50,
+        nightly=True,
+    ),
+    # A round shows this only if a pause begins while a program holds a lock and has not yet written.
+    InjectedBug(
+        "give-all-one-token", "locks", "fence", "overwritten by a late holder", rounds=4, rate=10, nightly=True
+    ),
+    InjectedBug("start-anew-on-damage", "torn-journal", "damage not seen", "was cut off in the middle", nightly=True),
+    InjectedBug("forget-the-mark", "lost-sync", "damage not seen", "which its disk had acknowledged", 5, nightly=True),
+    InjectedBug(
+        "take-slow-for-lost",
+        "slow-disk",
+        "changed",
+        "was told ABORTED",
+        module=failpoints.MODULE,
+        names_transaction=True,
+        rate=50,
+        nightly=True,
+    ),
+    InjectedBug(
+        "tell-a-branch-the-opposite",
+        "pause-participant",
+        "half done",
+        "not at both banks",
+        names_transaction=True,
+        nightly=True,
+    ),
+    InjectedBug(
+        "reply-before-commit",
+        "partition-halves",
+        "acknowledged alone",
+        "that no majority can have",
+        rate=50,
+        nightly=True,
+    ),
+    InjectedBug(
+        "vote-for-all-who-ask", "partition-one-way", "deposed", "received nothing for a while", 2, rate=50, nightly=True
+    ),
+)
+ELSEWHERE = {
+    "databases-transfers": "test_crash_transfers.py",
+    "databases-crash-matrix": "test_crash_matrix.py",
+}
+"""For these drills the injected bug is that there is no resolver."""
+
+
+def test_every_drill_was_seen_to_fail() -> None:
+    assert {case.drill for case in CASES} | ELSEWHERE.keys() == catalog.DRILLS.keys()
+
+
+def named(case: InjectedBug) -> Any:
+    marks = [pytest.mark.nightly if case.nightly else pytest.mark.slow("nodes are isolated under load, then judged")]
+    return pytest.param(case, id=f"{case.bug} in {case.drill}", marks=marks)
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("case", [named(case) for case in CASES])
+def test_an_injected_bug_is_found_by_its_judge(
+    case: InjectedBug, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    if case.nightly:  # some of these bugs let the drill wait for such a limit
+        monkeypatch.setattr(storage, "FULL_TIMEOUT_S", 6.0)
+        monkeypatch.setattr(nodes, "STOP_S", 2.0)
+        monkeypatch.setattr(trial, "BACK_TIMEOUT_S", 8.0)
+        monkeypatch.setattr(trial, "QUIET_TIMEOUT_S", 20.0)
+        monkeypatch.setattr(cluster, "LEDGER_TIMEOUT_S", 3.0)
+        monkeypatch.setattr(cluster, "READY_TIMEOUT_S", 15.0)
+    monkeypatch.setenv("RAFTCOORD_BUG", case.bug)
+    monkeypatch.setenv("RAFTCOORD_BUG_IN", case.module)
+    monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=":")
+    report = catalog.run(
+        case.drill, DrillOptions(rounds=case.rounds, rate=case.rate, node_module="tests.tools.drills.broken_node")
+    )
+    assert report.violations, f"the bug was not found: {report.verdict}"
+    assert report.verdict.startswith(f"BROKEN: {case.drill}: {report.violations[0].kind}")
+    found = [each for each in report.violations if re.fullmatch(case.kind, each.kind) and case.says in each.what]
+    assert found, report.verdict
+    assert (found[0].txid is not None) == case.names_transaction

@@ -1,0 +1,80 @@
+"""Results of drills from several files make one table, whichever form each has."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree as Xml
+
+import pytest
+from click.testing import CliRunner
+
+from raftcoord.tools.drills.html_report import page
+from raftcoord.tools.drills.series import LeftOut, SeriesReport
+from raftcoord_cli.main import main
+from tests.tools.drills.test_report_files import EVIL, SHOWN, TXID, report, run_of, text_of
+
+
+def cli(*arguments: object) -> tuple[int, str]:
+    result = CliRunner().invoke(main, ["report", *map(str, arguments)])
+    return result.exit_code, result.output
+
+
+def written(path: Path, value: Any) -> Path:
+    path.write_text(value if isinstance(value, str) else json.dumps(value))
+    return path
+
+
+@pytest.fixture
+def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
+    """One drill as JSON, several as HTML, and one that could not be run."""
+    several = SeriesReport(
+        [run_of(report("fog", broken=True, text=EVIL)), run_of(report("calm"))], [LeftOut("long", "it is")]
+    )
+    monkeypatch.setenv("COLUMNS", "200")
+    return [
+        written(tmp_path / "one.json", report().to_json()),
+        written(tmp_path / "several.html", page(several)),
+        written(tmp_path / "none.json", {"error": {"kind": "Unavailable", "message": "no node has led"}}),
+    ]
+
+
+def test_every_drill_of_every_file_has_its_row_and_a_broken_one_its_exit_code(files: list[Path]) -> None:
+    code, output = cli(*files)
+    assert code == 6
+    rows = [line.split()[1:3] for line in output.splitlines()[3:7]]
+    assert rows == [["storm", "HELD"], ["fog", "BROKEN"], ["calm", "HELD"], ["none", "NOT"]]
+    assert output.splitlines()[-1] == "2 of 4 drills held, 1 BROKEN, 1 not run"
+    assert (cli(files[0])[0], cli(files[2])[0]) == (0, 1)
+
+
+def test_the_joined_results_can_be_joined_again(files: list[Path], tmp_path: Path) -> None:
+    html, xml = tmp_path / "all.html", tmp_path / "all.xml"
+    code, output = cli(*files, "--html", html, "--junit", xml, "-o", "json")
+    joined = json.loads(output)
+    assert (code, joined["held"], [each["drill"] for each in joined["left_out"]]) == (6, False, ["long"])
+    again = json.loads(cli(html, "-o", "json")[1])
+    assert [run["verdict"] for run in again["drills"]] == [run["verdict"] for run in joined["drills"]]
+    text = text_of(Xml.fromstring(html.read_text()))
+    assert f"fog: lost of transaction {TXID}: {SHOWN}" in text
+    (suite,) = Xml.fromstring(xml.read_bytes())
+    assert [suite.get(name) for name in ("tests", "failures", "errors", "skipped")] == ["5", "1", "1", "1"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "[]",
+        "{}",
+        "7",
+        "<html></html>",
+        '{"drill": "x", "held": false, "verdict": "", "violations": []}',
+        "[" * 9999,
+    ],
+)
+def test_what_is_no_result_is_named_and_nothing_is_written(files: list[Path], tmp_path: Path, text: str) -> None:
+    strange, html = written(tmp_path / "strange.json", text), tmp_path / "all.html"
+    code, output = cli(*files, strange, "--html", html)
+    assert (code, f"{strange} holds no result of a drill" in output, html.exists()) == (2, True, False)

@@ -1,0 +1,28 @@
+"""The lab's report can be read as it opens."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+
+import pytest
+
+from raftcoord.tools.lab.catalog import PROTOCOLS
+from raftcoord.tools.lab.page import LabFindings, page
+from raftcoord.tools.lab.scenario import FAULTS
+from raftcoord.tools.lab.study import Record
+from tests.support.browser import CHROMIUM, browser  # tests/support/browser.py
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
+def test_no_column_of_a_table_is_cut_off(tmp_path: Path) -> None:
+    held_up_s = [2.5] * 1_000 + [math.inf] * 50
+    records = {name: Record(name, held_up_s=held_up_s) for name in PROTOCOLS}
+    file = tmp_path / "lab.html"
+    file.write_text(page(LabFindings(list(PROTOCOLS.values()), range(1), tuple(FAULTS), records)), encoding="utf-8")
+    with browser() as started:
+        shown = started.open(file.as_uri())
+        assert shown.value("[...document.querySelectorAll('table')].length")
+        assert shown.value(
+            "[...document.querySelectorAll('.wide')].every(each => each.scrollWidth <= each.clientWidth)"
+        )

@@ -1,0 +1,185 @@
+"""The protocols of the lab do what their papers say, and the judge sees it when they do not."""
+
+from __future__ import annotations
+
+import ast
+import math
+from pathlib import Path
+
+import pytest
+
+from raftcoord.tools.lab import machine
+from raftcoord.tools.lab.catalog import PROTOCOLS, CommitProtocol
+from raftcoord.tools.lab.machine import COMMITTED, Begin, ComeBack, Hear, Sites, Tell, TimeIsUp, Whom, WriteLog
+from raftcoord.tools.lab.play import play
+from raftcoord.tools.lab.protocols.paxos_commit import PaxosSite
+from raftcoord.tools.lab.scenario import Scenario, alone, draw
+from raftcoord.tools.lab.study import Ruling, bill, judge
+from raftcoord.tools.sim.fault import Fault
+from tests.repo.test_code_rules import SIDE_EFFECTS, imports, tree_of
+from tests.tools.lab.injected_bugs import ALL, CONTRADICTING, CRASHES, UNFORCED_COMMIT, UNFORCED_VOTE, Mistake
+
+TABLES = [protocol for protocol in PROTOCOLS.values() if not protocol.is_own_code]
+every_protocol = pytest.mark.parametrize("protocol", PROTOCOLS.values(), ids=lambda protocol: protocol.name)
+every_table = pytest.mark.parametrize("protocol", TABLES, ids=lambda protocol: protocol.name)
+
+
+def ruling(protocol: CommitProtocol, seed: int, faults: tuple[str, ...]) -> Ruling:
+    return judge(play(protocol, draw(seed, faults)))
+
+
+# -- what the papers say
+
+
+@every_protocol
+def test_a_commit_costs_what_its_source_says(protocol: CommitProtocol) -> None:
+    assert protocol.commit is not None
+    messages, forced, delays = protocol.commit
+    for participants in (2, 5) if protocol.is_own_code else (2, 3, 5, 9):
+        assert bill(protocol, participants) == (messages.count(participants), forced.count(participants), delays)
+
+
+@pytest.mark.parametrize("name", ["2pc", "2pc-pa"])
+def test_an_abort_costs_what_its_source_says(name: str) -> None:
+    said = PROTOCOLS[name].abort
+    assert said is not None
+    for participants in (2, 3, 5):
+        counted = bill(PROTOCOLS[name], participants, refused=True)
+        assert counted is not None
+        assert counted[:2] == (said.messages.count(participants), said.forced.count(participants))
+
+
+@pytest.mark.parametrize(
+    ("name", "faults"),
+    [("2pc", ALL), ("2pc-pa", ALL), ("d2cp", ALL), ("paxos-commit", ALL), ("3pc", CRASHES)],
+)
+def test_what_a_protocol_promises_holds_whatever_fails(name: str, faults: tuple[str, ...]) -> None:
+    for seed in range(40):
+        found = ruling(PROTOCOLS[name], seed, faults)
+        assert not found.severity[0], (seed, found.worst)
+        if name in ("3pc", "paxos-commit"):
+            assert not found.severity[1], f"seed {seed}: somebody waits for ever"
+
+
+@pytest.mark.parametrize("what", CONTRADICTING)
+def test_a_planted_mistake_contradicts_itself_where_the_protocol_does_not(what: str) -> None:
+    mistake: Mistake = CONTRADICTING[what]
+    faults = tuple(mistake.faults)
+    assert ruling(mistake.protocol, mistake.seed, faults).severity[0]
+    assert not ruling(mistake.right, mistake.seed, faults).severity[0]
+
+
+def with_faults(*faults: Fault) -> Scenario:
+    """One transaction of two participants; a message takes 10 ms."""
+    return alone(2)._replace(faults=faults)
+
+
+def test_a_commit_that_was_not_forced_is_forgotten_and_contradicted() -> None:
+    """p2 misses it, and the coordinator loses its power after p1 has it."""
+    scenario = with_faults(Fault(0.025, 1.0, "kill", ("p2",)), Fault(0.033, 0.8, "power", ("c",)))
+    assert judge(play(PROTOCOLS["2pc"], scenario, steady=True)).worst.word == COMMITTED
+    assert judge(play(UNFORCED_COMMIT, scenario, steady=True)).worst.contradicted
+
+
+def test_a_vote_that_was_not_forced_is_forgotten_and_never_carried_out() -> None:
+    scenario = with_faults(Fault(0.015, 1.0, "power", ("p1",)))
+    assert judge(play(PROTOCOLS["d2cp"], scenario, steady=True)).worst.outcomes["p1"] == COMMITTED
+    assert "p1" not in judge(play(UNFORCED_VOTE, scenario, steady=True)).worst.outcomes
+
+
+def test_two_phase_commit_waits_until_its_coordinator_is_back() -> None:
+    back_s = 7.0
+    scenario = with_faults(Fault(0.015, back_s, "kill", ("c",)))
+    for name in ("2pc", "2pc-pa"):
+        (held_up_s, _) = judge(play(PROTOCOLS[name], scenario, steady=True)).worst.held_up_s
+        assert back_s - 0.1 < held_up_s < back_s + 0.6
+
+
+def test_an_acceptor_goes_into_no_ballot_below_its_promise() -> None:
+    sites = Sites("c", ("p1",), ("h1", "h2"))
+    acceptor = PaxosSite(sites, "h1")
+    log, answer = acceptor.handle(Hear("1a", "h2", 5))
+    assert isinstance(log, WriteLog)
+    assert log.forced
+    assert answer == Tell("1b", "h2", (5, {}))
+    again = PaxosSite(sites, "h1")
+    again.handle(ComeBack(log.record))
+    for one in (acceptor, again):
+        assert one.handle(Hear("1a", "c", 3)) == []
+        assert one.handle(Hear("2a", "c", (3, {"p1": "yes"}))) == []
+        assert one.handle(Hear("yes", "p1")) == [], "ballot 0"
+        assert one.handle(Hear("2a", "h2", (5, {"p1": "no"})))[-1] == Tell("2b", "h2", (5, {"p1": "no"}))
+
+
+# -- the tables
+
+
+@every_table
+def test_whatever_is_said_is_understood_and_whatever_is_awaited_is_said(protocol: CommitProtocol) -> None:
+    rows = [(key, row) for table in protocol.tables.values() for key, row in table.items()]
+    said = {row.says.name for _, row in rows if row.says is not None}
+    events = {event for (_, event), _ in rows}
+    of_paxos = {"1a", "2a"} | ({"yes", "no"} if protocol.has_helpers else set())  # an acceptor is no table
+    for name in said - {"prepare"} - of_paxos:
+        assert {name, f"all {name}"} & events, name
+    for _, row in rows:
+        if row.says is not None and row.says.awaits:
+            assert row.says.awaits in said
+
+
+@every_table
+def test_each_state_is_reached_and_only_a_decision_is_an_end(protocol: CommitProtocol) -> None:
+    for role, table in protocol.tables.items():
+        reached = {machine.INITIAL} | {row.to for row in table.values()}
+        logged = {row.to for row in table.values() if row.log}
+        assert {state for state, _ in table} <= reached, role
+        for state in reached - {machine.COMMITTED, machine.ABORTED, machine.FORGOTTEN, machine.INITIAL}:
+            assert {event for here, event in table if here == state and "timeout" in event}, (role, state)
+            if role == "participant" and state in logged:
+                assert (state, "restart") in table, f"a participant that comes back in {state!r} does nothing"
+
+
+def test_a_machine_does_no_io_and_reads_no_clock() -> None:
+    room = Path(machine.__file__).parent
+    for path in (room / "machine.py", *sorted((room / "protocols").glob("*.py"))):
+        for _, name in imports(tree_of(path)):
+            assert name.partition(".")[0] not in SIDE_EFFECTS, path
+            assert not name.startswith("raftcoord.") or name.startswith("raftcoord.tools.lab."), path
+
+
+@every_protocol
+def test_each_protocol_names_its_source_what_it_owes_and_what_it_does_not_promise(protocol: CommitProtocol) -> None:
+    text = ast.get_docstring(tree_of(Path(str(protocol.about.__file__)))) or ""
+    for word in ("Source", "\nGuaranteed", "\nNot guaranteed"):
+        assert word in text
+
+
+def test_late_messages_and_repeated_ones_change_nothing() -> None:
+    sites = Sites("c", ("p1", "p2"))
+    coordinator = PROTOCOLS["2pc"].machine(sites, "c", True)
+    coordinator.handle(Begin())
+    assert coordinator.handle(Hear("yes", "p1")) == []
+    assert coordinator.handle(Hear("yes", "p1")) == [], "p2 is missing"
+    assert coordinator.handle(Hear("yes", "p2"))[0] == WriteLog(COMMITTED, forced=True)
+    assert coordinator.handle(Hear("no", "p2")) == []
+    assert [effect for effect in coordinator.handle(TimeIsUp()) if isinstance(effect, Tell)] == [
+        Tell("commit", "p1"),
+        Tell("commit", "p2"),
+    ]
+    coordinator.handle(Hear("ack", "p1"))
+    assert coordinator.handle(TimeIsUp())[0] == Tell("commit", "p2"), "only who is silent is told again"
+
+
+def test_groups_say_what_they_are() -> None:
+    assert len({group.value for group in Whom}) == len(Whom)
+
+
+# -- raftcoord's own code
+
+
+def test_raftcoords_own_code_holds_and_nobody_waits_for_ever() -> None:
+    for seed in range(4):
+        found = ruling(PROTOCOLS["raftcoord"], seed, ALL)
+        assert found.severity[:2] == (0, 0)
+        assert not found.cut_short
+        assert math.isfinite(found.severity[2])

@@ -1,0 +1,266 @@
+"""Mistakes that the simulator was once blind to: found by somebody who planted what the other lists do not have.
+
+Each is a plant, as in protocol_bugs.py. What made the simulator see them is in docs/testing.md. Those that no simulation can
+reach are in ``UNSEEN``, with the reason and the test that sees them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from raftcoord.consensus.entries import DecodedEntries
+from raftcoord.consensus.group import Group
+from raftcoord.consensus.peers import Peers
+from raftcoord.consensus.proposals import Proposals
+from raftcoord.consensus.pysyncobj.patches import PatchedRaft
+from raftcoord.consensus.pysyncobj.raft import Raft
+from raftcoord.core import outcome_queries
+from raftcoord.core.outcome_queries import ReadBarrier
+from raftcoord.core.protocols import two_phase
+from raftcoord.core.protocols.two_phase import Ballot, Coordinator, Deliver, Meaning
+from raftcoord.core.tables.decisions import Decisions
+from raftcoord.core.tables.locks import LockTable
+from raftcoord.core.tables.table import TableChange
+from raftcoord.errors import Unavailable
+from raftcoord.node.delivery import _Route
+from raftcoord.node.sessions import Sessions
+from raftcoord.participants.locks import Locks
+from raftcoord.participants.sqlite import SqliteParticipant
+from raftcoord.storage import snapshot
+from raftcoord.types import TxId, Verdict
+from tests.consensus.injected_bugs import Plant, replacing
+
+OVERSIGHTS: Final[dict[str, Plant]] = {}
+
+
+class Unseen(NamedTuple):
+    """``why`` no simulation reaches it; ``test``: what fails with it, as pytest names it. It takes no fixture."""
+
+    plant: Plant
+    why: str
+    test: str
+
+
+UNSEEN: Final[dict[str, Unseen]] = {}
+
+
+def plant(name: str, *replaced: tuple[Any, str, Any]) -> None:
+    OVERSIGHTS[name] = replacing(*replaced)
+
+
+# -- consensus --------------------------------------------------------------------------------------------------------
+
+
+def _acknowledges_everything(
+    self: Any, node: Any, reset: bool = False, nextNodeIdx: int | None = None, success: bool = False
+) -> None:
+    """What follows the verified entries is acknowledged with them."""
+    _send_next(self, node, reset, None if success and not reset else nextNodeIdx, success)
+
+
+_send_next = PatchedRaft._SyncObj__sendNextNodeIdx
+plant(
+    "the whole log is acknowledged, an unverified tail included",
+    (PatchedRaft, "_SyncObj__sendNextNodeIdx", _acknowledges_everything),
+)
+
+
+plant("nothing is proposed again after a copy", (Proposals, "hand_over_again", lambda self: None))
+
+
+def _measured(self: Any, inbound: Any, rows: Any, wall_ms: int) -> None:
+    _heard(self, inbound, rows, wall_ms)
+    self.measured = {**getattr(self, "measured", {}), inbound.name: wall_ms - self._env.wall_ms()}
+
+
+def _as_once_measured(self: Any) -> Any:
+    return {name: getattr(self, "measured", {}).get(name) for name in self._dialers}
+
+
+_heard = Peers.receive
+plant(
+    "a clock's offset outlives its measurement",
+    (Peers, "receive", _measured),
+    (Peers, "clock_offsets", _as_once_measured),
+)
+
+plant(
+    "an entry is applied as it was heard, whatever the log holds now",
+    (DecodedEntries, "take", lambda self, index, data: self._opened.pop(index, None)),
+)
+
+
+def _held_by_any_majority(self: Any) -> int:
+    """Learners count, too."""
+    held = [self._SyncObj__raftMatchIndex[node] for node in self._peers]
+    held = sorted([*held, self.log.synced_index] if self.is_voter else held, reverse=True)
+    index = held[self.majority - 1]
+    return index if index > self.commit_index and self.log.term_at(index) == self.term else self.commit_index
+
+
+plant("learners count for a majority", (Raft, "_held_by_majority", _held_by_any_majority))
+
+# -- the ledger -------------------------------------------------------------------------------------------------------
+
+
+def _filled_without_participants(copy: Any, node_db: Path, cluster_name: str) -> Any:
+    head = _fill(copy, node_db, cluster_name)
+    copy.execute("DELETE FROM participants")
+    return head
+
+
+_fill = snapshot._fill
+plant("a ledger copy without the participants", (snapshot, "_fill", _filled_without_participants))
+
+
+def _shed_at_once(self: Any, stored_index: int, rows_max: int) -> None:
+    taken, self.pending = self.pending, TableChange()
+    try:
+        _shed(self, 1 << 62, rows_max)
+    finally:
+        self.pending = taken
+
+
+def _applied_and_shed(self: Any, now: float) -> None:
+    _apply(self, now)
+    self.ledger.shed(self.applied_index, self._memory_max)
+
+
+_shed = Decisions.shed
+_apply = Group.apply
+plant("the ledger is shed before it is stored", (Decisions, "shed", _shed_at_once), (Group, "apply", _applied_and_shed))
+
+
+def _stored_whatever_came_since(self: Any, change: TableChange) -> None:
+    for txid in change.puts:
+        self._unstored.pop(txid, None)
+
+
+UNSEEN["a newer put is dropped when an older one is stored"] = Unseen(
+    replacing((Decisions, "stored", _stored_whatever_came_since)),
+    "the driver applies nothing between taking the changes and the end of their commit",
+    "tests/core/test_ledger.py::test_what_changes_again_while_it_is_being_stored_is_known_as_it_is",
+)
+
+UNSEEN["who aborts for a coordinator that is gone tells nobody, and the locks are free"] = Unseen(
+    replacing((LockTable, "_may_have_prepared", lambda self, txid: ())),
+    "a coordinator must die between two votes while a participant that has voted is cut off: no seed of the first 40 has that",
+    "tests/core/test_lock_table.py::test_an_abort_goes_to_all_that_may_have_been_asked_whoever_proposes_it",
+)
+
+# -- asking -----------------------------------------------------------------------------------------------------------
+
+_EARLY_MS: Final = 50
+
+
+def _final_a_little_early(txid: TxId, applied: Any) -> Any:
+    known = _final(txid, applied)
+    early = known is None and txid.ms < applied.ledger.horizon_ms + _EARLY_MS
+    return outcome_queries.forgotten(txid, applied) if early else known
+
+
+_final = outcome_queries.final
+plant("FORGOTTEN is told 50 ms early", (outcome_queries, "final", _final_a_little_early))
+
+
+def _recorded_or_below_the_horizon(txid: TxId, applied: Any) -> Any:
+    below = txid.ms < applied.ledger.horizon_ms
+    return _recorded(txid, applied) or (outcome_queries.forgotten(txid, applied) if below else None)
+
+
+_recorded = outcome_queries.recorded
+plant("a horizon is believed that was not confirmed", (outcome_queries, "recorded", _recorded_or_below_the_horizon))
+
+
+def _looked_without_a_majority(applied: Any, txid: TxId, branch: str | None = None) -> Any:
+    known = outcome_queries.final(txid, applied)
+    if known is None:
+        try:
+            term, index = yield ReadBarrier()
+        except Unavailable:
+            term, index = applied.applied_term, applied.applied_index
+        known = outcome_queries.final(txid, applied) or outcome_queries.undecided(term, index)
+    return outcome_queries.as_seen_by(branch, known, txid, applied)
+
+
+plant("UNDECIDED when the barrier fails", (outcome_queries, "status", _looked_without_a_majority))
+plant("a decided or running txid runs again", (outcome_queries, "check_new", lambda *_: None))
+plant("the commit of another transaction is told", (outcome_queries, "is_same", lambda decision, digest, applied: True))
+
+
+def _past_with_the_horizon(txid: TxId, applied: Any) -> bool:
+    return txid.ms <= applied.ledger.horizon_ms or applied.ledger.in_gap(txid)
+
+
+plant("the horizon is off by a millisecond", (outcome_queries, "is_past", _past_with_the_horizon))
+
+# -- two-phase commit -------------------------------------------------------------------------------------------------
+
+plant(
+    "an abort is sent to those alone that voted yes",
+    (two_phase, "_MAY_HAVE_PREPARED", frozenset({Ballot.YES})),
+)
+
+
+def _tells_all_branches(self: Any, result: Any) -> Any:
+    """Another transaction is committed under this txid, and a branch that both have is told to abort."""
+    effects, proposed = _conclude(self, result), self._proposed
+    if two_phase._meaning(proposed, result, self._digest) is not Meaning.ANOTHERS:
+        return effects
+    others = [effect for effect in effects if not isinstance(effect, Deliver)]
+    return [*others, Deliver(Verdict.ABORT, proposed.branches)] if proposed.branches else others
+
+
+_conclude = Coordinator._conclude
+plant("a branch of the commit that stands is told to abort", (Coordinator, "_conclude", _tells_all_branches))
+
+
+def _overdue_twice(self: Any, outcome: Any) -> None:
+    """What was sent to an instance that is silent goes on counting."""
+    if self._delivery.sessions.pick(self._name, but=outcome.session) is not None:
+        self.in_flight += 1
+    _overdue(self, outcome)
+
+
+_overdue = _Route._overdue
+plant("an overdue delivery keeps its place", (_Route, "_overdue", _overdue_twice))
+
+
+def _any_session(self: Any, name: str, *, but: Any = None) -> Any:
+    sessions = [session for session in self._by_name.get(name, ()) if session is not but]
+    return min(sessions, key=lambda session: session.endpoint.waiting, default=None)
+
+
+UNSEEN["a closed session is picked"] = Unseen(
+    replacing((Sessions, "pick", _any_session)),
+    "a closing connection leaves the table in the next pass of the loop, and refuses by itself whatever is asked in between",
+    "tests/node/test_sessions.py::test_a_session_that_is_closing_is_not_picked",
+)
+
+# -- participants -----------------------------------------------------------------------------------------------------
+
+
+def _answered_and_kept(self: Any, error: Any) -> None:
+    """Everybody is told that nothing was kept; in memory it is."""
+    answered = [request for request, _ in self._replies]
+    answered += [request for waiting in self._waiting.values() for request in waiting.requests]
+    self._replies = [(request, error) for request in answered]
+    self._waiting.clear()
+
+
+plant("memory keeps what a full disk refused", (SqliteParticipant, "_undo_batch", _answered_and_kept))
+
+
+def _held_with_the_first(self: Any, txid: TxId, keys: Iterable[str]) -> bool:
+    wanted = tuple(dict.fromkeys(keys))
+    held = _lock(self, txid, wanted)
+    if not held and self.owner(wanted[0]) == txid:
+        del self._behind[txid]
+        return True
+    return held
+
+
+_lock = Locks.acquire
+plant("locks are granted with the first key", (Locks, "acquire", _held_with_the_first))

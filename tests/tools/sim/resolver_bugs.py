@@ -1,0 +1,155 @@
+"""The resolver and the transaction block with one rule of them broken. Only seeds that have databases can show it.
+
+Each is a plant, as in protocol_bugs.py.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, Final
+
+from raftcoord.client.txn.calls import Calls
+from raftcoord.client.txn.coordinator import ClientCoordinator
+from raftcoord.databases.gid import Gid
+from raftcoord.databases.mariadb.dialect import XAER_NOTA, MariaDb
+from raftcoord.databases.postgresql.dialect import PostgreSql
+from raftcoord.databases.steps import BranchStatus, SqlError, Statement
+from raftcoord.errors import Declined, InDoubt
+from raftcoord.node.decisions import DecideHandler
+from raftcoord.resolver.sweep import Sweep
+from raftcoord.types import Answer, Outcome, State
+from tests.consensus.injected_bugs import Plant, replacing
+
+RESOLVING: Final[dict[str, Plant]] = {}
+
+
+def plant(name: str, *replaced: tuple[Any, str, Any]) -> None:
+    RESOLVING[name] = replacing(*replaced)
+
+
+# -- what the resolver asks -------------------------------------------------------------------------------------------
+
+
+def _not_decided_is_aborted(self: Any, gid: Gid, *, final: bool) -> Answer:
+    answer: Answer = self._ledger.status(gid.txid)
+    return replace(answer, state=State.ABORTED) if final and answer.state is State.UNDECIDED else answer
+
+
+plant("the resolver takes absence for an abort", (Sweep, "_ask", _not_decided_is_aborted))
+
+
+def _old_is_aborted(self: Any, gid: Gid, *, final: bool) -> Answer:
+    return Answer(gid.txid, State.ABORTED, "it is old", 0, 0) if final else _ask(self, gid, final=False)
+
+
+_ask = Sweep._ask
+plant("the resolver rolls back by age, unasked", (Sweep, "_ask", _old_is_aborted))
+
+_LONG_MS: Final = 30_000
+
+
+def _old_by_its_clock(self: Any, gid: Gid, *, final: bool) -> Answer:
+    old = self._ledger._client._wall_ms() - gid.txid.ms > _LONG_MS
+    return Answer(gid.txid, State.ABORTED, "it is old", 0, 0) if old else _ask(self, gid, final=final)
+
+
+plant("the resolver rolls back what is old by its clock", (Sweep, "_ask", _old_by_its_clock))
+
+
+def _asked_for_all(self: Any, gid: Gid, *, final: bool) -> Answer:
+    answer: Answer = self._ledger.resolve(gid.txid) if final else self._ledger.status(gid.txid)
+    return answer
+
+
+plant("the resolver asks for the transaction, not for the branch", (Sweep, "_ask", _asked_for_all))
+
+
+def _whoevers(self: Any, each: Any) -> bool:
+    return bool(each.gid.branch == self._name and each.here)
+
+
+plant("the resolver finishes branches of another cluster", (Sweep, "_is_mine", _whoevers))
+
+# -- what it believes -------------------------------------------------------------------------------------------------
+
+
+def _unknown_is_done(self: Any, gid: Gid) -> Any:
+    try:
+        yield Statement(f"XA COMMIT {gid.xid}", outside=True)
+    except SqlError as error:
+        if error.code != XAER_NOTA:
+            raise
+        return BranchStatus.COMMITTED
+    return (yield from self.proof(gid))
+
+
+plant("1397 is taken for success", (MariaDb, "commit_prepared", _unknown_is_done))
+plant("the resolver ends a branch whose session exists", (Sweep, "_is_held", lambda *given: False))
+plant("nobody reads the open decisions", (Sweep, "_read_open", lambda self: iter(())))
+
+
+# -- what a program does ----------------------------------------------------------------------------------------------
+
+
+async def _decided_or_given_up(self: Any) -> Any:
+    try:
+        return await _decide(self)
+    except InDoubt as error:
+        await self._roll_back_all()
+        raise self.aborted(str(error)) from None
+
+
+async def _decided_or_hoped(self: Any) -> Any:
+    try:
+        return await _decide(self)
+    except InDoubt:
+        return Outcome(self._txid, True, "", 0, 0)
+
+
+def _took_it_for_a_reader(self: Any, gid: Gid) -> Any:
+    yield Statement(f"SELECT 1 FROM raftcoord.marks WHERE gid = '{gid}'", reads=True)
+    return True
+
+
+def _commit_in_one_phase(self: Any, gid: Gid, within_s: float) -> Any:
+    yield Statement(f"XA END {gid.xid}")
+    yield Statement(f"XA COMMIT {gid.xid} ONE PHASE")
+
+
+plant(
+    "MariaDB commits a single branch in one phase",
+    (MariaDb, "commits_alone", True),
+    (MariaDb, "commit_one_phase", _commit_in_one_phase),
+)
+plant("a branch that has written is not prepared", (PostgreSql, "has_only_read", _took_it_for_a_reader))
+
+_decide = ClientCoordinator._decide
+plant("a program rolls back what is in doubt", (ClientCoordinator, "_decide", _decided_or_given_up))
+plant("a program commits what is in doubt", (ClientCoordinator, "_decide", _decided_or_hoped))
+
+# -- participants that a program calls --------------------------------------------------------------------------------
+
+plant("the decision omits a participant that was called", (Calls, "names", property(lambda self: ())))
+
+
+async def _no_is_silence(self: Any, participant: str, payload: Any, timeout: float | None, left: float) -> Any:
+    try:
+        return await _call(self, participant, payload, timeout, left)
+    except Declined:
+        self.prepared.append(participant)
+        return None
+
+
+_call = Calls.call
+plant("a participant that voted no is named in the decision", (Calls, "call", _no_is_silence))
+
+
+def _told_first(self: Any, request: Any, ledger: Any, answer: Any) -> None:
+    for branch in request.branches:
+        if self._sessions.is_connected(branch):
+            self._delivery.deliver(request.txid, request.verdict, branch)
+    _propose(self, request, ledger, answer)
+
+
+_propose = DecideHandler._propose
+plant("a participant that was called is told COMMIT before the decision", (DecideHandler, "_propose", _told_first))

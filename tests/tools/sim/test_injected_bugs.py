@@ -1,0 +1,194 @@
+"""Each invariant of the simulator finds an injected bug, in a simulation of a few virtual seconds.
+
+The faults are chosen for the bug and not drawn, so that one of the first seeds finds it. scripts/nightly hunts all injected bugs
+in simulations of the usual length, with drawn faults (test_injected_bug_search.py).
+"""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Sequence
+from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+import raftcoord.tools.sim
+from raftcoord.client.transport.side_channel import SideChannel
+from raftcoord.client.txn.calls import Calls
+from raftcoord.consensus.proposals import Proposals
+from raftcoord.core.tables.locks import LockTable
+from raftcoord.tools.sim import sagas
+from raftcoord.tools.sim.fault import SERVERS, Fault
+from raftcoord.tools.sim.models import LocksModel, TicketModel
+from raftcoord.tools.sim.simulation import Settings
+from tests.consensus.injected_bugs import Plant, replacing
+from tests.tools.sim import test_locks, test_sagas
+from tests.tools.sim.bug_table import run
+from tests.tools.sim.injected_bugs import PLANTS
+
+SEEDS = 25
+"""How many are tried for each bug."""
+
+SHORT = Settings(duration_s=2.5, gap_s=0.15, databases=0.0)
+FIVE = replace(SHORT, nodes=5)
+ONE = replace(SHORT, nodes=1)
+BUSY = replace(SHORT, clients=6, gap_s=0.05)
+LOCKS = replace(SHORT, clients=1, locks=4)
+BLOCKS = replace(SHORT, clients=1, databases=1.0, duration_s=4.0)
+NODES = ("n1", "n2", "n3")
+BANKS = ("bank-a", "bank-b", "bank-c")
+
+
+def often(kind: str, *who: str, every_s: float = 0.4, lasts_s: float = 0.3, label: str = "") -> list[Fault]:
+    """The same fault again and again, to one machine of ``who`` at a time."""
+    times = [0.8 + every_s * number for number in range(int(1.7 / every_s))]
+    return [
+        Fault(at, at + lasts_s, kind, who and (who[number % len(who)],), number / len(times), label)
+        for number, at in enumerate(times)
+    ]
+
+
+def _without_a_limit(self: Any, open_max: int) -> None:
+    _make_proposals(self, 1 << 30)
+
+
+_make_proposals = Proposals.__init__
+
+
+def _lower_each_time(self: Any, index: int) -> int:
+    self.number = (1 << 40) - 1_000 * index
+    if isinstance(self, LockTable):
+        self.pending.fields["lock_number"] = self.number
+    return int(self.number)
+
+
+class InjectedBug(NamedTuple):
+    """``faults``: what it takes to show; ``first``: the first seed, where few have the limits (small_limits.py) that show it."""
+
+    bug: Plant
+    faults: Sequence[Fault] = ()
+    settings: Settings = SHORT
+    first: int = 1
+
+
+BUGS: dict[str, InjectedBug] = {
+    # consensus
+    "again": InjectedBug(PLANTS["H2 an acknowledgement moves next index back"]),
+    "bounds": InjectedBug(replacing((Proposals, "__init__", _without_a_limit)), often("isolate-leader"), BUSY, 5),
+    "cut off": InjectedBug(PLANTS["H11 leader for 30 s"], [Fault(0.7, 2.4, "isolate-leader")]),
+    "deposed": InjectedBug(PLANTS["H12 no pre vote"]),
+    "disk first": InjectedBug(PLANTS["H6 flush before sync"]),
+    "elected": InjectedBug(
+        PLANTS["H10 every vote counts"], [Fault(0.0, 2.4, "repeat", (), 0.9), *often("isolate-leader")], FIVE
+    ),
+    "handed over": InjectedBug(
+        PLANTS["nothing is proposed again after a copy"], often("split", "n1"), replace(SHORT, gap_s=0.05)
+    ),
+    "late": InjectedBug(PLANTS["H14 a proposal may wait for ever"], [Fault(0.7, 2.4, "ring")]),
+    "links": InjectedBug(
+        PLANTS["H11 reconnecting waits 5 s"],
+        [Fault(0.7, 7.0, "outage", ("n1",))],
+        replace(SHORT, duration_s=7.0, clients=1, gap_s=2.0),
+    ),
+    "log matching": InjectedBug(PLANTS["H7 no checksum"], often("flip-bit", "n1", lasts_s=0.05)),
+    "no halt": InjectedBug(PLANTS["the journal is not synced"], [Fault(1.0, 1.2, "power-all", NODES)]),
+    "nobody alone": InjectedBug(PLANTS["the leader counts what it has not synced"], settings=ONE),
+    "nothing lost": InjectedBug(PLANTS["a vote is forgotten by a restart"], [Fault(1.0, 1.2, "kill-all", NODES)]),
+    "nothing unknown": InjectedBug(PLANTS["H8 pickle on the wire"], often("stranger", *NODES, every_s=0.05)),
+    "one leader": InjectedBug(PLANTS["H16 an identity is used before it is on disk"]),
+    "verified": InjectedBug(PLANTS["a follower applies what is not committed"]),
+    # transactions
+    "complete": InjectedBug(
+        PLANTS["complete before the last acknowledgement"],
+        often("crash-at", *BANKS, every_s=0.15, lasts_s=1.5, label="before-commit"),
+        first=3,
+    ),
+    "forgets": InjectedBug(PLANTS["the horizon moved too early"]),
+    "history": InjectedBug(PLANTS["an answer names the last applied entry instead of the decision's"]),
+    "in turn": InjectedBug(
+        test_sagas.PLANTS["all steps are begun at once"], settings=replace(sagas.settings, duration_s=2.5)
+    ),
+    "liveness": InjectedBug(PLANTS["acknowledgements are not recorded"], settings=replace(SHORT, clients=1)),
+    "no unhandled error": InjectedBug(PLANTS["the request to abort a branch has no name"]),
+    "one outcome": InjectedBug(PLANTS["reply before commit"]),
+    "runs once": InjectedBug(PLANTS["a decided or running txid runs again"]),
+    "snapshot = replay": InjectedBug(PLANTS["the applied index before the decisions"], often("kill", *NODES)),
+    "together": InjectedBug(PLANTS["deliver before it is decided"]),
+    "votes first": InjectedBug(
+        PLANTS["commit on a timed-out vote"],
+        [Fault(0.9, 2.5, "pause", (bank,)) for bank in BANKS],
+        replace(SHORT, clients=5),
+    ),
+    # locks and databases
+    "foreign": InjectedBug(
+        PLANTS["the resolver finishes branches of another cluster"], settings=replace(SHORT, databases=1.0)
+    ),
+    "isolated": InjectedBug(
+        test_locks.AMONG_PROGRAMS["a transaction does not wait for its locks"], settings=replace(LOCKS, clients=3)
+    ),
+    "kept": InjectedBug(
+        replacing((SideChannel, "start_heartbeats", lambda self, txid, seconds: None)),
+        [Fault(0.6, 3.0, "database-silent", (SERVERS[0],), 4)],
+        BLOCKS,
+        5,
+    ),
+    "released": InjectedBug(replacing((Calls, "_release_later", lambda self, names: None)), settings=BLOCKS),
+    "one holder": InjectedBug(
+        replacing(
+            (LockTable, "_is_free", lambda self, ticket: True), (TicketModel, "awaits", lambda self, other: False)
+        ),
+        settings=LOCKS,
+    ),
+    "tokens grow": InjectedBug(
+        replacing((LockTable, "_next", _lower_each_time), (LocksModel, "_next", _lower_each_time)), settings=LOCKS
+    ),
+}
+"""By the name of the invariant that finds it."""
+
+
+_held: set[tuple[Any, ...]] = set()
+"""Simulations without a bug that have held. Several bugs share one."""
+
+
+@pytest.mark.parametrize("invariant", BUGS)
+def test_each_invariant_finds_an_injected_bug_and_nothing_without_it(invariant: str) -> None:
+    bug, faults, settings, first = BUGS[invariant]
+    seeds = range(first, first + SEEDS)
+    seed = next((seed for seed in seeds if run(bug, seed, settings, faults)[0] == invariant), None)
+    assert seed is not None, f"{invariant!r} did not find its bug in {seeds}"
+    same = (seed, id(settings), *faults)
+    if same not in _held:
+        assert run(nullcontext, seed, settings, faults) == ("", "")
+        _held.add(same)
+
+
+@pytest.mark.parametrize(
+    ("bug", "invariant"),
+    [("together: all are told their proposal", "one outcome"), ("a quick disk is not waited for", "disk first")],
+)
+def test_the_simulator_reaches_the_fast_paths(bug: str, invariant: str) -> None:
+    """Decisions that are proposed together (node/decisions.py), and a sync in the event loop (consensus/host.py)."""
+    assert invariant in (run(PLANTS[bug], seed, BUSY, ())[0] for seed in range(1, 1 + SEEDS))
+
+
+def test_the_simulator_finds_an_applied_proposal_without_an_answer() -> None:
+    bug = replacing((Proposals, "batch_of", lambda self, entry: None))
+    invariant, text = run(bug, 1, SHORT, ())
+    assert invariant == "late"
+    assert "has applied its entry" in text
+
+
+def test_every_invariant_has_an_injected_bug() -> None:
+    """In raftcoord/tools/sim the name of an invariant is the first literal text that ``must`` or ``violate`` receives."""
+    found = set()
+    for source in Path(raftcoord.tools.sim.__file__).parent.rglob("*.py"):
+        for node in ast.walk(ast.parse(source.read_text(encoding="utf-8"))):
+            if isinstance(node, ast.Call):
+                called = node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", "")
+                texts = [each.value for each in node.args if isinstance(each, ast.Constant) and each.value is not False]
+                if called.lstrip("_") in ("must", "violate") and texts:
+                    found.add(texts[0])
+    assert found == BUGS.keys()

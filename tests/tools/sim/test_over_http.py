@@ -1,0 +1,68 @@
+"""Participants over HTTP in the simulator: they hold, and each planted mistake is found."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import Any
+
+import pytest
+
+from raftcoord.participants.http import protocol
+from raftcoord.participants.http.participant import HttpParticipant
+from raftcoord.participants.http.service import ServiceFailed
+from raftcoord.participants.interface import Prepare
+from raftcoord.participants.worker import Worker
+from raftcoord.tools.sim.over_http import settings
+from raftcoord.tools.sim.simulation import Simulation
+from raftcoord.types import Vote
+from tests.consensus.injected_bugs import Plant, replacing
+from tests.tools.sim.bug_table import run
+
+pytestmark = pytest.mark.nightly
+
+SEEDS = range(1, 8)
+FROM, PATIENCE = 8, 60
+"""The seed from which on all are found soon, and how many are tried."""
+
+_serve: Any = HttpParticipant._serve
+_note: Any = Worker._track
+
+
+def _carried_out(self: Any, request: Any) -> Any:
+    reply = _serve(self, request)
+    return None if isinstance(reply, ServiceFailed) and not isinstance(request, Prepare) else reply
+
+
+def _voted_no(self: Any, request: Any) -> Any:
+    reply = _serve(self, request)
+    return Vote.no(str(reply)) if isinstance(reply, ServiceFailed) and isinstance(request, Prepare) else reply
+
+
+def _not_noted(self: Any, request: Any, reply: Any, conn: Any) -> None:
+    """A prepare that has failed is taken for one that has done nothing."""
+    if isinstance(reply, Vote) or not isinstance(request, Prepare):
+        _note(self, request, reply, conn)
+
+
+PLANTS: dict[str, Plant] = {
+    "an error is an acknowledgement": replacing((HttpParticipant, "_serve", _carried_out)),
+    "no answer is a no": replacing((HttpParticipant, "_serve", _voted_no)),
+    "an answer about another transaction is believed": replacing((protocol, "_check_txid", lambda *_: None)),
+    "nobody asks about a prepare that has failed": replacing((Worker, "_track", _not_noted)),
+}
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_services_over_http_hold_whatever_fails(seed: int) -> None:
+    report = Simulation(seed, settings).run()
+    assert report.violation is None
+    assert report.outcomes.get("submit COMMITTED", 0) + report.outcomes.get("submit ABORTED", 0) > 0
+
+
+@pytest.mark.parametrize("name", PLANTS)
+def test_a_planted_mistake_is_found(name: str) -> None:
+    for seed in range(FROM, FROM + PATIENCE):
+        invariant, _ = run(PLANTS[name], seed, settings)
+        if invariant and not run(nullcontext, seed, settings)[0]:
+            return
+    raise AssertionError(f"not found in {PATIENCE} seeds")

@@ -1,0 +1,41 @@
+"""Seeds that found bugs of raftcoord. Each holds now.
+
+What happens in a seed changes with the product and with the simulator, so it need not show the bug any more. Each bug has its own
+test.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from raftcoord.tools.sim import Settings, Simulation
+
+pytestmark = pytest.mark.nightly
+
+FOUND = {
+    120: "tests/consensus/test_append_rejections.py::test_a_refusal_never_takes_a_leader_forward",
+    2000008: "a clock's offset outlives its measurement (tests/tools/sim/missed_bugs.py)",
+    4000015: "the same",
+    2120000814: "an alarm of the simulator's own, when a clock was set twice in one moment",
+    3500000634: "the same, where the log is shorter than what a follower gets with a heartbeat",
+    3700000079: "the same: a program went on inside a database that answered it after a pause, and died with that",
+    4300000014: "tests/node/test_service.py::test_what_was_proposed_and_is_forgotten_by_now_is_in_doubt",
+    4300003511: "an alarm of the simulator's own: a disk that was to fail did so after the last fault",
+    4300009537: "the same: a copy of the ledger was cut off after the last fault",
+    1305889685: "the same: a leader resigned for a node that had been asked to vote in a later term",
+    1305889715: "the same: a slow disk reported its error after the last fault, and nobody started the node again",
+    20000082: "the same: nobody started a participant again whose disk failed while it joined the cluster",
+    46002026: "tests/consensus/test_group.py::test_a_deposed_leader_does_not_hand_over_a_lowered_horizon",
+    48000739: "an alarm of the simulator's own: it expected a lowered horizon to be handed over again after a copy",
+    49009705: "the same: it ignored that a delayed heartbeat reports a clock as it was before it was set back",
+    348507007: "the same",
+    51002185: "tests/consensus/test_membership_storms.py::test_a_node_answers_what_it_proposed_before_its_log_gave_it_an_id",
+    54000528: "an alarm of the simulator's own: it overlooked members that were stored by a write that failed",
+    66005731: "the same: it tried to flip a bit in a segment of the journal that had no batch yet",
+}
+
+
+@pytest.mark.parametrize("seed", FOUND)
+def test_the_seed_that_found_it_holds(seed: int) -> None:
+    report = Simulation(seed, Settings(nodes=3)).run()
+    assert report.held, report.violation
