@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from collections.abc import Iterator
 
 import pytest
 
 from raftcoord.client.synchronous import Client
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from tests.client.scripted_node import ScriptedNode, committed
 from tests.support.shell import Site
 
 
@@ -29,3 +32,19 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
             yield site
     finally:
         cluster.stop_all()
+
+
+@pytest.fixture
+def node() -> Iterator[ScriptedNode]:
+    """A node that commits every transaction."""
+    made = ScriptedNode("n1")
+    made.answers["submit"] = committed()
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever)
+    thread.start()
+    asyncio.run_coroutine_threadsafe(made.start(), loop).result(5)
+    yield made
+    asyncio.run_coroutine_threadsafe(made.stop(), loop).result(5)
+    loop.call_soon_threadsafe(loop.stop)
+    thread.join(5)
+    loop.close()

@@ -12,8 +12,7 @@ from raftcoord import InDoubt, State, TxId
 from raftcoord._internal.abort_reasons import LOST_REASON
 from raftcoord.rpc import codes
 from raftcoord_cli.main import main
-from tests.cli.test_submit_many import CONFIG, PAY
-from tests.cli.test_submit_many import node as node  # a fixture
+from tests.cli.sample_input import CONFIG, PAY
 from tests.client.scripted_node import ScriptedNode, aborted
 
 

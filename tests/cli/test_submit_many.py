@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import pty
 import subprocess
-import threading
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,31 +15,9 @@ from click.testing import CliRunner, Result
 from raftcoord import TxId
 from raftcoord.rpc.codes import OVERLOADED, RpcError
 from raftcoord_cli.main import main
+from tests.cli.sample_input import CONFIG, PAY
 from tests.client.scripted_node import ScriptedNode, aborted, committed
 from tests.support.shell import PROGRAM
-
-PAY = '{"branches": {"bank-a": "pay"}}'
-CONFIG = """cluster: demo
-data_dir: data
-nodes:
-  - {{name: n1, peer: 127.0.0.1:1, client: {address}}}
-"""
-
-
-@pytest.fixture
-def node() -> Iterator[ScriptedNode]:
-    """A node that commits every transaction."""
-    made = ScriptedNode("n1")
-    made.answers["submit"] = committed()
-    loop = asyncio.new_event_loop()
-    thread = threading.Thread(target=loop.run_forever)
-    thread.start()
-    asyncio.run_coroutine_threadsafe(made.start(), loop).result(5)
-    yield made
-    asyncio.run_coroutine_threadsafe(made.stop(), loop).result(5)
-    loop.call_soon_threadsafe(loop.stop)
-    thread.join(5)
-    loop.close()
 
 
 def submit(directory: Path, node: ScriptedNode, *lines: str, options: tuple[str, ...] = ()) -> Result:

@@ -1,6 +1,7 @@
 """Nodes that do what a test's script says, on real sockets."""
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
@@ -198,3 +199,20 @@ def took(at_least: float, at_most: float) -> Iterator[None]:
 
 def raw(txid: TxId) -> bytes:
     return bytes(txid)
+
+
+@contextmanager
+def a_node() -> Iterator[ScriptedNode]:
+    """A scripted node whose loop runs in a thread."""
+    node = ScriptedNode("n1")
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever)
+    thread.start()
+    asyncio.run_coroutine_threadsafe(node.start(), loop).result(5)
+    try:
+        yield node
+    finally:
+        asyncio.run_coroutine_threadsafe(node.stop(), loop).result(5)
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join(5)
+        loop.close()

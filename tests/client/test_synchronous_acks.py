@@ -11,8 +11,7 @@ import pytest
 from raftcoord import COMMIT, Client, TxId
 from raftcoord.client.transport import acks
 from raftcoord.rpc.codes import RpcError
-from tests.client.scripted_node import HANG_UP, SILENCE, ScriptedNode, committed, in_turn, raw
-from tests.client.test_synchronous_client import a_node
+from tests.client.scripted_node import HANG_UP, SILENCE, ScriptedNode, a_node, committed, in_turn, raw
 
 FAR_S = 30.0
 

@@ -22,27 +22,10 @@ from raftcoord import COMMIT, AsyncClient, Client, InDoubt, LocalProtocolError, 
 from raftcoord.client.transport.acks import Ack, Sent
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.rpc.blocking import PendingCall
-from tests.client.scripted_node import SILENCE, ScriptedNode, committed
+from tests.client.scripted_node import SILENCE, a_node, committed
 from tests.support import forking
 from tests.support.paths import ROOT
 from tests.support.ports import CLOSED_PORT
-
-
-@contextmanager
-def a_node() -> Iterator[ScriptedNode]:
-    """A scripted node whose loop runs in a thread."""
-    node = ScriptedNode("n1")
-    loop = asyncio.new_event_loop()
-    thread = threading.Thread(target=loop.run_forever)
-    thread.start()
-    asyncio.run_coroutine_threadsafe(node.start(), loop).result(5)
-    try:
-        yield node
-    finally:
-        asyncio.run_coroutine_threadsafe(node.stop(), loop).result(5)
-        loop.call_soon_threadsafe(loop.stop)
-        thread.join(5)
-        loop.close()
 
 
 def test_every_method_has_the_name_and_the_parameters_of_the_asynchronous_one() -> None:

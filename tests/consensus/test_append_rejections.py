@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.consensus.test_hazards import a_node
+from tests.consensus.single_node import a_node
 from tests.consensus.world import TIMING, Clocked
 
 

@@ -29,7 +29,7 @@ from raftcoord.tools.sim.loop import SimLoop
 from raftcoord.types import State
 from tests.consensus.cluster import HeldRunner
 from tests.consensus.one_node_engine import OneNodeEngine
-from tests.consensus.test_group import a_decide, settle
+from tests.consensus.single_node import a_decide, settle
 from tests.consensus.world import ANCHOR, TIMING, founding, identity
 from tests.support.paths import ROOT
 from tests.support.until import async_until

@@ -22,8 +22,8 @@ from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import Halt, LocalProtocolError, NotKnown, Overloaded, RemoteProtocolError, Unavailable
 from raftcoord.limits import NodeBounds
-from raftcoord.storage.write import Write
 from raftcoord.types import State, TxId, Verdict
+from tests.consensus.single_node import a_decide, settle
 from tests.consensus.world import ANCHOR, World, a_group, founding
 
 EMPTY = StoredLog([ANCHOR], 0, None, 1)
@@ -45,28 +45,6 @@ def alone_and_stored() -> Group:
     settle(one, 1.0)
     assert one.ledger.changed_count == 0
     return one
-
-
-def settle(one: Group, now: float) -> list[Write]:
-    """Tick, sync, flush and apply until nothing is left to do at ``now``; what was stored."""
-    stores: list[Write] = []
-    while True:
-        before = len(stores)
-        ready = one.step(now)
-        if ready.write is not None:
-            stores.append(ready.write)
-            one.stored(ready.write, now)
-        one.apply(now)
-        ledger = one.ledger_write(now)
-        if ledger is not None:
-            stores.append(ledger)
-            one.stored(ledger, now)
-        if len(stores) == before and not one.has_work:
-            return stores
-
-
-def a_decide(number: int = 0, reason: str = "") -> Decide:
-    return Decide(TxId.new(1_700_000_000_000, number.to_bytes(10, "big")), Verdict.COMMIT, (), reason, "", 0)
 
 
 def entries_of(one: Group) -> list[list[Any]]:

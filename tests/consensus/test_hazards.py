@@ -20,7 +20,6 @@ import msgpack
 import pytest
 
 from raftcoord.consensus import engine, wire
-from raftcoord.consensus.engine import StoredLog
 from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.core.commands import encode_command, encode_entry
 from raftcoord.core.ledger import Ledger
@@ -35,6 +34,7 @@ from raftcoord.storage.node_db import Entry, NodeDb, Write
 from raftcoord.types import State, TxId, Verdict
 from tests.consensus import injected_bugs
 from tests.consensus.cluster import Cluster, HeldRunner, config_in
+from tests.consensus.single_node import a_node
 from tests.consensus.world import ANCHOR, TIMING, Clocked, World
 from tests.support.until import async_until
 
@@ -79,14 +79,6 @@ def surviving(what: str) -> Iterator[None]:
 
 
 # -- one node, alone with its messages --------------------------------------------------------------------------------
-
-
-def a_node(*entries: Entry, term: int = 1, peers: int = 2) -> Clocked:
-    """A follower with these entries behind the anchor, all on disk; peers 2, 3, ... are connected."""
-    raft = Clocked(StoredLog([ANCHOR, *entries], term, None, 1), random.Random(0), 1 + peers)
-    for peer in raft._nodes:
-        raft.connected(peer)
-    return raft
 
 
 def a_leader(*entries: Entry, peers: int = 2) -> Clocked:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcoord.types import Verdict
-from tests.consensus.test_hazards import a_node
+from tests.consensus.single_node import a_node
 from tests.consensus.world import World
 
 

@@ -13,7 +13,7 @@ from raftcoord.consensus.pysyncobj.raft import Raft
 from raftcoord.core.tables.members import Members, follows
 from raftcoord.errors import RaftcoordError, Unavailable
 from raftcoord.types import NodeName
-from tests.consensus.test_world import TINY, Storm, tiny
+from tests.consensus.storms import TINY, Storm, tiny
 from tests.consensus.world import Disk, Host, World, founding, identity
 from tests.support.memory_store import Shelf
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcoord.consensus.pysyncobj.recipients import LACK_MAX, SILENCE_S, Recipients
-from tests.consensus.test_raft_paper import Node
+from tests.consensus.single_node import Node
 from tests.consensus.world import TIMING
 
 HEARTBEAT = TIMING.heartbeat

@@ -10,7 +10,7 @@ import pytest
 
 from raftcoord.consensus.round_trips import LAST, RoundTrips
 from raftcoord.tools.sim.loop import SimLoop
-from tests.consensus.test_raft_paper import Node
+from tests.consensus.single_node import Node
 from tests.consensus.world import TIMING
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 
@@ -19,13 +19,7 @@ from raftcoord.databases.steps import CannotPrepare, Result, SqlError, Statement
 from raftcoord.types import Branch
 from tests.databases.banks import Bank, MariaDbBank
 from tests.databases.connections import ASYNC, SERVERS, SYNC, Made, add, connected, nightly, sync_drivers
-
-
-class HeldThen(NamedTuple):
-    """A lock as a program knows it that was stopped just after it had checked the lock."""
-
-    names: tuple[str, ...]
-    token: int
+from tests.databases.stale_lock import HeldThen
 
 
 @pytest.fixture(params=["psycopg", "pymysql", "sqlite3"])

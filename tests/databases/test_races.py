@@ -36,7 +36,7 @@ from raftcoord.types import Branch
 from tests.databases.banks import MariaDbBank, PostgreSqlBank, SqliteBank
 from tests.databases.connections import nightly
 from tests.databases.nodes import Nodes, running
-from tests.resolver.test_resolver import leave
+from tests.databases.prepared_branches import leave
 
 MY = named("mariadb").dialect
 LOOKS_MAX = 500

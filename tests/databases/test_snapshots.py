@@ -23,7 +23,7 @@ from raftcoord.types import Verdict
 from tests.databases.banks import CLUSTER, Bank, SqliteBank
 from tests.databases.connections import ASYNC, Made, async_drivers, connected, finished, say, sync_drivers
 from tests.databases.nodes import Nodes, running
-from tests.resolver.test_resolver import bank_of, leave, prepare
+from tests.databases.prepared_branches import bank_of, leave, prepare
 from tests.support.pages import block
 from tests.support.until import until
 

@@ -198,3 +198,7 @@ rows = commands.map(lambda command: msgpack.unpackb(encode_command(command), str
 """Commands as MessagePack values, to be altered."""
 
 packed: Callable[[Any], bytes] = msgpack.packb
+
+
+def framed(body: bytes) -> bytes:
+    return len(body).to_bytes(4, "big") + body

@@ -22,8 +22,8 @@ from raftcoord.participants.interface import Abort, Commit, Prepare
 from raftcoord.participants.operations import is_amount
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.types import TxId, Vote
+from tests.fuzz.damaged_files import spoiled
 from tests.fuzz.shapes import NOW_MS, ints, texts
-from tests.fuzz.test_node_db import spoiled
 from tests.support.effort import examples
 
 REFUSALS: Final = (CorruptionError, ConfigError, StorageError)

@@ -17,61 +17,24 @@ from raftcoord.consensus import engine, wire
 from raftcoord.consensus.engine import EngineTiming, StoredLog
 from raftcoord.consensus.group import Group, Start
 from raftcoord.consensus.pysyncobj.patches import PatchedRaft
-from raftcoord.core.commands import encode_command, encode_entry
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.members import founded
 from raftcoord.errors import Halt, LocalProtocolError, RaftcoordError, RemoteProtocolError
 from raftcoord.limits import NodeBounds
 from raftcoord.types import NodeName
-from tests.fuzz.shapes import altered, commands, damaged, ints, packed, values
-from tests.support.effort import examples
-
-DOCUMENTED: Final = (
-    "invariant broken: two leaders in term",  # Raft 5.2: one leader a term
-    "invariant broken: the leader contradicts the committed entry",  # Raft 5.4: what is committed stays
+from tests.fuzz.peer_messages import (
+    DOCUMENTED,
+    _listed,
+    checked,
+    flags,
+    indexes,
 )
+from tests.fuzz.shapes import altered, commands, ints, packed, values
+from tests.support.effort import examples
 
 TIMING = EngineTiming(0.05, 0.3, 0.6)
 FOUNDING: Final = founded({NodeName(f"n{n}"): (n, f"{n:032x}", "", "") for n in (1, 2, 3)})
-terms = st.integers(0, 4)
-indexes = st.integers(0, 7)
-far = st.sampled_from([8, 1000, (1 << 62)])
-far_indexes = far | st.just(engine.NUMBER_MAX)
-flags = st.booleans()
-opaque = st.builds(
-    lambda one, seq: encode_entry(1 + seq % 3, 7, seq, [encode_command(one)]), commands, st.integers(0, 3)
-)
-datas = opaque.map(lambda entry: engine.REGULAR + entry) | st.just(engine.NO_OP) | st.binary(max_size=4)
-
-
-@st.composite
-def appends(draw: st.DrawFn) -> list[Any]:
-    """AppendEntries whose entries follow each other."""
-    term, previous = draw(st.integers(1, 4)), draw(indexes)
-    previous_term = draw(st.integers(0, term))
-    entries, entry_term = [], previous_term
-    for number in range(draw(st.integers(0, 3))):
-        entry_term = draw(st.integers(entry_term, term))
-        entries.append([draw(datas), previous + 1 + number, entry_term])
-    return [1, term, draw(indexes | far_indexes), previous, previous_term, entries]
-
-
-def _listed(*fields: Any) -> st.SearchStrategy[list[Any]]:
-    return st.tuples(*fields).map(list)
-
-
-checked = st.one_of(
-    appends(),
-    appends(),
-    _listed(st.just(2), terms, indexes | far_indexes, flags, flags),
-    _listed(st.just(3), terms | far, indexes | far_indexes, terms | far),
-    _listed(st.just(4), terms),
-    _listed(st.just(5), terms | far, indexes | far_indexes, terms | far),
-    _listed(st.just(6), terms, terms, flags),
-    _listed(st.just(7), st.lists(opaque | st.binary(max_size=8) | damaged(opaque), max_size=2)),
-)
-"""Messages as a node could send them, of small terms and indexes, so that they concern each other."""
 
 
 @examples(300)

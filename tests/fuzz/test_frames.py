@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from raftcoord.errors import RemoteProtocolError
 from raftcoord.rpc import frames
-from tests.fuzz.shapes import altered, damaged, ints, one_at_a_time, packed, pieces, texts, values
+from tests.fuzz.shapes import altered, damaged, framed, ints, one_at_a_time, packed, pieces, texts, values
 from tests.support.effort import examples
 
 MAX_BYTES = 4096
@@ -26,10 +26,6 @@ bodies = (
     | damaged(messages.map(packed))
     | st.binary(max_size=40)
 )
-
-
-def framed(body: bytes) -> bytes:
-    return len(body).to_bytes(4, "big") + body
 
 
 whole = st.lists(bodies.map(framed), max_size=5).map(b"".join)

@@ -28,10 +28,9 @@ from raftcoord.rpc import codes, dial, server
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.types import NodeName
-from tests.fuzz.shapes import NOW_MS, altered, damaged, ints, texts, values
-from tests.fuzz.test_consensus_messages import DOCUMENTED, checked, datas
-from tests.fuzz.test_frames import framed
-from tests.fuzz.test_node_db import copy_steps, whole
+from tests.fuzz.damaged_files import copy_steps, whole
+from tests.fuzz.peer_messages import DOCUMENTED, checked, datas
+from tests.fuzz.shapes import NOW_MS, altered, damaged, framed, ints, texts, values
 from tests.storage.sample_data import opened
 from tests.support import memory
 from tests.support.effort import examples

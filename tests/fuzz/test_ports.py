@@ -19,54 +19,21 @@ from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.frames import decode
 from raftcoord.types import State, TxId, Verdict
-from tests.fuzz.shapes import altered, as_request, damaged, ints, one_at_a_time, packed, pieces, texts, values
+from tests.fuzz.client_streams import (
+    _asked,
+    branch_names,
+    requests,
+    streams,
+    timeouts,
+    txids,
+)
+from tests.fuzz.shapes import altered, ints, one_at_a_time, pieces, texts, values
 from tests.node.local_consensus import Log
-from tests.node.world import NOW_MS, Caller, Clock, End, Served, dial, serving
+from tests.node.world import Caller, Clock, End, Served, dial, serving
 from tests.rpc.endpoints import Recorder
 from tests.support import memory
 from tests.support.effort import examples
 
-TXIDS = [
-    bytes(TxId.new(NOW_MS + step, bytes(10))) for step in (-1000, 0, 1, 2, limits.ClockBounds.future_ms_max, 86_400_000)
-]
-
-txids = st.sampled_from(TXIDS[:4]) | st.sampled_from(TXIDS)
-branch_names = st.sampled_from(["bank-a", "bank-b", "bank-c", "nobody"])
-branches = st.lists(branch_names, unique=True, max_size=3)
-timeouts = st.sampled_from([1, 2, 50, 5000, limits.TIMEOUT_MS_MAX])
-payloads = st.dictionaries(branch_names, values, min_size=1, max_size=3)
-listings = st.fixed_dictionaries(
-    {},
-    optional={
-        "state": st.sampled_from([None, "committed", "aborted", "open"]),
-        "limit": st.integers(1, 1000),
-        "before": txids,
-    },
-)
-
-
-def _asked(method: str, *params: st.SearchStrategy[Any]) -> st.SearchStrategy[tuple[str, list[Any]]]:
-    return st.tuples(st.just(method), st.tuples(*params).map(list))
-
-
-good_requests = st.one_of(
-    _asked("decide", txids, st.sampled_from([0, 1]), branches, texts, timeouts),
-    _asked("submit", txids, payloads, timeouts, st.sampled_from(["decided", "completed"])),
-    _asked("submit", txids, payloads, timeouts, st.just("decided")),
-    _asked("status", txids),
-    _asked("resolve", txids, timeouts),
-    _asked("complete", txids, st.none() | branches),
-    _asked("node"),
-    _asked("txns", listings),
-    _asked("show", txids),
-    _asked("trace", txids),
-)
-requests = st.one_of(
-    good_requests,
-    good_requests,
-    altered(good_requests.map(list), ints | values).map(as_request),
-    st.tuples(good_requests.map(lambda asked: asked[0]) | texts, st.lists(values, max_size=5)),
-)
 branch_requests = st.one_of(
     _asked("status", txids, branch_names | values),
     _asked("resolve", txids, branch_names | values, timeouts | values),
@@ -189,24 +156,6 @@ def test_any_hello_is_welcomed_or_refused(hello: tuple[str, dict[str, Any]], fou
 
 
 # -- bytes ----------------------------------------------------------------------------------------------------------------
-
-
-def framed(message: Any) -> bytes:
-    body = packed(message)
-    return len(body).to_bytes(4, "big") + body
-
-
-greeting = st.sampled_from([[0, 1, "hello", [1, "client", {"name": "t"}]]])
-numbered = st.tuples(st.integers(2, 5), requests)
-later = st.one_of(
-    numbered.map(lambda pair: [0, pair[0], *pair[1]]),
-    st.tuples(st.just(1), st.integers(0, 3), st.none(), values).map(list),
-    st.tuples(st.just(2), texts, st.lists(values, max_size=2)).map(list),
-)
-conversation = st.tuples(greeting | altered(greeting, ints | values) | later, st.lists(later, max_size=4)).map(
-    lambda parts: b"".join(map(framed, [parts[0], *parts[1]]))
-)
-streams = conversation | conversation | damaged(conversation, 2) | st.binary(max_size=40)
 
 
 async def events_of(parts: list[bytes]) -> tuple[list[Any], bytes]:

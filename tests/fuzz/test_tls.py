@@ -25,8 +25,8 @@ from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Principal
 from raftcoord.tls.session import TlsSession
 from raftcoord.types import TxId
+from tests.fuzz.client_streams import framed, streams
 from tests.fuzz.shapes import damaged, pieces
-from tests.fuzz.test_ports import framed, streams
 from tests.node.local_consensus import Log
 from tests.node.world import NOW_MS, Clock, End, serving
 from tests.support import memory

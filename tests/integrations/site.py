@@ -34,3 +34,12 @@ class Site(Banks):
     def names(self, alias: str = "default") -> set[str]:
         bank = {"default": self.ledger, "orders_db": self.orders, "cache_db": self.cache}[alias]
         return {str(name) for (name,) in bank.sql("SELECT name FROM accounts")}
+
+
+BRANCHES = {"default": "ledger", "orders_db": "orders"}
+
+
+def atomic(client: Any, branches: dict[str, str] = BRANCHES, timeout: float = 60) -> Any:
+    from raftcoord.integrations import django
+
+    return django.atomic(client, branches, timeout=timeout)

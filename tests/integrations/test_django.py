@@ -16,18 +16,11 @@ import pytest
 from raftcoord import Aborted, Client, InDoubt, LocalProtocolError, State, TxId, Unavailable
 from raftcoord.databases import drivers
 from raftcoord.databases.fences import make_table
-from tests.integrations.site import Site
+from tests.integrations.site import BRANCHES, Site, atomic
 from tests.integrations.stop_points import STOPS
 from tests.integrations.world import Astray
 
 pytest.importorskip("django")
-BRANCHES = {"default": "ledger", "orders_db": "orders"}
-
-
-def atomic(client: Any, branches: dict[str, str] = BRANCHES, timeout: float = 60) -> Any:
-    from raftcoord.integrations import django
-
-    return django.atomic(client, branches, timeout=timeout)
 
 
 def on_commit(told: list[str], word: str, alias: str = "default") -> None:

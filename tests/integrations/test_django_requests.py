@@ -16,8 +16,7 @@ import pytest
 
 from raftcoord import Aborted, Client, InDoubt, TxId
 from tests.databases.banks import Bank
-from tests.integrations.site import Site
-from tests.integrations.test_django import BRANCHES, atomic
+from tests.integrations.site import BRANCHES, Site, atomic
 from tests.integrations.world import Astray
 from tests.support.ports import CLOSED_PORT
 

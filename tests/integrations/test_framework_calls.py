@@ -22,8 +22,7 @@ from raftcoord.integrations.sqlalchemy import AsyncSession, Session, attach
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.typed import VoteNo
 from raftcoord.testing.one_node import OneNodeCluster
-from tests.integrations.site import Site
-from tests.integrations.test_django import BRANCHES
+from tests.integrations.site import BRANCHES, Site
 from tests.support.until import until
 
 pytest.importorskip("django")

@@ -19,7 +19,7 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.fences import make_table
 from raftcoord.integrations.sqlalchemy import Session, attach
-from tests.databases.test_fences import HeldThen
+from tests.databases.stale_lock import HeldThen
 from tests.integrations import cookbook
 from tests.integrations.recipes.model import Address, User
 from tests.integrations.shop import Shop, abort_once, in_doubt, spongebob

@@ -20,7 +20,7 @@ from raftcoord.databases.fences import make_table
 from raftcoord.integrations.sqlalchemy import AsyncSession, attach
 from tests.databases.connections import nightly
 from tests.databases.proxy import proxied
-from tests.databases.test_fences import HeldThen
+from tests.databases.stale_lock import HeldThen
 from tests.integrations.recipes.model import Address, User
 from tests.integrations.shop import AsyncAstray, Shop, abort_once, in_doubt, spongebob, url
 from tests.integrations.world import Astray

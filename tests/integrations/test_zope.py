@@ -15,7 +15,7 @@ from raftcoord.databases import drivers
 from raftcoord.databases.fences import make_table
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import SqliteBank
-from tests.databases.test_fences import HeldThen
+from tests.databases.stale_lock import HeldThen
 from tests.integrations.stop_points import STOPS
 from tests.integrations.world import Astray, Banks
 

@@ -16,8 +16,7 @@ from raftcoord.core.tables.version import NEWEST
 from raftcoord.errors import Unavailable
 from raftcoord.node.audit_log import text_of
 from raftcoord.types import State, TicketState, TxnStatus, Verdict
-from tests.node.test_close_branch import decided
-from tests.node.world import Caller, Served, new_txid, serving_one
+from tests.node.world import Caller, Served, decided, new_txid, serving_one
 
 
 async def did(served: Served, client: Caller, method: str, *params: Any) -> list[tuple[str, str, str]]:

@@ -13,16 +13,10 @@ from raftcoord.core.tables.decisions import Close, Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.locks import Acquire, LockTable
 from raftcoord.errors import Unavailable
-from raftcoord.types import State, TxId, Verdict
+from raftcoord.types import State, Verdict
 from tests.node.local_consensus import Log
-from tests.node.world import SILENCE, Bank, Caller, Served, new_txid, serving, serving_one
+from tests.node.world import SILENCE, Bank, Caller, decided, new_txid, serving, serving_one
 from tests.support.until import async_until
-
-
-def decided(served: Served, *branches: str, verdict: Verdict = Verdict.COMMIT) -> TxId:
-    txid = new_txid()
-    served.consensus.log.append(Decide(txid, verdict, branches, "", "", 0))
-    return txid
 
 
 async def test_a_closed_branch_is_waited_for_no_longer_and_it_is_recorded_by_whom_and_why() -> None:

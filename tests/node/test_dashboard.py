@@ -11,7 +11,7 @@ pytest.importorskip("uvicorn")
 pytest.importorskip("starlette")
 pytest.importorskip("prometheus_client")
 
-from tests.node.test_http import served_over_http
+from tests.node.http_port import served_over_http
 from tests.node.world import Bank, new_txid
 from tests.support.browser import CHROMIUM, Browser, browser
 

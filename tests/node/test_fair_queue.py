@@ -166,7 +166,7 @@ async def test_so_much_may_be_open_and_one_more_is_overloaded(bounds: NodeBounds
 async def test_one_identity_is_one_tenant_over_all_its_connections(tmp_path: Path) -> None:
     from raftcoord.tls.authority import Authority
     from raftcoord.tls.principals import Principal
-    from tests.tls.test_revoking import open_as
+    from tests.tls.connections import open_as
 
     authority = Authority.init(tmp_path, "test")
     authority.issue(Principal.parse("node:n1"))

@@ -22,7 +22,7 @@ import pytest
 from raftcoord import AsyncClient, Verdict
 from raftcoord.processes.ports import free_ports
 from raftcoord.types import TxId
-from tests.node.test_process import write_config
+from tests.node.process_config import write_config
 from tests.support.until import Stopwatch
 
 MEMORY_MB_MAX = 150

@@ -6,10 +6,8 @@ import asyncio
 import json
 import re
 import time
-from collections.abc import AsyncIterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import asynccontextmanager
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 
@@ -24,7 +22,6 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftcoord import limits
 from raftcoord.api.operations import OPERATIONS
-from raftcoord.client.transport.link import NodeAddress
 from raftcoord.config import Address
 from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.version import CAUSES, RaiseVersion
@@ -36,38 +33,13 @@ from raftcoord.node.http.port import HttpPort
 from raftcoord.rpc.codes import RpcError
 from raftcoord.tls.principals import Role
 from raftcoord.types import State, TxId, Verdict
-from tests.node.local_consensus import Log
-from tests.node.world import NO, SILENCE, Bank, Served, new_txid, serving
+from tests.node.http_port import served_over_http
+from tests.node.world import NO, SILENCE, Bank, new_txid
 
 REAL_TIME = True
 
 JSON = {"Content-Type": "application/json"}
 SERVED = [operation for operation in OPERATIONS if operation.method_for(Role.OPERATOR)]
-
-
-class World(NamedTuple):
-    served: Served
-    log: Log
-    http: httpx.AsyncClient
-    port: HttpPort
-
-    async def post(self, operation: str, **given: Any) -> httpx.Response:
-        return await self.http.post(f"/v1/{operation}", json=given)
-
-
-@asynccontextmanager
-async def served_over_http() -> AsyncIterator[World]:
-    log = Log("n1", "n2")
-    async with serving(log) as (served, other):
-        endpoints = [NodeAddress("127.0.0.1", each.node.client_port, each.node.config.name) for each in (served, other)]
-        nodes = ClusterNodes("test", endpoints, {"n2": "127.0.0.1:7602"})
-        port = HttpPort(Address("127.0.0.1", 0), served.node, nodes)
-        port.start()
-        try:
-            async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port.port}", timeout=10) as http:
-                yield World(served, log, http, port)
-        finally:
-            await port.stop()
 
 
 async def test_an_outcome_is_decided_once_whoever_asks() -> None:

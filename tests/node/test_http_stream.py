@@ -23,8 +23,8 @@ from raftcoord.api.watches import WatchedOutcome, WatchPage, WatchPosition
 from raftcoord.errors import Unavailable
 from raftcoord.node.http.stream import _events, written
 from raftcoord.types import State, TxId, Verdict
-from tests.node.test_http import World, served_over_http
-from tests.node.test_watches import decided
+from tests.node.decisions import decided
+from tests.node.http_port import World, served_over_http
 from tests.node.world import new_txid
 
 REAL_TIME = True

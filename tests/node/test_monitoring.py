@@ -21,7 +21,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftcoord.telemetry.counters import BranchTally
 from raftcoord.telemetry.metrics import BranchMetrics
-from tests.node.test_http import served_over_http
+from tests.node.http_port import served_over_http
 from tests.node.world import Bank, new_txid
 
 REAL_TIME = True

@@ -16,15 +16,7 @@ from raftcoord.config import Address, NodeConfig
 from raftcoord.node.main import main, warn_of_open_ports
 from raftcoord.processes.ports import free_ports
 from raftcoord.types import NodeName
-
-
-def write_config(directory: Path, peer: int, client: int, cluster: str = "demo") -> Path:
-    path = directory / "cluster.yaml"
-    path.write_text(
-        f"cluster: {cluster}\ndata_dir: data\nnodes:\n"
-        f'  - {{name: n1, peer: "127.0.0.1:{peer}", client: "127.0.0.1:{client}"}}\n'
-    )
-    return path
+from tests.node.process_config import write_config
 
 
 @pytest.fixture

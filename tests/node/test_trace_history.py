@@ -20,8 +20,8 @@ from raftcoord.node.traces import RememberedTrace, TraceHistory
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.storage.trace_store import TraceStore
 from raftcoord.types import State, TxId
-from tests.node.test_why import NOW_MS, TXID, said, step, trace
-from tests.node.world import new_txid
+from tests.node.sample_traces import TXID, said, step, trace
+from tests.node.world import NOW_MS, new_txid
 
 REAL_TIME = True
 

@@ -11,12 +11,13 @@ import pytest
 
 from raftcoord import AsyncClient, LocalProtocolError, OutcomesMissed, Overloaded, Unavailable, WatchedOutcome
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.tables.decisions import Complete, Decide
+from raftcoord.core.tables.decisions import Complete
 from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.lost_range import LostSpan, RecordLostOutcome
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.limits import NodeBounds
 from raftcoord.types import State, TxId, Verdict
+from tests.node.decisions import decided
 from tests.node.local_consensus import CLUSTER, Log
 from tests.node.world import NOW_MS, Caller, Served, new_txid, serving
 from tests.support.memory_store import fields
@@ -25,10 +26,6 @@ from tests.support.until import async_until
 REAL_TIME = True
 
 _BOUNDS = NodeBounds(watch_ms_max=300)
-
-
-def decided(txid: TxId, verdict: Verdict = Verdict.COMMIT, *branches: str) -> Decide:
-    return Decide(txid, verdict, branches, "" if verdict else "sold out", "", txid.ms)
 
 
 @asynccontextmanager

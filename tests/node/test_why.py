@@ -7,25 +7,22 @@ import asyncio
 import pytest
 
 from raftcoord.api import operations
-from raftcoord.api.explain import Why, explained
+from raftcoord.api.explain import explained
 from raftcoord.api.times import span_text
-from raftcoord.api.tracing import Leadership, StepKind, Trace, TraceStep
+from raftcoord.api.tracing import Leadership, StepKind
 from raftcoord.client.asynchronous import AsyncClient, program_name
 from raftcoord.errors import LocalProtocolError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import Answer, State, Verdict
 from tests.node.local_consensus import Log
+from tests.node.sample_traces import TXID, said, step, trace
 from tests.node.world import NOW_MS, SILENCE, Bank, Caller, Served, new_txid, serving
 from tests.support.until import async_until
 
 
 def client_of(nodes: list[Served]) -> AsyncClient:
     return AsyncClient.from_addresses([f"127.0.0.1:{served.node.client_port}" for served in nodes])
-
-
-def said(why: Why) -> str:
-    return " ".join(why.sentences)
 
 
 async def test_a_branch_that_is_not_connected_is_named_with_what_to_do() -> None:
@@ -210,28 +207,6 @@ async def test_what_the_ledger_does_not_keep_of_the_votes_is_called_not_known() 
 
 
 # -- what one node alone cannot know -----------------------------------------------------------------------------------
-
-TXID = new_txid()
-ROW = {
-    "txid": TXID,
-    "state": State.COMMITTED,
-    "branches": ["a"],
-    "outstanding": [],
-    "reason": "",
-    "branch": "",
-    "at_ms": NOW_MS + 10,
-    "term": 7,
-    "index": 99,
-}
-
-
-def trace(node: str, *steps: TraceStep, **given: object) -> Trace:
-    blank = Trace(node, NOW_MS + 1_000, 0, list(steps), [], {}, ROW, [], [], [])
-    return blank._replace(**given)  # type: ignore[arg-type]
-
-
-def step(kind: StepKind, at_ms: int, branch: str = "", detail: str = "") -> TraceStep:
-    return TraceStep(kind, branch, NOW_MS + at_ms, NOW_MS + at_ms, 1, detail)
 
 
 def test_an_effect_never_stands_before_its_cause_whatever_the_clocks_say() -> None:

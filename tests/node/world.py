@@ -13,6 +13,7 @@ from raftcoord import limits
 from raftcoord._internal.env import Env
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.core.tables.decision import Decision
+from raftcoord.core.tables.decisions import Decide
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
@@ -248,3 +249,9 @@ class Bank(End):
     async def ask(self, method: str, *params: Any) -> Any:
         """Ask its first node."""
         return await asyncio.wait_for(self.conns[0].request(method, list(params)), 10)
+
+
+def decided(served: Served, *branches: str, verdict: Verdict = Verdict.COMMIT) -> TxId:
+    txid = new_txid()
+    served.consensus.log.append(Decide(txid, verdict, branches, "", "", 0))
+    return txid

@@ -22,8 +22,8 @@ from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import OutboxMessage, put
 from raftcoord.outbox.adapters import RedisStream, Webhook
 from raftcoord.processes.ports import free_ports
+from tests.outbox.programs import program
 from tests.outbox.targets import Hook, relaying, speaking
-from tests.outbox.test_outbox import program
 from tests.support.until import until
 
 SECRET = b"a secret of some length"

@@ -17,8 +17,8 @@ from raftcoord import LocalProtocolError
 from raftcoord.outbox import NotDelivered, OutboxMessage, OutboxRelay, is_new, is_new_async, put, put_async
 from raftcoord.outbox.inbox import ensure_inbox
 from raftcoord.outbox.messages import waiting_in
+from tests.outbox.programs import made, program
 from tests.outbox.targets import relaying, speaking
-from tests.outbox.test_outbox import made, program
 from tests.support.until import until
 
 

@@ -22,8 +22,8 @@ from raftcoord.outbox.inbox import ensure_inbox
 from raftcoord.outbox.messages import OutboxMessage, waiting_in
 from raftcoord.outbox.relay import THREADS
 from tests.outbox.brokers import BROKERS, Broker, Kafka, Nats, RabbitMq, running
+from tests.outbox.programs import program
 from tests.outbox.targets import relaying, speaking
-from tests.outbox.test_outbox import program
 from tests.support.paths import ROOT
 from tests.support.ports import CLOSED_PORT
 from tests.support.until import until

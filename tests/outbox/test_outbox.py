@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import threading
 import uuid
 from collections.abc import Iterator
@@ -18,9 +17,9 @@ import pytest
 
 import raftcoord.testing
 from raftcoord import LocalProtocolError
-from raftcoord.databases import drivers, registry
+from raftcoord.databases import registry
 from raftcoord.databases.database import Statements
-from raftcoord.databases.steps import SqlError, Statement
+from raftcoord.databases.steps import Statement
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import NotDelivered, OutboxMessage, messages, put, relay
 from raftcoord.outbox.inbox import ensure_inbox, is_new
@@ -28,6 +27,7 @@ from raftcoord.outbox.messages import waiting_in
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
+from tests.outbox.programs import made, program
 from tests.outbox.targets import Remembering, relaying, speaking
 from tests.support.until import until
 
@@ -38,28 +38,6 @@ KINDS = ("sqlite", "postgresql", "mariadb")
 def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     """A new database for the test."""
     return made(request, str(request.param), tmp_path)
-
-
-def made(request: pytest.FixtureRequest, kind: str, directory: Path) -> str:
-    if kind == "sqlite":
-        (directory / "shop.db").touch()
-        return f"sqlite:///{directory}/shop.db"
-    server = request.getfixturevalue(kind)
-    name = "o" + hashlib.sha256(str(directory).encode()).hexdigest()[:16]
-    session = drivers.connect(server.url(""))
-    create = session.database.statements.create
-    assert create is not None
-    with suppress(SqlError):
-        session.execute(Statement(create(name), outside=True))
-    session.close()
-    return str(server.url(name))
-
-
-def program(url: str) -> Any:
-    """A connection like that of a program."""
-    kind = registry.of_url(url)
-    assert kind is not None
-    return kind.drivers[0].connect(url)
 
 
 def test_a_message_is_sent_if_and_only_if_its_transaction_is_committed(url: str) -> None:

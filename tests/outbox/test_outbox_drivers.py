@@ -26,8 +26,8 @@ from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import is_new, is_new_async, messages, put, put_async
 from raftcoord.outbox.inbox import ensure_inbox
 from raftcoord.outbox.messages import ensure_tables
+from tests.outbox.programs import made
 from tests.outbox.targets import speaking
-from tests.outbox.test_outbox import made
 
 DRIVERS = [driver for database in registry.DATABASES for driver in database.drivers]
 SYNCHRONOUS = [driver for driver in DRIVERS if not driver.asynchronous]

@@ -17,8 +17,8 @@ from raftcoord.databases.steps import Statement
 from raftcoord.outbox import put
 from raftcoord.outbox.inbox import ensure_inbox
 from raftcoord.outbox.messages import waiting_in
+from tests.outbox.programs import made
 from tests.outbox.targets import speaking
-from tests.outbox.test_outbox import made
 from tests.support.paths import ROOT
 from tests.support.until import until
 

@@ -22,8 +22,8 @@ from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.types import State, TxId, Vote, VoteKind
 from tests.participants import seat_participant
 from tests.participants.fake_node import FakeNode, listening
+from tests.participants.processes import line_of, process
 from tests.participants.saga_steps import BoughtSeats
-from tests.participants.test_process import line_of, process
 from tests.participants.toy_participants import Toy
 from tests.support.paths import ROOT
 from tests.support.until import async_until

@@ -1,12 +1,7 @@
 """The process of the SQLite participant: start, end, and restart after kill -9."""
 
 import asyncio
-import os
 import signal
-import subprocess
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -15,48 +10,10 @@ from raftcoord.participants.__main__ import main
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.types import State, TxId
 from tests.participants.fake_node import FakeNode, listening
+from tests.participants.processes import cluster_yaml, line_of, process
 from tests.support.until import async_until
 
 ADD = [{"op": "add", "key": "alice", "amount": -10, "min": 0}]
-
-
-def cluster_yaml(directory: Path, node: FakeNode) -> Path:
-    path = directory / "cluster.yaml"
-    path.write_text(
-        f"cluster: demo\ndata_dir: data\nnodes:\n  - {{name: n1, peer: 127.0.0.1:1, client: 127.0.0.1:{node.port}}}\n"
-    )
-    return path
-
-
-@contextmanager
-def process(config: Path, db: Path, *more: str) -> Iterator[subprocess.Popen[bytes]]:
-    command = [
-        sys.executable,
-        "-m",
-        "raftcoord.participants",
-        "--config",
-        str(config),
-        "--name",
-        "bank-a",
-        "--db",
-        str(db),
-    ]
-    running = subprocess.Popen(
-        [*command, *more],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
-    )
-    try:
-        yield running
-    finally:
-        running.kill()
-        running.communicate()
-
-
-async def line_of(running: subprocess.Popen[bytes]) -> bytes:
-    assert running.stdout is not None
-    return await asyncio.wait_for(asyncio.to_thread(running.stdout.readline), 60)
 
 
 def test_it_prints_ready_serves_and_ends_on_sigterm(tmp_path: Path) -> None:

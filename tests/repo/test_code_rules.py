@@ -15,6 +15,7 @@ import pytest
 
 from raftcoord_cli.main import main
 from tests.support.paths import ROOT
+from tests.support.sources import SIDE_EFFECTS, imports, tree_of
 
 pytestmark = pytest.mark.slow("the first of these tests parses every source file")
 
@@ -49,35 +50,6 @@ PRINTS = {
 }
 """Next to __main__.py, these files print. They print the line that reports that a process is ready."""
 
-SIDE_EFFECTS = {
-    *(
-        "asyncio",
-        "concurrent",
-        "ctypes",
-        "fcntl",
-        "io",
-        "logging",
-        "multiprocessing",
-        "os",
-        "pathlib",
-        "queue",
-        "random",
-    ),
-    *(
-        "secrets",
-        "select",
-        "shutil",
-        "signal",
-        "socket",
-        "sqlite3",
-        "ssl",
-        "subprocess",
-        "sys",
-        "tempfile",
-        "threading",
-        "time",
-    ),
-}
 
 UNSAFE_TO_LOAD = {"cPickle", "cloudpickle", "dill", "marshal", "pickle", "shelve"}
 
@@ -85,11 +57,6 @@ UNSAFE_TO_LOAD = {"cPickle", "cloudpickle", "dill", "marshal", "pickle", "shelve
 def sources() -> list[Path]:
     """Every module of the product."""
     return sorted([*(ROOT / "raftcoord").rglob("*.py"), *(ROOT / "cli").rglob("*.py")])
-
-
-@cache
-def tree_of(path: Path) -> ast.Module:
-    return ast.parse(path.read_text(encoding="utf-8"), str(path))
 
 
 @cache
@@ -119,25 +86,6 @@ def room_in(name: str) -> str:
     parts = name.split(".")
     folder = ".".join(parts[:2])
     return folder if any(folder in rooms for rooms in LEVELS) else parts[0]
-
-
-def is_type_checking(node: ast.AST) -> bool:
-    return isinstance(node, ast.If) and ast.unparse(node.test) in ("TYPE_CHECKING", "typing.TYPE_CHECKING")
-
-
-def imports(node: ast.AST) -> Iterator[tuple[ast.AST, str]]:
-    """Each absolute import, including those inside functions, as a dotted name."""
-    for child in ast.iter_child_nodes(node):
-        if is_type_checking(child):
-            assert isinstance(child, ast.If)
-            for alternative in child.orelse:
-                yield from imports(alternative)
-        elif isinstance(child, ast.Import):
-            yield from ((child, alias.name) for alias in child.names)
-        elif isinstance(child, ast.ImportFrom) and child.level == 0:
-            yield from ((child, f"{child.module}.{alias.name}") for alias in child.names)
-        else:
-            yield from imports(child)
 
 
 def level_of(room: str) -> int:

@@ -2,6 +2,33 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from tests.databases.banks import Bank
 from tests.databases.conftest import bank, client, config, driver, my, other, pg, pytest_pyfunc_call
+from tests.databases.nodes import Nodes, running
+from tests.resolver.sweeps import Looking
 
 __all__ = ["bank", "client", "config", "driver", "my", "other", "pg", "pytest_pyfunc_call"]
+
+
+@pytest.fixture(scope="module")
+def nodes() -> Iterator[Nodes]:
+    with running() as made:
+        yield made
+
+
+@pytest.fixture
+def looking(nodes: Nodes) -> Iterator[Callable[..., Looking]]:
+    made: list[Looking] = []
+
+    def make(bank: Bank, name: str, **options: Any) -> Looking:
+        made.append(Looking(bank, options.pop("nodes", nodes.client), name, **options))
+        return made[-1]
+
+    yield make
+    for each in made:
+        each.resource.close()

@@ -16,7 +16,7 @@ from raftcoord.config import Config
 from raftcoord.databases import gid as gids
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from tests.databases.banks import PostgreSqlBank
-from tests.resolver.test_resolver import leave
+from tests.databases.prepared_branches import leave
 from tests.support.shell import PROGRAM, process, raftcoord
 from tests.support.until import until
 

@@ -20,12 +20,12 @@ from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import PostgreSqlBank
 from tests.databases.connections import sync_drivers, the_only
 from tests.databases.nodes import Nodes
-from tests.resolver.test_resolver import QUICK, Look, leave, looking, new_name, nodes
+from tests.databases.prepared_branches import leave, new_name
+from tests.resolver.sweeps import QUICK, Look
 from tests.support.ports import CLOSED_PORT
 from tests.support.standby import Pair, hung, primary_and_standby
 from tests.support.until import until
 
-__all__ = ["looking", "nodes"]
 NAME = "split"
 
 

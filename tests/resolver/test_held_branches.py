@@ -25,10 +25,9 @@ from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch, Verdict
 from tests.databases.banks import OTHER_CLUSTER, MariaDbBank
 from tests.databases.nodes import Nodes
-from tests.resolver.test_resolver import Look, Looking, looking, new_name, nodes, prepare
+from tests.databases.prepared_branches import new_name, prepare
+from tests.resolver.sweeps import Look, Looking
 from tests.support.until import until
-
-__all__ = ["looking", "nodes"]
 
 PATIENT = ResolverBounds(settle_ms=50, every_ms=20, open_ms=20, held_ms=3_600_000, retry_ms_max=3_600_000)
 IMPATIENT = replace(PATIENT, held_ms=100)

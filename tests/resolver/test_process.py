@@ -26,8 +26,9 @@ from raftcoord.resolver import listing, serve
 from raftcoord.resolver.resource import Resource
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank
+from tests.databases.prepared_branches import leave, prepared_now
 from tests.databases.proxy import proxied
-from tests.resolver.test_resolver import QUICK, leave, prepared_now
+from tests.resolver.sweeps import QUICK
 from tests.resolver.transfer_program import BRANCHES, STOPS
 from tests.support.paths import program_environment
 from tests.support.shell import Shell, raftcoord

@@ -22,7 +22,6 @@ from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.lost_range import LostSpan
 from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
-from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
@@ -36,17 +35,10 @@ from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch, State, Verdict
 from tests.databases.banks import OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 from tests.databases.nodes import Nodes, running
+from tests.databases.prepared_branches import KINDS, bank_of, leave, new_name, prepare, prepared_now
 from tests.databases.proxy import proxied
-from tests.support.until import Stopwatch, until
-
-KINDS = ("postgresql", "mariadb", "sqlite")
-QUICK = ResolverBounds(settle_ms=20, every_ms=20, open_ms=20, retry_ms_max=40, damage_ms=100)
-
-
-@pytest.fixture(scope="module")
-def nodes() -> Iterator[Nodes]:
-    with running() as made:
-        yield made
+from tests.resolver.sweeps import QUICK, Look
+from tests.support.until import until
 
 
 @pytest.fixture(params=KINDS)
@@ -55,90 +47,6 @@ def bank(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bank]:
     made = bank_of(request.param, request, tmp_path)
     yield made
     made.close()
-
-
-def bank_of(kind: str, request: pytest.FixtureRequest, tmp_path: Path, *, marks: bool = True) -> Bank:
-    if kind == "sqlite":
-        return SqliteBank(tmp_path / "bank.db", marks=marks)
-    server = request.getfixturevalue(kind)
-    return PostgreSqlBank(server, marks=marks) if kind == "postgresql" else MariaDbBank(server, marks=marks)
-
-
-def prepare(bank: Bank, gid: Gid, amount: int = -10) -> DriverSession:
-    """Prepare a branch that adds ``amount`` to alice's account, or locks nothing if it is 0. The session stays open."""
-    session = drivers.session(bank.connect(), gid.branch)
-    session.enter()
-    marks = bank.kind == "sqlite" or bank.other.run(bank.dialect.owners()) is not None
-    session.run(session.dialect.begin(gid, checked=bank.kind != "sqlite"))
-    if amount:
-        bank.add(session.given, amount)
-    session.run(session.dialect.prepare(gid, marks=marks))
-    return session
-
-
-def leave(bank: Bank, gid: Gid, amount: int = -10) -> Gid:
-    """Prepare a branch in a program that then dies."""
-    bank.disconnect(prepare(bank, gid, amount))
-    return gid
-
-
-_numbers = itertools.count(1)
-
-
-def new_name() -> str:
-    """A new name for a resource, because MariaDB lists the branches of all databases, also those of earlier tests."""
-    return f"ledger-{next(_numbers)}"
-
-
-class Looking:
-    """A resolver for one bank that sweeps when the test says so."""
-
-    def __init__(
-        self,
-        bank: Bank,
-        nodes: Any,
-        name: str,
-        *,
-        safety_s: float = 0.0,
-        url: str = "",
-        named: tuple[str, ...] = (),
-        bounds: ResolverBounds = QUICK,
-    ) -> None:
-        config = ResourceConfig(Branch(name), url or bank.url)
-        self.resource = Resource(config, frozenset({name, *named}), nodes, safety_s=safety_s, bounds=bounds)
-        self.total = SweepReport()
-
-    def look(self) -> SweepReport:
-        seen = self.resource.look(thorough=True)
-        assert seen is not None, self.resource.trouble
-        self.total.add(seen)
-        return seen
-
-    def until(self, condition: Callable[[], object]) -> SweepReport:
-        """Sweep until the condition holds."""
-        watch = Stopwatch()
-        while True:
-            seen = self.look()
-            if condition():
-                return seen
-            assert watch.seconds() < 30, f"it did not come about: {self.total}"
-            time.sleep(0.02)
-
-
-@pytest.fixture
-def looking(nodes: Nodes) -> Iterator[Callable[..., Looking]]:
-    made: list[Looking] = []
-
-    def make(bank: Bank, name: str, **options: Any) -> Looking:
-        made.append(Looking(bank, options.pop("nodes", nodes.client), name, **options))
-        return made[-1]
-
-    yield make
-    for each in made:
-        each.resource.close()
-
-
-Look = Callable[..., Looking]
 
 
 # -- prepared branches ---------------------------------------------------------------------------------------------
@@ -530,13 +438,6 @@ def test_an_outage_of_a_database_is_logged_once_and_its_branches_are_finished_ri
         assert nodes.outstanding(gid.txid) == ()
     finally:
         server.stop()
-
-
-def prepared_now(bank: Bank, name: str) -> list[TxId]:
-    """Over a connection that was opened after the crash."""
-    bank.other.close()
-    bank.other = drivers.connect(bank.url)
-    return bank.prepared(name)
 
 
 def test_the_resolver_reconnects_after_a_lost_connection(pg: PostgreSqlBank, nodes: Nodes, looking: Look) -> None:

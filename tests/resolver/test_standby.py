@@ -16,11 +16,10 @@ from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import PostgreSqlBank
 from tests.databases.connections import ASYNC, SYNC, add, connected, say
 from tests.databases.nodes import Nodes
-from tests.resolver.test_resolver import Look, leave, looking, new_name, nodes, prepare
+from tests.databases.prepared_branches import leave, new_name, prepare
+from tests.resolver.sweeps import Look
 from tests.support.standby import Pair, hung, primary_and_standby, query
 from tests.support.until import until
-
-__all__ = ["looking", "nodes"]
 
 
 @pytest.fixture(scope="module")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,7 @@ from raftcoord.core.tables.participants import Binding
 from raftcoord.core.tables.table import NO_CHANGES, Changes, Part, TableChange
 from raftcoord.limits import NodeBounds
 from raftcoord.storage.journal import JOURNAL_DISK, JournalDisk
-from raftcoord.storage.node_db import Entry, NodeDb, Stored, Write
+from raftcoord.storage.node_db import Entry, NodeDb, SnapshotInfo, Stored, Write
 from raftcoord.types import NodeName, TxId, Verdict, first_txid_of
 
 START_MS = 1_700_000_000_000
@@ -116,3 +117,9 @@ def contents(db: NodeDb) -> tuple[Stored, list[Any]]:
 def files_of(directory: Path) -> dict[str, bytes]:
     """Name and bytes of all files, but for the shared memory, which SQLite makes anew whenever it opens."""
     return {path.name: path.read_bytes() for path in directory.iterdir() if not path.name.endswith("-shm")}
+
+
+def info_of(path: Path, like: SnapshotInfo) -> SnapshotInfo:
+    """The info that would make ``path`` pass for what was announced."""
+    raw = path.read_bytes()
+    return like._replace(bytes=len(raw), crc32=zlib.crc32(raw))

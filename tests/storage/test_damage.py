@@ -14,10 +14,11 @@ import pytest
 from raftcoord.core.tables.damages import Damages
 from raftcoord.core.tables.decisions import Decisions
 from raftcoord.core.tables.version import NEWEST
-from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError
+from raftcoord.errors import ConfigError, CorruptionError
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.records import NO_EPOCHS, field_row, read_state, state_row
 from raftcoord.types import Verdict
+from tests.storage.damage import WAY_OUT, flip, refused, sample
 from tests.storage.sample_data import (
     MEMBERS,
     contents,
@@ -31,8 +32,6 @@ from tests.storage.sample_data import (
     txid,
     write,
 )
-
-WAY_OUT = "it then copies the ledger from the others"
 
 
 @pytest.fixture(scope="module")
@@ -70,34 +69,6 @@ def place(tmp_path: Path) -> Path:
     return tmp_path / "n1"
 
 
-def flip(path: Path, offset: int, bit: int) -> None:
-    """In place: some file systems sync a file that is written anew."""
-    with path.open("r+b") as file:
-        file.seek(offset)
-        [byte] = file.read(1)
-        file.seek(offset)
-        file.write(bytes([byte ^ 1 << bit]))
-
-
-def refused(directory: Path) -> RaftcoordError | None:
-    """The error of an open that refuses, having changed nothing; None if it opens."""
-    before = files_of(directory)
-    error: RaftcoordError | None = None
-    try:
-        opened(directory).close()
-    except (CorruptionError, ConfigError) as caught:
-        error = caught
-    if error is not None:
-        after = files_of(directory)
-        # LOCK names the process that looked. An empty log holds nothing; SQLite may make it or not.
-        for files in (before, after):
-            files.pop("LOCK", None)
-            if not files.get("node.db-wal", b"x"):
-                del files["node.db-wal"]
-        assert after == before, f"changed although refused: {error}"
-    return error
-
-
 def assert_harmless_or_refused(original: Path, place: Path, name: str, flips: list[tuple[int, int]]) -> int:
     """Try each flip of (offset, bit) in file ``name``; return how many were refused."""
     shutil.copytree(original, place)
@@ -120,11 +91,6 @@ def assert_harmless_or_refused(original: Path, place: Path, name: str, flips: li
 
 MANY = pytest.param(3000, marks=pytest.mark.nightly)
 """Damages that a test tries in a nightly run."""
-
-
-def sample(size: int, count: int, seed: int) -> list[tuple[int, int]]:
-    rng = random.Random(seed)
-    return [(rng.randrange(size), rng.randrange(8)) for _ in range(count)]
 
 
 @pytest.mark.parametrize("count", [80, MANY])

@@ -20,8 +20,7 @@ from raftcoord.storage import files, integrity, journal, schema, watermark
 from raftcoord.storage.files import ANCHOR
 from raftcoord.storage.node_db import Entry, NodeDb, SnapshotInfo
 from raftcoord.storage.records import log_crc, meta_crc
-from tests.storage.sample_data import BINDINGS, contents, files_of, fill, items, opened, rows, write
-from tests.storage.test_snapshot import info_of
+from tests.storage.sample_data import BINDINGS, contents, files_of, fill, info_of, items, opened, rows, write
 from tests.support import forking
 
 

@@ -24,11 +24,12 @@ from raftcoord.limits import NodeBounds
 from raftcoord.storage import journal
 from raftcoord.storage.files import ANCHOR
 from raftcoord.storage.journal import HardState, JournalDisk, RaftJournal, create_journal, log_after, recover
-from raftcoord.storage.node_db import Entry, NodeDb
+from raftcoord.storage.node_db import Entry
 from raftcoord.storage.records import INDEX_MAX, LogBase
 from raftcoord.storage.segment import SECTOR, BrokenJournal
+from tests.storage.damage import WAY_OUT, flip, refused, sample
+from tests.storage.journals import TINY, live, lived
 from tests.storage.sample_data import contents, decision, files_of, fill, opened, puts, rows, write
-from tests.storage.test_damage import WAY_OUT, flip, refused, sample
 from tests.support.effort import examples
 
 OWNER: Final = b"\x07" * 16
@@ -294,8 +295,6 @@ def test_old_segments_that_a_power_cut_brings_back_are_harmless(tmp_path: Path) 
 
 # -- a node with its journal ------------------------------------------------------------------------------------------
 
-TINY: Final = NodeBounds(segment_bytes=2048)
-
 
 class CountingDisk(JournalDisk):
     """``done``: what it was asked for since the last look."""
@@ -363,18 +362,6 @@ def test_the_largest_index_and_term_are_given_back(tmp_path: Path) -> None:
     journaled.reopen([])
     assert journaled.log[-1] == Entry(b"the last one", INDEX_MAX, INDEX_MAX)
     assert journaled.found() == (journaled.hard_state, journaled.log)
-
-
-def live(db: NodeDb, last: int, until: int, apply: bool = True) -> Iterator[int]:
-    """Entries of more than a sector, applied in time and dropped later; the last index that was acknowledged."""
-    for index in range(last + 1, until + 1):
-        votes = (index, index % 3) if index % 2 else None
-        db.write(write(append=[Entry(b"%d" % index * 400, index, index)], hard_state=votes))
-        yield index
-        if apply and index % 3 == 0:
-            dropped = index - 4 if index > 5 else None
-            applied = (index - 1, index - 1)
-            db.write(write(changes=puts(decision(index)), applied=applied, drop_log_before=dropped, synced=False))
 
 
 def test_a_kill_at_any_moment_of_an_installation_leaves_the_old_or_the_new(
@@ -479,15 +466,6 @@ def test_a_disk_that_refuses_stops_the_node_and_loses_nothing_acknowledged(
 
 
 # -- damage -----------------------------------------------------------------------------------------------------------
-
-
-def lived(directory: Path, votes: int = 5, apply: bool = True) -> Path:
-    """A node that was stopped, with three segments or more. ``votes``: it ended in so many elections."""
-    with closing(opened(directory, bounds=TINY)) as db:
-        assert list(live(db, 1, 11, apply))
-        for term in range(12, 12 + votes):
-            db.write(write(hard_state=(term, 1)))
-    return directory
 
 
 LIVES: Final = {"in use": (0, True), "ended in elections": (5, True), "nothing applied yet": (5, False)}

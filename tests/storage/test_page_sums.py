@@ -20,8 +20,8 @@ from raftcoord.storage.integrity import Examination
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.page_sums import SUMS_FILE, WAL_FRAME_BYTES, Pages, PageSums
 from raftcoord.storage.schema import PAGE_BYTES
+from tests.storage.damage import flip, refused
 from tests.storage.sample_data import contents, decision, fill, opened, puts, txid, write
-from tests.storage.test_damage import flip, refused
 
 SMALL_LOG = NodeBounds(segment_bytes=1 << 15, wal_pages=20)
 

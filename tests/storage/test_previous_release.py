@@ -19,11 +19,10 @@ from raftcoord.core.tables.damages import SETTLED, Damage
 from raftcoord.core.tables.decision import Closing
 from raftcoord.core.tables.horizon import LOWERED
 from raftcoord.storage import watermark
-from raftcoord.storage.node_db import Entry, NodeDb
+from raftcoord.storage.node_db import Entry, NodeDb, SnapshotInfo
 from raftcoord.storage.schema import NODE_DB_ID, SNAPSHOT_ID
 from raftcoord.types import State, TxId
-from tests.storage.sample_data import START_MS, field, items, opened, write
-from tests.storage.test_snapshot import SnapshotInfo, info_of
+from tests.storage.sample_data import START_MS, field, info_of, items, opened, write
 
 HERE = Path(__file__).parent
 MARK = watermark.Reach(3, 8)

@@ -6,7 +6,6 @@ import random
 import sqlite3
 import threading
 import time
-import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -19,7 +18,7 @@ from raftcoord.core.tables.version import NEWEST
 from raftcoord.errors import ConfigError, CorruptionError, Halt, StorageError
 from raftcoord.storage import snapshot
 from raftcoord.storage.node_db import Entry, NodeDb, SnapshotInfo
-from tests.storage.sample_data import contents, decision, files_of, fill, items, opened, puts, rows, write
+from tests.storage.sample_data import contents, decision, files_of, fill, info_of, items, opened, puts, rows, write
 
 
 @pytest.fixture
@@ -36,12 +35,6 @@ def follower(tmp_path: Path) -> NodeDb:
     stale = puts(*(decision(n, commit=False, outstanding=()) for n in range(200, 230)))
     db.write(write(append=rows(2, 9), hard_state=(7, 1), changes=stale, applied=(5, 1), peers={"n1": "11" * 16}))
     return db
-
-
-def info_of(path: Path, like: SnapshotInfo) -> SnapshotInfo:
-    """The info that would make ``path`` pass for what was announced."""
-    raw = path.read_bytes()
-    return like._replace(bytes=len(raw), crc32=zlib.crc32(raw))
 
 
 def assert_refused(follower: NodeDb, path: Path, info: SnapshotInfo, why: str) -> None:

@@ -17,7 +17,7 @@ from raftcoord.processes.ports import free_ports
 from raftcoord.telemetry.counters import BranchTally
 from raftcoord.types import TxId
 from tests.participants.fake_node import FakeNode, listening, serving
-from tests.participants.test_process import cluster_yaml
+from tests.participants.processes import cluster_yaml
 from tests.participants.toy_participants import Toy
 from tests.support.until import async_until
 

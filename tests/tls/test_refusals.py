@@ -12,7 +12,6 @@ import ssl
 import weakref
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -20,15 +19,15 @@ from raftcoord import limits
 from raftcoord._internal import permissions
 from raftcoord.errors import ConfigError, NotTrusted, RaftcoordError
 from raftcoord.rpc import blocking
-from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.dial import connect
 from raftcoord.tls import authority
 from raftcoord.tls.authority import Authority
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Principal
 from tests.node.local_consensus import Log
-from tests.node.world import End, Served, serving
+from tests.node.world import End, serving
 from tests.support.until import async_until
+from tests.tls.connections import dialed, greeted
 from tests.tls.world import CLUSTER, Keys, answer_to, stranger, unseen
 
 DAY = datetime.timedelta(days=1)
@@ -93,25 +92,6 @@ WRONG: dict[str, tuple[Make, str, str]] = {
         "refused the hello",
     ),
 }
-
-
-async def dialed(served: Served, who: Keyring | None) -> None:
-    conn, _ = await greeted(served, who)
-    conn.close("done")
-
-
-async def greeted(served: Served, who: Keyring | None) -> tuple[Connection, dict[str, Any]]:
-    return await connect(
-        "127.0.0.1",
-        served.node.client_port,
-        End(),
-        role="client",
-        details={"name": "t"} if who is None else {"name": "t"} | who.introduction,
-        max_frame_bytes=limits.CLIENT_FRAME_BYTES_MAX,
-        label="t",
-        timeout=5,
-        tls=None if who is None else who.dialer("n1"),
-    )
 
 
 def dialed_by_a_thread(port: int, who: Keyring | None) -> None:

@@ -10,7 +10,6 @@ import pytest
 from raftcoord import ConfigError
 from raftcoord._internal.env import wall_ms
 from raftcoord.node import trust
-from raftcoord.rpc.connection import Connection
 from raftcoord.tls import issued, keyring
 from raftcoord.tls.authority import Authority
 from raftcoord.tls.keyring import Keyring
@@ -18,7 +17,7 @@ from raftcoord.tls.principals import Principal
 from tests.node.local_consensus import Log
 from tests.node.world import Served, serving
 from tests.support.until import async_until
-from tests.tls.test_refusals import dialed, greeted
+from tests.tls.connections import dialed, open_as
 from tests.tls.world import CLUSTER
 
 SHOP = Principal.parse("client:shop")
@@ -36,11 +35,6 @@ def read_again(served: Served) -> None:
     assert served.node._trust is not None
     served.node._trust.reload()
     served.node.check_proven()
-
-
-async def open_as(served: Served, path: Path) -> Connection:
-    conn, _ = await greeted(served, Keyring(path))
-    return conn
 
 
 async def test_a_revoked_principal_is_refused_until_it_gets_a_new_certificate(

@@ -13,7 +13,7 @@ from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.dial import connect
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Role
-from tests.api.test_operations import GIVEN
+from tests.api.sample_requests import GIVEN
 from tests.node.local_consensus import Log
 from tests.node.world import Caller, End, Served, new_txid, serving
 from tests.support.pages import check_generated

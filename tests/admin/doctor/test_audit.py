@@ -27,7 +27,7 @@ from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.types import Branch, Verdict, Vote
 from tests.databases.banks import CLUSTER, OTHER_CLUSTER, Bank
 from tests.databases.nodes import Nodes, running
-from tests.resolver.test_resolver import KINDS, bank_of, leave, new_name, prepare
+from tests.databases.prepared_branches import KINDS, bank_of, leave, new_name, prepare
 
 
 @pytest.fixture(params=KINDS)

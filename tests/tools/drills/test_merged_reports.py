@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from raftcoord.tools.drills.html_report import page
 from raftcoord.tools.drills.series import LeftOut, SeriesReport
 from raftcoord_cli.main import main
-from tests.tools.drills.test_report_files import EVIL, SHOWN, TXID, report, run_of, text_of
+from tests.tools.drills.sample_reports import EVIL, SHOWN, TXID, report, run_of, text_of
 
 
 def cli(*arguments: object) -> tuple[int, str]:

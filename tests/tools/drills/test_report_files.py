@@ -11,12 +11,9 @@ from xml.etree import ElementTree as Xml
 import pytest
 from click.testing import CliRunner
 
-from raftcoord.api.explain import Moment, Why
 from raftcoord.errors import Unavailable
 from raftcoord.tools.drills import report_text
-from raftcoord.tools.drills.audit import AuditViolation
 from raftcoord.tools.drills.catalog import DRILLS
-from raftcoord.tools.drills.client_history import Stretch, Told, timeline
 from raftcoord.tools.drills.drill import Drill
 from raftcoord.tools.drills.html_report import page
 from raftcoord.tools.drills.markup import linear, logarithmic
@@ -24,13 +21,10 @@ from raftcoord.tools.drills.options import DrillOptions
 from raftcoord.tools.drills.report import DrillReport, FaultRecord, OnEvent, RunDetails
 from raftcoord.tools.drills.report_files import junit as document
 from raftcoord.tools.drills.series import DrillRun, LeftOut, SeriesReport
-from raftcoord.types import State, TxId
 from raftcoord_cli.errors import BROKEN
 from raftcoord_cli.main import main
+from tests.tools.drills.sample_reports import EVIL, SHOWN, TXID, report, run_of, text_of
 
-EVIL = "<script>alert('1')</script> & \"quoted\"\x00\x1b[31m"
-SHOWN = "<script>alert('1')</script> & \"quoted\"\N{REPLACEMENT CHARACTER}\N{REPLACEMENT CHARACTER}[31m"
-TXID = TxId.new()
 COUNTED = {
     "transactions": 9,
     "committed": 9,
@@ -42,44 +36,11 @@ COUNTED = {
 }
 
 
-def report(name: str = "storm", *, broken: bool = False, text: str = "plain") -> DrillReport:
-    """Ten seconds with two faults, a pause of three seconds, and ``text`` wherever a text comes from others."""
-    commits = [n / 10 for n in range(100) if not 20 <= n < 50]
-    told = [Told(TxId.new(), 0, "submit", at_s, at_s + 0.05, "known", State.COMMITTED) for at_s in commits]
-    told.append(Told(TXID, 0, "submit", 1.0, 2.0, "known", State.ABORTED, text))
-    faults = [FaultRecord(text, 2.0, text, 5.0), FaultRecord("kill -9 of n2", 7.0, "n2 started again", 8.0)]
-    over_time = timeline(told, [Stretch(2.0, 5.0), Stretch(7.0, math.inf)], 0.0)
-    moments = [Moment(1_750_000_000_000, "n1", text)]
-    why = Why(TXID, State.COMMITTED, ["Committed by n1."], moments, [text], [])
-    violations = [AuditViolation("lost", TXID, text, why)] if broken else []
-    figures = {"commits_per_s": 7.0, "wall_s": 12.5, "failover_s_p50": math.nan}
-    return DrillReport(
-        name,
-        violations,
-        figures,
-        1,
-        Path("/t"),
-        faults,
-        text,
-        setting=text,
-        timeline=over_time,
-        more={"not_tested": [text]},
-    )
-
-
 def parsed(*runs: DrillRun, **more: object) -> Xml.Element:
     """A page is well-formed XML as well, so that a parser finds what a browser would forgive."""
     written = page(SeriesReport(runs, **more))  # type: ignore[arg-type]
     assert written.startswith("<!DOCTYPE html>\n")
     return Xml.fromstring(written)
-
-
-def run_of(made: DrillReport) -> DrillRun:
-    return DrillRun(made.name, made)
-
-
-def text_of(root: Xml.Element) -> str:
-    return "\n".join(root.itertext())
 
 
 def test_a_report_needs_no_network_no_script_and_no_other_file() -> None:

@@ -11,7 +11,7 @@ import pytest
 from raftcoord.errors import CorruptionError
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.tools.drills.faults import storage
-from tests.storage.test_journal import lived
+from tests.storage.journals import lived
 
 
 @pytest.mark.parametrize(

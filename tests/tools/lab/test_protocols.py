@@ -16,7 +16,7 @@ from raftcoord.tools.lab.protocols.paxos_commit import PaxosSite
 from raftcoord.tools.lab.scenario import Scenario, alone, draw
 from raftcoord.tools.lab.study import Ruling, bill, judge
 from raftcoord.tools.sim.fault import Fault
-from tests.repo.test_code_rules import SIDE_EFFECTS, imports, tree_of
+from tests.support.sources import SIDE_EFFECTS, imports, tree_of
 from tests.tools.lab.injected_bugs import ALL, CONTRADICTING, CRASHES, UNFORCED_COMMIT, UNFORCED_VOTE, Mistake
 
 TABLES = [protocol for protocol in PROTOCOLS.values() if not protocol.is_own_code]

@@ -25,7 +25,7 @@ from raftcoord.tools.sim.fault import SERVERS, Fault
 from raftcoord.tools.sim.models import LocksModel, TicketModel
 from raftcoord.tools.sim.simulation import Settings
 from tests.consensus.injected_bugs import Plant, replacing
-from tests.tools.sim import test_locks, test_sagas
+from tests.tools.sim import lock_bugs, saga_bugs
 from tests.tools.sim.bug_table import run
 from tests.tools.sim.injected_bugs import PLANTS
 
@@ -109,7 +109,7 @@ BUGS: dict[str, InjectedBug] = {
     "forgets": InjectedBug(PLANTS["the horizon moved too early"]),
     "history": InjectedBug(PLANTS["an answer names the last applied entry instead of the decision's"]),
     "in turn": InjectedBug(
-        test_sagas.PLANTS["all steps are begun at once"], settings=replace(sagas.settings, duration_s=2.5)
+        saga_bugs.PLANTS["all steps are begun at once"], settings=replace(sagas.settings, duration_s=2.5)
     ),
     "liveness": InjectedBug(PLANTS["acknowledgements are not recorded"], settings=replace(SHORT, clients=1)),
     "no unhandled error": InjectedBug(PLANTS["the request to abort a branch has no name"]),
@@ -127,7 +127,7 @@ BUGS: dict[str, InjectedBug] = {
         PLANTS["the resolver finishes branches of another cluster"], settings=replace(SHORT, databases=1.0)
     ),
     "isolated": InjectedBug(
-        test_locks.AMONG_PROGRAMS["a transaction does not wait for its locks"], settings=replace(LOCKS, clients=3)
+        lock_bugs.AMONG_PROGRAMS["a transaction does not wait for its locks"], settings=replace(LOCKS, clients=3)
     ),
     "kept": InjectedBug(
         replacing((SideChannel, "start_heartbeats", lambda self, txid, seconds: None)),

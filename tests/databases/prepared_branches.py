@@ -1,0 +1,56 @@
+"""Prepare branches in a bank, and abandon them as a killed program would."""
+
+from __future__ import annotations
+
+import itertools
+from pathlib import Path
+
+import pytest
+
+from raftcoord import TxId
+from raftcoord.databases import drivers
+from raftcoord.databases.gid import Gid
+from raftcoord.databases.session import DriverSession
+from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
+
+KINDS = ("postgresql", "mariadb", "sqlite")
+
+
+def bank_of(kind: str, request: pytest.FixtureRequest, tmp_path: Path, *, marks: bool = True) -> Bank:
+    if kind == "sqlite":
+        return SqliteBank(tmp_path / "bank.db", marks=marks)
+    server = request.getfixturevalue(kind)
+    return PostgreSqlBank(server, marks=marks) if kind == "postgresql" else MariaDbBank(server, marks=marks)
+
+
+def prepare(bank: Bank, gid: Gid, amount: int = -10) -> DriverSession:
+    """Prepare a branch that adds ``amount`` to alice's account, or locks nothing if it is 0. The session stays open."""
+    session = drivers.session(bank.connect(), gid.branch)
+    session.enter()
+    marks = bank.kind == "sqlite" or bank.other.run(bank.dialect.owners()) is not None
+    session.run(session.dialect.begin(gid, checked=bank.kind != "sqlite"))
+    if amount:
+        bank.add(session.given, amount)
+    session.run(session.dialect.prepare(gid, marks=marks))
+    return session
+
+
+def leave(bank: Bank, gid: Gid, amount: int = -10) -> Gid:
+    """Prepare a branch in a program that then dies."""
+    bank.disconnect(prepare(bank, gid, amount))
+    return gid
+
+
+_numbers = itertools.count(1)
+
+
+def new_name() -> str:
+    """A new name for a resource, because MariaDB lists the branches of all databases, also those of earlier tests."""
+    return f"ledger-{next(_numbers)}"
+
+
+def prepared_now(bank: Bank, name: str) -> list[TxId]:
+    """Over a connection that was opened after the crash."""
+    bank.other.close()
+    bank.other = drivers.connect(bank.url)
+    return bank.prepared(name)

@@ -1,0 +1,35 @@
+"""A database with an outbox, and a connection to it."""
+
+from __future__ import annotations
+
+import hashlib
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftcoord.databases import drivers, registry
+from raftcoord.databases.steps import SqlError, Statement
+
+
+def made(request: pytest.FixtureRequest, kind: str, directory: Path) -> str:
+    if kind == "sqlite":
+        (directory / "shop.db").touch()
+        return f"sqlite:///{directory}/shop.db"
+    server = request.getfixturevalue(kind)
+    name = "o" + hashlib.sha256(str(directory).encode()).hexdigest()[:16]
+    session = drivers.connect(server.url(""))
+    create = session.database.statements.create
+    assert create is not None
+    with suppress(SqlError):
+        session.execute(Statement(create(name), outside=True))
+    session.close()
+    return str(server.url(name))
+
+
+def program(url: str) -> Any:
+    """A connection like that of a program."""
+    kind = registry.of_url(url)
+    assert kind is not None
+    return kind.drivers[0].connect(url)

@@ -1,0 +1,51 @@
+"""Sample reports of drills, with text that must be escaped."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+from xml.etree import ElementTree as Xml
+
+from raftcoord.api.explain import Moment, Why
+from raftcoord.tools.drills.audit import AuditViolation
+from raftcoord.tools.drills.client_history import Stretch, Told, timeline
+from raftcoord.tools.drills.report import DrillReport, FaultRecord
+from raftcoord.tools.drills.series import DrillRun
+from raftcoord.types import State, TxId
+
+EVIL = "<script>alert('1')</script> & \"quoted\"\x00\x1b[31m"
+SHOWN = "<script>alert('1')</script> & \"quoted\"\N{REPLACEMENT CHARACTER}\N{REPLACEMENT CHARACTER}[31m"
+TXID = TxId.new()
+
+
+def report(name: str = "storm", *, broken: bool = False, text: str = "plain") -> DrillReport:
+    """Ten seconds with two faults, a pause of three seconds, and ``text`` wherever a text comes from others."""
+    commits = [n / 10 for n in range(100) if not 20 <= n < 50]
+    told = [Told(TxId.new(), 0, "submit", at_s, at_s + 0.05, "known", State.COMMITTED) for at_s in commits]
+    told.append(Told(TXID, 0, "submit", 1.0, 2.0, "known", State.ABORTED, text))
+    faults = [FaultRecord(text, 2.0, text, 5.0), FaultRecord("kill -9 of n2", 7.0, "n2 started again", 8.0)]
+    over_time = timeline(told, [Stretch(2.0, 5.0), Stretch(7.0, math.inf)], 0.0)
+    moments = [Moment(1_750_000_000_000, "n1", text)]
+    why = Why(TXID, State.COMMITTED, ["Committed by n1."], moments, [text], [])
+    violations = [AuditViolation("lost", TXID, text, why)] if broken else []
+    figures = {"commits_per_s": 7.0, "wall_s": 12.5, "failover_s_p50": math.nan}
+    return DrillReport(
+        name,
+        violations,
+        figures,
+        1,
+        Path("/t"),
+        faults,
+        text,
+        setting=text,
+        timeline=over_time,
+        more={"not_tested": [text]},
+    )
+
+
+def run_of(made: DrillReport) -> DrillRun:
+    return DrillRun(made.name, made)
+
+
+def text_of(root: Xml.Element) -> str:
+    return "\n".join(root.itertext())

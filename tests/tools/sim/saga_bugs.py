@@ -1,0 +1,36 @@
+"""Injected bugs in sagas."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftcoord.core.participant import BranchState
+from raftcoord.core.protocols.results import filled
+from raftcoord.core.protocols.saga import Saga
+from raftcoord.core.protocols.two_phase import Ballot, BallotEvent, SendPrepare
+from raftcoord.node.transactions import RunningTransaction
+from raftcoord.tools.sim.sagas import SteppingBank
+from tests.consensus.injected_bugs import Plant, replacing
+
+
+def _all_at_once(self: Any) -> Any:
+    waiting = [step for step, ballot in self.ballots.items() if ballot is Ballot.WAITING]
+    for step in waiting:
+        self._note(step, BallotEvent.CONNECTED)
+    return [SendPrepare(step) for step in waiting]
+
+
+def _whatever_was_decided(self: Any, step: str) -> Any:
+    return filled(self._request.payloads[step], self._results)
+
+
+def _forgotten(self: Any, txid: Any) -> None:
+    """As a service that says done, and does nothing."""
+    self._note(txid, BranchState.ABORTED)
+
+
+PLANTS: dict[str, Plant] = {
+    "all steps are begun at once": replacing((Saga, "_ask_next", _all_at_once)),
+    "a saga goes on after its abort": replacing((RunningTransaction, "_payload_of_step", _whatever_was_decided)),
+    "a step is not taken back": replacing((SteppingBank, "abort", _forgotten)),
+}
