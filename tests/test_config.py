@@ -407,7 +407,7 @@ def test_the_file_of_a_sqlite_resource_is_relative_to_cluster_yaml(tmp_path: Pat
     assert resource.shown() == f"sqlite {tmp_path}/a b/ledger.db"
 
 
-def test_the_variables_of_a_url_are_read_when_it_is_used_because_nodes_hold_no_credentials() -> None:
+def test_url_variables_are_read_at_use_because_nodes_hold_no_credentials() -> None:
     config = Config.parse(resources("{name: ledger, url: 'postgresql://app:${PG_PASSWORD}@db/shop'}"), "c.yaml", {})
     resource = config.resource("ledger")
     assert resource.url({"PG_PASSWORD": "s3cret"}) == "postgresql://app:s3cret@db/shop"

@@ -20,7 +20,7 @@ def sent(value: Any) -> Any:
 
 
 @pytest.mark.parametrize("operation", OPERATIONS, ids=[each.name for each in OPERATIONS])
-def test_what_a_caller_gives_is_what_the_node_reads(operation: Operation[Any, Any]) -> None:
+def test_operation_arguments_round_trip(operation: Operation[Any, Any]) -> None:
     given, wire = GIVEN[operation.name]
     request = operation.given(*given)
     params = sent(operation.encode(request))
@@ -29,7 +29,7 @@ def test_what_a_caller_gives_is_what_the_node_reads(operation: Operation[Any, An
     assert operation.decode(params)._fields == operation.names
 
 
-def test_what_is_left_out_is_its_default() -> None:
+def test_omitted_arguments_get_their_defaults() -> None:
     assert operations.PARTICIPANTS.encode(operations.ParticipantListing()) == ()
     assert operations.PARTICIPANTS.decode([]) == operations.ParticipantListing("")
     asked = operations.CHANGE_MEMBERS.decode(["add", "n4"])

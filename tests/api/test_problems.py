@@ -43,7 +43,7 @@ def test_a_resolver_that_stops_reporting_is_missed_after_a_while() -> None:
     assert problem.text.endswith("raftcoord resolver run")
 
 
-def test_a_node_that_never_received_a_report_says_since_when_and_that_an_earlier_release_sends_none() -> None:
+def test_missing_report_names_its_start_time_and_older_releases() -> None:
     problem = only(node(uptime_s=300))
     assert problem.what == "No resolver has reported on ledger since the nodes started 5 min ago."
     assert "or it is of an earlier release, which does not report" in problem.why

@@ -20,7 +20,7 @@ def test_a_quantile_lies_in_the_class_of_its_durations() -> None:
     assert quantile_ms(durations.counts, 0.99) == 400
 
 
-def test_what_takes_longer_than_the_last_bound_counts_as_that() -> None:
+def test_durations_above_the_last_bound_count_as_that_bound() -> None:
     durations = Durations()
     for seconds in (0.001, 0.0011, 3600):
         durations.add(seconds)

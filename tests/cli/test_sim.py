@@ -120,7 +120,7 @@ def test_a_hunt_is_shown_as_a_table_with_a_verdict() -> None:
     assert "\x1b" not in result.stdout
 
 
-def test_a_broken_promise_is_exit_code_6_with_the_case_and_the_commands_that_run_it_again(planted: str) -> None:
+def test_violation_exits_with_6_and_prints_the_commands_to_replay_it(planted: str) -> None:
     result = run("run", "--seeds", "1:2", "--workers", "1", "--duration", "1", "--with", planted)
     assert result.exit_code == 6
     told = result.stdout

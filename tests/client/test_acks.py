@@ -43,7 +43,7 @@ def run(scene: object) -> None:
     asyncio.run(limited())
 
 
-def test_those_of_many_threads_are_reported_in_batches_and_all_of_them() -> None:
+def test_acks_from_many_threads_are_batched() -> None:
     async def scene() -> None:
         txids = [TxId.new() for _ in range(4 * BATCH_MAX)]
         node = Node(len(txids))
@@ -91,7 +91,7 @@ def test_closing_does_not_wait_for_a_node_that_is_silent() -> None:
     memory.run(scene)
 
 
-def test_one_that_cannot_be_reported_keeps_no_other_from_it() -> None:
+def test_failed_ack_does_not_block_later_acks() -> None:
     async def scene() -> None:
         told: list[TxId] = []
         first, second = TxId.new(), TxId.new()
@@ -110,7 +110,7 @@ def test_one_that_cannot_be_reported_keeps_no_other_from_it() -> None:
     run(scene())
 
 
-def test_what_comes_behind_a_report_is_reported_as_well() -> None:
+def test_ack_added_after_a_batch_is_sent_too() -> None:
     async def scene() -> None:
         taken: asyncio.Queue[TxId] = asyncio.Queue()
 

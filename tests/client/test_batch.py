@@ -111,7 +111,7 @@ def test_a_list_that_the_caller_uses_for_each_transaction_arrives_as_it_was(clie
     asyncio.run(scene())
 
 
-def test_what_had_begun_has_its_result_before_the_error_of_the_iterable_is_raised(client_of: ClientOf) -> None:
+def test_started_transactions_yield_results_before_the_iterable_s_error(client_of: ClientOf) -> None:
     def read() -> Iterator[Any]:
         yield PAYLOADS
         raise ValueError("line 2")
@@ -176,7 +176,7 @@ def test_a_batch_that_is_submitted_again_runs_once_and_has_the_same_outcomes(tmp
         assert isinstance(other.error, LocalProtocolError)
 
 
-def test_the_same_transaction_again_has_the_recorded_outcome_and_another_one_is_refused(tmp_path: Path) -> None:
+def test_resubmit_returns_the_outcome_and_a_different_transaction_is_refused(tmp_path: Path) -> None:
     with closing(SqliteParticipant(tmp_path / "bank.db")) as bank, testing.cluster() as cluster:
         bank.open_accounts_once({"alice": 100})
         cluster.serve(bank, "bank")
@@ -221,7 +221,7 @@ def test_the_commit_of_another_transaction_is_not_told_where_the_node_was_lost(c
         asyncio.run(scene(cluster, paid, first))
 
 
-def test_what_is_too_old_to_be_known_is_not_called_undone(client_of: ClientOf) -> None:
+def test_forgotten_txid_is_not_reported_as_aborted(client_of: ClientOf) -> None:
     """It may have been committed when the batch was submitted first, and a program that pays again would pay twice."""
 
     async def scene() -> None:
@@ -255,7 +255,7 @@ class Slow(Participant):
         return ()
 
 
-def test_a_transaction_that_still_runs_is_not_called_aborted_when_it_is_submitted_again() -> None:
+def test_resubmitted_running_transaction_is_not_reported_as_aborted() -> None:
     slow, item = Slow(), (TxId.new(), PAYLOADS)
     with (
         testing.cluster() as cluster,
@@ -278,7 +278,7 @@ def test_a_transaction_that_still_runs_is_not_called_aborted_when_it_is_submitte
 
 
 @pytest.mark.parametrize("wrong", [{"concurrency": 0}, {"concurrency": 1001}, {"timeout": 0}, {"wait": "maybe"}])
-def test_what_is_given_wrongly_is_refused_before_anything_is_read(client_of: ClientOf, wrong: dict[str, Any]) -> None:
+def test_submit_many_refuses_invalid_options_before_reading(client_of: ClientOf, wrong: dict[str, Any]) -> None:
     async def scene() -> None:
         async with cluster(1) as nodes, client_of(nodes) as client:
             items = iter([PAYLOADS])

@@ -77,7 +77,7 @@ def test_status_says_it_and_so_does_the_nodes_log(clusters: tuple[LocalCluster, 
     assert f"it belongs to the cluster with the id '{stored}', and this node to '{running}'" in log
 
 
-def test_a_participant_of_the_other_cluster_ends_with_one_sentence_and_its_name_is_not_taken(
+def test_participant_of_the_other_cluster_exits_and_leaves_its_name_free(
     clusters: tuple[LocalCluster, LocalCluster],
 ) -> None:
     first, second = clusters
@@ -98,7 +98,7 @@ def test_a_participant_of_the_other_cluster_ends_with_one_sentence_and_its_name_
     assert "participant bank-a is not admitted" in second.log_path("n1").read_text()
 
 
-def test_what_is_no_node_db_says_nothing(tmp_path: Path) -> None:
+def test_invalid_node_db_gives_no_cluster_id(tmp_path: Path) -> None:
     for name, content in (("n1", b""), ("n2", b"SQLite format 3\0" + bytes(4096))):
         (tmp_path / name).mkdir()
         (tmp_path / name / "node.db").write_bytes(content)

@@ -128,7 +128,7 @@ def test_a_report_that_no_node_confirms_is_unavailable() -> None:
         ("resolve", {"txid": TXID, "branch": "no name"}, "is not a name"),
     ],
 )
-def test_what_is_given_wrongly_is_refused_before_anything_is_sent(
+def test_damage_methods_refuse_invalid_arguments_before_sending(
     method: str, arguments: dict[str, Any], says: str
 ) -> None:
     async def scene() -> None:

@@ -580,7 +580,9 @@ def test_a_node_of_another_cluster_is_never_asked(client_of: ClientOf) -> None:
     on_cluster(script, 2)
 
 
-def test_what_must_be_done_first_is_said_alone_and_soon(client_of: ClientOf, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_not_yet_is_reported_early_with_only_its_own_message(
+    client_of: ClientOf, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(failover, "FIRST_S", 0.05)
     first = to_rpc(NotYet("the leader is not connected to a new node n4; start it"))
 

@@ -81,7 +81,7 @@ def test_an_interruption_goes_on_with_a_note_and_every_connection_ends_once(
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, asyncio.CancelledError])
 @pytest.mark.parametrize("closing", [1, 2, 4])
 @pytest.mark.parametrize(("names", "options", "at"), list(points()))
-def test_interrupted_again_while_connections_are_closed_all_are_closed_and_the_note_stays(
+def test_second_interrupt_during_close_closes_all_connections_and_keeps_the_note(
     names: str, options: dict[str, Any], at: int, closing: int, kind: type[BaseException]
 ) -> None:
     course = Course(names, at=at, closing=closing, **options)
@@ -259,7 +259,7 @@ class LocksRefused(ScriptedIO):
         raise KeyboardInterrupt
 
 
-def test_a_thread_that_is_interrupted_twice_while_it_takes_locks_does_not_wait_for_itself_later() -> None:
+def test_two_interrupts_while_taking_locks_cause_no_later_self_deadlock() -> None:
     """Whether the locks are free is not known, so the thread continues under another number."""
     flow, io = LockOwner(1), LocksRefused()
     locks = TransactionLocks(["order"], "shop", flow, lambda: 2)
@@ -269,7 +269,7 @@ def test_a_thread_that_is_interrupted_twice_while_it_takes_locks_does_not_wait_f
     assert flow.number == 2
 
 
-def test_ctrl_c_between_the_calls_and_the_branches_of_a_savepoint_ends_the_transaction(
+def test_ctrl_c_between_calls_and_branches_of_a_savepoint_ends_the_transaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def interrupted() -> None:

@@ -101,7 +101,7 @@ def test_the_next_leader_is_followed_though_the_last_one_is_silent_and_connected
     on_cluster(script)
 
 
-def test_what_comes_together_with_the_answer_to_the_hello_is_heard() -> None:
+def test_leader_hint_that_arrives_with_the_hello_reply_is_handled() -> None:
     """A node says once who leads, so that its client would stay at one that leads no more."""
     heard: list[object] = []
 
@@ -122,7 +122,7 @@ def test_what_comes_together_with_the_answer_to_the_hello_is_heard() -> None:
     assert heard == [["n2", 1, False], ["n3", 2, False]]
 
 
-def test_who_was_deposed_and_does_not_know_it_is_not_followed(client_of: ClientOf) -> None:
+def test_hint_from_a_deposed_leader_is_ignored(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1 = nodes[0]
         async with client_of(nodes, n1) as client:
@@ -134,7 +134,7 @@ def test_who_was_deposed_and_does_not_know_it_is_not_followed(client_of: ClientO
     on_cluster(script)
 
 
-def test_the_requests_of_an_overloaded_leader_are_dealt_over_all_nodes_until_it_has_room(client_of: ClientOf) -> None:
+def test_requests_are_spread_over_all_nodes_while_the_leader_is_overloaded(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n2 = nodes[1]
         async with client_of(nodes, nodes[0]) as client:
@@ -186,7 +186,7 @@ def test_a_client_that_is_told_nothing_stays_where_it_is(client_of: ClientOf) ->
 
 
 @pytest.mark.parametrize("said", ["n2", [], ["n2"], ["n2", "1", False], [2, 1, False], ["n2", 1, 0], {"leader": "n2"}])
-def test_what_is_no_hint_changes_nothing(client_of: ClientOf, said: object) -> None:
+def test_malformed_leader_hint_is_ignored(client_of: ClientOf, said: object) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         for node in nodes:
             node.leading = said
@@ -198,7 +198,7 @@ def test_what_is_no_hint_changes_nothing(client_of: ClientOf, said: object) -> N
     on_cluster(script)
 
 
-def test_a_leader_that_cannot_be_reached_is_done_without(client_of: ClientOf) -> None:
+def test_uses_follower_when_leader_unreachable(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, n2, _ = nodes
         await n2.stop()
@@ -225,7 +225,7 @@ def test_a_leader_that_takes_connections_and_does_not_answer_is_not_followed(cli
     on_cluster(script)
 
 
-def test_who_prefers_any_node_stays_with_the_first_and_is_not_notified(client_of: ClientOf) -> None:
+def test_prefer_any_keeps_the_first_node_and_gets_no_hints(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1 = nodes[0]
         async with client_of(nodes, n1, prefer="any") as client:

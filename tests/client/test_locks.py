@@ -76,7 +76,7 @@ def test_one_thread_at_a_time_has_it_and_each_a_larger_token(client: Client) -> 
     assert tokens == sorted(set(tokens))
 
 
-def test_who_waits_has_it_at_once_when_it_is_free(client: Client) -> None:
+def test_waiter_gets_the_lock_as_soon_as_it_is_free(client: Client) -> None:
     """Not at the next look: there is none."""
     had_it = threading.Event()
 
@@ -124,7 +124,7 @@ def test_a_client_that_closes_takes_its_place_in_the_queue_with_it(cluster: OneN
         assert len(client.held_locks("left").rows) == 1
 
 
-def test_who_waits_when_its_client_is_closed_waits_no_more(cluster: OneNodeCluster, client: Client) -> None:
+def test_closing_the_client_ends_its_wait_for_a_lock(cluster: OneNodeCluster, client: Client) -> None:
     with client.lock("busy"), ThreadPoolExecutor() as threads:
         other = Client.from_config(cluster.config)
         waiting = threads.submit(other.lock("busy", timeout=60, ttl=600).acquire)
@@ -156,7 +156,7 @@ async def _released_together(cluster: OneNodeCluster, interrupted: int) -> list[
             return asked
 
 
-def test_those_that_are_released_in_one_moment_are_one_request(cluster: OneNodeCluster) -> None:
+def test_simultaneous_releases_share_one_request(cluster: OneNodeCluster) -> None:
     assert asyncio.run(_released_together(cluster, 7)) == [20]
 
 
@@ -190,13 +190,13 @@ async def _each_other(cluster: OneNodeCluster) -> list[str]:
         return sorted(task.result() for task in tasks)
 
 
-def test_who_wait_for_each_other_are_told_so(cluster: OneNodeCluster) -> None:
+def test_deadlock_between_two_holders_is_reported(cluster: OneNodeCluster) -> None:
     told, other = asyncio.run(_each_other(cluster))
     assert other == "had both"
     assert "test waits for right; test waits for left" in told or "test waits for left; test waits for right" in told
 
 
-def test_what_a_thread_holds_it_cannot_take_again(client: Client) -> None:
+def test_acquiring_a_lock_that_the_thread_holds_raises_deadlock(client: Client) -> None:
     with client.lock("mine"), pytest.raises(Deadlock, match="waits for mine, and holds it"):
         client.lock("mine").acquire()
 
@@ -213,9 +213,7 @@ def test_the_next_request_in_a_thread_waits_for_the_lock_of_the_one_before(clien
     second.release()
 
 
-def test_who_stood_still_for_too_long_knows_it_before_anything_else(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_lock_is_lost_by_the_clock_after_a_long_pause(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """By the clock, at the next use: nothing has told it."""
     lock = client.lock("slept", ttl=60).acquire()
     assert not lock.lost
@@ -262,7 +260,7 @@ async def _held_after_a_late_request(cluster: OneNodeCluster) -> None:
                 await lock.release()
 
 
-def test_what_is_lost_stays_lost_although_the_request_for_it_comes_once_more(cluster: OneNodeCluster) -> None:
+def test_lost_lock_stays_lost_after_a_repeated_request(cluster: OneNodeCluster) -> None:
     """Otherwise two programs have the lock: a renewal finds the ticket, which has a place in the queue again."""
     asyncio.run(_held_after_a_late_request(cluster))
 
@@ -274,7 +272,7 @@ def test_a_lock_that_is_held_for_longer_than_its_ttl_is_renewed(client: Client) 
         assert len(client.held_locks("long").rows) == 1
 
 
-def test_one_that_an_operator_breaks_is_lost_and_who_did_it_is_recorded(client: Client) -> None:
+def test_broken_lock_is_lost_and_the_operator_is_recorded(client: Client) -> None:
     lock = client.lock("stuck", ttl=1).acquire()
     client.break_lock("stuck", "ann", "its host is gone")
     with client.lock("stuck"):
@@ -289,7 +287,7 @@ def test_one_that_an_operator_breaks_is_lost_and_who_did_it_is_recorded(client: 
         client.break_lock("stuck", "ann", "again")
 
 
-def test_one_that_was_taken_away_just_before_the_end_of_the_block_is_lost(client: Client) -> None:
+def test_lock_broken_just_before_the_block_ends_raises_lock_lost(client: Client) -> None:
     """No renewal has said so yet: the release does."""
     with pytest.raises(LockLost, match="ann has broken it: its host is gone"), client.lock("short", ttl=600):
         client.break_lock("short", "ann", "its host is gone")

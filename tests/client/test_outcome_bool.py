@@ -24,7 +24,7 @@ def test_an_outcome_is_true_if_it_is_committed() -> None:
     assert not State.ABORTED
 
 
-def test_what_is_not_known_is_neither_true_nor_false() -> None:
+def test_bool_of_an_unknown_outcome_raises() -> None:
     with pytest.raises(InDoubt, match=f"raftcoord txn resolve {TXID}") as raised:
         bool(answer(State.UNDECIDED))
     with pytest.raises(ForgottenTxid, match=r"is no longer known: .* that decision is lost"):
@@ -36,7 +36,7 @@ def test_what_is_not_known_is_neither_true_nor_false() -> None:
             bool(state)
 
 
-def test_what_has_not_begun_is_not_committed() -> None:
+def test_bool_of_a_transaction_that_did_not_start_is_false() -> None:
     assert not NoOutcome(Unavailable("no node answers"))
 
 

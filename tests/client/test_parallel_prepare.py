@@ -56,9 +56,7 @@ def test_all_are_told_before_anybody_is_waited_for() -> None:
     ]
 
 
-def test_one_that_holds_the_caller_up_has_its_turn_while_the_others_work_and_a_file_is_frozen_last_and_freed_first() -> (
-    None
-):
+def test_blocking_branch_overlaps_others_and_sqlite_prepares_last_commits_first() -> None:
     course = Spoken("fab", overlap="a", freezing="f")
     course.drive(course.committing.commit())
     assert course.said == [
@@ -76,7 +74,7 @@ def test_one_alone_is_not_started_but_run() -> None:
 
 
 @pytest.mark.parametrize("error", [CannotPrepare("it cannot be"), ConnectionLost("it has gone")])
-def test_one_that_fails_is_blamed_and_the_others_are_heard_before_they_are_rolled_back(error: Exception) -> None:
+def test_failed_prepare_is_blamed_and_the_others_finish_before_rollback(error: Exception) -> None:
     course = Spoken("abcf", overlap="abc", freezing="f", failing={"b": error, "c": CannotPrepare("neither can this")})
     with pytest.raises(Aborted, match=str(error)) as raised:
         course.drive(course.committing.commit())

@@ -128,7 +128,7 @@ def test_a_node_whose_clock_is_half_an_hour_behind_does_not_stop_a_program(on_no
         (-1_000, ForgottenTxid, "clock .* is 60 s behind"),
     ],
 )
-def test_what_could_not_be_decided_after_a_recovery_is_not_begun(
+def test_admit_refuses_a_txid_that_cannot_be_decided_after_a_recovery(
     on_nodes: OnNodes, until_ms: int, error: type[Exception], why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It would be prepared, and wait with its locks for a person."""
@@ -283,7 +283,7 @@ def test_a_clock_refuses_nothing_for_certain_once_it_may_have_been_decided(on_no
 # -- time -------------------------------------------------------------------------------------------------------------
 
 
-def test_what_was_not_attempted_ends_at_the_timeout_and_what_may_be_decided_within_the_grace(on_nodes: OnNodes) -> None:
+def test_unavailable_is_raised_at_the_timeout_and_in_doubt_after_the_grace(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         with took(0.3, 0.4), pytest.raises(Unavailable):
             await client.decide(TxId.new(), COMMIT, ["a"], timeout=0.3)

@@ -39,14 +39,14 @@ def fresh() -> dict[str, Connection]:
     return {name: Connection() for name in "abc"}
 
 
-def test_one_that_has_only_read_ends_behind_the_only_writer_and_there_is_no_decision() -> None:
+def test_reader_ends_after_the_only_writer_without_a_decision() -> None:
     course = Asked("ab", fresh(), reading="a")
     assert course.said == ["has_only_read a", "has_only_read b", "commit_one_phase b", "commit_one_phase a"]
     assert course.committing.outcome is None
     assert course.committing.txid is None
 
 
-def test_the_others_are_prepared_and_decided_without_it_and_it_holds_what_it_has_until_they_are_committed() -> None:
+def test_reader_is_not_prepared_and_ends_after_the_writers_commit() -> None:
     course = Asked("abc", fresh(), reading="a")
     assert course.said[3:] == [
         *("prepare b", "prepare c", "commit_prepared_here b", "commit_prepared_here c", "commit_one_phase a")
@@ -68,7 +68,7 @@ def test_a_database_that_can_lose_a_commit_in_one_phase_never_commits_alone(name
     assert course.committing.txid == course.committing.outcome.txid
 
 
-def test_connections_that_write_are_asked_once_in_a_while_and_one_that_reads_each_time() -> None:
+def test_writers_are_checked_occasionally_and_readers_every_time() -> None:
     pool = fresh()
     assert [Asked("ab", pool).questions for _ in range(LOOKS_EVERY + 1)] == [2, *[0] * (LOOKS_EVERY - 1), 2]
     pool = fresh()

@@ -146,7 +146,7 @@ def test_a_function_that_takes_longer_than_its_timeout_is_not_repeated(client_of
 
 
 @pytest.mark.parametrize("error", [Unavailable("no node"), Overloaded("busy"), Aborted(TxId.new(), "of another")])
-def test_what_says_that_nothing_has_happened_is_repeated(client_of: ClientOf, tmp_path: Path, error: Exception) -> None:
+def test_run_retries_errors_that_changed_nothing(client_of: ClientOf, tmp_path: Path, error: Exception) -> None:
     program = Program(tmp_path, error)
     assert run(client_of, program, healthy) == "attempt 2"
     assert (program.balance(1), program.balance(2)) == (100, 110)

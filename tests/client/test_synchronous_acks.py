@@ -107,7 +107,7 @@ def test_closing_does_not_wait_for_a_node_that_is_silent(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("first", [HANG_UP, RpcError("unavailable", "no leader")], ids=["hangs up", "unavailable"])
-def test_what_is_not_confirmed_is_reported_again(first: object) -> None:
+def test_unconfirmed_ack_is_sent_again(first: object) -> None:
     with a_node() as node, Client.from_addresses([node.address]) as client:
         heard(node, 2, in_turn(first, True))
         client.decide(TxId.new(), COMMIT)
@@ -118,7 +118,7 @@ def test_what_is_not_confirmed_is_reported_again(first: object) -> None:
         assert reported(node) == [raw(txid)] * 2
 
 
-def test_what_is_refused_is_not() -> None:
+def test_refused_ack_is_not_sent_again() -> None:
     with a_node() as node, Client.from_addresses([node.address]) as client:
         heard(node, 1, RpcError("bad_request", "no such branch"))
         client._complete_later(TxId.new(), ("a",))

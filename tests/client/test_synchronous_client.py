@@ -356,7 +356,7 @@ def test_a_name_that_takes_long_to_look_up_is_waited_for_no_longer_than_the_time
         found.set()
 
 
-def test_a_submit_after_the_node_has_hung_up_on_a_quiet_client_is_sent_once_and_not_in_doubt() -> None:
+def test_submit_after_an_idle_connection_closed_is_sent_once_and_not_in_doubt() -> None:
     with a_node() as node, Client.from_addresses([node.address]) as client:
         node.answers["submit"] = committed()
         client.submit({"bank-a": []})

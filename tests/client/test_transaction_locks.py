@@ -68,7 +68,7 @@ def test_one_follows_the_other_in_the_same_thread(client: Client) -> None:
         pass
 
 
-def test_nobody_has_its_lock_before_a_participant_has_carried_it_out(client: Client, bank: GatedBank) -> None:
+def test_lock_is_held_until_the_participant_has_committed(client: Client, bank: GatedBank) -> None:
     bank.gates[Commit].clear()
     outcome = client.submit({"bank": ADD}, locks=["order"])
     assert outcome
@@ -104,7 +104,7 @@ def test_a_lock_that_is_not_free_aborts_it_and_names_the_holder(client: Client) 
 
 
 @pytest.mark.parametrize("shared", [False, True])
-def test_what_its_own_thread_holds_is_an_error_at_once(client: Client, shared: bool) -> None:
+def test_lock_held_by_the_same_thread_is_an_immediate_deadlock(client: Client, shared: bool) -> None:
     with client.lock("order", shared=shared):
         outcome = client.submit({"bank": ADD}, locks=["order"], timeout=60)
         assert "deadlock over order" in outcome.reason
@@ -213,7 +213,7 @@ def test_json_names_locks_as_python_does() -> None:
         request_of(operations.SUBMIT, {**given, "locks": ["a", "a"]})
 
 
-def test_one_that_began_earlier_takes_the_lock_from_a_later_one_if_both_say_so(client: Client) -> None:
+def test_older_holder_takes_the_lock_if_both_use_wound(client: Client) -> None:
     with client.lock("first", wound=True):
         later = elsewhere(lambda: client.lock("second", ttl=1, wound=True).acquire())
         with client.lock("second", timeout=5, wound=True) as lock:

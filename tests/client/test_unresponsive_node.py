@@ -83,7 +83,7 @@ def test_a_node_that_takes_long_and_is_there_is_waited_for(client_of: ClientOf) 
     on_cluster(script)
 
 
-def test_who_has_stood_still_himself_calls_nobody_mute() -> None:
+def test_keepalive_does_not_blame_the_node_for_a_pause_of_the_client() -> None:
     keepalive = Keepalive()
     assert not keepalive.is_quiet(100.1, 100.0, 99.0)
     assert keepalive.is_quiet(109.0, 100.0, 99.0)

@@ -199,7 +199,7 @@ def test_a_host_that_was_stopped_before_its_turn_sets_no_timer_any_more() -> Non
     assert not [scheduled for scheduled in loop._heap if scheduled[3] is None or not scheduled[3].is_cancelled]
 
 
-def test_what_is_proposed_together_shares_one_sync() -> None:
+def test_simultaneous_proposals_share_one_sync() -> None:
     async def test(host: Host, around: Surroundings, runner: HeldRunner) -> None:
         answers = [decided(host, 1), decided(host, 2)]
         await async_until(lambda: all(answers), "both answers")
@@ -210,7 +210,7 @@ def test_what_is_proposed_together_shares_one_sync() -> None:
     with_a_host(test)
 
 
-def test_nobody_is_answered_before_the_sync_and_what_comes_meanwhile_shares_the_next() -> None:
+def test_replies_wait_for_the_sync_and_later_proposals_share_the_next() -> None:
     async def test(host: Host, around: Surroundings, runner: HeldRunner) -> None:
         runner.held = True
         first = decided(host, 1)
@@ -269,6 +269,6 @@ def test_only_one_module_knows_the_engine() -> None:
 
 
 @pytest.mark.parametrize("room", ["group", "host"])
-def test_what_is_above_the_line_does_not_load_pysyncobj(room: str) -> None:
+def test_modules_above_the_engine_do_not_load_pysyncobj(room: str) -> None:
     program = f"import sys, raftcoord.consensus.{room}; sys.exit('pysyncobj' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True)

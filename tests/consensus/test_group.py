@@ -55,7 +55,7 @@ def entries_of(one: Group) -> list[list[Any]]:
 # -- batches ----------------------------------------------------------------------------------------------------------
 
 
-def test_what_gathers_between_two_steps_shares_an_entry() -> None:
+def test_proposals_between_two_steps_share_an_entry() -> None:
     one = alone()
     answers: list[Any] = []
     for i in range(5):
@@ -159,7 +159,7 @@ def test_without_a_leader_nothing_was_attempted() -> None:
     assert world.table(1) == {}, "what was called unavailable was proposed later"
 
 
-def test_one_that_is_late_leaves_the_others_of_its_batch_waiting() -> None:
+def test_expired_proposal_leaves_the_rest_of_its_batch_waiting() -> None:
     world = World(3)
     world.isolate(1)
     late, patient = world.decide(1, wait=0.2), world.decide(1, wait=30.0)
@@ -511,7 +511,7 @@ def test_an_array_of_an_entry_holds_so_many_items_and_not_one_more(monkeypatch: 
     assert one.log.last_index == 2
 
 
-def test_what_came_in_is_decoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_received_entries_are_decoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(3)
     leader = world.elect()
     follower = next(n for n in world.running if n != leader)
@@ -523,7 +523,7 @@ def test_what_came_in_is_decoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
         assert {txid for txid in txids if world.replica(n).ledger.decision(txid)} == set(txids)
 
 
-def test_what_is_too_much_to_be_kept_is_decoded_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_entries_beyond_the_cache_limit_are_decoded_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(entries, "KEPT_MAX", 0)
     world = World(3)
     txids = [world.decide(world.elect()) for _ in range(3)]
@@ -548,7 +548,7 @@ def test_an_entry_of_an_unknown_kind_halts() -> None:
         settle(one, 1.0)
 
 
-def test_a_set_of_members_that_cannot_be_read_is_refused_and_halts_who_finds_it_in_its_log() -> None:
+def test_unreadable_member_set_is_refused_and_halts_a_node_that_has_logged_it() -> None:
     one, unreadable = one_of_three(), (engine.MEMBERS + b"membership", 2, 1)
     fields = {"term": 1, "commit_index": 1, "prevLogIdx": 1, "prevLogTerm": 0, "entries": [unreadable]}
     with pytest.raises(RemoteProtocolError, match="a set of members that this version cannot read"):
@@ -627,7 +627,7 @@ def test_a_ledger_that_never_finds_a_quiet_moment_is_overdue_before_long() -> No
     assert one.ledger_is_overdue(1.0 + 8 * group.STORE_DELAY + 0.001)
 
 
-def test_what_others_wait_for_comes_before_what_is_applied() -> None:
+def test_new_entries_are_acknowledged_before_old_ones_are_applied() -> None:
     """A follower syncs and acknowledges new entries without applying the old ones first; but it applies before it goes on."""
     one = alone()
     answers: list[Any] = []
@@ -699,7 +699,7 @@ def test_proposals_survive_the_installation_of_a_copy() -> None:
 
 
 @pytest.mark.parametrize("tail", [{"log_tail_entries": 5}, {"log_tail_bytes": 1_000}], ids=["entries", "bytes"])
-def test_who_has_got_a_copy_gets_what_follows_it_however_long_that_took(tail: dict[str, int]) -> None:
+def test_leader_keeps_the_entries_after_a_snapshot_until_it_is_installed(tail: dict[str, int]) -> None:
     """Else it needs a copy for that as well, and for what is decided meanwhile, for as long as decisions are made."""
     world = World(3, seed=4, bounds=NodeBounds(log_compact_slack=2, **tail))
     leader = world.elect()

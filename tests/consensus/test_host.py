@@ -164,7 +164,7 @@ def test_listeners_hear_of_the_leader_and_every_node_of_the_clusters_id(tmp_path
     run(tmp_path, test)
 
 
-def test_what_a_node_says_of_its_peers(tmp_path: Path) -> None:
+def test_node_reports_the_status_of_its_peers(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
         await cluster.agreed()
@@ -259,7 +259,7 @@ def test_the_leader_counts_itself_only_for_what_it_has_synced(tmp_path: Path) ->
     run(tmp_path, test, nodes=1, start=False)
 
 
-def test_what_gathers_during_a_sync_shares_the_next_one(tmp_path: Path) -> None:
+def test_proposals_during_a_sync_share_the_next_one(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         runner = HeldRunner()
         await cluster.start(runner=runner)
@@ -867,7 +867,7 @@ async def say_as(cluster: Cluster, sender: str, receiver: str, said: list[Any]) 
         ([0, 2, "add", ["127.0.0.1:1"]], "the request 'add' on the peer port"),
     ],
 )
-def test_what_is_no_message_ends_that_connection_alone(
+def test_malformed_message_closes_only_its_connection(
     said: list[Any], why: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def test(cluster: Cluster) -> None:
@@ -928,7 +928,9 @@ def test_a_clock_that_shows_no_date_ends_that_connection(
         ("peer", {"release": "0.1"}, "does not report which release it runs"),
     ],
 )
-def test_who_is_no_peer_is_refused_with_a_reason(role: str, change: dict[str, Any], why: str, tmp_path: Path) -> None:
+def test_hello_of_a_non_peer_is_refused_with_a_reason(
+    role: str, change: dict[str, Any], why: str, tmp_path: Path
+) -> None:
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
         follower = (await cluster.followers())[0]

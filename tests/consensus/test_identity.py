@@ -196,7 +196,7 @@ def test_a_node_is_taken_in_by_a_later_set_that_names_its_data() -> None:
     assert one.invitation is None
 
 
-def test_a_voter_of_the_confirmed_set_takes_part_only_when_it_has_met_everybody_itself() -> None:
+def test_confirmed_voter_takes_part_only_after_meeting_every_member() -> None:
     """That set may never be committed, and another one may believe other data under this node's name."""
     one = Known()
     one.check(says(N2, ONE, members=CONFIRMED))
@@ -268,7 +268,7 @@ def test_a_stranger_that_has_gone_is_not_taken_in() -> None:
     assert (one.non_members(), one.refused(N4)) == ({}, None)
 
 
-def test_who_is_known_by_hearsay_alone_can_still_be_taken_in() -> None:
+def test_node_named_only_by_an_uncommitted_set_can_still_be_added() -> None:
     """The set that named the new node was never committed: the leader held it for a member, and nobody could add it."""
     now = [100.0]
     one = Identities(OWN, N1, FILE, {}, CONFIRMED, on_change=lambda: None, now=lambda: now[0])

@@ -11,7 +11,7 @@ from tests.consensus.world import World
 
 @pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize("seed", range(5))
-def test_when_a_leader_leaves_another_one_leads_at_once_and_every_proposal_is_answered(nodes: int, seed: int) -> None:
+def test_leaving_leader_is_replaced_at_once_and_every_proposal_is_answered(nodes: int, seed: int) -> None:
     world = World(nodes, seed)
     before = world.elect()
     world.run(0.2)

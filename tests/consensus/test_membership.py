@@ -60,7 +60,7 @@ def test_a_node_is_added_when_it_has_been_heard_of() -> None:
         planned("add", N3, THREE, seen(2, non_members={N3: NEW}))
 
 
-def test_a_learner_that_was_emptied_again_before_it_could_vote_is_added_with_what_it_has_now() -> None:
+def test_learner_emptied_before_promotion_is_added_with_its_new_identity() -> None:
     four, newer = THREE.added(N4, *NEW), NonMember("0b" * 16, "h:1", "h:2")
     again = planned("add", N4, four, seen(2, 3, non_members={N4: newer}))
     assert again.named("n4") == Member(5, N4, newer.identity, False, "h:1", "h:2")
@@ -128,7 +128,7 @@ def test_a_learner_votes_after_a_round_that_was_quick_enough() -> None:
     assert not round_of.is_done(learner._replace(id=5), {5: 1}.__getitem__, 700, 2.1), "another one begins anew"
 
 
-def test_members_change_only_after_an_entry_of_the_own_term_and_the_last_step_are_committed() -> None:
+def test_members_change_only_after_the_own_term_and_the_last_step_are_committed() -> None:
     world = World(3)
     leader = world.elect()
     raft, group = world.replica(leader).raft, world.replica(leader)
@@ -158,7 +158,7 @@ def test_the_only_voter_leads_while_its_learner_is_away() -> None:
     assert world.elect() == 1
 
 
-def test_whoever_has_the_id_that_an_uncommitted_set_gave_this_node_is_not_taken_for_it() -> None:
+def test_id_from_an_uncommitted_set_does_not_make_this_node_the_leader() -> None:
     world = World(3)
     leader = world.elect()
     n = next(n for n in world.running if n != leader)
@@ -232,7 +232,7 @@ def test_from_three_to_five_and_back_under_decisions(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
-def test_who_has_just_ended_is_not_counted_on(tmp_path: Path) -> None:
+def test_node_that_just_stopped_does_not_count_for_the_majority(tmp_path: Path) -> None:
     """It was heard within the last election timeout, and the set that remained would have no majority until it is back."""
 
     async def test(cluster: Cluster) -> None:
@@ -337,7 +337,7 @@ def test_a_file_with_other_nodes_is_refused_and_changes_no_majority(file: tuple[
     run(tmp_path, test, bounds=ALONE)
 
 
-def test_a_node_that_was_down_during_a_change_starts_with_the_new_file_and_with_the_old_one(tmp_path: Path) -> None:
+def test_node_that_missed_a_change_starts_with_the_new_or_the_old_file(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await found(cluster, "n1", "n2", "n3")
         await cluster.agreed()

@@ -163,7 +163,7 @@ def test_a_conflicting_entry_and_all_behind_it_are_replaced() -> None:
     assert node.terms == [1, 3]
 
 
-def test_what_agrees_is_kept_when_an_old_message_comes_again() -> None:
+def test_repeated_append_keeps_matching_entries() -> None:
     """5.3 with figure 2: only a conflict deletes; entries that are there already are left alone with what follows them."""
     node = Node([1, 1, 1])
     node.append(2, 1, 1, 0, 1)
@@ -312,7 +312,7 @@ def test_a_snapshot_stands_for_the_log_before_it() -> None:
     assert (node.log.first_index, node.terms) == (9, [5])
 
 
-def test_who_led_before_a_snapshot_of_a_later_term_follows_after_it() -> None:
+def test_leader_follows_after_installing_a_snapshot_of_a_later_term() -> None:
     """7, 5.1: what it appended then would be of an older term than the entry before, and make its log look less complete."""
     node = Node([1, 1]).lead()
     node.raft.installed(9, 4)

@@ -157,9 +157,7 @@ def test_a_leader_that_hung_up_is_replaced_within_a_few_heartbeats() -> None:
     assert "to 3: pre_vote for term 2" in node.tick(3.6 * HEARTBEAT)
 
 
-def test_who_has_lost_the_link_to_the_leader_helps_another_to_replace_it_but_not_before_the_leader_could_be_back() -> (
-    None
-):
+def test_follower_cut_from_the_leader_grants_pre_votes_after_a_reconnect_delay() -> None:
     node = hung_up()
     assert node.hear(3, "pre_vote", **ASKED) == ["to 3: would not vote, my term is 1"]
     node.now += 2 * HEARTBEAT + 0.001

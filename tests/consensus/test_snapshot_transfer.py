@@ -67,7 +67,7 @@ def test_the_room_of_a_copy_that_broke_off_is_there_for_the_next_one(
         incoming.chunk(1, [0, bytes(size // 2)])
 
 
-def test_who_led_until_now_and_still_sends_its_copy_has_broken_no_rule(tmp_path: Path) -> None:
+def test_chunk_from_a_former_leader_is_not_a_protocol_error(tmp_path: Path) -> None:
     """Otherwise the link to it is cut, and the log speaks of a peer that does not follow the protocol."""
     incoming = SnapshotReceiver(tmp_path)
     for sender in (1, 2):
@@ -126,7 +126,7 @@ def test_a_node_that_was_replaced_does_not_take_the_copy_of_the_new_one_with_it(
     sending(tmp_path, test)
 
 
-def test_copies_are_made_one_after_the_other_as_each_first_looks_at_the_room_that_is_left(
+def test_snapshots_are_made_one_at_a_time_and_each_checks_free_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two at a time would find the same room, and fill the disk of a leader."""

@@ -56,7 +56,7 @@ def test_a_message_comes_through_unchanged(message: Message) -> None:
 
 
 @given(anything | nearly)
-def test_whatever_comes_is_a_message_or_refused(row: Any) -> None:
+def test_any_input_is_decoded_or_refused(row: Any) -> None:
     try:
         message = decode(row)
     except RemoteProtocolError:

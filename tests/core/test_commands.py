@@ -188,7 +188,7 @@ def one(*row: Any) -> bytes:
         one(7, "n3"),
     ],
 )
-def test_what_this_version_would_not_have_written_halts(entry: bytes) -> None:
+def test_unreadable_entry_halts_the_node(entry: bytes) -> None:
     with pytest.raises(Halt, match="what this version cannot read"):
         open_entry(entry).commands()
 

@@ -256,7 +256,7 @@ def test_the_exploration_reaches_every_move_and_every_standing_rule() -> None:
     assert proposals == {(v, r) for v in Verdict for r in (Reply, ReplyTxidUsed, ReplyInDoubt)}
 
 
-def test_what_was_not_begun_is_aborted_and_nobody_has_to_hear_of_it() -> None:
+def test_not_begun_aborts_without_deliveries() -> None:
     """It waited for its locks, and nobody was asked for a vote."""
     expected = ProposeDecide(Verdict.ABORT, (), "the lock is not free", "", AbortCause.LOCKED)
     assert Coordinator("ab").handle(NotBegun("the lock is not free", "", AbortCause.LOCKED)) == [expected]
@@ -441,7 +441,7 @@ def test_a_commit_with_other_branches_is_a_txid_used_twice() -> None:
     assert coordinator.handle(ProposalDecided(result)) == [ReplyTxidUsed(result), Deliver(Verdict.ABORT, ("a",))]
 
 
-def test_what_is_forgotten_may_have_been_committed_and_the_branches_are_released() -> None:
+def test_forgotten_txid_is_in_doubt_and_its_branches_are_released() -> None:
     coordinator = preparing("a")
     coordinator.handle(BranchVoted("a", Vote.yes()))
     effects = coordinator.handle(ProposalDecided(FORGOTTEN))
@@ -455,7 +455,7 @@ def test_a_proposal_of_unknown_fate_is_in_doubt_and_nothing_is_delivered() -> No
     assert coordinator.done
 
 
-def test_a_caller_who_waits_for_completion_is_answered_after_the_last_acknowledgement() -> None:
+def test_wait_for_completion_is_answered_after_the_last_acknowledgement() -> None:
     coordinator = preparing("a", "b", wait_completed=True)
     coordinator.handle(BranchVoted("a", Vote.yes()))
     coordinator.handle(BranchVoted("b", Vote.yes()))

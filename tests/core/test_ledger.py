@@ -132,7 +132,7 @@ def test_a_repeated_acknowledgement_changes_nothing() -> None:
 # -- the horizon ------------------------------------------------------------------------------------------------------
 
 
-def test_what_is_finished_and_older_than_the_horizon_is_forgotten() -> None:
+def test_finished_decisions_older_than_the_horizon_are_forgotten() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT))
     ledger.do(a_decide(txid_at(1), ABORT))
@@ -211,7 +211,7 @@ def test_the_last_millisecond_that_a_txid_can_bear_can_be_retired() -> None:
     assert ledger.state(latest) is State.FORGOTTEN
 
 
-def test_a_horizon_in_the_future_can_be_lowered_and_what_was_forgotten_stays_forgotten() -> None:
+def test_lowering_a_future_horizon_does_not_bring_back_forgotten_decisions() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT))
     ledger.do(AdvanceHorizon(T0_MS + 1_000))
@@ -242,7 +242,7 @@ def test_a_horizon_is_not_lowered_below_an_open_decision_that_is_older_than_it(o
     assert ledger.state(txid_at(open_at)) is State.COMMITTED
 
 
-def test_what_is_decided_in_the_entry_that_lowered_the_horizon_stands_also_where_it_is_looked_up() -> None:
+def test_decision_in_the_entry_that_lowered_the_horizon_survives_shedding() -> None:
     """A node that had shed it called it undecided, and would have taken another outcome."""
     shelf = Shelf()
     ledger = shelf.ledger(10)
@@ -335,7 +335,7 @@ def test_damage_is_recorded_once_and_acknowledged_once() -> None:
     assert list(ledger.damages()) == [Damage(T, "a", "rolled back by hand", 5, "anna")]
 
 
-def test_a_branch_of_a_commit_is_closed_by_an_operator_and_the_decision_stays_for_ever() -> None:
+def test_closing_a_branch_of_a_commit_keeps_the_decision_permanently() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a", "b", "c"]))
     assert ledger.do(Close(((T, ("a", "x")),), "ops", "sold", 5)) == Done(True)
@@ -352,7 +352,7 @@ def test_a_branch_of_a_commit_is_closed_by_an_operator_and_the_decision_stays_fo
 
 
 @pytest.mark.parametrize("decided", [None, ABORT])
-def test_what_is_not_a_branch_of_a_commit_cannot_be_closed(decided: Verdict | None) -> None:
+def test_close_refuses_anything_but_a_branch_of_a_commit(decided: Verdict | None) -> None:
     ledger = Applied()
     if decided is not None:
         ledger.do(a_decide(T, decided, ["a"]))
@@ -362,7 +362,7 @@ def test_what_is_not_a_branch_of_a_commit_cannot_be_closed(decided: Verdict | No
     assert ledger.state(T) is (State.UNDECIDED if decided is None else State.ABORTED)
 
 
-def test_what_is_complete_cannot_be_closed_and_is_forgotten() -> None:
+def test_complete_decision_cannot_be_closed_and_is_forgotten() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a"]))
     ledger.do(Complete(((T, ("a",)),)))
@@ -496,7 +496,7 @@ def same(one: Ledger, other: Ledger) -> None:
 
 
 @given(st.lists(commands, max_size=40), st.integers(1, 4), st.randoms(use_true_random=False))
-def test_a_ledger_that_sheds_stores_late_and_restarts_answers_as_one_that_keeps_everything(
+def test_ledger_answers_the_same_with_shedding_late_stores_and_restarts(
     history: list[Command], keep: int, rng: random.Random
 ) -> None:
     """Seldom-stored, half-remembered, restarted at any store: the same answer to every command."""
@@ -560,7 +560,7 @@ def test_shedding_waits_until_everything_that_would_go_is_stored() -> None:
     assert ledger[Decisions].floor > POOL[3]
 
 
-def test_what_changes_again_while_it_is_being_stored_is_known_as_it_is() -> None:
+def test_decision_changed_while_being_stored_keeps_its_newest_state() -> None:
     disk, before = Disk(), Applied()
     before.do(a_decide(T, COMMIT, ["a", "b"]))
     before.do(a_decide(txid_at(1)))

@@ -165,7 +165,7 @@ def test_an_abort_goes_to_all_that_may_have_been_asked_whoever_proposes_it() -> 
         assert ledger.open_count == 0
 
 
-def test_what_is_decided_or_forgotten_takes_no_locks() -> None:
+def test_decided_or_forgotten_transaction_takes_no_locks() -> None:
     """However late it is asked for: nobody would give them back."""
     gap = Ledger({**FOUNDED, "gap": Part({"gap": LostSpan(1, 900, 2000)})})
     for ledger in (
@@ -184,7 +184,7 @@ def recovered(ledger: Ledger) -> Ledger:
     return Ledger({**FOUNDED, "locks": Part({"lock_number": 100}, rows), "gap": Part({"gap": LostSpan(1, 900, 2000)})})
 
 
-def test_what_may_have_been_committed_before_a_recovery_keeps_its_locks_until_a_person_knows() -> None:
+def test_transaction_in_a_lost_range_keeps_its_locks_until_it_is_recorded() -> None:
     """Who waited for them had asked nobody, and is gone."""
     abort = Decide(T, Verdict.ABORT, (), "its time is up", "", 0)
     ledger = recovered(played(transaction(T), transaction(U, flow=2), acquire(1, "a", flow=3)))
@@ -204,7 +204,7 @@ def test_what_may_have_been_committed_before_a_recovery_keeps_its_locks_until_a_
         assert holder(ledger) == ""
 
 
-def test_what_is_forgotten_keeps_no_locks() -> None:
+def test_forgotten_transaction_keeps_no_locks() -> None:
     abort = Decide(T, Verdict.ABORT, ("a",), "", "", 0)
     assert holder(played(transaction(T), abort, AdvanceHorizon(2000))) == ""
     assert holder(played(transaction(T), abort._replace(verdict=Verdict.COMMIT), AdvanceHorizon(2000))) == str(T)
@@ -238,7 +238,7 @@ def test_an_operator_takes_nothing_from_a_transaction_that_may_still_commit() ->
     assert holder(ledger) == ""
 
 
-def test_who_holds_a_broken_lock_by_then_has_done_nothing_and_keeps_it() -> None:
+def test_break_with_an_old_token_leaves_the_new_holder_alone() -> None:
     ledger = played(acquire(1, "a"), acquire(1, "a", lease=LEASES[1], flow=2), Release(LEASES[0], (1,)))
     (ticket,) = ledger[LockTable].holders("a")
     assert ledger.apply(Break("a", "ann", ticket.token - 1), 1, 20) == (False,)
@@ -298,7 +298,7 @@ def test_one_more_than_there_is_room_for_is_refused(
     assert "5 " in ledger[LockTable].full(given(6))
 
 
-def test_what_is_beyond_its_bound_is_in_no_log() -> None:
+def test_lock_commands_beyond_their_bounds_are_refused() -> None:
     good = acquire(1)
     assert good.bounds_error(0) == ""
     assert good._replace(names=("x" * limits.LOCK_NAME_LENGTH_MAX,)).bounds_error(0) == ""
@@ -338,7 +338,7 @@ def test_what_is_beyond_its_bound_is_in_no_log() -> None:
         transaction(TXIDS[0])._replace(wounds=True),
     ],
 )
-def test_what_no_node_proposes_leaves_nothing(nonsense: Acquire) -> None:
+def test_invalid_lock_command_leaves_no_lease(nonsense: Acquire) -> None:
     ledger = Ledger(FOUNDED)
     assert ledger.apply(nonsense, 1, 5) == (False,)
     assert not ledger[LockTable].leases

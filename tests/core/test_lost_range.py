@@ -90,7 +90,7 @@ def test_no_transaction_begins_in_the_gap(here: Recovered) -> None:
     outcome_queries.check_new(here, AFTER, (), UNTIL_MS, limits.ClockBounds())
 
 
-def test_what_was_decided_before_is_known_as_ever() -> None:
+def test_decision_that_survived_the_recovery_is_still_known() -> None:
     shelf = Shelf(gap=LostSpan(1, SINCE_MS, UNTIL_MS), horizon_ms=SINCE_MS)
     kept = Ledger()
     kept.apply(decide(LAST, COMMIT, "a"), 1, 1)
@@ -124,7 +124,7 @@ def test_a_branch_that_the_person_has_not_named_commits_with_the_others(here: Re
     assert here.ledger.damage(LAST, "bank-c") is not None
 
 
-def test_who_submits_again_is_given_what_a_person_has_recorded(here: Recovered) -> None:
+def test_resubmit_returns_the_outcome_that_an_operator_recorded(here: Recovered) -> None:
     """The digest is lost with the decision. Whoever heard "use a new txid" would pay twice."""
     here.apply(fill(LAST, COMMIT, "bank-b"))
     here.apply(decide(AFTER, COMMIT, "bank-b"))
@@ -159,7 +159,7 @@ def test_an_outcome_is_recorded_only_where_one_was_lost(here: Recovered) -> None
         record(LAST, COMMIT)
 
 
-def test_who_completes_what_was_lost_is_not_sent_to_decide_it(here: Recovered) -> None:
+def test_complete_of_a_lost_decision_does_not_advise_deciding_it(here: Recovered) -> None:
     with pytest.raises(LocalProtocolError, match="that decision is lost"):
         here.ask(outcome_queries.complete(here, LAST, None))
     with pytest.raises(LocalProtocolError, match="decide it first"):
@@ -174,7 +174,7 @@ def test_an_outcome_needs_the_name_of_its_operator() -> None:
     assert fill(LAST)._replace(why="x" * (limits.REASON_LENGTH_MAX + 1)).bounds_error(0)
 
 
-def test_who_records_an_outcome_may_say_as_much_as_an_operator_may(here: Recovered) -> None:
+def test_recorded_outcome_accepts_the_longest_name_and_reason(here: Recovered) -> None:
     """With the name it was too long for a reason, and every other node hung up on the one that had it in its log."""
     longest = fill(LAST)._replace(who="x" * limits.WHO_LENGTH_MAX, why="y" * limits.REASON_LENGTH_MAX)
     assert longest.bounds_error(0) == ""

@@ -73,7 +73,7 @@ def test_each_step_follows_and_two_at_once_do_not() -> None:
     assert not follows(three, three._replace(epoch=three.epoch + 1, members=demoted))
 
 
-def test_what_makes_no_sense_is_no_step() -> None:
+def test_invalid_membership_steps_are_refused() -> None:
     three = of(3)
     four = three.added(name(4), data(4), "", "")
     for step, why in (
@@ -133,10 +133,10 @@ ROWS = to_list(of(3))[3]
         _with(4, [["N 1"]]),
     ],
 )
-def test_what_no_release_writes_is_no_set(value: Any) -> None:
+def test_malformed_member_set_decodes_to_none(value: Any) -> None:
     assert from_list(value) is None
     assert decode(msgpack.packb(value)) is None
 
 
-def test_what_is_no_messagepack_is_no_set() -> None:
+def test_invalid_messagepack_decodes_to_none() -> None:
     assert decode(b"\xc1") is None

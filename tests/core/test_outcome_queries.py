@@ -195,7 +195,7 @@ def came_of(here: Here, step: ReadBarrier | Propose, result: Any) -> Any:
 
 
 @pytest.mark.parametrize("asked", TABLE.values(), ids=TABLE)
-def test_what_is_done_and_what_is_told(asked: Asked) -> None:
+def test_each_query_takes_its_steps_and_returns_its_answer(asked: Asked) -> None:
     here = Here()
     for command in asked.known:
         here.apply(command)
@@ -247,7 +247,7 @@ def test_a_txid_begins_once_and_within_the_bounds_of_time() -> None:
         outcome_queries.check_new(here, T, (), NOW_MS, CLOCKS)
 
 
-def test_nobody_is_sent_to_a_new_txid_with_what_may_be_committed() -> None:
+def test_new_txid_is_not_advised_if_the_transaction_may_be_committed() -> None:
     """An earlier release gives no digest, and a person records none: whether the same is submitted again cannot be told."""
     here = Here()
     here.apply(decide(COMMIT, "a"))
@@ -261,7 +261,7 @@ def test_nobody_is_sent_to_a_new_txid_with_what_may_be_committed() -> None:
         outcome_queries.check_new(other, T, (), NOW_MS, CLOCKS)
 
 
-def test_what_is_too_far_in_the_future_to_be_kept_is_not_aborted() -> None:
+def test_resolve_refuses_a_txid_too_far_in_the_future() -> None:
     here, far = Here(), TxId.new(NOW_MS + limits.DECIDE_FUTURE_MS_MAX + 1, bytes(10))
     with pytest.raises(FutureTxid):
         next(outcome_queries.resolve(here, far, NOW_MS))

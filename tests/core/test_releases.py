@@ -80,12 +80,12 @@ def test_a_node_says_its_version_when_its_cluster_has_an_id() -> None:
 
 
 @pytest.mark.parametrize("said", [[], ["x", 3, 4], ["x", 3, 4, "4"], ["x" * 999, 3, 4, 4], "x", {}, 4])
-def test_what_no_release_says_is_refused(said: object) -> None:
+def test_malformed_release_is_refused(said: object) -> None:
     with pytest.raises(ConfigError, match="does not report which release it runs"):
         release_in(said)
 
 
-def test_what_is_new_is_proposed_only_after_the_version_was_raised() -> None:
+def test_new_commands_need_a_raised_cluster_version() -> None:
     assert SINCE[RecordLostOutcome] == 4
     with pytest.raises(NotYet, match=r"needs version 4 of the cluster, which has 3 .* run `raftcoord upgrade`"):
         check_version(FILL, OLDEST)
@@ -113,7 +113,7 @@ def test_the_version_never_goes_back() -> None:
     assert ledger.version == 4
 
 
-def test_a_ledger_that_was_not_raised_says_nothing_that_an_older_release_does_not_know() -> None:
+def test_ledger_at_the_old_version_uses_nothing_unknown_to_older_releases() -> None:
     """It refuses a row with a field of which it has never heard."""
     _, text, _ = snapshot_row(SnapshotHead("demo", 1, 1, START))
     assert json.loads(text).keys() == {"cluster_name", "index", "term"}

@@ -33,7 +33,7 @@ REPLICATED = {
 """Those that the replicated state looks at. To change one: docs/architecture.md, "change what a replicated command does"."""
 
 
-def test_a_limit_that_counts_in_the_replicated_state_is_not_changed_by_a_release_alone() -> None:
+def test_replicated_limits_do_not_change_with_the_release_alone() -> None:
     folder = Path(core.__file__).parent
     trees = [ast.parse(path.read_text("utf-8")) for path in (*folder.glob("tables/*.py"), folder / "ledger.py")]
     used = {

@@ -298,7 +298,7 @@ def test_a_later_step_gets_what_an_earlier_one_returned() -> None:
 @pytest.mark.parametrize(
     "wrong", ["orders.price", "orders.items.2", "orders.items.x", "orders.items.²", "stock.number", "orders.number.x"]
 )
-def test_what_was_not_returned_is_named(wrong: str) -> None:
+def test_reference_to_a_missing_result_names_it(wrong: str) -> None:
     results = {"orders": {"number": 17, "items": [1, 2]}, "stock": None}
     with pytest.raises(NoSuchResult, match="has returned no '"):
         filled([{"$result": wrong}], results)

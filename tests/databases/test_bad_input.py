@@ -59,7 +59,7 @@ class TestSynchronous:
             made.close()
 
     @pytest.mark.parametrize("driver", sync_drivers(), indirect=True)
-    def test_the_same_connection_twice_and_a_wrong_name_are_refused_and_the_block_continues(
+    def test_repeated_connection_and_wrong_name_are_refused_and_the_block_continues(
         self, client: Client, bank: Bank, connection: Any
     ) -> None:
         with client.transaction() as tx:
@@ -107,7 +107,7 @@ class TestSynchronous:
         nothing_is_left(bank, other)
 
     @pytest.mark.parametrize("driver", sync_drivers(*SERVERS), indirect=True)
-    def test_a_deadlock_victim_that_continues_is_rolled_back_everywhere_with_the_advice_to_retry(
+    def test_deadlock_victim_that_continues_is_rolled_back_with_advice_to_retry(
         self, client: Client, bank: Bank, other: SqliteBank, connection: Any
     ) -> None:
         rival = rival_of(bank)

@@ -76,7 +76,7 @@ def test_an_earlier_holder_of_the_lock_changes_nothing(client: Client, fenced: B
     assert fenced.balance() - before == 10111
 
 
-def test_an_earlier_holder_changes_nothing_after_a_transaction_that_held_the_lock_itself(
+def test_earlier_holder_is_fenced_by_a_transaction_that_held_the_lock(
     client: Client, fenced: Bank, driver: Made
 ) -> None:
     first, _ = tokens(client)

@@ -152,7 +152,7 @@ def test_1402_for_a_branch_without_changes_is_handled(bank: MariaDbBank) -> None
     assert not bank.prepared()
 
 
-def test_a_deadlock_victim_that_continues_is_rolled_back_and_its_connection_stays_usable(
+def test_deadlock_victim_that_continues_is_rolled_back_and_stays_usable(
     client: Client, bank: MariaDbBank, other: SqliteBank
 ) -> None:
     bank.sql("INSERT INTO accounts VALUES ('bob', 100)")
@@ -342,7 +342,7 @@ def test_only_the_preparing_session_can_commit_while_it_is_open(bank: MariaDbBan
     assert bank.balance() == 150
 
 
-def test_xa_commit_from_another_session_needs_autocommit_and_fails_with_1400_otherwise(bank: MariaDbBank) -> None:
+def test_xa_commit_from_another_session_fails_with_1400_without_autocommit(bank: MariaDbBank) -> None:
     made, session = prepare(bank)
     bank.disconnect(session)
     connection = bank.connect()  # autocommit is off, as PEP 249 requires

@@ -116,7 +116,7 @@ def test_a_failed_statement_that_the_program_ignores_aborts_the_transaction(
 
 
 @pytest.mark.parametrize(("steps", "word"), [(PG.commit_one_phase, "COMMIT"), (PG.prepare, "PREPARE TRANSACTION")])
-def test_without_the_first_statement_the_command_tag_still_shows_a_failed_transaction(
+def test_command_tag_shows_a_failed_transaction_without_the_first_statement(
     bank: PostgreSqlBank, steps: Any, word: str
 ) -> None:
     """The second guard alone: the test answers the first statement itself, and sends only the second one."""

@@ -113,7 +113,7 @@ def test_an_ok_without_a_commit_is_retried_until_the_database_shows_the_commit(
     assert (my.balance(), nodes.damages()) == (90, [])
 
 
-def test_a_branch_that_mariadb_hides_after_ok_is_damage_and_is_committed_after_a_restart(
+def test_branch_hidden_by_mariadb_after_ok_is_damage_and_commits_after_restart(
     my: MariaDbBank, nodes: Nodes, deaf: Deaf, look: Any
 ) -> None:
     deaf.hides = True
@@ -158,7 +158,7 @@ async def test_a_swallowed_error_aborts_the_transaction_with_an_asynchronous_dri
 
 
 @pytest.mark.nightly
-def test_a_commit_reported_right_after_the_preparing_session_closed_is_in_the_database(
+def test_commit_reported_right_after_the_session_closed_is_in_the_database(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """FACTS: 1397 in 1248 of 4000 cases, and 2 of 4000 answered OK and did not commit.

@@ -120,7 +120,7 @@ def test_a_failed_branch_does_not_count_as_a_reader(pg: PostgreSqlBank) -> None:
 
 
 @pytest.mark.parametrize("is_read", [False, True])
-def test_next_to_readers_a_single_writer_is_committed_by_its_database_unless_the_txid_was_read(
+def test_single_writer_among_readers_commits_locally_unless_the_txid_was_read(
     client: Client, bank: Bank, pg: PostgreSqlBank, *, is_read: bool
 ) -> None:
     looking, writing = bank.connect(), pg.connect()

@@ -74,9 +74,7 @@ def test_swapped_connections_are_refused_before_any_work_and_stay_usable(client:
     assert pair.balances() == (95, 105)
 
 
-def test_a_connection_that_was_accepted_for_one_resource_is_checked_again_for_another(
-    client: Client, pair: Pair
-) -> None:
+def test_connection_accepted_for_one_resource_is_checked_again_for_another(client: Client, pair: Pair) -> None:
     pair.name()
     connection = pair.ledger.connect()
     for _ in range(2):

@@ -275,7 +275,7 @@ class Line:
         return not select.select([self.far], [], [], seconds)[0]
 
 
-def test_a_statement_that_ends_in_time_keeps_its_connection_and_the_next_one_is_limited_too() -> None:
+def test_timely_statement_keeps_its_connection_and_the_next_is_limited_too() -> None:
     quick, slow = Line(), Line()
     with timeouts.within(quick, 0.05):
         pass

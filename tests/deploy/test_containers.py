@@ -71,7 +71,7 @@ def test_a_pod_finds_its_files_where_the_image_looks_for_them() -> None:
     assert {volume["name"] for volume in PODS["volumes"]} | {"data"} == set(mounted)
 
 
-def test_whom_the_selectors_select() -> None:
+def test_selectors_match_the_labels_of_the_pods() -> None:
     labels = OBJECTS["StatefulSet"]["spec"]["template"]["metadata"]["labels"]
     (apart,) = PODS["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
     (spread,) = PODS["topologySpreadConstraints"]

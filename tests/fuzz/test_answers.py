@@ -110,7 +110,7 @@ def is_explained(why: Any) -> bool:
 
 @examples(200)
 @given(st.lists(trace | altered(trace, ints | values, 1), min_size=1, max_size=3))
-def test_whatever_nodes_remember_is_explained_or_refused(said: list[Any]) -> None:
+def test_any_trace_is_explained_or_refused(said: list[Any]) -> None:
     told: dict[str, Any] = {}
     for number, one in enumerate(said):
         try:

@@ -141,9 +141,7 @@ steps = st.tuples(
 
 @examples(250)
 @given(steps, st.integers(0, 3))
-def test_no_checked_message_makes_a_replica_raise_but_for_the_documented_contradictions(
-    done: list[Any], seed: int
-) -> None:
+def test_checked_messages_raise_only_for_documented_contradictions(done: list[Any], seed: int) -> None:
     node = Node(seed)
     try:
         for step in done:

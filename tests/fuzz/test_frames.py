@@ -57,7 +57,7 @@ def test_a_stream_means_the_same_in_any_pieces(stream: bytes, data: st.DataObjec
 
 @examples(200)
 @given(bodies)
-def test_what_is_read_can_be_written_and_is_read_the_same(body: bytes) -> None:
+def test_decoded_frames_round_trip(body: bytes) -> None:
     try:
         message = frames.decode(body)
     except RemoteProtocolError:

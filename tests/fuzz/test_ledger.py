@@ -155,7 +155,7 @@ def test_the_first_decision_stands_for_ever(batches: list[list[Command]]) -> Non
 
 @examples(25)
 @given(st.lists(readable, min_size=1, max_size=12))
-def test_what_is_stored_in_node_db_is_loaded_as_it_was(batches: list[list[Command]]) -> None:
+def test_ledger_round_trips_through_node_db(batches: list[list[Command]]) -> None:
     with tempfile.TemporaryDirectory() as place, closing(opened(Path(place) / "n1")) as db:
         ledger = ledger_of(db.load())
         index = db.load().applied_index

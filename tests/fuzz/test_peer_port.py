@@ -160,7 +160,7 @@ async def say(conn: Connection, halted: list[Exception], kind: str, what: Any, p
     st.lists(hellos, min_size=2, max_size=2),
     st.lists(st.tuples(hellos, opening, st.lists(said, min_size=2, max_size=8)), min_size=2, max_size=4),
 )
-def test_whatever_a_peer_says_the_node_goes_on_or_halts_for_a_documented_reason(
+def test_any_peer_input_leaves_the_node_running_or_halts_it_as_documented(
     answers: list[dict[str, Any]], visits: list[tuple[dict[str, Any], list[Any], list[Any]]]
 ) -> None:
     async def work() -> None:

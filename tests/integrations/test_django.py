@@ -63,9 +63,7 @@ def test_an_exception_rolls_both_back_and_runs_no_hook(client: Client, site: Sit
 
 
 @pytest.mark.parametrize("alias", BRANCHES)
-def test_what_failed_in_a_savepoint_of_all_databases_is_undone_with_its_hooks(
-    client: Client, site: Site, alias: str
-) -> None:
+def test_failed_savepoint_is_undone_in_all_databases_with_its_hooks(client: Client, site: Site, alias: str) -> None:
     """Django marks the whole block as broken when a row cannot be saved."""
     from django.db import IntegrityError, transaction
 
@@ -127,9 +125,7 @@ def test_an_inner_atomic_is_a_savepoint_with_its_hooks(client: Client, site: Sit
     assert (site.balances(), told) == ((90, 110), ["kept"])
 
 
-def test_a_fence_is_passed_with_the_block_and_one_that_an_inner_block_takes_back_ends_it(
-    client: Client, site: Site
-) -> None:
+def test_fence_commits_with_the_block_and_undoing_it_ends_the_block(client: Client, site: Site) -> None:
     from django.db import transaction
 
     for bank in (site.ledger, site.orders):

@@ -236,7 +236,7 @@ def test_a_later_middleware_that_handles_exceptions_is_refused(site: Site, views
 
 @pytest.mark.parametrize("decorated", [False, True])
 @pytest.mark.parametrize("wrong", [False, True])
-def test_a_framework_that_answers_an_exception_itself_rolls_back_as_under_atomic_requests(
+def test_exception_handled_by_the_framework_rolls_back_like_atomic_requests(
     site: Site, views: Views, client: Client, wrong: bool, decorated: bool
 ) -> None:
     """In Django REST framework no exception leaves the views. It asks each connection whether the request is a transaction."""

@@ -109,7 +109,7 @@ def test_every_way_to_roll_back(shop: Shop, client: Client, made: Any) -> None:
     assert shop.rows() == (0, 0)
 
 
-def test_one_engine_is_a_local_commit_of_postgresql_and_a_decision_of_the_nodes_with_mariadb(
+def test_one_engine_commits_locally_in_postgresql_and_by_decision_in_mariadb(
     shop: Shop, client: Client, made: Any
 ) -> None:
     with made.begin() as session:

@@ -213,9 +213,7 @@ async def test_a_task_that_is_cancelled_while_it_is_decided_leaves_it_to_the_res
     assert shop.rows() == (2, 2)
 
 
-async def test_a_statement_of_another_task_that_still_runs_aborts_and_the_pool_gets_no_mixed_answers(
-    shop: Shop, config: Config
-) -> None:
+async def test_running_statement_of_another_task_aborts_and_leaves_the_pool_clean(shop: Shop, config: Config) -> None:
     """asyncmy lets both tasks read from the connection."""
     async with asynchronous(shop, config, ("asyncpg", "asyncmy")) as (_, make):
         async with make() as session:

@@ -183,7 +183,7 @@ def test_a_no_of_another_data_manager_prevents_the_prepare(client: Client, world
     assert not world.prepared(client)
 
 
-def test_one_that_would_vote_after_the_decision_is_refused(client: Client, world: World) -> None:
+def test_data_manager_that_would_vote_after_the_decision_is_refused(client: Client, world: World) -> None:
     late = Voter("\x7f")
     branches = world.pay(client)
     transaction.get().join(late)
@@ -194,7 +194,7 @@ def test_one_that_would_vote_after_the_decision_is_refused(client: Client, world
     assert client.status(branches.txid).state is State.UNDECIDED
 
 
-def test_one_that_commits_in_its_vote_is_refused_before_it_votes(client: Client, world: World) -> None:
+def test_data_manager_that_commits_in_its_vote_is_refused_before_voting(client: Client, world: World) -> None:
     hasty = Voter("~sqlalchemy:1")
     world.pay(client)
     transaction.get().join(hasty)

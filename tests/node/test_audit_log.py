@@ -26,7 +26,7 @@ async def did(served: Served, client: Caller, method: str, *params: Any) -> list
     return [(act["who"], act["what"], act["why"]) for act in await client.ask("acts", {"limit": 1})]
 
 
-async def test_who_acknowledges_what_is_acknowledged_has_done_nothing() -> None:
+async def test_repeated_acknowledge_is_not_recorded() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), decided(served, "a")
         assert await did(served, client, "report_damage", txid, "a", "gone") == []
@@ -36,7 +36,7 @@ async def test_who_acknowledges_what_is_acknowledged_has_done_nothing() -> None:
         assert await did(served, client, "acknowledge_all", None, served.clock.ms, "bob") == first
 
 
-async def test_who_closes_what_is_closed_has_done_nothing() -> None:
+async def test_repeated_close_is_not_recorded() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), decided(served, "a", "b", "c")
         await client.ask("complete", txid, ["a"])
@@ -48,7 +48,7 @@ async def test_who_closes_what_is_closed_has_done_nothing() -> None:
         ]
 
 
-def test_who_records_another_outcome_than_there_is_has_recorded_none() -> None:
+def test_conflicting_outcome_is_not_recorded() -> None:
     text = text_of(RECORD_OUTCOME)
     txid = new_txid()
     ann = RECORD_OUTCOME.given(txid, Verdict.COMMIT, ["a"], "ann", "a has committed it")
@@ -59,7 +59,7 @@ def test_who_records_another_outcome_than_there_is_has_recorded_none() -> None:
     assert text(bob, stands, Ledger()) == ""
 
 
-def test_a_step_of_the_members_is_recorded_once_and_also_if_its_first_answer_was_lost() -> None:
+def test_membership_step_is_recorded_once_even_if_its_first_reply_was_lost() -> None:
     """Who removes the leader hears of it from the next one, for whom it was done before."""
     text, ledger = text_of(CHANGE_MEMBERS), Ledger({"version": Part({"version": NEWEST})})
     assert text is not None
@@ -71,7 +71,7 @@ def test_a_step_of_the_members_is_recorded_once_and_also_if_its_first_answer_was
     assert text(asked, {"epoch": 5}, ledger)
 
 
-async def test_a_lock_that_is_broken_is_not_called_unavailable_because_nobody_could_record_it(
+async def test_break_lock_is_not_unavailable_when_only_its_record_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with serving_one() as served:

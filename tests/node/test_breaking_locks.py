@@ -36,7 +36,7 @@ async def proposed(served: Served, kind: type) -> None:
             consensus.release()
 
 
-async def test_who_has_the_lock_since_a_program_released_it_keeps_it() -> None:
+async def test_late_break_spares_the_next_holder_after_a_release() -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         await lock(client, HOLDER, 1)
@@ -53,7 +53,7 @@ async def test_who_has_the_lock_since_a_program_released_it_keeps_it() -> None:
         assert holder(served) == NEXT
 
 
-async def test_who_has_the_lock_since_an_aborted_transaction_was_complete_keeps_it() -> None:
+async def test_late_break_spares_the_next_holder_after_an_abort() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         bank = await Bank("bank", prepare=SILENCE, abort=SILENCE).join(served)

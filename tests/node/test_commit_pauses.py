@@ -68,7 +68,7 @@ async def test_a_pause_ends_by_itself_when_its_reader_is_killed() -> None:
         assert (await asyncio.wait_for(commit, 10))[0] == State.COMMITTED
 
 
-async def test_who_resolves_meanwhile_wins() -> None:
+async def test_resolve_during_a_pause_wins_over_the_paused_commit() -> None:
     async with serving_one(bounds=LONG) as served:
         caller, other = await Caller.of(served), await Caller.of(served)
         assert await paused(caller) > 0
@@ -79,7 +79,7 @@ async def test_who_resolves_meanwhile_wins() -> None:
         assert (await commit)[0] == State.ABORTED
 
 
-async def test_what_cannot_be_proposed_when_the_pause_ends_was_not_attempted() -> None:
+async def test_commit_that_cannot_be_proposed_after_the_pause_is_unavailable() -> None:
     async with serving_one(bounds=LONG) as served:
         caller = await Caller.of(served)
         assert await paused(caller) > 0
@@ -191,7 +191,7 @@ def test_readers_that_always_ask_get_a_fifth_of_the_time(takes_s: float) -> None
     assert len(taking.proposed) == number
 
 
-def test_others_share_a_pause_in_its_first_half_and_it_lasts_until_the_last_of_them_lets_go() -> None:
+def test_pause_is_shared_in_its_first_half_and_ends_with_its_last_holder() -> None:
     clock, taking, ask, made = pauses()
     assert ask(READER, *NAMES) == 250
     clock.move(0.124)

@@ -114,7 +114,7 @@ async def test_damage_of_what_this_node_has_not_applied_yet_is_recorded() -> Non
         assert n1.consensus.ledger.damage(txid, "ledger") is not None
 
 
-async def test_damage_of_what_is_forgotten_is_refused_by_a_node_that_still_knows_it_as_open() -> None:
+async def test_damage_of_a_forgotten_txid_is_refused_by_a_node_that_has_it_open() -> None:
     """The marks of it are deleted, so a resolver that this node tells of it finds no trace of its commit."""
     async with serving(Log("n1", "n2")) as (n1, n2):
         txid = commit_of(n1, "ledger")
@@ -163,7 +163,7 @@ async def test_so_much_damage_is_recorded_and_no_more_until_somebody_looks() -> 
 # -- listing ------------------------------------------------------------------------------------------------------
 
 
-async def test_what_nobody_has_acknowledged_is_listed_first_and_nothing_is_hidden() -> None:
+async def test_unacknowledged_damage_is_listed_first_and_all_is_counted() -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         txids = [commit_of(served, "ledger") for _ in range(3)]
@@ -199,7 +199,7 @@ async def test_a_listing_at_the_bound_fits_in_a_frame() -> None:
 # -- acknowledging ------------------------------------------------------------------------------------------------
 
 
-async def test_acknowledged_damage_is_waited_for_no_longer_and_stays_listed_until_the_horizon() -> None:
+async def test_acknowledged_damage_is_not_awaited_and_is_listed_until_the_horizon() -> None:
     async with serving_one() as served:
         bank = await Bank("ledger", commit=NOT_PREPARED).join(served)
         client, txid = await Caller.of(served), new_txid()
@@ -235,7 +235,7 @@ async def test_damage_that_nobody_reported_cannot_be_acknowledged() -> None:
 
 
 @pytest.mark.parametrize("who", ["", "  ", "a\nb", "x" * (limits.WHO_LENGTH_MAX + 1), 7, None])
-async def test_nobody_acknowledges_nothing(who: object) -> None:
+async def test_acknowledge_requires_a_valid_name(who: object) -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), commit_of(served, "ledger")
         await client.ask("report_damage", txid, "ledger", "gone")
@@ -243,7 +243,7 @@ async def test_nobody_acknowledges_nothing(who: object) -> None:
         assert (await client.ask("acknowledge", txid, "ledger", "x" * limits.WHO_LENGTH_MAX))["acknowledged_by"]
 
 
-async def test_what_an_older_release_acknowledged_half_way_is_finished_by_the_next() -> None:
+async def test_partial_acknowledgement_by_an_older_release_is_finished() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), commit_of(served, "ledger")
         await client.ask("report_damage", txid, "ledger", "gone")
@@ -302,7 +302,7 @@ async def test_a_damaged_branch_does_not_keep_the_others_from_completing() -> No
         await async_until(lambda: served.decision(txid).outstanding == ("ledger",))  # type: ignore[union-attr]
 
 
-async def test_what_is_damaged_takes_no_room_from_what_is_not() -> None:
+async def test_damaged_branches_do_not_block_healthy_deliveries() -> None:
     """With five thousand damaged branches the leader would otherwise drive that participant's decisions no more."""
     log = Log("n1", "n2")
     async with serving(log, bounds=replace(SHORT, deliveries_pending_max=8, redrive_every_ms=5)) as (n1, n2):

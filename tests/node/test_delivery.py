@@ -132,7 +132,7 @@ async def test_the_same_outcome_is_not_delivered_twice_at_a_time() -> None:
         assert bank.told(txid) == ["abort"]
 
 
-async def test_what_another_node_has_completed_is_told_no_more() -> None:
+async def test_delivery_stops_when_another_node_completes_the_branch() -> None:
     async with serving(Log("n1", "n2")) as (n1, _):
         bank, client, txid = await Bank("a", commit=BROKEN).join(n1), await Caller.of(n1), new_txid()
         await client.submit(txid, "a")
@@ -249,7 +249,7 @@ async def test_acknowledgements_survive_a_time_without_a_leader(monkeypatch: pyt
         await async_until(lambda: outstanding(served, txid) == ())
 
 
-async def test_acknowledgements_whose_fate_is_not_known_are_proposed_again_with_those_that_came_since(
+async def test_acks_in_doubt_are_proposed_again_with_newer_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("raftcoord.node.completion._RETRY_MS", 2)

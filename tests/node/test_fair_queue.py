@@ -36,7 +36,7 @@ async def sharing(served: Served, greedy: Caller, *others: Caller) -> None:
     await async_until(lambda: known(served)[0].share == SHARE)
 
 
-async def test_who_asks_for_much_has_its_share_at_work_while_others_ask_and_everything_when_alone() -> None:
+async def test_busy_client_gets_its_share_among_others_and_everything_when_alone() -> None:
     async with serving_one(bounds=BOUNDS) as served:
         greedy, polite = await Caller.of(served), await Caller.of(served)
         bank = await Bank("bank", prepare=SILENCE).join(served)
@@ -55,7 +55,7 @@ async def test_who_asks_for_much_has_its_share_at_work_while_others_ask_and_ever
         assert {State(answer[0]) for answer in await asyncio.gather(*asked)} == {State.COMMITTED}
 
 
-async def test_who_has_as_much_open_as_the_others_does_not_wait_for_them() -> None:
+async def test_clients_with_equal_load_are_not_queued() -> None:
     async with serving_one(bounds=BOUNDS) as served:
         one, other = await Caller.of(served), await Caller.of(served)
         bank = await Bank("bank", prepare=SILENCE).join(served)
@@ -68,7 +68,7 @@ async def test_who_has_as_much_open_as_the_others_does_not_wait_for_them() -> No
         assert {State(answer[0]) for answer in await asyncio.gather(*asked)} == {State.COMMITTED}
 
 
-async def test_what_is_answered_makes_room_for_the_next_in_order() -> None:
+async def test_queued_requests_start_in_order_as_others_are_answered() -> None:
     async with serving_one(bounds=BOUNDS) as served:
         greedy, polite = await Caller.of(served), await Caller.of(served)
         bank = await Bank("bank", prepare=SILENCE).join(served)
@@ -121,7 +121,7 @@ async def refusal_of(asked: asyncio.Future[Any]) -> RpcError:
     return refused.value
 
 
-async def test_what_waits_for_half_of_its_time_is_refused_and_was_never_begun() -> None:
+async def test_request_queued_for_half_its_timeout_is_refused_unstarted() -> None:
     async with serving_one(bounds=BOUNDS) as served:
         greedy, polite = await Caller.of(served), await Caller.of(served)
         bank = await Bank("bank", prepare=SILENCE).join(served)
@@ -196,7 +196,7 @@ async def test_a_node_that_stops_sends_what_waits_to_another_one() -> None:
         await asyncio.gather(*asked[:-1])
 
 
-async def test_a_node_that_has_too_much_to_answer_begins_nothing_new_and_still_tells_outcomes() -> None:
+async def test_overloaded_node_starts_no_new_work_and_still_reports_outcomes() -> None:
     async with serving_one(bounds=NodeBounds(proposals_max=8)) as served:
         client = await Caller.of(served)
         await Bank("bank", prepare=SILENCE).join(served)
@@ -214,7 +214,7 @@ async def test_a_node_that_has_too_much_to_answer_begins_nothing_new_and_still_t
             one.add_done_callback(lambda future: future.exception())
 
 
-async def test_who_waits_for_a_lock_takes_no_room_from_new_work() -> None:
+async def test_lock_waiters_do_not_fill_the_queue() -> None:
     """Thousands may wait for locks at one node. It began nothing new then, for as long as they waited."""
     async with serving_one(bounds=NodeBounds(proposals_max=8)) as served:
         client = await Caller.of(served)

@@ -16,7 +16,7 @@ from raftcoord.tls.principals import Role
 from tests.node.world import Bank, Caller, new_txid, serving_one
 
 
-async def test_every_operation_of_the_table_is_served_to_those_who_may_ask_and_to_no_others() -> None:
+async def test_every_operation_is_served_only_to_the_roles_that_may_call_it() -> None:
     async with serving_one() as served:
         for role in Role:
             methods = served.node.handlers.methods(role)

@@ -137,7 +137,7 @@ async def test_a_node_that_is_stopped_answers_what_it_was_asked(caplog: pytest.L
     assert not [record for record in caplog.records if record.exc_info]
 
 
-async def test_what_must_not_be_done_twice_is_not_reported_as_never_done(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_timed_out_non_idempotent_operation_is_reported_as_not_known(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first broke the lock, maybe. A second one would take it from the next one who holds it."""
     async with served_over_http() as world:
         world.served.consensus.held = True
@@ -227,7 +227,7 @@ async def test_a_list_in_a_query_is_given_as_its_items() -> None:
         assert (twice.status_code, "appears twice" in twice.text) == (400, True)
 
 
-async def test_a_method_that_an_operation_does_not_take_is_refused_with_those_that_it_takes() -> None:
+async def test_wrong_method_is_refused_with_the_allowed_ones() -> None:
     async with served_over_http() as world:
         for path, allowed in (("/v1/decide", "POST"), ("/v1/status", "GET, POST")):
             refused = await world.http.request("DELETE", path)
@@ -292,7 +292,7 @@ async def test_every_operation_is_served_and_described() -> None:
                 assert answer.status_code == 200, answer.text
 
 
-async def test_the_problems_of_participants_are_in_the_view_of_the_cluster_and_in_the_metrics() -> None:
+async def test_participant_problems_appear_in_the_cluster_view_and_the_metrics() -> None:
     async with served_over_http() as world:
         till = await Bank("till").join(world.served)
         await till.ask("report", "till", "a" * 32, "disk full", 7_000)
@@ -320,7 +320,7 @@ async def test_one_node_answers_for_all_of_them() -> None:
         assert (await world.http.get("/v1/why", params={"txid": "x"})).status_code == 400
 
 
-async def test_what_waits_is_explained_by_branch_and_found_by_its_name() -> None:
+async def test_waiting_transactions_are_explained_by_branch_and_searchable() -> None:
     async with served_over_http() as world:
         decided = []
         for number in range(3):
@@ -353,7 +353,7 @@ async def test_the_dashboard_loads_from_this_node_alone() -> None:
         assert (await world.http.get("/", headers={"Host": "evil.example"})).status_code == 421
 
 
-async def test_what_is_measured_is_what_happened() -> None:
+async def test_metrics_match_the_transactions_that_ran() -> None:
     async with served_over_http() as world:
         await Bank("a").join(world.served)
         stuck = await Bank("b", commit=SILENCE).join(world.served)
@@ -493,7 +493,7 @@ async def test_participants_beyond_a_bound_are_measured_together(monkeypatch: py
     assert 'raftcoord_vote_seconds_count{participant="others"} 2.0' in text
 
 
-def test_what_never_ends_makes_room_for_what_begins(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_start_times_drop_the_oldest_when_full(monkeypatch: pytest.MonkeyPatch) -> None:
     """A transaction that nobody confirmed in time is never told to be decided."""
     monkeypatch.setattr(metrics, "BEGUN_MAX", 2)
     begun, now = metrics.StartTimes(lambda: now), 1.0
@@ -503,7 +503,7 @@ def test_what_never_ends_makes_room_for_what_begins(monkeypatch: pytest.MonkeyPa
     assert [begun.end(what) for what in "abcc"] == [None, 2.0, 2.0, None]
 
 
-async def test_who_says_nothing_or_comes_in_crowds_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_silent_and_excess_connections_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_PATIENCE_MS", 50)
     monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", 3)
     async with served_over_http() as world:

@@ -171,7 +171,7 @@ async def test_streams_leave_room_for_others_and_end_with_the_port(
     assert not caplog.records  # the server would complain of a stream that it has to cut off
 
 
-async def test_who_hangs_up_makes_room_for_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disconnected_client_frees_its_place(monkeypatch: pytest.MonkeyPatch) -> None:
     """A program whose patience is shorter than its question would otherwise soon have all places."""
     monkeypatch.setattr(limits, "HTTP_OPERATIONS_MAX", 1)
     async with served_over_http() as world:
@@ -189,7 +189,7 @@ async def _following(world: World) -> tuple[asyncio.StreamReader, asyncio.Stream
     return reader, writer
 
 
-async def test_who_does_not_read_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_that_does_not_read_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     """Until then the node is asked for no more than the connection holds."""
     monkeypatch.setattr(limits, "HTTP_PATIENCE_MS", 300)
     async with served_over_http() as world:

@@ -57,7 +57,7 @@ async def test_a_listing_of_several_pages_is_whole_and_in_order(monkeypatch: pyt
         assert len(await client.ask("txns", {"limit": 100})) == 10
 
 
-async def test_who_decides_is_answered_between_two_pages_and_who_lists_little_waits_for_one_page_of_the_others(
+async def test_decisions_and_short_listings_are_served_between_pages_of_long_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with serving_one(bounds=NodeBounds(listing_page_rows=1)) as served:
@@ -100,7 +100,7 @@ async def test_a_listing_whose_client_has_gone_is_read_no_further(monkeypatch: p
 # -- what nobody waits for any more ----------------------------------------------------------------------------------
 
 
-async def test_what_is_finished_ends_before_all_that_is_open_or_damaged_or_may_still_be_decided(
+async def test_finished_range_ends_before_open_damaged_and_undecided_txids(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(listings, "_SEARCHED_PER_TURN", 2)

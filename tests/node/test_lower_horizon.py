@@ -27,7 +27,7 @@ def offsets(served: Served, *ms: int | None) -> None:
     served.consensus.offsets = {NodeName(f"n{at}"): value for at, value in enumerate(ms, 2)}
 
 
-async def test_a_moved_horizon_is_lowered_beyond_every_clock_and_fresh_txids_are_accepted_again() -> None:
+async def test_lowered_horizon_is_beyond_every_clock_and_new_txids_are_accepted() -> None:
     clock = Clock()
     async with serving_one(clock=clock) as served:
         client, before = await Caller.of(served), new_txid()
@@ -139,7 +139,7 @@ async def test_bad_input_lowers_nothing(params: list[Any]) -> None:
         assert served.consensus.ledger.horizon_ms == MOVED_MS
 
 
-async def test_what_is_in_a_txid_of_the_record_is_a_time() -> None:
+async def test_txid_of_the_record_has_the_current_time() -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         served.consensus.log.append(AdvanceHorizon(MOVED_MS))

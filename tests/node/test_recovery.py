@@ -71,7 +71,7 @@ async def test_a_leader_that_cannot_pass_its_barrier_tries_again(how: str) -> No
         await bank.hears("commit", made.txid)
 
 
-async def test_a_participant_that_connects_to_the_leader_is_told_everything_that_is_open_for_it() -> None:
+async def test_participant_that_connects_to_the_leader_gets_all_its_open_decisions() -> None:
     log = Log("n1")
     async with serving(log) as (n1,):
         await async_until(lambda: n1.node.recovery.leads)
@@ -97,7 +97,7 @@ async def test_a_follower_drives_nothing() -> None:
         assert at_follower.heard == []
 
 
-async def test_what_nobody_completes_is_driven_again_within_two_periods() -> None:
+async def test_incomplete_decision_is_driven_again_within_two_periods() -> None:
     log = Log("n1")
     async with serving(log, bounds=replace(SHORT, redrive_every_ms=10)) as (n1,):
         bank = await Bank("a").join(n1)
@@ -122,7 +122,7 @@ async def test_a_decision_younger_than_a_period_is_left_to_its_coordinator() -> 
         await bank.hears("commit", txid, times=2)
 
 
-async def test_what_this_node_is_delivering_is_not_driven_beside_it() -> None:
+async def test_decision_being_delivered_is_not_driven_twice() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", commit=SILENCE).join(served), await Caller.of(served), new_txid()
         await client.submit(txid, "a")
@@ -184,7 +184,7 @@ async def test_a_long_backlog_is_driven_in_portions_and_leaves_room_for_what_is_
         assert {txid for _, txid in bank.heard} == {command.txid for command in made}
 
 
-async def test_what_is_open_for_those_who_are_away_costs_a_sweep_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sweep_skips_decisions_of_disconnected_participants(monkeypatch: pytest.MonkeyPatch) -> None:
     """20,000 open decisions of 64 participants that never came back made every transaction 30 times slower."""
     log = Log("n1")
     async with serving(log) as (n1,):
@@ -223,7 +223,7 @@ async def test_a_participant_that_connects_is_told_at_once_what_is_younger_than_
         await bank.hears("commit", made.txid)
 
 
-async def test_what_was_handed_over_and_is_held_by_nobody_is_driven_again() -> None:
+async def test_decision_dropped_after_handover_is_driven_again() -> None:
     """Delivery and the acknowledgements drop the oldest when they hold too much."""
     log = Log("n1")
     async with serving(log, bounds=replace(SHORT, redrive_every_ms=5)) as (n1,):
@@ -238,7 +238,7 @@ async def test_what_was_handed_over_and_is_held_by_nobody_is_driven_again() -> N
         await async_until(lambda: not n1.node.recovery._parked and not n1.node.recovery._handed)
 
 
-async def test_what_is_complete_does_not_stay_parked_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_completed_decisions_are_purged_from_the_parked_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     """The branches of databases are completed by clients: no participant of that name ever connects."""
     monkeypatch.setattr("raftcoord.node.recovery._PURGE_SLACK", 10)
     log = Log("n1")

@@ -92,7 +92,7 @@ async def test_the_horizon_moves_by_one_step_at_a_time(late_ms: int, moved_ms: i
         await async_until(lambda: served.consensus.ledger.horizon_ms == before_ms + moved_ms)
 
 
-async def test_what_a_recovery_has_lost_can_be_recorded_for_the_retention_after_it() -> None:
+async def test_lost_outcomes_can_be_recorded_for_one_retention_after_recovery() -> None:
     """It was down for longer than that. What is older than the horizon stays prepared, and nobody can record its outcome."""
     clock, retention_ms = Clock(), limits.RETENTION_MS_DEFAULT
     began_ms, recovered_ms = NOW_MS - 2 * retention_ms, NOW_MS
@@ -126,7 +126,7 @@ async def test_many_decisions_are_forgotten_a_few_at_a_time() -> None:
         assert max(sum(low <= ms < high for ms in made) for low, high in itertools.pairwise(moves)) == 10
 
 
-async def test_what_is_open_is_not_forgotten_and_what_is_finished_is() -> None:
+async def test_retention_forgets_finished_decisions_and_keeps_open_ones() -> None:
     clock = Clock()
     async with serving_one(clock=clock) as served:
         client, finished, open_ = await Caller.of(served), new_txid(), new_txid()

@@ -175,9 +175,7 @@ def nested(levels: int, inner: Any) -> Any:
     ],
     ids=["items", "bytes", "nesting", "position"],
 )
-async def test_what_results_make_too_large_takes_the_saga_back_and_disturbs_nobody(
-    result: Any, payload: Any, why: str
-) -> None:
+async def test_payload_made_too_large_by_results_aborts_only_its_saga(result: Any, payload: Any, why: str) -> None:
     """The node sent it, and the participant hung up on a frame that nobody may send; or the node packed it for seconds."""
     async with serving_one() as served:
         a, b = await banks(served, a=[1, "", result], b=YES)

@@ -87,7 +87,7 @@ async def test_a_decision_older_than_the_horizon_is_forgotten_and_not_recorded()
 
 
 @pytest.mark.parametrize("how", ["decide", "submit"])
-async def test_what_was_proposed_and_is_forgotten_by_now_is_in_doubt(how: str) -> None:
+async def test_proposal_forgotten_before_its_reply_is_in_doubt(how: str) -> None:
     """A proposal is handed over again when its leader is lost: the first time it may have been recorded, done and forgotten."""
     async with serving_one() as served:
         bank, client, txid = await Bank("a").join(served), await Caller.of(served), new_txid()
@@ -124,7 +124,7 @@ async def test_decide_that_no_leader_took_is_unavailable() -> None:
 @pytest.mark.parametrize(
     ("error", "code"), [(Overloaded("full"), "overloaded"), (Unavailable("halted"), "unavailable")]
 )
-async def test_what_consensus_refuses_is_refused_under_its_own_code(error: RaftcoordError, code: str) -> None:
+async def test_consensus_errors_keep_their_codes(error: RaftcoordError, code: str) -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         served.consensus.refusing = error
@@ -193,7 +193,7 @@ async def test_status_that_cannot_be_confirmed_is_unavailable_and_not_undecided(
         served.consensus.lose()
 
 
-async def test_what_is_older_than_the_horizon_is_forgotten() -> None:
+async def test_txid_older_than_the_horizon_is_forgotten() -> None:
     async with serving_one() as served:
         client, old = await Caller.of(served), new_txid(NOW_MS - 10_000)
         await client.decide(old)
@@ -479,7 +479,7 @@ async def test_a_participant_is_not_admitted_before_the_cluster_is_founded() -> 
         assert len((await client.ask("node"))["cluster"]) == 16
 
 
-async def test_a_participant_by_the_name_of_a_resource_is_refused_and_the_others_are_served() -> None:
+async def test_participant_named_like_a_resource_is_refused_and_others_are_served() -> None:
     async with serving(Log("n1"), resources=("ledger",)) as (served,):
         client, bank = await Caller.of(served), await Bank("bank").join(served)
         with pytest.raises(
@@ -688,7 +688,7 @@ async def test_the_clock_of_the_node_is_what_the_future_is_measured_by() -> None
 
 
 @pytest.mark.parametrize("method", ["decide", "resolve"])
-async def test_what_may_be_prepared_is_decided_however_wrong_the_clock_of_the_node(method: str) -> None:
+async def test_txid_that_may_be_prepared_is_decided_despite_a_wrong_node_clock(method: str) -> None:
     clock = Clock()
     async with serving_one(clock=clock) as served:
         client = await Caller.of(served)

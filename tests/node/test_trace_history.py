@@ -50,7 +50,7 @@ def texts(why: Why) -> list[str]:
     return [moment.text.partition(" in term")[0] for moment in why.timeline]
 
 
-def test_after_a_kill_of_all_nodes_why_still_tells_who_submitted_it_how_they_voted_and_what_was_decided(
+def test_why_reports_submitter_votes_and_decision_after_all_nodes_are_killed(
     cluster: LocalCluster,
 ) -> None:
     put = [{"op": "set", "key": "alice", "amount": 10}]
@@ -92,7 +92,7 @@ async def found(past: TraceHistory, txid: TxId) -> RememberedTrace:
     return told  # type: ignore[no-any-return]
 
 
-async def test_what_is_repeated_for_days_is_written_ever_more_seldom_and_memory_knows_the_latest(
+async def test_repeated_steps_are_written_ever_less_often_and_memory_has_the_latest(
     tmp_path: Path,
 ) -> None:
     past = TraceHistory(TraceStore(tmp_path, 16 << 20, NOW_MS), TimerQueue(), lambda: NOW_MS)
@@ -107,7 +107,7 @@ async def test_what_is_repeated_for_days_is_written_ever_more_seldom_and_memory_
     past.close()
 
 
-async def test_what_the_disk_cannot_keep_up_with_is_dropped_and_the_time_is_named(
+async def test_steps_are_dropped_when_the_disk_lags_and_the_gap_is_recorded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = itertools.count(NOW_MS)
@@ -146,13 +146,13 @@ def test_a_time_of_which_a_node_knows_nothing_is_named_if_the_transaction_ran_th
     assert not why_of(whole).unknown
 
 
-def test_what_a_killed_node_may_have_run_is_not_said_to_have_been_a_program_s() -> None:
+def test_why_reports_missing_trace_after_crash() -> None:
     ran = trace("n1", unseen=[(NOW_MS - 50, NOW_MS + 60_000)])
     assert why_of(ran).unknown[0].startswith("No node that answers remembers how it went")
     assert why_of(ran._replace(unseen=[])).unknown[0].startswith("A program ran it over its own connections")
 
 
-def test_who_knows_only_how_it_ended_says_so() -> None:
+def test_why_reports_a_trace_without_its_beginning() -> None:
     late = trace("n1", step(StepKind.SENT, 9_000, "a"), step(StepKind.ACKNOWLEDGED, 9_001, "a"))
     (line,) = why_of(late._replace(since_ms=NOW_MS + 8_000)).unknown
     assert line.startswith("No node that answers remembers how it began; they remember what began after")

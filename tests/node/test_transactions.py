@@ -101,7 +101,7 @@ async def test_a_vote_that_does_not_come_in_time_aborts_before_the_callers_timeo
         assert await client.outcome(txid) is State.ABORTED
 
 
-async def test_a_participant_that_is_lost_while_it_votes_aborts_and_is_told_when_it_is_back() -> None:
+async def test_participant_lost_while_voting_aborts_and_gets_the_abort_on_return() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", prepare=SILENCE).join(served), await Caller.of(served), new_txid()
         answer = client.submit(txid, "a")
@@ -128,7 +128,7 @@ async def test_a_participant_that_is_lost_while_it_votes_aborts_and_is_told_when
         (RpcError("unavailable", "not now"), []),
     ],
 )
-async def test_what_is_not_a_vote_aborts_and_is_told_unless_nothing_was_attempted(
+async def test_invalid_vote_aborts_and_gets_the_abort_unless_nothing_was_attempted(
     answer: object, told: list[str]
 ) -> None:
     async with serving_one() as served:
@@ -196,7 +196,7 @@ async def test_a_proposal_of_unknown_fate_is_in_doubt_and_nothing_is_delivered()
         assert (await bank.ask("resolve", txid, "a", 5000))[0] == State.ABORTED
 
 
-async def test_what_was_in_doubt_and_committed_after_all_is_driven_by_the_leader() -> None:
+async def test_commit_that_was_in_doubt_is_driven_by_the_leader() -> None:
     async with serving_one(bounds=NodeBounds(redrive_every_ms=20)) as served:
         bank, client, txid = await Bank("a").join(served), await Caller.of(served), new_txid()
         served.consensus.held = True
@@ -222,7 +222,7 @@ async def test_a_refused_proposal_is_made_again_because_branches_are_prepared() 
         assert (await answer)[0] == State.COMMITTED
 
 
-async def test_a_proposal_that_is_refused_until_the_timeout_is_in_doubt_and_not_unavailable() -> None:
+async def test_proposal_refused_until_the_timeout_is_in_doubt() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", prepare=SILENCE).join(served), await Caller.of(served), new_txid()
         answer = client.submit(txid, "a", timeout_ms=150)
@@ -289,7 +289,7 @@ async def test_a_txid_that_is_decided_is_refused_and_the_error_says_what_stands(
         assert bank.heard.count(("prepare", txid)) == 1
 
 
-async def test_of_two_nodes_that_run_one_txid_with_other_branches_the_second_says_txid_used() -> None:
+async def test_same_txid_with_other_branches_on_a_second_node_is_txid_used() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         a, b = await Bank("a").join(n1, n2), await Bank("b").join(n1, n2)
         one, two, txid = await Caller.of(n1), await Caller.of(n2), new_txid()
@@ -313,9 +313,7 @@ async def test_of_two_nodes_that_run_one_txid_with_other_branches_the_second_say
 # -- bounds -------------------------------------------------------------------------------------------------------
 
 
-async def test_of_two_nodes_that_run_one_txid_with_other_payloads_for_who_reads_only_the_second_says_txid_used() -> (
-    None
-):
+async def test_same_txid_with_other_read_only_payloads_on_a_second_node_is_txid_used() -> None:
     """The branches of both are the same: none."""
     async with serving(Log("n1", "n2")) as (n1, n2):
         await Bank("a", prepare=READ_ONLY).join(n1, n2)

@@ -51,7 +51,7 @@ async def test_an_outcome_that_is_waited_for_comes_when_it_is_recorded() -> None
         await async_until(lambda: not any(one.consensus.events.wanted for one in served))
 
 
-async def test_what_is_not_decided_in_time_is_undecided_and_stays_so() -> None:
+async def test_outcome_timeout_returns_undecided_and_decides_nothing() -> None:
     async with watched() as (log, _, client):
         before = len(log.entries)
         assert (await client.outcome(new_txid(), timeout=0.7)).state is State.UNDECIDED
@@ -109,7 +109,7 @@ async def test_an_outcome_that_a_person_has_recorded_comes_like_the_others() -> 
             break
 
 
-async def test_what_the_log_has_dropped_is_said() -> None:
+async def test_watch_reports_outcomes_missed_after_log_compaction() -> None:
     async with watched() as (log, _, client):
         for _ in range(5):
             log.append(decided(new_txid()))
@@ -123,7 +123,7 @@ async def test_what_the_log_has_dropped_is_said() -> None:
         assert [each.index for each in found[1:] if isinstance(each, WatchedOutcome)] == [4, 5]
 
 
-async def test_what_is_forgotten_by_now_has_no_outcome() -> None:
+async def test_watch_reports_a_forgotten_txid_as_forgotten() -> None:
     async with watched() as (log, _, client):
         txid = new_txid()
         log.append(decided(txid))
@@ -134,7 +134,7 @@ async def test_what_is_forgotten_by_now_has_no_outcome() -> None:
             break
 
 
-async def test_who_is_interrupted_before_the_first_outcome_is_told_where_to_go_on(
+async def test_watch_interrupted_before_the_first_outcome_names_where_to_resume(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with watched() as (log, _, client):
@@ -193,7 +193,7 @@ async def test_an_answer_holds_so_much_and_the_next_one_goes_on() -> None:
         assert found == 100
 
 
-async def test_what_databases_may_not_agree_about_is_what_was_open_and_what_came_since() -> None:
+async def test_in_flight_returns_open_and_newer_decisions() -> None:
     async with watched() as (log, (served, _), _):
         caller = await Caller.of(served)
 

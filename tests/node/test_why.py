@@ -114,7 +114,7 @@ async def test_a_node_that_ran_it_and_has_forgotten_is_not_said_to_have_had_no_p
     assert [line.partition(";")[0] for line in why.unknown] == ["No node that answers remembers how it went"]
 
 
-async def test_who_ran_it_is_not_said_to_have_aborted_what_another_one_did() -> None:
+async def test_why_does_not_blame_the_coordinator_for_an_abort_by_resolve() -> None:
     async with serving(Log("n1")) as nodes, client_of(nodes) as client:
         bank, txid = await Bank("bank-a", prepare=SILENCE).join(*nodes), new_txid()
         running = asyncio.ensure_future(client.submit({"bank-a": 1}, txid=txid))
@@ -158,7 +158,7 @@ async def test_a_branch_that_fails_again_and_again_says_why() -> None:
     assert "the disk is full" in said(why)
 
 
-async def test_what_is_not_decided_says_who_is_waited_for() -> None:
+async def test_why_of_an_undecided_txid_names_the_awaited_votes() -> None:
     async with serving(Log("n1", "n2")) as nodes, client_of(nodes) as client:
         bank, txid = await Bank("bank-a", prepare=SILENCE).join(*nodes), new_txid()
         nobody = await client.why(txid)
@@ -193,7 +193,7 @@ async def test_every_branch_is_named_with_what_it_answered_and_why() -> None:
     assert late_votes["bank-e"].startswith("not asked: participant 'bank-e' is not connected to this node: start it")
 
 
-async def test_what_the_ledger_does_not_keep_of_the_votes_is_called_not_known() -> None:
+async def test_why_reports_votes_that_the_ledger_lacks_as_not_known() -> None:
     async with serving(Log("n1"), bounds=NodeBounds(traces_max=0)) as nodes, client_of(nodes) as client:
         await Bank("bank-a").join(*nodes)
         await Bank("bank-b", prepare=[0, "sold out"]).join(*nodes)

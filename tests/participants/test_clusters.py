@@ -440,7 +440,7 @@ def test_a_process_reports_the_branches_of_a_cluster_that_was_removed(tmp_path: 
     asyncio.run(test())
 
 
-def test_files_in_the_wrong_order_delay_a_new_cluster_only_until_the_known_one_has_joined(tmp_path: Path) -> None:
+def test_files_in_the_wrong_order_delay_a_new_cluster_until_the_known_one_joins(tmp_path: Path) -> None:
     east, west = FakeNode(cluster=EAST, cluster_name="east"), FakeNode(cluster=WEST, cluster_name="west")
     bank = bank_in(tmp_path)
     bank.join(EAST)

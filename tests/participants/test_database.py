@@ -266,7 +266,7 @@ class Parcels(DatabaseParticipant):
         connection.execute("DELETE FROM parcels WHERE id = ?", [result["id"]])
 
 
-def test_what_reserve_returns_is_in_the_vote_and_given_to_confirm_and_cancel(tmp_path: Path) -> None:
+def test_result_of_reserve_is_in_the_vote_and_passed_to_confirm_and_cancel(tmp_path: Path) -> None:
     url, sent, cancelled = seat_participant.url_in(tmp_path), TxId.new(), TxId.new()
     parcels = Parcels("parcels", url)
     assert parcels.prepare(sent, "tea") == Vote.yes({"id": 1})

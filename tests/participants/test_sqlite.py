@@ -217,7 +217,7 @@ def test_two_accounts_that_were_stored_under_both_forms_stay_two(path: Path, reo
     assert (bank.balance(COMPOSED), bank.balance(DECOMPOSED)) == (1, 2)
 
 
-def test_a_branch_that_was_prepared_under_the_decomposed_form_keeps_its_lock_and_commits(
+def test_branch_prepared_under_a_decomposed_key_keeps_its_lock_and_commits(
     reopen: Reopen, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     payload = [{"op": "set", "key": DECOMPOSED, "amount": 5}]

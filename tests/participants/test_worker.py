@@ -331,7 +331,7 @@ def test_a_node_is_served_again_after_it_reconnects(bank: SqliteParticipant) -> 
 # -- the right cluster
 
 
-def test_a_node_of_another_cluster_is_refused_with_one_error_and_the_others_are_served(
+def test_node_of_another_cluster_is_refused_once_and_the_others_are_served(
     bank: SqliteParticipant, caplog: pytest.LogCaptureFixture
 ) -> None:
     bank.join(CLUSTER)
@@ -589,7 +589,7 @@ def test_the_log_names_a_branch_whose_decision_is_lost_and_what_to_do(
 
 
 @pytest.mark.usefixtures("impatient")
-def test_after_a_restart_a_transaction_that_is_still_running_is_not_resolved_until_its_node_is_gone(
+def test_running_transaction_is_not_resolved_after_restart_until_its_node_is_gone(
     bank: SqliteParticipant,
 ) -> None:
     """A second or restarted instance used to abort healthy transactions that took longer than 5 s."""

@@ -119,7 +119,7 @@ def test_a_process_that_ends_instead_is_reported_with_its_last_line(room: Room) 
     assert not isinstance(caught.value, ConfigError)
 
 
-def test_what_a_process_says_of_itself_is_not_named_twice(room: Room) -> None:
+def test_start_error_names_the_process_once(room: Room) -> None:
     process = room.process("raise SystemExit('node x: its disk is full')")
     process.start()
     with pytest.raises(RaftcoordError, match=r"^node x did not start: its disk is full$"):
@@ -294,9 +294,7 @@ def test_a_cluster_knows_only_the_nodes_of_its_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("way", ["start_all", "start"])
-def test_who_is_second_to_start_a_cluster_does_not_stop_it(
-    way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_second_start_of_a_cluster_does_not_stop_it(way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two terminals, or a terminal and a service manager: both have seen that no node runs."""
     config = write_local_config(tmp_path, nodes=1)
     first, second, start = (

@@ -46,7 +46,7 @@ def test_a_failure_is_named_with_its_command_and_the_parts_that_did_not_run_as_w
     assert last[2].endswith(f" -c '{FAILS}'")
 
 
-def test_what_does_not_fit_into_the_time_is_counted(
+def test_checks_that_do_not_fit_into_the_time_are_counted(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert run(monkeypatch, tmp_path, "drills", minutes=0.0) == 0

@@ -395,7 +395,7 @@ def test_down_stops_the_resolver_first(tmp_path: Path, shop: Shop) -> None:
 
 
 @pytest.mark.nightly
-def test_prepared_branches_are_finished_after_their_databases_were_killed_and_restarted(
+def test_prepared_branches_are_finished_after_their_databases_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MY_USER", "root")

@@ -415,7 +415,7 @@ def test_a_txid_from_the_future_is_reported_and_other_branches_are_finished(
 
 
 @pytest.mark.slow("starts a server, kills it and starts it again")
-def test_an_outage_of_a_database_is_logged_once_and_its_branches_are_finished_right_after_it(
+def test_database_outage_is_logged_once_and_branches_finish_right_after_it(
     nodes: Nodes, looking: Look, caplog: pytest.LogCaptureFixture
 ) -> None:
     server = DatabaseServer("postgresql", durable=True)

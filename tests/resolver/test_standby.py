@@ -108,7 +108,7 @@ def test_a_setting_that_waits_for_the_standby_is_kept(pg: PostgreSqlBank, client
     assert pg.sql("SELECT setting FROM raftcoord.marks WHERE gid LIKE 'rc1.%'") == [(setting,)]
 
 
-def test_a_commit_whose_wait_was_cancelled_is_acknowledged_only_when_the_standby_has_it(
+def test_commit_with_a_cancelled_wait_is_acknowledged_after_the_standby_has_it(
     pair: Pair, pg: PostgreSqlBank, nodes: Nodes, looking: Look
 ) -> None:
     resolver = looking(pg, name := new_name())

@@ -136,7 +136,7 @@ def test_each_thread_gets_its_own_answer_in_whatever_order_they_come(pool: Threa
         assert [each.result(FAR_S) for each in asked] == [[number] for number in range(8)]
 
 
-def test_what_several_have_put_there_goes_out_in_one_write() -> None:
+def test_queued_requests_go_out_in_one_write() -> None:
     with connected() as (conn, peer):
         first, second, third = (conn.put("echo", (number,)) for number in range(3))
         assert conn.wait(third, monotonic()) is SILENT
@@ -165,7 +165,9 @@ def following(conn: SharedConnection, pool: ThreadPoolExecutor, peer: Peer) -> t
     return second, request
 
 
-def test_who_has_read_for_all_wakes_the_next(pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reading_thread_wakes_the_next_when_it_leaves(
+    pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(blocking, "_LOOK_S", FAR_S)
     with connected() as (conn, peer):
         first, its_request = reading(conn, pool, peer)
@@ -265,7 +267,7 @@ def test_closing_it_ends_the_wait_of_all(pool: ThreadPoolExecutor, monkeypatch: 
         assert [each.result(FAR_S / 3).code for each in waiting] == [codes.CONNECTION_LOST] * 2
 
 
-def test_who_waits_for_long_says_that_he_is_there(pool: ThreadPoolExecutor) -> None:
+def test_long_wait_sends_pings(pool: ThreadPoolExecutor) -> None:
     with connected(ConnectionBounds(ping_ms=1)) as (conn, peer):
         first, request = reading(conn, pool, peer)
         assert peer.next() == [frames.NOTIFICATION, "ping", []]
@@ -319,7 +321,7 @@ def test_requests_and_answers_pass_each_other(pool: ThreadPoolExecutor) -> None:
     ],
     ids=["not asked", "a request", "a notification", "junk", "too long"],
 )
-def test_what_breaks_the_rules_ends_the_connection(
+def test_protocol_violation_closes_the_connection(
     pool: ThreadPoolExecutor, frame: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     with connected() as (conn, peer):
@@ -479,7 +481,7 @@ def test_a_hello_is_said_and_answered(pool: ThreadPoolExecutor) -> None:
     ],
     ids=["hangs up", "another version", "no answer to a hello", "silent"],
 )
-def test_who_does_not_answer_the_hello_is_refused(
+def test_peer_that_does_not_answer_the_hello_is_refused(
     pool: ThreadPoolExecutor, play: Callable[[Peer], None], error: type[Exception], says: str
 ) -> None:
     def played(peer: Peer) -> None:

@@ -79,7 +79,7 @@ def test_requests_that_are_taken_together_have_their_own_cost() -> None:
     asyncio.run(main())
 
 
-def test_what_is_written_in_one_pass_goes_out_in_one_write() -> None:
+def test_messages_of_one_loop_pass_go_out_in_one_write() -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:

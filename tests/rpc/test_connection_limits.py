@@ -46,7 +46,7 @@ async def served(port: int) -> None:
 # -- places -----------------------------------------------------------------------------------------------------------
 
 
-def test_who_does_not_say_hello_gives_way() -> None:
+def test_connections_without_a_hello_give_way_to_new_ones() -> None:
     async def main() -> None:
         async with listening(Polite(), connections_max=20) as port:
             first = await participant(port.port)
@@ -148,7 +148,7 @@ def test_before_the_hello_a_frame_is_small(caplog: pytest.LogCaptureFixture) -> 
     assert "a frame of 16385 bytes: at most 16384 are allowed here" in lines(caplog)[-1]
 
 
-def test_who_does_not_read_is_not_heard_and_goes_on_afterwards() -> None:
+def test_peer_that_does_not_read_is_paused_and_resumed() -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder, write_buffer_pause_bytes=1 << 16) as port:

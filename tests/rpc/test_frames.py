@@ -133,7 +133,7 @@ def test_a_malformed_body_is_a_remote_protocol_error(bad: bytes) -> None:
         read(body(bad))
 
 
-def test_what_precedes_a_malformed_frame_is_read_although_it_came_in_the_same_piece() -> None:
+def test_frames_before_a_malformed_one_in_the_same_chunk_are_read() -> None:
     reader = frames.FrameReader(100)
     good = framed([2, "m", []])
     assert given(reader, good + body(b"\xc1") + good) == [[2, "m", []]]
@@ -218,13 +218,13 @@ def test_a_frame_is_refused_before_it_takes_memory_and_nothing_of_it_is_kept(hun
 
 @pytest.mark.parametrize("count", [0, 15, 16, 300, 65_000])
 @pytest.mark.parametrize("make", [lambda n: "x" * n, lambda n: b"\x80" * n, lambda n: [1] * n, lambda n: [{}] * n])
-def test_what_is_counted_is_what_is_unpacked(make: Any, count: int) -> None:
+def test_frames_pass_the_item_count_and_unpack_unchanged(make: Any, count: int) -> None:
     sent = [2, "m", [make(count), 1.5, -1, 1 << 40, None]]
     assert read(framed(sent)) == [sent]
 
 
 @pytest.mark.parametrize("value", [object(), 1 << 64, "\ud800", {1, 2}])
-def test_what_cannot_be_sent_is_a_local_protocol_error_and_leaves_the_packer_clean(value: object) -> None:
+def test_unsendable_value_is_a_local_protocol_error_and_leaves_the_packer_clean(value: object) -> None:
     with pytest.raises(LocalProtocolError, match="cannot be sent"):
         frames.encode((2, "m", [1, 2, value]), frames.packer(), 100)
     assert read(framed([2, "m", []])) == [[2, "m", []]]

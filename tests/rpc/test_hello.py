@@ -102,7 +102,7 @@ def test_a_refused_hello_is_the_dialers_error() -> None:
     ("refusal", "loud"),
     [(Unavailable("the cluster is not founded yet"), False), (ConfigError("another cluster"), True)],
 )
-def test_who_may_come_again_in_a_moment_is_no_warning(
+def test_temporary_refusal_is_not_logged_as_a_warning(
     refusal: RaftcoordError, loud: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -118,7 +118,7 @@ def test_who_may_come_again_in_a_moment_is_no_warning(
     assert bool(warnings(caplog)) is loud
 
 
-def test_what_on_hello_sends_follows_the_answer() -> None:
+def test_messages_from_on_hello_follow_the_reply() -> None:
     async def main() -> None:
         recorder, mine = Recorder(), Recorder()
         recorder.in_hello = lambda conn: conn.notify("welcome", [])
@@ -130,7 +130,7 @@ def test_what_on_hello_sends_follows_the_answer() -> None:
     asyncio.run(main())
 
 
-def test_who_says_nothing_is_closed(caplog: pytest.LogCaptureFixture) -> None:
+def test_connection_without_a_hello_is_closed(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         async with listening(Recorder(), hello_ms_max=20) as port:
             raw = await RawEnd.open(port.port)
@@ -181,7 +181,7 @@ def test_a_dialer_takes_only_a_proper_answer_to_its_hello(answer: bytes, kind: t
     asyncio.run(main())
 
 
-def test_nobody_there_is_unavailable() -> None:
+def test_refused_connection_is_unavailable() -> None:
     async def main() -> None:
         with socket.socket() as free:
             free.bind(("127.0.0.1", 0))
@@ -307,7 +307,7 @@ def test_a_dialer_tries_until_the_node_is_there_and_says_why_not_once(caplog: py
     asyncio.run(main())
 
 
-def test_why_a_dialer_is_refused_is_in_the_log_although_its_last_connection_ended_for_that(
+def test_refusal_is_logged_even_if_the_last_connection_ended_for_that_reason(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """A node that hears first from a wiped one that it was wiped closes its own connection to it with the same words."""

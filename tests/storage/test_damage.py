@@ -151,7 +151,7 @@ def test_a_file_that_was_removed_is_missed(killed: Path, place: Path, name: str)
     assert isinstance(refused(place), CorruptionError)
 
 
-def test_a_node_db_that_was_removed_after_a_clean_stop_is_missed(closed: Path, place: Path) -> None:
+def test_missing_node_db_raises_corruption_error(closed: Path, place: Path) -> None:
     shutil.copytree(closed, place)
     (place / "node.db").unlink()
     error = refused(place)
@@ -189,7 +189,7 @@ def test_a_torn_tail_that_nobody_acknowledged_is_cut_off(killed: Path, place: Pa
 
 
 @pytest.mark.parametrize("content", [b"", b"hello", b"SQLite format 3\0" + bytes(4080), bytes(8192)])
-def test_what_is_not_a_node_db_is_refused(closed: Path, place: Path, content: bytes) -> None:
+def test_invalid_node_db_is_refused(closed: Path, place: Path, content: bytes) -> None:
     shutil.copytree(closed, place)
     (place / "node.db").write_bytes(content)
     assert isinstance(refused(place), CorruptionError)
@@ -389,7 +389,7 @@ def test_a_log_entry_that_was_acknowledged_and_is_gone_is_missed(tmp_path: Path,
     assert "were acknowledged" in str(error)
 
 
-def test_what_is_stored_without_a_sync_may_be_lost_and_the_log_gives_it_again(tmp_path: Path, place: Path) -> None:
+def test_unsynced_changes_may_be_lost_and_the_log_still_has_them(tmp_path: Path, place: Path) -> None:
     db = opened(tmp_path / "running")
     db.write(write(append=rows(2, 9), hard_state=(1, 1)))
     before = files_of(tmp_path / "running")
@@ -403,7 +403,7 @@ def test_what_is_stored_without_a_sync_may_be_lost_and_the_log_gives_it_again(tm
     assert (stored.applied_index, items(stored), stored.log[-1].index) == (1, [], 9)
 
 
-def test_what_is_stored_without_a_sync_survives_the_death_of_the_process(tmp_path: Path, place: Path) -> None:
+def test_unsynced_changes_survive_the_death_of_the_process(tmp_path: Path, place: Path) -> None:
     db = opened(tmp_path / "running")
     db.write(write(append=rows(2, 9), hard_state=(1, 1)))
     db.write(write(changes=puts(decision(1)), applied=(6, 1), synced=False))

@@ -58,7 +58,7 @@ def assert_whole(directory: Path, acknowledged: int) -> int:
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 20))])
-def test_what_was_acknowledged_survives_kill_9(tmp_path: Path, seed: int) -> None:
+def test_acknowledged_writes_survive_kill_9(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     last = 1
     for _ in range(4):

@@ -47,7 +47,7 @@ def closed(tmp_path: Path) -> Path:
     return tmp_path / "closed"
 
 
-def test_what_was_written_is_not_examined(closed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_db_with_matching_sums_is_not_examined(closed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def examined(*_: object) -> None:
         raise AssertionError("node.db was examined")
 
@@ -127,7 +127,7 @@ def test_a_file_that_was_cut_is_not_known(closed: Path, short: str) -> None:
     assert not is_known(closed)
 
 
-def test_what_another_program_wrote_is_examined_once(closed: Path) -> None:
+def test_node_db_changed_by_another_program_is_examined_once(closed: Path) -> None:
     with closing(sqlite3.connect(closed / "node.db")) as db:
         db.execute("VACUUM")
     assert not is_known(closed)

@@ -25,7 +25,7 @@ def size_of(directory: Path) -> int:
     return sum(path.stat().st_size for path in directory.iterdir())
 
 
-def test_what_was_written_is_there_after_a_kill_and_the_time_between_is_a_gap(tmp_path: Path) -> None:
+def test_written_steps_survive_a_kill_and_the_downtime_is_a_gap(tmp_path: Path) -> None:
     killed = TraceStore(tmp_path, BYTES, 1_000)
     killed.write({A: [["asked", 1]], B: [["asked", 2]]}, 2_000)
     killed.write({A: [["voted", 3]]}, 3_000)

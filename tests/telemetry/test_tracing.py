@@ -82,7 +82,7 @@ def test_others_join_by_the_txid_alone() -> None:
     assert context.trace_flags == 1
 
 
-def test_who_does_not_use_it_does_not_load_it() -> None:
+def test_opentelemetry_is_not_loaded_unless_used() -> None:
     code = "import sys, raftcoord.client.transport.requests, raftcoord.node.node; "
     code += "print([m for m in sys.modules if 'opentelemetry' in m])"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "[]\n"

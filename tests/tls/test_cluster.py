@@ -170,7 +170,7 @@ def test_a_forged_participant_and_a_foreign_operator_are_refused(cluster: LocalC
 # -- acts and renewal -------------------------------------------------------------------------------------------------
 
 
-def test_what_an_operator_does_is_recorded_under_the_name_in_the_certificate(cluster: LocalCluster) -> None:
+def test_operator_actions_are_recorded_under_the_certificate_name(cluster: LocalCluster) -> None:
     ann = issued(cluster.config, "operator:ann")
     with Client.from_config(cluster.config, credentials=ann) as client:
         txid = TxId.new()

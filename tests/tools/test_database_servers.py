@@ -68,7 +68,7 @@ def test_a_missing_server_is_named_with_the_command_that_installs_it(bare: Path)
         DatabaseServer("mariadb")
 
 
-def test_the_python_package_serves_where_the_machine_has_no_postgresql_and_its_code_is_not_run(
+def test_python_package_supplies_postgresql_without_running_its_code(
     bare: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     programs(bare / "site/pgserver_of_this_test/pginstall/bin", *BINARIES)

@@ -643,9 +643,7 @@ def test_a_disk_is_only_read(config: Config, tmp_path: Path) -> None:
         survivors.survey(directory)
 
 
-def test_the_disk_of_a_dead_machine_may_be_mounted_read_only_and_the_new_machine_be_empty(
-    config: Config, tmp_path: Path
-) -> None:
+def test_archive_restores_from_a_read_only_disk_to_an_empty_machine(config: Config, tmp_path: Path) -> None:
     """There is a node.db-wal, next to which SQLite would create node.db-shm. root can write anywhere, so the test compares the
     files.
     """

@@ -155,7 +155,7 @@ def test_the_horizon_is_compared_with_the_clocks_and_the_retention(ahead_ms: int
     assert bool(row.fix) is (verdict is not Severity.OK)
 
 
-def test_a_horizon_in_the_future_is_found_though_the_clock_that_moved_it_is_still_wrong() -> None:
+def test_future_horizon_is_found_while_the_clock_is_still_wrong() -> None:
     assert of_horizon(24 * HOUR_MS, n1=48 * HOUR_MS)[-1].verdict is Severity.ERROR
     assert "raftcoord horizon lower" in of_horizon(24 * HOUR_MS)[-1].fix
 
@@ -625,7 +625,7 @@ def test_filters_of_the_binary_log_are_found_under_both_names(name: str) -> None
     assert mysql(ordered, log_bin="OFF") == []
 
 
-def test_mysql_that_does_not_list_prepared_branches_to_this_user_is_fatal_with_the_grant() -> None:
+def test_mysql_hiding_prepared_branches_is_fatal_and_names_the_grant() -> None:
     (finding,) = mysql({"XA RECOVER": SqlError("1401", "XAER_RMERR: Fatal error occurred")})
     assert finding.fatal
     assert finding.fix == "GRANT XA_RECOVER_ADMIN ON *.* TO 'app'@'%'"

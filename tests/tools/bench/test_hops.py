@@ -29,7 +29,7 @@ def test_every_step_of_a_decision_is_the_time_since_the_one_before() -> None:
     )
 
 
-def test_what_lies_between_two_calls_is_of_neither() -> None:
+def test_steps_between_two_calls_belong_to_neither() -> None:
     late = [(at + 1, what) for at, what in NEARER]
     with pytest.raises(Unavailable, match="no decision could be followed"):
         list(followed([(1.0, 1.009)], LEADER, [late]))
@@ -46,6 +46,6 @@ def test_decisions_are_followed_through_real_nodes(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.parametrize("given", [{"seconds": 0.05}, {"seconds": 61}, {"nodes": 1}, {"nodes": 4}])
-def test_what_cannot_be_followed_is_refused_before_anything_starts(given: dict[str, float]) -> None:
+def test_hops_refuses_invalid_options_before_starting(given: dict[str, float]) -> None:
     with pytest.raises(ConfigError, match="give "):
         hops(**given)  # type: ignore[arg-type]

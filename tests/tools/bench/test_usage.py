@@ -62,7 +62,7 @@ child.stdout.readline()
 
 @ON_LINUX
 @pytest.mark.parametrize("child", [CHILD_ENDS, CHILD_STAYS], ids=["ended", "alive"])
-def test_what_a_child_used_counts_for_a_server_that_forks(child: str) -> None:
+def test_cpu_time_of_children_counts_for_a_forking_server(child: str) -> None:
     with process(step("") + step(child) + "sys.stdin.readline()") as (pid, go_on):
         go_on()
         alone, family = CpuMeter({"databases": [pid]}), CpuMeter({"databases": [pid]}, forking=("databases",))
@@ -144,7 +144,7 @@ def test_the_cpu_time_of_the_warm_up_does_not_count(in_flight: int) -> None:
 @ON_LINUX
 @pytest.mark.cluster
 @pytest.mark.slow("three nodes start, and are measured twice")
-def test_the_nodes_of_a_running_cluster_are_measured_if_they_are_processes_of_this_user(
+def test_nodes_of_a_running_cluster_are_measured_if_this_user_owns_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = write_local_config(tmp_path)

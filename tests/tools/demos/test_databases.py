@@ -240,7 +240,7 @@ def test_a_journal_tells_the_next_program_what_is_paid_and_what_to_ask_for(tmp_p
     ]
 
 
-def test_a_line_that_was_half_written_at_the_kill_is_cut_off_and_the_reader_never_sees_it(tmp_path: Path) -> None:
+def test_line_half_written_at_the_kill_is_truncated_and_never_read(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     first, second = (Begun(TxId.new(), order) for order in ORDERS_PAID[:2])
     reader = JournalReader(path)

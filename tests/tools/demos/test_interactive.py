@@ -64,7 +64,7 @@ def held(tmp_path: Path) -> Iterator[Held]:
 
 @pytest.mark.nightly
 @pytest.mark.cluster
-def test_whatever_is_broken_by_hand_holds_and_nothing_is_left(held: Held) -> None:
+def test_faults_injected_by_hand_pass_the_audit_and_leave_no_files(held: Held) -> None:
     cluster = held.cluster()
     leader = cluster["leader"]
     assert cluster["acts"][leader] == ["kill", "pause", "cut off"]

@@ -359,9 +359,7 @@ def lose_a_cent(paid: Paid) -> None:
         (lose_a_cent, {"balance", "money"}),
     ],
 )
-def test_what_banks_have_written_down_is_compared_with_the_orders(
-    spoil: Callable[[Paid], None], kinds: set[str]
-) -> None:
+def test_bank_records_are_compared_with_the_orders(spoil: Callable[[Paid], None], kinds: set[str]) -> None:
     paid = Paid()
     spoil(paid)
     assert paid.found() == kinds

@@ -21,7 +21,7 @@ def test_a_new_bank_holds_its_opening(tmp_path: Path) -> None:
     assert read_books(paths[BANK]) == Books({"1": 100, "2": 0}, {}, ())
 
 
-def test_books_show_what_is_committed_aborted_and_prepared_while_the_participant_runs(tmp_path: Path) -> None:
+def test_books_show_every_branch_state_while_the_participant_runs(tmp_path: Path) -> None:
     paths = open_banks(tmp_path, {BANK: {"1": 100, "2": 0, "3": 0}})
     done, undone, open_ = (TxId.new() for _ in range(3))
     with closing(SqliteParticipant(paths[BANK])) as participant:

@@ -171,7 +171,7 @@ def test_a_program_uses_drivers_of_one_kind() -> None:
         assert len(kinds) <= 1
 
 
-def test_what_is_not_known_is_refused_with_what_is() -> None:
+def test_unknown_choice_is_refused_with_the_valid_ones() -> None:
     with pytest.raises(ConfigError, match="'oracle' is not known here; choose from psycopg"):
         chosen((), ("oracle",))
     with pytest.raises(ConfigError, match="'a-b' is not known here; choose from postgresql-mariadb"):

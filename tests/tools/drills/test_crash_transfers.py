@@ -89,7 +89,7 @@ def test_odd_orders_go_one_way_and_even_ones_the_other() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"transfers": 0}, {"workers": 0}, {"workers": 33}, {"nodes": 1}, {"nodes": 4}])
-def test_what_is_out_of_range_is_refused(wrong: dict[str, Any]) -> None:
+def test_options_out_of_range_are_refused(wrong: dict[str, Any]) -> None:
     with pytest.raises(ConfigError):
         drill_named("databases-transfers").check(replace(DrillOptions(), **wrong))
     arguments = [f"--{name}={value}" for name, value in wrong.items()]

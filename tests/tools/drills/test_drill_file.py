@@ -123,7 +123,7 @@ def test_a_dry_run_shows_the_steps_and_begins_nothing(tmp_path: Path, monkeypatc
         (("kill-leader", "--dry-run", "--report", "absent/x.html"), "the report absent/x.html cannot be written"),
     ],
 )
-def test_what_is_no_drill_is_refused(
+def test_invalid_drill_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: tuple[str, ...], says: str
 ) -> None:
     monkeypatch.chdir(tmp_path)

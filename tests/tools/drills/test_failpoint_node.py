@@ -85,7 +85,7 @@ def test_it_dies_at_the_event_that_is_the_point(
     assert claimed(tmp_path) == PointHit("n1", ONE)
 
 
-def test_after_the_reply_it_dies_between_what_is_written_to_the_client_and_to_the_branch(
+def test_failpoint_after_the_reply_is_between_client_write_and_branch_write(
     rigged: Callable[[FailpointConfig], Failpoints],
 ) -> None:
     """Both are written in the next pass of the loop, in the order in which they were said."""

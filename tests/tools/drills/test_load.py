@@ -134,7 +134,7 @@ def test_an_order_that_finds_no_room_is_held_back() -> None:
     assert load.held_back >= 3
 
 
-def test_what_is_doubtful_is_resolved_until_nothing_is() -> None:
+def test_doubtful_orders_are_resolved_until_none_is_left() -> None:
     async def scenario() -> History:
         client = Scripted("doubt", "doubt", resolves_to=State.ABORTED)
         client.unreachable = 3

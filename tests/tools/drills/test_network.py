@@ -81,7 +81,7 @@ async def dial(config: Config) -> tuple[asyncio.StreamReader, asyncio.StreamWrit
     return await asyncio.open_connection(peer.host, peer.port)
 
 
-def test_what_is_said_during_a_cut_arrives_in_order_when_it_is_healed(tmp_path: Path) -> None:
+def test_data_sent_during_a_cut_arrives_in_order_after_healing(tmp_path: Path) -> None:
     async def scene(talk: Talk) -> None:
         await talk.says(b"before ")
         await talk.hears(b"before ")
@@ -118,7 +118,7 @@ def test_no_connection_comes_about_while_either_way_is_cut(tmp_path: Path, cut: 
     talking(tmp_path, scene)
 
 
-def test_an_end_that_hangs_up_is_heard_after_what_it_said(tmp_path: Path) -> None:
+def test_proxy_delivers_data_before_eof(tmp_path: Path) -> None:
     async def scene(talk: Talk) -> None:
         talk.network.cut(["n1"], ["n2"])
         await talk.says(b"goodbye")
@@ -155,7 +155,7 @@ def test_a_flaky_link_loses_connections(tmp_path: Path, monkeypatch: pytest.Monk
     talking(tmp_path, scene)
 
 
-def test_who_says_too_much_into_a_cut_must_wait_and_loses_nothing(tmp_path: Path) -> None:
+def test_sender_blocks_on_a_full_cut_link_and_loses_nothing(tmp_path: Path) -> None:
     much = random.Random(1).randbytes(64 * HELD_BYTES_MAX)
 
     async def scene(talk: Talk) -> None:

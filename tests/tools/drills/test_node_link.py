@@ -102,7 +102,7 @@ async def _up(link: NodeLink) -> bool:
     return link.connection is not None
 
 
-def test_a_recorded_decision_is_a_row_and_an_unrecorded_one_is_asked_for_with_a_barrier() -> None:
+def test_recorded_decision_is_a_row_and_an_unrecorded_one_needs_a_barrier() -> None:
     async def scene(link: NodeLink, node: Node) -> dict[TxId, LedgerRow]:
         return await link.rows([KNOWN, UNKNOWN], asyncio.get_running_loop().time() + 5)
 

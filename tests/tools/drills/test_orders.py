@@ -98,7 +98,7 @@ def test_amounts_are_exact(text: str, cents: int) -> None:
         "10000000000.01",
     ],
 )
-def test_what_is_not_an_exact_amount_is_refused(text: str) -> None:
+def test_inexact_amount_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="amount"):
         cents_of(text)
 
@@ -197,7 +197,7 @@ def test_the_real_file_has_its_published_totals() -> None:
     assert sum(len(accounts) for accounts in opening.values()) == 3758 + 6446
 
 
-def test_whoever_pays_can_pay_all_of_its_orders() -> None:
+def test_opening_balances_cover_all_orders() -> None:
     orders = parsed("1\t2\tAB\t3\t4.00\tHH", "2\t2\tCD\t3\t5.00\tHH")
     assert opening_for(orders, spare_cents=7) == {"bank-home": {"2": 907}, "bank-ab": {"3": 0}, "bank-cd": {"3": 0}}
 

@@ -88,7 +88,7 @@ def test_after_ctrl_c_no_further_drill_begins(done: list[str]) -> None:
         (("storm", "fog", "--nodes", "1"), "drill storm cannot run on 1 nodes"),
     ],
 )
-def test_what_is_wrong_is_refused_before_the_first_drill(
+def test_invalid_arguments_are_refused_before_the_first_drill(
     done: list[str], arguments: tuple[str, ...], says: str
 ) -> None:
     code, output = cli(*arguments)

@@ -146,7 +146,7 @@ def test_a_broken_promise_comes_with_what_the_nodes_remember_of_its_transaction(
     assert explained[0].to_json()["why"]["why"] == "Committed by n1."
 
 
-def test_what_is_not_settled_in_time_is_a_violation(world: World) -> None:
+def test_transaction_not_settled_in_time_is_a_violation(world: World) -> None:
     world.left = "3 open at node n1"
     assert on_trial(world, judged)[0] == ["unsettled"]
 

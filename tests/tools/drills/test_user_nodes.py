@@ -151,7 +151,7 @@ def test_nothing_waits_for_the_participants_of_a_drill_that_was_ended_at_once(st
         (["databases-transfers"], [], "it needs the files, the links or the databases of a throwaway cluster"),
     ],
 )
-def test_what_cannot_be_done_there_is_refused_with_the_reason(
+def test_impossible_drill_is_refused_with_the_reason(
     staging: Staging, arguments: list[str], hooks: list[str], says: str
 ) -> None:
     code, said = staging.run(*arguments, hooks=hooks)

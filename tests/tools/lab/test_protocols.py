@@ -53,7 +53,7 @@ def test_an_abort_costs_what_its_source_says(name: str) -> None:
     ("name", "faults"),
     [("2pc", ALL), ("2pc-pa", ALL), ("d2cp", ALL), ("paxos-commit", ALL), ("3pc", CRASHES)],
 )
-def test_what_a_protocol_promises_holds_whatever_fails(name: str, faults: tuple[str, ...]) -> None:
+def test_protocols_keep_their_promises_under_faults(name: str, faults: tuple[str, ...]) -> None:
     for seed in range(40):
         found = ruling(PROTOCOLS[name], seed, faults)
         assert not found.severity[0], (seed, found.worst)
@@ -115,7 +115,7 @@ def test_an_acceptor_goes_into_no_ballot_below_its_promise() -> None:
 
 
 @every_table
-def test_whatever_is_said_is_understood_and_whatever_is_awaited_is_said(protocol: CommitProtocol) -> None:
+def test_every_sent_message_is_handled_and_every_awaited_one_is_sent(protocol: CommitProtocol) -> None:
     rows = [(key, row) for table in protocol.tables.values() for key, row in table.items()]
     said = {row.says.name for _, row in rows if row.says is not None}
     events = {event for (_, event), _ in rows}

@@ -141,7 +141,7 @@ def _stored_whatever_came_since(self: Any, change: TableChange) -> None:
 UNSEEN["a newer put is dropped when an older one is stored"] = Unseen(
     replacing((Decisions, "stored", _stored_whatever_came_since)),
     "the driver applies nothing between taking the changes and the end of their commit",
-    "tests/core/test_ledger.py::test_what_changes_again_while_it_is_being_stored_is_known_as_it_is",
+    "tests/core/test_ledger.py::test_decision_changed_while_being_stored_keeps_its_newest_state",
 )
 
 UNSEEN["who aborts for a coordinator that is gone tells nobody, and the locks are free"] = Unseen(

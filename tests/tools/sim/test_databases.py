@@ -68,7 +68,7 @@ class Bench:
 
 
 @pytest.mark.parametrize("kind", [MariaDbServer, PostgreSqlServer])
-def test_what_is_prepared_outlives_its_session_and_its_server(kind: type[SimServer]) -> None:
+def test_prepared_branch_outlives_its_session_and_its_server(kind: type[SimServer]) -> None:
     bench = Bench(kind)
     bench.prepared().connection.hang_up()
     bench.pass_s(1.0)
@@ -81,7 +81,7 @@ def test_what_is_prepared_outlives_its_session_and_its_server(kind: type[SimServ
 
 
 @pytest.mark.parametrize("kind", [MariaDbServer, PostgreSqlServer])
-def test_what_is_not_prepared_is_rolled_back_with_its_session(kind: type[SimServer]) -> None:
+def test_unprepared_branch_is_rolled_back_with_its_session(kind: type[SimServer]) -> None:
     bench = Bench(kind)
     session = bench.session()
     bench.run(session, session.dialect.begin(bench.gid, checked=True))

@@ -59,7 +59,7 @@ def in_another_process(seed: int, nodes: int, databases: float, duration_s: floa
         ),
     ],
 )
-def test_the_same_seed_gives_the_same_trace_in_another_process_and_under_another_hash_seed(
+def test_same_seed_gives_the_same_trace_across_processes_and_hash_seeds(
     seed: int, nodes: int, databases: float, duration_s: float
 ) -> None:
     here = told(Simulation(seed, Settings(nodes=nodes, duration_s=duration_s, databases=databases)).run())

@@ -28,7 +28,7 @@ WITHOUT_FAULTS = {"the commit of another transaction is told": 1, "the horizon i
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("name", WITHOUT_FAULTS)
-def test_what_needs_no_fault_is_found_without_one(name: str) -> None:
+def test_bugs_that_need_no_fault_are_found_without_one(name: str) -> None:
     seeds = range(WITHOUT_FAULTS[name], WITHOUT_FAULTS[name] + PATIENCE)
     assert "one outcome" in (run(PLANTS[name], seed, CALM)[0] for seed in seeds)
 

@@ -56,7 +56,7 @@ def prepared(payload: object) -> tuple[Branches, list[Violation]]:
     return branches, found
 
 
-def test_who_is_told_the_commit_of_another_transaction_is_seen() -> None:
+def test_commit_reported_for_another_transaction_is_a_violation() -> None:
     branches, found = prepared(PAYLOAD)
     branches.on_submitted("c1", NEW, {"bank": PAYLOAD})
     assert not found

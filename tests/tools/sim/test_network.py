@@ -55,7 +55,7 @@ def test_a_link_that_two_hold_back_passes_when_both_have_let_go() -> None:
     assert line.ear.heard == b"x"
 
 
-def test_whoever_lets_go_of_what_nobody_holds_changes_nothing() -> None:
+def test_unclogging_a_free_link_changes_nothing() -> None:
     line = Line()
     line.network.unclog("a", "b")
     line.network.clog("a", "b")

@@ -45,7 +45,7 @@ def test_the_summary_is_the_same_whatever_the_number_of_workers_and_the_order(wo
 
 
 @pytest.mark.slow("another worker starts after each of the three")
-def test_a_seed_that_hangs_dies_or_raises_is_a_failure_that_names_it_and_the_others_are_run() -> None:
+def test_seed_that_hangs_dies_or_raises_fails_by_name_and_the_others_run() -> None:
     recipe = Recipe(duration_s=1.0, kinds=(), around="tests.tools.sim.seed_runner_hooks:misbehaving")
     summary = summary_of(hunt(recipe, range(2, 9), workers=1, seed_s_max=1.0))
     assert summary.seeds == 7
@@ -78,7 +78,7 @@ def test_a_process_that_began_has_waited_for_a_processor() -> None:
     assert 0 < pool.queued_s(os.getpid()) < time.monotonic()
 
 
-def test_who_stops_listening_ends_the_workers() -> None:
+def test_closing_the_results_ends_the_workers() -> None:
     results = hunt(SHORT, range(10_000), workers=2)
     next(results)
     assert len(multiprocessing.active_children()) == 2
@@ -166,7 +166,7 @@ def test_settings_may_be_the_users_own() -> None:
         (Recipe(settings="tests.tools.sim.seed_runner_hooks:run"), "has no run"),
     ],
 )
-def test_what_cannot_be_run_is_refused_before_anything_is(recipe: Recipe, says: str) -> None:
+def test_invalid_recipe_is_refused_before_any_seed_runs(recipe: Recipe, says: str) -> None:
     with pytest.raises(ConfigError) as caught:
         hunt(recipe, range(4), workers=1)
     assert says in str(caught.value)
@@ -179,7 +179,7 @@ def test_the_number_of_workers_has_bounds(workers: int) -> None:
         hunt(SHORT, range(4), workers=workers)
 
 
-def test_what_cannot_be_entered_ends_the_hunt_and_says_so() -> None:
+def test_failing_around_context_ends_the_run_with_its_error() -> None:
     with pytest.raises(ConfigError, match=r"seed_runner_hooks:failing failed: RuntimeError: no such place"):
         list(hunt(replace(SHORT, around="tests.tools.sim.seed_runner_hooks:failing"), range(4), workers=1))
     assert multiprocessing.active_children() == []

@@ -48,9 +48,7 @@ def test_the_timeline_names_the_transaction_and_both_decisions(case: Case) -> No
     assert all(str(fault) in told for fault in case.plan if fault.at < float(case.timeline[-1].split()[0]))
 
 
-def test_the_shrunk_plan_breaks_the_same_promise_with_the_same_digest_when_it_is_read_back(
-    case: Case, tmp_path: Path
-) -> None:
+def test_shrunk_plan_read_back_gives_the_same_violation_and_digest(case: Case, tmp_path: Path) -> None:
     file = tmp_path / "plan.json"
     file.write_text(json.dumps(case.to_json()["plan"]))
     found = read_plan(file)

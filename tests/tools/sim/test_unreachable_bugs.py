@@ -11,7 +11,7 @@ from tests.tools.sim.missed_bugs import UNSEEN
 
 
 @pytest.mark.parametrize("name", UNSEEN)
-def test_what_no_simulation_reaches_is_seen_by_its_test(name: str) -> None:
+def test_bug_that_no_simulation_reaches_fails_its_own_test(name: str) -> None:
     path, test = UNSEEN[name].test.split("::")
     claim = getattr(importlib.import_module(path.removesuffix(".py").replace("/", ".")), test)
     claim()
