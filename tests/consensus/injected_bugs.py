@@ -1,4 +1,4 @@
-"""Each correction of DESIGN section 3, taken out again: what PySyncObj 0.3.17 does stands in its place.
+"""Injected bugs that each restore one defect of PySyncObj 0.3.17. tests/pysyncobj.md lists the defects.
 
 A plant is a context in which the product lacks exactly one correction. test_hazards.py runs each claim with the product as it
 is, and then inside of the plant, where it must fail.

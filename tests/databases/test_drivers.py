@@ -215,7 +215,7 @@ class TestAsynchronous:
 
 
 def test_the_two_phase_methods_of_drivers_are_never_called() -> None:
-    """FACTS: tpc_prepare() can return without preparing, and mariadb's tpc_commit() does not work from a new connection."""
+    """tpc_prepare() can return without preparing, and mariadb's tpc_commit() fails on a new connection."""
     for source in Path(databases.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(source.read_text())):
             assert not (isinstance(node, ast.Attribute) and node.attr.startswith("tpc_")), source

@@ -103,7 +103,7 @@ def test_1397_without_a_marker_is_not_a_commit(bank: MariaDbBank) -> None:
 
 
 def test_ok_without_a_marker_is_not_a_commit(bank: MariaDbBank) -> None:
-    """FACTS: 2 of 4000 answered OK and had not committed. The test forces this answer; the statements after it are real."""
+    """Right after the preparing session closes, XA COMMIT can return OK without committing. The test forces that."""
     made, session = prepare(bank)
     bank.disconnect(session)
     bank.sql(f"XA ROLLBACK {made.xid}")

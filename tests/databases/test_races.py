@@ -1,7 +1,7 @@
-"""The races of FACTS, forced: what MariaDB answers OK to and does not do, and what PostgreSQL takes without an error.
+"""Forced races: MariaDB returns OK without committing, and PostgreSQL rolls back a PREPARE without an error.
 
-Each claim fails when its guard is taken away: the proof behind XA COMMIT (resources/mariadb.py), the question before PREPARE
-TRANSACTION, its command tag and the list behind it (resources/postgresql.py).
+Each claim fails when its guard is taken away: the proof behind XA COMMIT (mariadb/dialect.py), the question before PREPARE
+TRANSACTION, its command tag and the list behind it (postgresql/dialect.py).
 """
 
 from __future__ import annotations
@@ -161,9 +161,9 @@ async def test_a_swallowed_error_aborts_the_transaction_with_an_asynchronous_dri
 def test_commit_reported_right_after_the_session_closed_is_in_the_database(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """FACTS: 1397 in 1248 of 4000 cases, and 2 of 4000 answered OK and did not commit.
+    """Right after that session closes, XA COMMIT often fails with 1397, and rarely returns OK without committing.
 
-    None of those may be reported as committed.
+    Neither case may be reported as committed.
     """
     branches, workers = 8_000, 8
     server = DatabaseServer("mariadb")

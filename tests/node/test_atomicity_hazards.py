@@ -1,4 +1,4 @@
-"""The nine ways of FACTS "How others lose money", as far as a node could go them. Each test names its way."""
+"""Nine mistakes by which a coordinator breaks atomicity. Each test shows that a node avoids one of them."""
 
 from __future__ import annotations
 

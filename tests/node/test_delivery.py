@@ -145,7 +145,7 @@ async def test_delivery_stops_when_another_node_completes_the_branch() -> None:
 
 
 async def test_not_prepared_is_damage_and_never_an_acknowledgement(caplog: pytest.LogCaptureFixture) -> None:
-    """Way 1 of FACTS: "no such transaction" taken for success created money."""
+    """Treating "no such transaction" as success would hide that the other branches committed alone."""
     async with serving_one() as served:
         await Bank("a", commit=NOT_PREPARED).join(served)
         client, txid = await Caller.of(served), new_txid()

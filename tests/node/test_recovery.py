@@ -1,4 +1,4 @@
-"""The leader drives what is decided and not complete. Ways 5 to 7 of FACTS."""
+"""The leader delivers decisions that are not complete, including those of an earlier leader."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def committed(*branches: str) -> Decide:
 
 
 async def test_a_new_leader_drives_at_once_what_its_predecessor_left_open() -> None:
-    """Way 7: a decided COMMIT that waits 130 s after a leader change. No period passes here: it is a minute."""
+    """Otherwise its locks are held until the next sweep. No sweep runs here: the period is a minute."""
     log = Log("n1", "n2")
     async with serving(log) as (n1, n2):
         bank = await Bank("a").join(n2)
@@ -154,7 +154,7 @@ async def test_a_sweep_of_many_open_decisions_goes_in_steps(monkeypatch: pytest.
 
 
 async def test_undecided_transactions_are_left_alone_at_a_leader_change() -> None:
-    """Way 5: every undecided transaction rolled back at each leader change."""
+    """A leader change must not roll back undecided transactions: their coordinators may still be running."""
     log = Log("n1", "n2")
     async with serving(log) as (n1, n2):
         bank, client, txid = await Bank("a", prepare=SILENCE).join(n1, n2), await Caller.of(n1), new_txid()

@@ -154,7 +154,7 @@ async def test_a_commit_with_a_reason_is_refused() -> None:
 
 
 async def test_absence_is_never_aborted() -> None:
-    """Way 2 of FACTS: UNDECIDED, as of the index of a barrier."""
+    """A COMMIT may still be on its way, so the answer is UNDECIDED, as of the index of a barrier."""
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         served.consensus.log.append(None)

@@ -152,7 +152,7 @@ async def test_nothing_is_delivered_and_nothing_replied_before_it_stands() -> No
 
 
 async def test_late_commit_loses_to_presumed_abort_and_the_participants_are_told_abort() -> None:
-    """Way 2 of FACTS, and the zombie coordinator of DESIGN section 4."""
+    """A stalled coordinator must deliver the recorded outcome, and not the one that it proposed."""
     async with serving(Log("n1", "n2")) as (n1, n2):
         a, b = await Bank("a").join(n1, n2), await Bank("b").join(n1, n2)
         slow, asker, txid = await Caller.of(n1), await Caller.of(n2), new_txid()

@@ -1,4 +1,4 @@
-"""Every planted bug that the simulator must find: the corrections of DESIGN section 3 taken out, and our own protocol broken.
+"""Every injected bug that the simulator must find: the defects of PySyncObj, and mistakes in raftcoord's protocol.
 
 ``PLANTS``: name -> what makes a context in which the product has that bug. Where tests/consensus has a plant that no healthy
 message survives, or one that needs another to be reached, this room has one of its own: here whole nodes run.
