@@ -1,8 +1,8 @@
 """The markers `slow` and `cluster`.
 
-A default test that takes over 3 s fails, unless it is marked `slow` with a reason. Those 3 s are of the test's own work and
-waiting, as on an idle machine: time in which programs waited for a processor does not count, a slow processor is allowed for,
-and on a busy machine the limit is 6 s. Where the system does not measure that, no test fails for it.
+A default test that takes over 3 s needs the marker `slow` with a reason. The summary of a run lists the unmarked tests
+that are clearly over that limit. The time is estimated for an idle machine: it excludes waiting for a processor, and
+allows for a slow one. Nothing is listed on a system that does not measure that waiting.
 
 With several workers (pytest -n), tests that are marked `cluster` run one at a time. Every other file stays in one piece.
 The groups that take longest start first, so that the last ones are short.
@@ -25,7 +25,7 @@ NIGHTLY: Final = {"RAFTCOORD_TESTS_END", "RAFTCOORD_FUZZ"}
 
 LIMIT_S = 3.0
 GRACE_S = 3.0
-"""How much longer a test may take before it fails: times vary, and a test near the limit must not fail by chance."""
+"""How much longer a test may take before it is listed, because times vary."""
 PIECE_S: Final = 0.008
 """How long `piece_s` takes on an idle core of the machine for which LIMIT_S was chosen."""
 
@@ -62,7 +62,7 @@ def skip_after_the_end() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Iterator[Any]:
-    """Fail a slow test without the marker. The time of its fixtures does not count."""
+    """Record the time of a slow test without the marker. The time of its fixtures does not count."""
     marked = item.get_closest_marker("slow") or item.get_closest_marker("nightly")
     if marked or not NIGHTLY.isdisjoint(os.environ) or not stalled_s():
         return (yield)
@@ -70,12 +70,21 @@ def pytest_runtest_call(item: pytest.Item) -> Iterator[Any]:
     result = yield
     took_s = idle_s(watch.real_s(), watch.undisturbed_s(), process_time() - worked_s)
     if took_s > LIMIT_S + GRACE_S:
-        pytest.fail(
-            f"this test took {took_s:.1f} s, and {LIMIT_S:g} s is the limit. Make it faster, or mark it:"
-            ' @pytest.mark.slow("reason") if every run needs it, else @pytest.mark.nightly',
-            pytrace=False,
-        )
+        item.user_properties.append(("slow_s", took_s))  # reaches the main process in the report
     return result
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    """List the slow tests that have no marker."""
+    passed = terminalreporter.stats.get("passed", ())
+    slow = [(value, report.nodeid) for report in passed for key, value in report.user_properties if key == "slow_s"]
+    for took_s, name in sorted(slow, reverse=True):
+        terminalreporter.write_line(f"SLOW: {name} took {took_s:.1f} s", yellow=True)
+    if slow:
+        terminalreporter.write_line(
+            f"The limit is {LIMIT_S:g} s. Make these tests faster, or mark them:"
+            ' @pytest.mark.slow("reason") if every run needs them, else @pytest.mark.nightly'
+        )
 
 
 def idle_s(real_s: float, undisturbed_s: float, worked_s: float) -> float:

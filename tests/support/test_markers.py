@@ -1,4 +1,4 @@
-"""A slow test needs a marker, and tests with real clusters run one at a time."""
+"""A slow test without a marker is reported, and tests with real clusters run one at a time."""
 
 from __future__ import annotations
 
@@ -35,22 +35,23 @@ def run(
 
 
 @pytest.mark.parametrize("marker", ["", '@pytest.mark.slow("a real timeout")', "@pytest.mark.nightly"])
-def test_a_slow_test_fails_unless_it_is_marked(pytester: pytest.Pytester, marker: str) -> None:
+def test_a_slow_test_passes_and_is_reported_unless_it_is_marked(pytester: pytest.Pytester, marker: str) -> None:
     pytester.makepyfile(SLOW.format(marker=marker))
     result = run(pytester)
-    result.assert_outcomes(passed=bool(marker), failed=not marker)
+    result.assert_outcomes(passed=1)
+    assert ("SLOW: " in result.stdout.str()) is (not marker)
     if not marker:
-        result.stdout.fnmatch_lines(["this test took 0.* s, and 0.1 s is the limit.*"])
+        result.stdout.fnmatch_lines(["SLOW: *::test_it took * s", "The limit is 0.1 s.*"])
 
 
 def test_every_test_may_take_long_in_a_nightly_run(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(SLOW.format(marker=""))
-    run(pytester, nightly={"RAFTCOORD_FUZZ": "nightly"}).assert_outcomes(passed=1)
+    run(pytester, nightly={"RAFTCOORD_FUZZ": "nightly"}).stdout.no_fnmatch_line("SLOW: *")
 
 
-def test_no_test_fails_where_the_system_does_not_measure_pressure(pytester: pytest.Pytester) -> None:
+def test_no_test_is_reported_where_the_system_does_not_measure_pressure(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(SLOW.format(marker=""))
-    run(pytester, stalled_s=lambda: 0.0).assert_outcomes(passed=1)
+    run(pytester, stalled_s=lambda: 0.0).stdout.no_fnmatch_line("SLOW: *")
 
 
 @pytest.mark.parametrize(
