@@ -1,4 +1,4 @@
-"""Rules for the code that a test can check: the layers of imports, names, and the form of files."""
+"""Rules for the code that ruff cannot check, such as the layers of imports."""
 
 from __future__ import annotations
 
@@ -41,18 +41,6 @@ LEVELS = (
 )
 """A package imports only from lower levels, and from itself."""
 
-PRINTS = {
-    "raftcoord/tools/bench/service_calls.py",
-    "raftcoord/node/main.py",
-    "raftcoord/participants/serve.py",
-    "raftcoord/tools/drills/banks.py",
-    "raftcoord/tools/drills/paying_program.py",
-}
-"""Next to __main__.py, these files print. They print the line that reports that a process is ready."""
-
-
-UNSAFE_TO_LOAD = {"cPickle", "cloudpickle", "dill", "marshal", "pickle", "shelve"}
-
 
 def sources() -> list[Path]:
     """Every module of the product."""
@@ -69,89 +57,80 @@ def imports_in(path: Path) -> tuple[tuple[ast.AST, str], ...]:
     return tuple(imports(tree_of(path)))
 
 
-def shown(path: Path, node: ast.AST) -> str:
+def location(path: Path, node: ast.AST) -> str:
     return f"{path.relative_to(ROOT)}:{getattr(node, 'lineno', 1)}"
 
 
-def room_of(path: Path) -> str:
+def package_of(path: Path) -> str:
     """``config`` for raftcoord/config.py, ``core`` for files in raftcoord/core/; "" for raftcoord/__init__.py."""
     parts = path.relative_to(ROOT).with_suffix("").parts
     if parts[0] == "cli":
         return "raftcoord_cli"
-    return "" if parts[1] == "__init__" else room_in(".".join(parts[1:]))
+    return "" if parts[1] == "__init__" else package_of_module(".".join(parts[1:]))
 
 
-def room_in(name: str) -> str:
+def package_of_module(name: str) -> str:
     """The package of the module ``name`` below raftcoord. A folder that is named in LEVELS is a package of its own."""
     parts = name.split(".")
     folder = ".".join(parts[:2])
-    return folder if any(folder in rooms for rooms in LEVELS) else parts[0]
+    return folder if any(folder in packages for packages in LEVELS) else parts[0]
 
 
-def level_of(room: str) -> int:
-    return next(level for level, rooms in enumerate(LEVELS) if room in rooms)
+def level_of(package: str) -> int:
+    return next(level for level, packages in enumerate(LEVELS) if package in packages)
 
 
-def hold(judge: Callable[[Path], Iterator[str]]) -> None:
-    """Fail with every violation that ``judge`` finds in any module."""
-    offences = [offence for path in sources() for offence in judge(path)]
-    assert not offences, "\n".join(["", *offences])
+def assert_no_violations(violations: Callable[[Path], Iterator[str]]) -> None:
+    """Call ``violations`` for every module, and fail with all lines that it yields."""
+    found = [violation for path in sources() for violation in violations(path)]
+    assert not found, "\n".join(["", *found])
 
 
 def test_every_package_has_a_layer() -> None:
-    known = {room for rooms in LEVELS for room in rooms}
-    assert {room_of(path) for path in sources()} - {""} <= known
+    known = {package for packages in LEVELS for package in packages}
+    assert {package_of(path) for path in sources()} - {""} <= known
 
 
 def test_imports_point_downwards() -> None:
-    def judge(path: Path) -> Iterator[str]:
-        room = room_of(path)
+    def violations(path: Path) -> Iterator[str]:
+        package = package_of(path)
         for node, name in imports_in(path):
             top, _, rest = name.partition(".")
             if top not in ("raftcoord", "raftcoord_cli", "cli") or rest.startswith("__"):
                 continue
-            imported = room_in(rest) if top == "raftcoord" else "raftcoord_cli"
-            known = any(imported in rooms for rooms in LEVELS)
-            if not room:
+            imported = package_of_module(rest) if top == "raftcoord" else "raftcoord_cli"
+            known = any(imported in packages for packages in LEVELS)
+            if not package:
                 if known and level_of(imported) >= level_of("admin"):
-                    yield f"{shown(path, node)}: the public API imports {name}"
+                    yield f"{location(path, node)}: the public API imports {name}"
             elif not known:
-                yield f"{shown(path, node)}: {name} is not a room: import from the module that defines it"
-            elif imported != room and level_of(imported) >= level_of(room):
-                yield f"{shown(path, node)}: {room} imports {name}"
+                yield f"{location(path, node)}: {name} is not in LEVELS: import from the module that defines it"
+            elif imported != package and level_of(imported) >= level_of(package):
+                yield f"{location(path, node)}: {package} imports {name}"
 
-    hold(judge)
+    assert_no_violations(violations)
 
 
 def test_the_core_imports_nothing_with_a_side_effect() -> None:
-    def judge(path: Path) -> Iterator[str]:
-        if room_of(path) == "core":
+    def violations(path: Path) -> Iterator[str]:
+        if package_of(path) == "core":
             for node, name in imports_in(path):
                 if name.partition(".")[0] in SIDE_EFFECTS or name.startswith("raftcoord._internal.env"):
-                    yield f"{shown(path, node)}: {name}"
+                    yield f"{location(path, node)}: {name}"
 
-    hold(judge)
+    assert_no_violations(violations)
 
 
 def test_only_one_package_imports_pysyncobj() -> None:
-    def judge(path: Path) -> Iterator[str]:
+    def violations(path: Path) -> Iterator[str]:
         if path.parent != ROOT / "raftcoord" / "consensus" / "pysyncobj":
             for node, name in imports_in(path):
                 if name.partition(".")[0] == "pysyncobj":
-                    yield f"{shown(path, node)}: {name}"
+                    yield f"{location(path, node)}: {name}"
             if '"pysyncobj' in path.read_text(encoding="utf-8"):
-                yield f"{shown(path, tree_of(path))}: it is named as a module to be loaded"
+                yield f"{location(path, tree_of(path))}: it is named as a module to be loaded"
 
-    hold(judge)
-
-
-def test_nothing_is_unpickled() -> None:
-    def judge(path: Path) -> Iterator[str]:
-        for node, name in imports_in(path):
-            if name.partition(".")[0] in UNSAFE_TO_LOAD:
-                yield f"{shown(path, node)}: {name}"
-
-    hold(judge)
+    assert_no_violations(violations)
 
 
 def test_loops_catch_ctrl_c_between_two_rounds() -> None:
@@ -174,40 +153,29 @@ def test_loops_catch_ctrl_c_between_two_rounds() -> None:
             is_inside = bool(guards) and isinstance(node, ast.Try) and child in node.body
             yield from loops(child, is_inside or (is_guarded and not isinstance(node, ast.FunctionDef)), uses_asyncio)
 
-    def judge(path: Path) -> Iterator[str]:
-        if room_of(path) in ("client", "databases", "rpc"):
+    def violations(path: Path) -> Iterator[str]:
+        if package_of(path) in ("client", "databases", "rpc"):
             uses_asyncio = any(name.partition(".")[0] == "asyncio" for _, name in imports_in(path))
             for loop in loops(tree_of(path), False, uses_asyncio):
-                yield f"{shown(path, loop)}: write `while True` with a break"
+                yield f"{location(path, loop)}: write `while True` with a break"
 
-    hold(judge)
+    assert_no_violations(violations)
 
 
 def test_one_file_knows_the_command_lines_of_our_processes() -> None:
-    def judge(path: Path) -> Iterator[str]:
+    def violations(path: Path) -> Iterator[str]:
         elsewhere = path != ROOT / "raftcoord" / "processes" / "commands.py"
         for node in nodes_of(path):
             if elsewhere and isinstance(node, ast.Attribute) and node.attr == "executable":
-                yield f"{shown(path, node)}: ask processes/commands.py"
+                yield f"{location(path, node)}: ask processes/commands.py"
 
-    hold(judge)
-
-
-def test_the_library_does_not_print() -> None:
-    def judge(path: Path) -> Iterator[str]:
-        if path.name == "__main__.py" or str(path.relative_to(ROOT)) in PRINTS:
-            return
-        for node in nodes_of(path):
-            if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in ("print", "pprint"):
-                yield shown(path, node)
-
-    hold(judge)
+    assert_no_violations(violations)
 
 
 def test_asynchronous_code_uses_the_clock_of_the_loop() -> None:
     """time.sleep would block every connection, and time.monotonic ignores a simulator's clock."""
 
-    def judge(path: Path) -> Iterator[str]:
+    def violations(path: Path) -> Iterator[str]:
         if not any(name.partition(".")[0] == "asyncio" for _, name in imports_in(path)):
             return
         for node in nodes_of(path):
@@ -216,42 +184,21 @@ def test_asynchronous_code_uses_the_clock_of_the_loop() -> None:
                 "time.monotonic",
                 "time.monotonic_ns",
             ):
-                yield f"{shown(path, node)}: {ast.unparse(node)}"
+                yield f"{location(path, node)}: {ast.unparse(node)}"
 
-    hold(judge)
-
-
-def test_no_cancellation_is_lost_in_wait_for() -> None:
-    """Before Python 3.12, asyncio.wait_for loses a cancellation that arrives together with the result, such as a Ctrl-C."""
-
-    def judge(path: Path) -> Iterator[str]:
-        if "sim" in path.parts:  # nobody interrupts what is simulated
-            return
-        for node in nodes_of(path):
-            if isinstance(node, ast.Attribute) and ast.unparse(node) == "asyncio.wait_for":
-                yield f"{shown(path, node)}: asyncio.wait_for; write async with asyncio.timeout()"
-
-    hold(judge)
-
-
-def test_every_module_has_a_docstring() -> None:
-    def judge(path: Path) -> Iterator[str]:
-        if ast.get_docstring(tree_of(path)) is None:
-            yield f"{path.relative_to(ROOT)}"
-
-    hold(judge)
+    assert_no_violations(violations)
 
 
 def test_no_text_names_a_file_that_is_not_installed() -> None:
     """Users have the package, and not docs/ or tests/. Comments may name them, because their readers have the repository."""
     missing = re.compile(r"(?<![\w/.])(?:docs|scripts|tests)/|\w\.md\b")
 
-    def judge(path: Path) -> Iterator[str]:
+    def violations(path: Path) -> Iterator[str]:
         for node in nodes_of(path):
             if isinstance(node, ast.Constant) and isinstance(node.value, str) and missing.search(node.value):
-                yield f"{shown(path, node)}: say in the text itself what to do next, best as a command"
+                yield f"{location(path, node)}: say in the text itself what to do next, best as a command"
 
-    hold(judge)
+    assert_no_violations(violations)
     for page in (ROOT / "raftcoord" / "node" / "http" / "page").iterdir():
         assert not missing.search(page.read_text(encoding="utf-8")), page.name
 
@@ -260,41 +207,39 @@ def test_every_command_that_a_text_names_exists() -> None:
     """If an error says ``raftcoord participant ls``, its reader will type that."""
     named = re.compile(r"(?:(?<!`)`|: |[Rr]un |next: )raftcoord ([a-z][a-z-]*)(?: ([a-z][a-z-]*))?")
 
-    def judge(path: Path) -> Iterator[str]:
+    def violations(path: Path) -> Iterator[str]:
         for node in nodes_of(path):
             if isinstance(node, ast.Constant) and isinstance(node.value, str):
                 for group, name in named.findall(node.value):
                     command = main.get_command(click.Context(main), group)
                     if command is None or (isinstance(command, click.Group) and name not in ("", *command.commands)):
-                        yield f"{shown(path, node)}: raftcoord {group} {name}"
+                        yield f"{location(path, node)}: raftcoord {group} {name}"
 
-    hold(judge)
+    assert_no_violations(violations)
 
 
 def test_the_public_api_has_docstrings() -> None:
     """Other code needs a docstring only if it says more than the name."""
     module = importlib.import_module("raftcoord")
-    silent = []
+    undocumented = []
     for name in module.__all__:
         public = getattr(module, name)
         if not inspect.isclass(public) and not inspect.isfunction(public):
             continue
         if not inspect.getdoc(public):
-            silent.append(name)
+            undocumented.append(name)
         for attribute, value in vars(public).items() if inspect.isclass(public) else ():
             called = inspect.isfunction(value) or isinstance(value, property | classmethod | staticmethod)
             if called and not attribute.startswith("_") and not inspect.getdoc(getattr(public, attribute)):
-                silent.append(f"{name}.{attribute}")
-    assert not silent
+                undocumented.append(f"{name}.{attribute}")
+    assert not undocumented
 
 
-@pytest.mark.parametrize("path", [path for path in sources() if path.name == "__init__.py"], ids=room_of)
-def test_exported_names_exist_and_are_sorted(path: Path) -> None:
+@pytest.mark.parametrize("path", [path for path in sources() if path.name == "__init__.py"], ids=package_of)
+def test_exported_names_exist(path: Path) -> None:
     parts = path.relative_to(ROOT).parent.parts
     module = importlib.import_module(".".join(parts).removeprefix("cli."))
-    names: list[str] = list(getattr(module, "__all__", []))
-    assert names == sorted(set(names), key=lambda name: (not name.isupper(), not name[:1].isupper(), name))
-    for name in names:
+    for name in getattr(module, "__all__", ()):
         getattr(module, name)
 
 

@@ -8,34 +8,11 @@ from functools import cache
 from pathlib import Path
 
 SIDE_EFFECTS = {
-    *(
-        "asyncio",
-        "concurrent",
-        "ctypes",
-        "fcntl",
-        "io",
-        "logging",
-        "multiprocessing",
-        "os",
-        "pathlib",
-        "queue",
-        "random",
-    ),
-    *(
-        "secrets",
-        "select",
-        "shutil",
-        "signal",
-        "socket",
-        "sqlite3",
-        "ssl",
-        "subprocess",
-        "sys",
-        "tempfile",
-        "threading",
-        "time",
-    ),
+    *("asyncio", "concurrent", "ctypes", "fcntl", "io", "logging", "multiprocessing", "os", "pathlib", "queue"),
+    *("random", "secrets", "select", "shutil", "signal", "socket", "sqlite3", "ssl", "subprocess", "sys"),
+    *("tempfile", "threading", "time"),
 }
+"""Standard modules that pure code must not import."""
 
 
 @cache

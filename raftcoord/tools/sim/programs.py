@@ -99,7 +99,8 @@ class ResolverSession(_Base, DriverSession):
 
     async def _ask(self, statement: Statement) -> Result:
         try:
-            return await asyncio.wait_for(self.connection.ask(statement), _ANSWER_S)
+            # A simulation is never interrupted, so no cancellation can be lost.
+            return await asyncio.wait_for(self.connection.ask(statement), _ANSWER_S)  # noqa: TID251
         except TimeoutError:
             self.connection.hang_up()
             raise ConnectionLost("the simulated database did not answer") from None
