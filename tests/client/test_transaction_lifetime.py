@@ -9,7 +9,7 @@ import asyncio
 import sqlite3
 import threading
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
@@ -20,9 +20,12 @@ import pytest
 import raftcoord
 from raftcoord import AbortCause, Aborted, Client, Declined, LocalProtocolError, State, TxId, Unavailable, Verdict, Vote
 from raftcoord.api import operations
+from raftcoord.databases.gid import Gid
 from raftcoord.participants.interface import Participant
+from raftcoord.resolver.sweep import Sweep
 from raftcoord.telemetry.events import Deciding
 from raftcoord.testing.one_node import OneNodeCluster
+from raftcoord.types import Answer
 from tests.support.until import until
 
 LONG_S = 120
@@ -92,14 +95,34 @@ def client(cluster: OneNodeCluster) -> Iterator[Client]:
 # -- keeping the transaction --------------------------------------------------------------------------------------
 
 
-def stall(event: object) -> None:
-    """Block the thread or the event loop while the branches are prepared, for longer than the resolver waits."""
-    if isinstance(event, Deciding):
-        time.sleep(2.2)
+@pytest.fixture
+def stall(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[object], None]]:
+    """An observer that blocks a prepared transaction until the resolver has considered aborting it three times.
+
+    The resolver repeats its query once per heartbeat period, so the first heartbeat has expired by the third query.
+    """
+    queries: list[Answer] = []
+    ask = Sweep._ask
+
+    def recording(sweep: Sweep, gid: Gid, *, final: bool) -> Answer:
+        answer = ask(sweep, gid, final=final)
+        if final and gid.branch == "orders":
+            queries.append(answer)
+        return answer
+
+    def observe(event: object) -> None:
+        if isinstance(event, Deciding):
+            until(lambda: len(queries) >= 3 or any(each.state is State.ABORTED for each in queries), "three queries")
+
+    monkeypatch.setattr(Sweep, "_ask", recording)
+    yield observe
+    assert len(queries) >= 3  # a timeout in an observer is not raised to the test
 
 
 @pytest.mark.slow("the program stalls for longer than the resolver waits")
-def test_the_resolver_leaves_a_block_whose_event_loop_is_blocked(cluster: OneNodeCluster, directory: Path) -> None:
+def test_the_resolver_leaves_a_block_whose_event_loop_is_blocked(
+    cluster: OneNodeCluster, directory: Path, stall: Callable[[object], None]
+) -> None:
     async def main() -> Any:
         async with cluster.async_client() as client:
             client.events.attach(stall, holds=True)
