@@ -22,8 +22,8 @@ nodes:
     peer: 127.0.0.1:7403
     client: 127.0.0.1:7503
 
-# How soon a lost leader is replaced (milliseconds). Each node waits for a random time between the two values of election_ms.
-# Nodes that are far apart wait longer by themselves.
+# How soon a lost leader is replaced (milliseconds). Each node waits for a random time between the two values of
+# election_ms. Nodes that are far apart wait longer by themselves.
 timing:
   heartbeat_ms: 50
   election_ms: [300, 600]
@@ -31,16 +31,18 @@ timing:
 # How long finished transactions are remembered. After that, clients get FORGOTTEN.
 retention_hours: 24
 
-# Disk space per node (MiB) for the history that `raftcoord txn why` shows. Without it, the history is lost at a restart.
+# Disk space per node (MiB) for the history that `raftcoord txn why` shows.
+# Without it, the history is lost at a restart.
 #past_mib: 64
 
-# Without TLS, nodes listen only on loopback addresses. `true` allows others, and then every program that can connect is trusted.
-# With TLS, any address is allowed, but nodes and programs need a certificate or a token. `raftcoord up --tls` sets this up.
+# Without TLS, nodes listen only on loopback addresses. `true` allows others, and then every program that can connect
+# is trusted. With TLS, any address is allowed, but nodes and programs need a certificate or a token.
+# `raftcoord up --tls` sets this up.
 allow_remote: false
 
-# Databases that take part in transactions. The resolver connects to each URL and finishes transactions that crashed programs left
-# prepared. `raftcoord up` starts a resolver if there are resources. ${NAME} takes a value from the environment, here and in any
-# other line. Only the resolver reads the URLs, so nodes need no database passwords.
+# Databases that take part in transactions. The resolver connects to each URL and finishes transactions that crashed
+# programs left prepared. `raftcoord up` starts a resolver if there are resources. ${NAME} takes a value from the
+# environment, here and in any other line. Only the resolver reads the URLs, so nodes need no database passwords.
 #resources:
 #  - {name: ledger, url: "postgresql://app:${PG_PASSWORD}@127.0.0.1:5432/shop"}
 #  - {name: orders, url: "mariadb://app:${MY_PASSWORD}@127.0.0.1:3306/shop"}

@@ -13,12 +13,12 @@ There are two ways to run a transaction:
 
 - `Client.transaction` is a `with` block over your own database connections, in which you can also call services. If the
   transaction is aborted, the block **raises** `Aborted`.
-- `Client.submit` sends one request to each service. If the transaction is aborted, it **returns** the outcome: `if outcome`
-  is true for a commit.
+- `Client.submit` sends one request to each service. If the transaction is aborted, it **returns** the outcome:
+  `if outcome` is true for a commit.
 
-`Client.run` and the decorator `transactional` call your function in such a block, and call it again if nothing was committed
-and another attempt can succeed. `Client.submit_many` submits many transactions at a time. `AsyncClient` has the same methods
-for asyncio. `Clusters` and `AsyncClusters` choose one of several clusters by a key.
+`Client.run` and the decorator `transactional` call your function in such a block, and call it again if nothing was
+committed and another attempt can succeed. `Client.submit_many` submits many transactions at a time. `AsyncClient` has
+the same methods for asyncio. `Clusters` and `AsyncClusters` choose one of several clusters by a key.
 
 Programs must also handle two other kinds of errors, each in its own way:
 

@@ -122,9 +122,10 @@ def _is_host(text: str) -> bool:
 class NodeConfig:
     """One node of the cluster.
 
-    ``peer``: its address for other nodes. ``client``: for clients and participants. ``http``: for health checks, metrics and
-    JSON; None: no such port. These are the addresses to which others connect. ``data_dir``: holds its node.db. ``listen``: the
-    host on which the node listens if that is a different one, such as 0.0.0.0 in a container; otherwise "".
+    ``peer``: its address for other nodes. ``client``: for clients and participants. ``http``: for health checks,
+    metrics and JSON; None: no such port. These are the addresses to which others connect. ``data_dir``: holds its
+    node.db. ``listen``: the host on which the node listens if that is a different one, such as 0.0.0.0 in a container;
+    otherwise "".
     """
 
     name: NodeName
@@ -141,7 +142,9 @@ class NodeConfig:
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """The interval of the leader's heartbeats, and how long a node waits without one before it starts an election (ms)."""
+    """The interval of the leader's heartbeats, and how long a node waits without one before it starts an
+    election (ms).
+    """
 
     heartbeat_ms: int = 50
     election_ms_min: int = 300
@@ -154,9 +157,9 @@ class Timing:
             raise _Fault(f"heartbeat_ms is {self.heartbeat_ms}; write {bounds} (ms)", "timing", "heartbeat_ms")
         if not least <= self.election_ms_min < self.election_ms_max <= limits.ELECTION_MS_MAX:
             raise _Fault(
-                f"election_ms is [{self.election_ms_min}, {self.election_ms_max}]; write the shortest and the longest wait, "
-                f"the first at least {least} ({limits.ELECTION_HEARTBEATS_MIN} heartbeats), the second longer and at most "
-                f"{limits.ELECTION_MS_MAX}",
+                f"election_ms is [{self.election_ms_min}, {self.election_ms_max}]; write the shortest and the longest "
+                f"wait, the first at least {least} ({limits.ELECTION_HEARTBEATS_MIN} heartbeats), the second longer "
+                f"and at most {limits.ELECTION_MS_MAX}",
                 "timing",
                 "election_ms",
             )
@@ -164,13 +167,14 @@ class Timing:
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """The cluster that a cluster.yaml describes. Creating one raises ConfigError if no cluster could run with these values.
+    """The cluster that a cluster.yaml describes. Creating one raises ConfigError if no cluster could run with
+    these values.
 
-    ``cluster``: its name. ``retention_ms``: how long outcomes are kept. ``resources``: the databases in which the resolver
-    finishes transactions. ``tls``: the directory with certificates, or None. ``allow_remote``: nodes may listen on other
-    addresses than loopback without TLS. ``past_mib``: how much history for ``txn why`` each node keeps on disk (MiB); 0: in
-    memory only. ``allow_network_disk``: nodes start even if their data is on a network file system. ``path``: the file that
-    was read.
+    ``cluster``: its name. ``retention_ms``: how long outcomes are kept. ``resources``: the databases in which the
+    resolver finishes transactions. ``tls``: the directory with certificates, or None. ``allow_remote``: nodes may
+    listen on other addresses than loopback without TLS. ``past_mib``: how much history for ``txn why`` each node keeps
+    on disk (MiB); 0: in memory only. ``allow_network_disk``: nodes start even if their data is on a network file
+    system. ``path``: the file that was read.
     """
 
     cluster: str
@@ -228,8 +232,8 @@ class Config:
     def parse(cls, text: str, source: str | Path = "cluster.yaml", environ: Mapping[str, str] | None = None) -> Config:
         """Parse the text of a cluster.yaml. Raises ConfigError.
 
-        ``source``: the name of the file, for messages and relative paths. ``environ``: the variables for ``${NAME}``; None:
-        those of this process.
+        ``source``: the name of the file, for messages and relative paths. ``environ``: the variables for ``${NAME}``;
+        None: those of this process.
         """
         path = Path(source)
         places: Places = {}
@@ -262,7 +266,9 @@ class Config:
         raise ConfigError(f"there is no {kind} {name!r} in {self.path or 'the cluster'}; {listed}")
 
     def node_id(self, name: str) -> int:
-        """The id that the node gets when the cluster is created from this file: its position, from 1, among the sorted names."""
+        """The id that the node gets when the cluster is created from this file: its position, from 1, among the
+        sorted names.
+        """
         return sorted(node.name for node in self.nodes).index(self.node(name).name) + 1
 
     def check_founding(self) -> None:
@@ -273,8 +279,8 @@ class Config:
         count = len(self.nodes)
         if count not in limits.NODES_ALLOWED:
             raise ConfigError(
-                f"a cluster cannot be created with {count} nodes; write {count - 1} or {count + 1}; an even number tolerates no "
-                "more failures than one node less"
+                f"a cluster cannot be created with {count} nodes; write {count - 1} or {count + 1}; an even number "
+                "tolerates no more failures than one node less"
             )
 
     def to_yaml(self) -> str:
@@ -400,7 +406,8 @@ def _check_addresses(nodes: tuple[NodeConfig, ...], allow_remote: bool, has_tls:
             raise _Fault(f"{address} is the {other} already; give every port of a node its own number", *place)
         if kind == "http" and not address.loopback and not has_tls:
             raise _Fault(
-                f"{address} can be reached from other machines; without TLS, HTTP must stay on this machine: write 127.0.0.1",
+                f"{address} can be reached from other machines; without TLS, HTTP must stay on this machine: "
+                "write 127.0.0.1",
                 *place,
             )
         if address.everywhere:
@@ -411,8 +418,8 @@ def _check_addresses(nodes: tuple[NodeConfig, ...], allow_remote: bool, has_tls:
             )
         if not address.loopback and not allow_remote:
             raise _Fault(
-                f"{address} can be reached from other machines, and there is no TLS: write 127.0.0.1, let raftcoord up --tls add "
-                "it, or accept it with 'allow_remote: true' at the top level",
+                f"{address} can be reached from other machines, and there is no TLS: write 127.0.0.1, let raftcoord up "
+                "--tls add it, or accept it with 'allow_remote: true' at the top level",
                 *place,
             )
 

@@ -76,8 +76,8 @@ def _rebuilt(kind: type[RaftcoordError], args: tuple[Any, ...]) -> RaftcoordErro
 class AbortCause(enum.StrEnum):
     """Why a transaction was aborted, for programs.
 
-    ``retryable`` says whether the same transaction may succeed later. The values are stored and sent over the network: never
-    change them.
+    ``retryable`` says whether the same transaction may succeed later. The values are stored and sent over the network:
+    never change them.
     """
 
     VOTED_NO = "voted-no"
@@ -112,7 +112,10 @@ class AbortCause(enum.StrEnum):
 
     @property
     def retryable(self) -> bool:
-        """Whether the same transaction may succeed later. ``Client.run`` retries it, and the web integrations answer 503."""
+        """Whether the same transaction may succeed later.
+
+        ``Client.run`` retries it, and the web integrations answer 503.
+        """
         return self not in (AbortCause.VOTED_NO, AbortCause.REFUSED)
 
 
@@ -131,7 +134,8 @@ _CODE_PREFIX: Final = re.compile(rf"\[({_CODE.pattern})\] ")
 
 
 def with_code(reason: str, code: str | None) -> str:
-    """``reason`` with the participant's code in front: ``[sold-out] there is no tea left``. ValueError for an invalid code.
+    """``reason`` with the participant's code in front: ``[sold-out] there is no tea left``. ValueError for an
+    invalid code.
 
     The code also travels as a field. The copy in the text is for people, and for releases before cluster version 6.
     """
@@ -156,9 +160,9 @@ def code_of(reason: str) -> str | None:
 class Aborted(RaftcoordError):
     """The transaction was aborted. No database and no service keeps any change of it.
 
-    ``txid``: the transaction. ``reason``: why, in words. ``cause``: the same for programs. ``branch``: the database or service
-    that caused the abort, or None. ``code``: the participant's code, such as ``sold-out``, or None. If a database refused the
-    transaction, ``__cause__`` is the error of its driver. To try again, start a new transaction.
+    ``txid``: the transaction. ``reason``: why, in words. ``cause``: the same for programs. ``branch``: the database or
+    service that caused the abort, or None. ``code``: the participant's code, such as ``sold-out``, or None. If a
+    database refused the transaction, ``__cause__`` is the error of its driver. To try again, start a new transaction.
     """
 
     def __init__(
@@ -181,9 +185,9 @@ class Aborted(RaftcoordError):
 class Declined(RaftcoordError):
     """A participant that was called inside a transaction voted no. The transaction is still open.
 
-    ``participant``: its name. ``reason``: why, as the participant reported it. ``txid``: the transaction. The participant has
-    kept nothing, so you can catch this exception and continue without it. If the exception leaves the block, the transaction
-    is aborted.
+    ``participant``: its name. ``reason``: why, as the participant reported it. ``txid``: the transaction. The
+    participant has kept nothing, so you can catch this exception and continue without it. If the exception leaves the
+    block, the transaction is aborted.
 
     ``code``: the participant's code, such as ``sold-out``, or None. ``cause``: VOTED_NO, or PARTICIPANT_FAILED if the
     participant's function raised an exception and was rolled back.
@@ -224,7 +228,10 @@ class InDoubt(RaftcoordError):
 
 
 class DecisionLost(InDoubt):
-    """The decision may have been lost with the disks of a majority of the nodes. An operator must record the outcome."""
+    """The decision may have been lost with the disks of a majority of the nodes.
+
+    An operator must record the outcome.
+    """
 
 
 class VoteMissing(InDoubt):
@@ -236,7 +243,10 @@ class VoteMissing(InDoubt):
 
 
 class NotKnown(RaftcoordError):
-    """The leader received a proposal and did not confirm it in time. It may still be applied, so ask for the outcome."""
+    """The leader received a proposal and did not confirm it in time.
+
+    It may still be applied, so ask for the outcome.
+    """
 
     def __init__(self) -> None:
         super().__init__(
@@ -284,13 +294,14 @@ class Deadlock(NotLocked):
 
     This one started last and must give up. The message names all of them.
 
-    Release the locks that you hold (leaving their ``with`` blocks does that), and start again. Locks that are taken together
-    with ``Client.locks`` cannot deadlock.
+    Release the locks that you hold (leaving their ``with`` blocks does that), and start again. Locks that are taken
+    together with ``Client.locks`` cannot deadlock.
     """
 
 
 class LockLost(RaftcoordError):
-    """This program held the lock and has lost it: it could not renew its lease in time, or an operator released the lock.
+    """This program held the lock and has lost it: it could not renew its lease in time, or an operator
+    released the lock.
 
     Another program may hold it now. Databases refuse late writes only if the transaction uses ``fence``.
     """
@@ -321,7 +332,10 @@ class Superseded(NoMember):
 
 
 class FutureTxid(LocalProtocolError):
-    """The time in a txid is ahead of the clock it was compared with, so one of the two clocks is wrong. Nothing was done."""
+    """The time in a txid is ahead of the clock it was compared with, so one of the two clocks is wrong.
+
+    Nothing was done.
+    """
 
 
 class ForgottenTxid(LocalProtocolError):

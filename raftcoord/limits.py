@@ -1,7 +1,7 @@
 """Every limit, with its unit and its reason. The tests check each limit at the bound and one past it.
 
-Limits that no caller changes are constants. Limits that tests and simulations change are fields of a dataclass, which is
-passed in where a process is set up.
+Limits that no caller changes are constants. Limits that tests and simulations change are fields of a dataclass, which
+is passed in where a process is set up.
 """
 
 from dataclasses import dataclass
@@ -9,8 +9,9 @@ from typing import Final
 
 # -- names and payloads -------------------------------------------------------------------------------------------
 NAME_LENGTH_MAX: Final = 32
-"""Characters in the name of a node, participant or branch. The bqual of an XA transaction has 64 bytes, and a gid holds two
-names."""
+"""Characters in the name of a node, participant or branch. The bqual of an XA transaction has 64 bytes, and a gid holds
+two names.
+"""
 
 REASON_LENGTH_MAX: Final = 500
 """Characters in the reason of an abort. The reason is replicated and stored, so a stack trace does not belong in it."""
@@ -26,8 +27,9 @@ RESULT_BYTES_MAX: Final = 1 << 16
 
 # -- time ---------------------------------------------------------------------------------------------------------
 DECIDE_FUTURE_MS_MAX: Final = 366 * 24 * 3600 * 1000
-"""How far in the future a txid may lie when it is decided or resolved (ms). Its branches may be prepared already and hold
-locks until the decision, so only txids are refused whose records would be kept for more than a year."""
+"""How far in the future a txid may lie when it is decided or resolved (ms). Its branches may be prepared already and
+hold locks until the decision, so only txids are refused whose records would be kept for more than a year.
+"""
 
 TIMEOUT_MS_MIN: Final = 1
 TIMEOUT_MS_MAX: Final = 10 * 60 * 1000
@@ -39,7 +41,10 @@ class ClockBounds:
     """How much clocks may differ. All nodes and clients of a cluster use the same values."""
 
     future_ms_max: int = 5 * 60 * 1000
-    """How far ahead of a node's clock the txid of a new transaction may lie (ms). The record of such a txid is kept longer."""
+    """How far ahead of a node's clock the txid of a new transaction may lie (ms).
+
+    The record of such a txid is kept longer.
+    """
 
     spread_ms_max: int = 60 * 1000
     """How much the clocks of a majority may differ (ms) for the leader to move the horizon."""
@@ -58,11 +63,15 @@ PEER_FRAME_BYTES_MAX: Final = 8 << 20
 """Bytes of one frame between nodes: APPEND_BYTES_MAX and the envelope, with room to spare."""
 
 HELLO_FRAME_BYTES_MAX: Final = 16 << 10
-"""Bytes of one frame before the handshake is complete (16 KiB). A hello with the names and addresses of seven nodes has about
-2 KiB."""
+"""Bytes of one frame before the handshake is complete (16 KiB). A hello with the names and addresses of seven nodes has
+about 2 KiB.
+"""
 
 TLS_HANDSHAKE_BYTES_MAX: Final = 32 << 10
-"""Bytes that a client may send before it is authenticated (32 KiB). A certificate and two authorities have about 2 KiB."""
+"""Bytes that a client may send before it is authenticated (32 KiB).
+
+A certificate and two authorities have about 2 KiB.
+"""
 
 CREDENTIALS_BYTES_MAX: Final = 64 << 10
 """Bytes of a file with a key, a certificate and the trusted authorities, which has about 3 KiB."""
@@ -71,15 +80,17 @@ TOKEN_LENGTH_MAX: Final = 160
 """Characters of a token: three names and a secret of 43 characters."""
 
 ISSUED_MAX: Final = 10_000
-"""Tokens that a node accepts, and certificates that are revoked. A node compares a token with all that it accepts, which takes
-3 ms."""
+"""Tokens that a node accepts, and certificates that are revoked. A node compares a token with all that it accepts,
+which takes 3 ms.
+"""
 
 CERTIFICATE_WARN_MS: Final = 30 * 24 * 3600 * 1000
 """How long before a certificate expires raftcoord warns about it (ms)."""
 
 FRAME_ITEMS_MAX: Final = 65_536
-"""Items in all arrays and maps of a frame that a port receives. Each may need a hundred times its size in memory. Decoding
-this many takes about 10 ms."""
+"""Items in all arrays and maps of a frame that a port receives. Each may need a hundred times its size in memory.
+Decoding this many takes about 10 ms.
+"""
 
 ANSWER_ITEMS_MAX: Final = 1 << 18
 """The same for a response from a node. ROWS_MAX transactions with BRANCHES_MAX branches have 150,000 items."""
@@ -88,32 +99,43 @@ PAYLOAD_ITEMS_MAX: Final = 65_000
 """Items in all payloads of one submit. They share a frame with the envelope."""
 
 LISTINGS_WAITING_MAX: Final = 16
-"""Listings that one connection may have waiting; the node refuses the next one as overloaded. It reads one page at a time."""
+"""Listings that one connection may have waiting; the node refuses the next one as overloaded.
+
+It reads one page at a time.
+"""
 
 LISTING_PAUSE_MS: Final = 1
 """The pause after each page of a listing (ms), because decisions have priority."""
 
 FRAME_NESTING_MAX: Final = 64
-"""How deep arrays and maps in a frame may be nested. Deeper values exhaust the stack in ordinary code such as repr()."""
+"""How deep arrays and maps in a frame may be nested.
+
+Deeper values exhaust the stack in ordinary code such as repr().
+"""
 
 PAYLOAD_NESTING_MAX: Final = 32
-"""How deep a payload may be nested. It travels inside other arrays, which together must stay within FRAME_NESTING_MAX."""
+"""How deep a payload may be nested.
+
+It travels inside other arrays, which together must stay within FRAME_NESTING_MAX.
+"""
 
 HALF_FRAME_BYTES_FREE: Final = 32 << 10
 """Bytes of an incomplete frame that do not count towards ``half_frames_bytes_max``. All connections together can hold
 ``connections_max`` times as much."""
 
 LINK_SILENT_MS_MIN: Final = 1_000
-"""How long the machine of another node may acknowledge nothing (ms) before the link to it counts as down. The limit is three
-election timeouts if that is longer. A node that is down does not take part in comparing clocks, and messages to it would only
-queue up."""
+"""How long the machine of another node may acknowledge nothing (ms) before the link to it counts as down. The limit is
+three election timeouts if that is longer. A node that is down does not take part in comparing clocks, and messages to
+it would only queue up.
+"""
 
 PEER_CONNECTIONS_MAX: Final = 64
 """Connections on the port for nodes. Each of the six other nodes has one, and may have a few that are half closed."""
 
 SESSIONS_MAX: Final = 1_024
-"""Sessions of participants at one node. The other half of ``connections_max`` is for clients. No session is closed to make
-room."""
+"""Sessions of participants at one node. The other half of ``connections_max`` is for clients. No session is closed to
+make room.
+"""
 
 FOREIGN_LENGTH_MAX: Final = 500
 """Characters of a text from another program in one log line: REASON_LENGTH_MAX."""
@@ -139,8 +161,9 @@ class ConnectionBounds:
     """Open requests of one connection in each direction. The next one is refused as overloaded."""
 
     connections_max: int = 2048
-    """Connections that one port serves. The next one gets an error and is closed, so that the process does not run out of file
-    descriptors."""
+    """Connections that one port serves. The next one gets an error and is closed, so that the process does not run out
+    of file descriptors.
+    """
 
     pass_cost_max: int = 128
     """Work for one connection in one pass of the event loop, about 3 ms. A message costs 1, plus 1 for each KiB."""
@@ -149,16 +172,19 @@ class ConnectionBounds:
     """Unsent bytes of one connection from which on it counts as paused, so that callers can hold back."""
 
     write_buffer_bytes_max: int = 16 << 20
-    """Unsent bytes of one connection, two of the largest frames. Above this limit the connection is closed, because its reader
-    does not read."""
+    """Unsent bytes of one connection, two of the largest frames. Above this limit the connection is closed, because its
+    reader does not read.
+    """
 
     unsent_bytes_max: int = 128 << 20
-    """Unsent bytes of all connections of a port. Above this limit the port closes the connection whose reader has not read for
-    longest."""
+    """Unsent bytes of all connections of a port. Above this limit the port closes the connection whose reader has not
+    read for longest.
+    """
 
     half_frames_bytes_max: int = 64 << 20
-    """Bytes of incomplete frames that one port holds. Above this limit the port closes the connection whose frame has taken
-    longest."""
+    """Bytes of incomplete frames that one port holds. Above this limit the port closes the connection whose frame has
+    taken longest.
+    """
 
     hello_ms_max: int = 5_000
     """How long the handshake of a new connection may take (ms) before it is closed."""
@@ -170,16 +196,23 @@ class ConnectionBounds:
     """How often the connecting end sends a ping on a quiet connection (ms)."""
 
     idle_ms_max: int = 2 * 60_000
-    """How long an accepted connection may be silent (ms): four pings. A process that was suspended for longer connects again."""
+    """How long an accepted connection may be silent (ms): four pings.
+
+    A process that was suspended for longer connects again.
+    """
 
     silent_ms_max: int = 20_000
-    """How long the machine at the other end may acknowledge nothing (ms). This is long enough for a short suspension."""
+    """How long the machine at the other end may acknowledge nothing (ms).
+
+    This is long enough for a short suspension.
+    """
 
 
 # -- the client ---------------------------------------------------------------------------------------------------
 GRACE_MS_DEFAULT: Final = 2_000
-"""How long after its timeout a client still asks for the outcome of a transaction that may be decided, and how long it waits
-for one database (ms). An election takes less. The resolver finishes the remaining branches."""
+"""How long after its timeout a client still asks for the outcome of a transaction that may be decided, and how long it
+waits for one database (ms). An election takes less. The resolver finishes the remaining branches.
+"""
 
 GRACE_MS_MAX: Final = TIMEOUT_MS_MAX
 """The longest grace period that a client can set (ms)."""
@@ -191,27 +224,42 @@ CLIENT_QUIET_MS: Final = 200
 """After this time without any message (ms), the client pings a node that owes it a response."""
 
 CLIENT_MUTE_MS: Final = 400
-"""How long a node may send nothing before the client asks another one (ms). By then the other nodes elect a new leader."""
+"""How long a node may send nothing before the client asks another one (ms).
+
+By then the other nodes elect a new leader.
+"""
 
 CLIENT_MUTE_SUBMIT_MS: Final = 1_500
-"""The same for a submit (ms). It is longer because asking another node for the outcome aborts an undecided transaction."""
+"""The same for a submit (ms).
+
+It is longer because asking another node for the outcome aborts an undecided transaction.
+"""
 
 CLIENT_OVERLOAD_RETRIES_MAX: Final = 5
-"""How often the client repeats a request that was refused as overloaded, with growing pauses, before it raises ``Overloaded``."""
+"""How often the client repeats a request that was refused as overloaded, with growing pauses, before it raises
+``Overloaded``.
+"""
 
 # -- consensus ----------------------------------------------------------------------------------------------------
 ENTRY_BYTES_MAX: Final = 512 << 10
-"""Bytes of one log entry, which holds a batch of commands. It is below APPEND_BYTES_MAX, so that an entry is never split."""
+"""Bytes of one log entry, which holds a batch of commands.
+
+It is below APPEND_BYTES_MAX, so that an entry is never split.
+"""
 
 ENTRY_COMMANDS_MAX: Final = 2048
 """Commands in one log entry. Applying them blocks the event loop for about 10 ms."""
 
 ENTRY_ITEMS_MAX: Final = 4_096
-"""Items of one array in a log entry from a peer. Neither the commands of an entry nor the branches of a command need as many."""
+"""Items of one array in a log entry from a peer.
+
+Neither the commands of an entry nor the branches of a command need as many.
+"""
 
 TERM_LEAP_MAX: Final = 1 << 26
-"""How far a peer's term may be ahead of a node's own. It is reached after 77 days with an election every 100 ms. If a node
-accepted a corrupt term near the largest number, no higher term would be left for elections."""
+"""How far a peer's term may be ahead of a node's own. It is reached after 77 days with an election every 100 ms. If a
+node accepted a corrupt term near the largest number, no higher term would be left for elections.
+"""
 
 INDEX_LEAP_MAX: Final = 1 << 48
 """How far a copy of the ledger may be ahead of what a node has applied: 300 years with 30,000 entries a second."""
@@ -220,8 +268,9 @@ LOG_INDEX_MAX: Final = (1 << 63) - 1
 """The largest index of the log that node.db can store."""
 
 HORIZON_LEAP_MS_MAX: Final = 366 * 24 * 3600 * 1000
-"""How far a peer's horizon may be ahead of a node's own clock (ms). Wrong clocks differ by less. With a horizon in the far
-future the cluster would forget every decision at once."""
+"""How far a peer's horizon may be ahead of a node's own clock (ms). Wrong clocks differ by less. With a horizon in the
+far future the cluster would forget every decision at once.
+"""
 
 TIME_MS_MAX: Final = (1 << 47) - 1
 """The latest time that can be recorded (ms): the year 6429. Later times cannot be shown as a date."""
@@ -230,8 +279,9 @@ APPEND_BYTES_MAX: Final = 2 << 20
 """Bytes of log entries in one AppendEntries message."""
 
 COPY_SPARE_BYTES: Final = 256 << 20
-"""Free bytes that a copy of the ledger leaves on the disk. They are enough for hours of log, so a copy never stops a running
-node."""
+"""Free bytes that a copy of the ledger leaves on the disk. They are enough for hours of log, so a copy never stops a
+running node.
+"""
 
 # -- the ledger ---------------------------------------------------------------------------------------------------
 RETENTION_MS_DEFAULT: Final = 24 * 3600 * 1000
@@ -242,14 +292,17 @@ CONNECT_WAIT_MS: Final = 1_000
 """How long a transaction waits for a participant that is not connected (ms). Workers reconnect within a second."""
 
 DECIDE_RESERVE_MS: Final = 1_000
-"""How long before the timeout of a transaction the node stops waiting for votes (ms, at most a quarter of the timeout). This
-leaves time to record the decision even while a new leader is elected."""
+"""How long before the timeout of a transaction the node stops waiting for votes (ms, at most a quarter of the timeout).
+This leaves time to record the decision even while a new leader is elected.
+"""
 
 PARTICIPANTS_MAX: Final = 4_096
 """Participants whose state the ledger stores. The entries are permanent, and every client can create one."""
 
 BRANCHES_SETTLED_MAX: Final = 500
-"""Branches that an operator can close, or whose damage he can acknowledge, with one command: a few milliseconds on every node."""
+"""Branches that an operator can close, or whose damage he can acknowledge, with one command: a few milliseconds
+on every node.
+"""
 
 DAMAGES_MAX: Final = 500
 """Damages in one listing. Each may have REASON_LENGTH_MAX characters of four bytes, and all must fit in one frame."""
@@ -267,14 +320,21 @@ PAST_GATHER_MS: Final = 100
 """How often a node writes the steps that it recorded to past.db (ms). A kill -9 loses at most this much."""
 
 PAST_IDLE_MS: Final = 10_000
-"""How often an idle node writes to past.db (ms). Otherwise, after a kill, the time since its last step would be unknown."""
+"""How often an idle node writes to past.db (ms).
+
+Otherwise, after a kill, the time since its last step would be unknown.
+"""
 
 PAST_GATHERED_BYTES_MAX: Final = 4 << 20
-"""Bytes that may wait to be written to past.db: 3 s at 2,000 transactions a second. Above this limit the disk is too slow, and
-they are dropped."""
+"""Bytes that may wait to be written to past.db: 3 s at 2,000 transactions a second. Above this limit the disk is too
+slow, and they are dropped.
+"""
 
 PAST_ROWS_MAX: Final = 250
-"""Rows of past.db that are read for one transaction, which takes 0.1 s. A transaction that runs for days has a few dozen."""
+"""Rows of past.db that are read for one transaction, which takes 0.1 s.
+
+A transaction that runs for days has a few dozen.
+"""
 
 PAST_FOUND_MS: Final = 5_000
 PAST_FOUND_MAX: Final = 64
@@ -292,11 +352,15 @@ LOCK_NAME_LENGTH_MAX: Final = 200
 
 LOCK_TTL_MS_MIN: Final = 1_000
 LOCK_TTL_MS_MAX: Final = 10 * 60 * 1000
-"""Bounds of the lease of a lock (ms). It must outlast an election, and it is how long a dead program can keep others waiting."""
+"""Bounds of the lease of a lock (ms).
+
+It must outlast an election, and it is how long a dead program can keep others waiting.
+"""
 
 LOCK_CLOCKS_APART: Final = 0.1
-"""A program gives up its lease earlier than the leader does, by this fraction of it, because their clocks may run at different
-speeds."""
+"""A program gives up its lease earlier than the leader does, by this fraction of it, because their clocks may run at
+different speeds.
+"""
 
 LOCKS_TOGETHER_MAX: Final = 64
 """Locks that can be taken together: as many as a transaction can have branches."""
@@ -321,15 +385,19 @@ CONFIG_BYTES_MAX: Final = 1 << 20
 """Bytes of cluster.yaml. A larger file is probably the wrong one."""
 
 NODES_ALLOWED: Final = (1, 3, 5, 7)
-"""Nodes with which a cluster can be created. An even number tolerates no more failures than one node less. With more than 7,
-commits take longer."""
+"""Nodes with which a cluster can be created. An even number tolerates no more failures than one node less. With more
+than 7, commits take longer.
+"""
 
 MEMBERS_MAX: Final = 7
-"""Members of a cluster, including a learner. It is the largest of NODES_ALLOWED, which can be reached by adding one node at a
-time."""
+"""Members of a cluster, including a learner. It is the largest of NODES_ALLOWED, which can be reached by adding one
+node at a time.
+"""
 
 MEMBERS_PAST_MAX: Final = 16
-"""Earlier sets of members whose names are kept, so that a node recognises a cluster.yaml from before the latest changes."""
+"""Earlier sets of members whose names are kept, so that a node recognises a cluster.yaml from before the
+latest changes.
+"""
 
 MEMBERS_NUMBER_MAX: Final = 1 << 31
 """The largest epoch of a set of members, and the largest id: one change a second for 68 years."""
@@ -342,8 +410,9 @@ RESOURCES_MAX: Final = 64
 
 HEARTBEAT_MS_MIN: Final = 5
 HEARTBEAT_MS_MAX: Final = 5_000
-"""Bounds of the leader's heartbeat (ms). Shorter ones cost more than the actual work, and longer ones delay the election of a
-new leader."""
+"""Bounds of the leader's heartbeat (ms). Shorter ones cost more than the actual work, and longer ones delay the
+election of a new leader.
+"""
 
 ELECTION_MS_MAX: Final = 60_000
 """The longest election timeout (ms)."""
@@ -356,8 +425,9 @@ PAST_MIB_MAX: Final = 1_024
 """Bounds of the history that each node keeps on disk for `txn why` (MiB). Searching the largest takes a second."""
 
 RETENTION_MS_MIN: Final = 15 * 60 * 1000
-"""The shortest retention (ms). It is longer than the longest transaction (TIMEOUT_MS_MAX) with a clock that is wrong by a
-minute."""
+"""The shortest retention (ms). It is longer than the longest transaction (TIMEOUT_MS_MAX) with a clock that is wrong by
+a minute.
+"""
 
 RETENTION_MS_MAX: Final = 366 * 24 * 3600 * 1000
 """The longest retention (ms): a year."""
@@ -367,21 +437,29 @@ PARTICIPANT_RETENTION_MS: Final = 7 * 24 * 3600 * 1000
 """How long a participant keeps the txids of finished transactions (ms). Nothing is repeated after so long a time."""
 
 LOCK_WAIT_MS: Final = 60_000
-"""How long a prepare waits for a row lock, unless its deadline is earlier (ms). A thousand others may be ahead of it."""
+"""How long a prepare waits for a row lock, unless its deadline is earlier (ms).
+
+A thousand others may be ahead of it.
+"""
 
 LOCK_WAIT_OLDER_MS: Final = 500
-"""The same for a prepare that waits for a younger transaction (ms). Every deadlock across participants contains such a wait,
-so one of the two gives up early and the other can continue."""
+"""The same for a prepare that waits for a younger transaction (ms). Every deadlock across participants contains such a
+wait, so one of the two gives up early and the other can continue.
+"""
 
 LOCK_REFUSAL_MS: Final = 50
-"""How long before its deadline a prepare gives up (ms), so that the coordinator still receives the name of the transaction it
-waited for."""
+"""How long before its deadline a prepare gives up (ms), so that the coordinator still receives the name of the
+transaction it waited for.
+"""
 
 LOCK_WAITERS_MAX: Final = 4_096
 """Prepares of one participant that wait for locks. The next one is refused at once."""
 
 OPERATIONS_MAX: Final = 1_000
-"""Operations in one payload of the SQLite participant. They take about 5 ms, during which all other transactions wait."""
+"""Operations in one payload of the SQLite participant.
+
+They take about 5 ms, during which all other transactions wait.
+"""
 
 ACCOUNT_KEY_LENGTH_MAX: Final = 200
 """Characters of the key of an account."""
@@ -400,15 +478,20 @@ RESOLVES_MAX: Final = 64
 
 # -- databases ----------------------------------------------------------------------------------------------------
 RESOURCE_CONNECT_MS: Final = 5_000
-"""How long connecting to a database may take, including its greeting (ms). A wrong password is reported within milliseconds."""
+"""How long connecting to a database may take, including its greeting (ms).
+
+A wrong password is reported within milliseconds.
+"""
 
 RESOURCE_ANSWER_MS: Final = 30_000
-"""How long a database may take for one statement of the resolver or the doctor (ms). A large rollback takes seconds. A host
-that has vanished never answers."""
+"""How long a database may take for one statement of the resolver or the doctor (ms). A large rollback takes seconds. A
+host that has vanished never answers.
+"""
 
 RESOURCE_SILENT_MS: Final = 5_000
-"""How long the host of a database may leave packets unacknowledged (ms) before the kernel closes the connection. Locks are
-then held until the host is back and the resolver has connected again."""
+"""How long the host of a database may leave packets unacknowledged (ms) before the kernel closes the connection. Locks
+are then held until the host is back and the resolver has connected again.
+"""
 
 CLOSE_TRIES_MAX: Final = 5
 """How often closing a connection is tried again after Ctrl-C or a cancellation has interrupted it."""
@@ -419,9 +502,10 @@ several copies of them in memory."""
 
 # -- the resolver -------------------------------------------------------------------------------------------------
 RESOLVER_SAFETY_MS: Final = 1_200
-"""How long the resolver leaves an undecided branch to its program (ms). A running program decides within milliseconds of the
-first prepare. MariaDB does not report the age of a branch, so ``every_ms`` comes on top. The locks of a dead program are free
-within two seconds."""
+"""How long the resolver leaves an undecided branch to its program (ms). A running program decides within milliseconds
+of the first prepare. MariaDB does not report the age of a branch, so ``every_ms`` comes on top. The locks of a dead
+program are free within two seconds.
+"""
 
 HEARTBEAT_EVERY_MS: Final = 300
 """How long a block has prepared branches before it reports that it is alive, and how often it repeats that (ms)."""
@@ -445,30 +529,40 @@ BACKGROUND_REQUESTS_MAX: Final = 256
 """Such background requests of one client at a time. Each has a thread."""
 
 RESOLVER_OPEN_PAGES: Final = 10
-"""Pages of ROWS_MAX open decisions that the resolver reads in one pass. The next pass continues where this one ended."""
+"""Pages of ROWS_MAX open decisions that the resolver reads in one pass.
+
+The next pass continues where this one ended.
+"""
 
 MARKS_FORGOTTEN_MAX: Final = 20_000
-"""Markers that one statement deletes, in 0.1 s. If none could be deleted for weeks, there are tens of millions. Deleting all
-of them at once would exceed RESOURCE_ANSWER_MS, and the transaction size that a replicated server accepts."""
+"""Markers that one statement deletes, in 0.1 s. If none could be deleted for weeks, there are tens of millions.
+Deleting all of them at once would exceed RESOURCE_ANSWER_MS, and the transaction size that a replicated
+server accepts.
+"""
 
 RESOLVER_TRIES_QUIET: Final = 3
 """Attempts to finish a branch before a failure is reported. The session that prepared it may take a moment to end."""
 
 RESOLVER_ASKS_MAX: Final = 50
-"""Branches without an outcome about which the resolver asks the nodes in one pass. If there are more, it asks about each less
-often."""
+"""Branches without an outcome about which the resolver asks the nodes in one pass. If there are more, it asks about
+each less often.
+"""
 
 RESOLVER_DAMAGE_LOOKS: Final = 3
-"""How often in a row a committed branch must be neither prepared nor marked before it counts as damage; see ResolverBounds."""
+"""How often in a row a committed branch must be neither prepared nor marked before it counts as damage; see
+ResolverBounds.
+"""
 
 RESOLVER_ELSEWHERE_MS: Final = 60_000
-"""How long a branch of another resource may stay prepared on a server (ms) before the resolver reports that the URL of its
-resource may be wrong."""
+"""How long a branch of another resource may stay prepared on a server (ms) before the resolver reports that the URL of
+its resource may be wrong.
+"""
 
 RESOLVER_BACKOFF_MS_MIN: Final = 100
 RESOLVER_BACKOFF_MS_MAX: Final = 500
-"""The pause before the resolver tries again to reach a database or a node (ms). It doubles from the first value to the second.
-It is short because locks are held until then."""
+"""The pause before the resolver tries again to reach a database or a node (ms). It doubles from the first value to the
+second. It is short because locks are held until then.
+"""
 
 
 REPORT_EVERY_MS: Final = 2_000
@@ -478,8 +572,9 @@ REPORT_SILENT_MS: Final = 10_000
 """How long after its last report a resolver counts as silent (ms): five reports are missing."""
 
 PREPARED_LATE_MS: Final = 10_000
-"""How long a branch may stay prepared while a resolver reaches its database before operators see it (ms). Two seconds are
-normal."""
+"""How long a branch may stay prepared while a resolver reaches its database before operators see it (ms). Two seconds
+are normal.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -487,19 +582,22 @@ class ResolverBounds:
     """The limits of one resolver."""
 
     settle_ms: int = 250
-    """How long the resolver leaves a decided branch to its program, which is committing it (ms). In MariaDB it also waits this
-    long after the end of the branch's session (resolver/holds.py)."""
+    """How long the resolver leaves a decided branch to its program, which is committing it (ms). In MariaDB it also
+    waits this long after the end of the branch's session (resolver/holds.py).
+    """
 
     held_ms: int = 3_000
-    """How long an idle MariaDB session may hold a decided branch before the resolver ends the session (ms). A running program
-    needs milliseconds, and loses only its connection if it is slower."""
+    """How long an idle MariaDB session may hold a decided branch before the resolver ends the session (ms). A running
+    program needs milliseconds, and loses only its connection if it is slower.
+    """
 
     every_ms: int = 500
     """How often the resolver lists the prepared branches of a resource (ms)."""
 
     listing_ms: int = 3_000
-    """How long a database may take to list its prepared branches before the resolver reconnects (ms). A hung primary still
-    acknowledges packets, so only this detects it. A database that is always slow gets more time."""
+    """How long a database may take to list its prepared branches before the resolver reconnects (ms). A hung primary
+    still acknowledges packets, so only this detects it. A database that is always slow gets more time.
+    """
 
     hosts_ms: int = 5_000
     """How often the resolver asks the other hosts of a URL whether one of them was promoted (ms)."""
@@ -508,22 +606,25 @@ class ResolverBounds:
     """How often it reads the open decisions (ms). Branches that only this finds hold no locks."""
 
     aborted_ms: int = 10_000
-    """How often it looks for markers of aborted transactions (ms), among ROWS_MAX of the newest and as many older ones. They
-    exist only if somebody has committed a branch by hand."""
+    """How often it looks for markers of aborted transactions (ms), among ROWS_MAX of the newest and as many older ones.
+    They exist only if somebody has committed a branch by hand.
+    """
 
     retry_ms_max: int = 30_000
     """The longest pause before the next attempt to finish a branch that fails (ms). An operator must look at it."""
 
     damage_ms: int = 10_000
-    """A committed branch counts as damage if RESOLVER_DAMAGE_LOOKS checks over this time (ms) find it neither prepared nor
-    marked. A branch that is just being committed looks the same for some milliseconds."""
+    """A committed branch counts as damage if RESOLVER_DAMAGE_LOOKS checks over this time (ms) find it neither prepared
+    nor marked. A branch that is just being committed looks the same for some milliseconds.
+    """
 
     forget_ms: int = 60_000
     """How often the resolver deletes markers that are no longer needed (ms)."""
 
     retention_ms_min: int = RETENTION_MS_MIN
-    """The resolver assumes that the horizon is at least this far behind the clock (ms), because no cluster has a shorter
-    retention."""
+    """The resolver assumes that the horizon is at least this far behind the clock (ms), because no cluster has a
+    shorter retention.
+    """
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -537,8 +638,9 @@ class OutboxBounds:
     """The approximate size of the messages that are read at a time (bytes). If they are long, fewer are read."""
 
     held_bytes_max: int = 32 << 20
-    """Bytes of the messages that are being sent. Above this limit no new key is started, so that a slow target does not fill
-    the memory."""
+    """Bytes of the messages that are being sent. Above this limit no new key is started, so that a slow target does not
+    fill the memory.
+    """
 
     held_keys_max: int = 1_000
     """Keys that may wait for a retry. Above this limit no new key is started, because the target is probably down."""
@@ -558,13 +660,15 @@ class OutboxBounds:
 
 # -- clients and the leader ---------------------------------------------------------------------------------------
 LEADER_FULL: Final = 0.8
-"""The share of its time for which a leader's event loop may compute before the leader counts as full. Followers that have
-their own cores then coordinate transactions for it. Where all nodes share a few cores, no leader reaches this value, and
-spreading the load would only add work."""
+"""The share of its time for which a leader's event loop may compute before the leader counts as full. Followers that
+have their own cores then coordinate transactions for it. Where all nodes share a few cores, no leader reaches this
+value, and spreading the load would only add work.
+"""
 
 FOLLOW_MS: Final = 1_000
-"""Clients connect to a new leader within this time (ms), each after a random delay, because thousands of handshakes at once
-would hold up the new leader. Until then a follower serves them."""
+"""Clients connect to a new leader within this time (ms), each after a random delay, because thousands of handshakes at
+once would hold up the new leader. Until then a follower serves them.
+"""
 
 FOLLOW_MS_MAX: Final = 30_000
 """The longest such delay for a leader that cannot be reached (ms). FOLLOW_MS doubles up to it."""
@@ -585,12 +689,14 @@ HTTP_PATIENCE_MS: Final = 10_000
 """How long a connection may take for its first request, a request for its body, and a reader between two reads (ms)."""
 
 HTTP_OPERATIONS_MAX: Final = HTTP_CONNECTIONS_MAX * 3 // 4
-"""Operations that the HTTP port runs at a time, including streams of outcomes. The remaining connections are for probes and
-scrapers."""
+"""Operations that the HTTP port runs at a time, including streams of outcomes. The remaining connections are for probes
+and scrapers.
+"""
 
 METRICS_OPEN_MAX: Final = 10_000
-"""Open transactions, the oldest first, whose age is computed for a response to /metrics. It takes half a millisecond of the
-event loop."""
+"""Open transactions, the oldest first, whose age is computed for a response to /metrics. It takes half a millisecond of
+the event loop.
+"""
 
 METRICS_PARTICIPANTS_MAX: Final = 64
 """Participants whose votes are measured by name. Each adds a histogram to the monitoring system."""
@@ -620,24 +726,30 @@ class NodeBounds:
     """AppendEntries messages to one node in one tick. More are sent when these are acknowledged."""
 
     unread_bytes_max: int = 64 << 20
-    """Bytes of log entries that wait while the disk of a node hangs. Later ones are dropped, and the leader sends them again."""
+    """Bytes of log entries that wait while the disk of a node hangs.
+
+    Later ones are dropped, and the leader sends them again.
+    """
 
     ask_members_ms: int = 3_000
-    """How long a node whose cluster.yaml contradicts its stored members waits for a member to confirm that they have changed
-    (ms)."""
+    """How long a node whose cluster.yaml contradicts its stored members waits for a member to confirm that they have
+    changed (ms).
+    """
 
     # the log, the ledger and its copies
     log_tail_entries: int = 5_000
-    """Log entries that are kept behind the applied index for slow followers. A follower that is further behind gets a copy of
-    the ledger."""
+    """Log entries that are kept behind the applied index for slow followers. A follower that is further behind gets a
+    copy of the ledger.
+    """
 
     log_tail_bytes: int = 64 << 20
     """Bytes of log that are kept in memory behind the applied index."""
 
     log_returning_entries: int = 1_000_000
-    """Log entries that a leader keeps for a node that is receiving a copy of the ledger, which needs them afterwards. An entry
-    holds everything that was decided during one sync, so a thousand a second leave a quarter of an hour for the copy. Each
-    takes at least 512 bytes on disk, so the leader keeps them only while COPY_SPARE_BYTES are free."""
+    """Log entries that a leader keeps for a node that is receiving a copy of the ledger, which needs them afterwards.
+    An entry holds everything that was decided during one sync, so a thousand a second leave a quarter of an hour for
+    the copy. Each takes at least 512 bytes on disk, so the leader keeps them only while COPY_SPARE_BYTES are free.
+    """
 
     log_returning_bytes: int = 128 << 20
     """Bytes of data in these entries."""
@@ -649,16 +761,18 @@ class NodeBounds:
     """Entries beyond the tail that accumulate before the log is cut, so that this happens rarely."""
 
     segment_bytes: int = 1 << 20
-    """Bytes of one journal file. Creating the next one takes a few milliseconds. At 30,000 decisions a second a file lasts a
-    third of a second."""
+    """Bytes of one journal file. Creating the next one takes a few milliseconds. At 30,000 decisions a second a file
+    lasts a third of a second.
+    """
 
     copy_chunk_bytes: int = 512 << 10
     """Bytes of a copy of the ledger in one message."""
 
     copy_retry_ms_min: int = 500
     copy_retry_ms_max: int = 60_000
-    """The pause before a failed copy of the ledger starts again (ms). It doubles from the first value to the second. Copying a
-    large ledger takes minutes of reading and writing on both sides."""
+    """The pause before a failed copy of the ledger starts again (ms). It doubles from the first value to the second.
+    Copying a large ledger takes minutes of reading and writing on both sides.
+    """
 
     memory_decisions_max: int = 200_000
     """Decisions in memory (about 100 MB). With more, half of them stay there. Older ones are read from node.db."""
@@ -669,11 +783,14 @@ class NodeBounds:
 
     # queries
     question_ms: int = 3_000
-    """How long a node tries to answer a query (ms). It must first confirm that it has applied everything that is committed. An
-    election takes less."""
+    """How long a node tries to answer a query (ms). It must first confirm that it has applied everything that is
+    committed. An election takes less.
+    """
 
     ask_ms: int = 3_000
-    """The same for the first barrier of a new leader, the registration of a participant's state, and a change of members (ms)."""
+    """The same for the first barrier of a new leader, the registration of a participant's state, and a change of
+    members (ms).
+    """
 
     listing_page_rows: int = 100
     """Rows of a listing that are read in one pass of the event loop (0.6 ms)."""
@@ -694,14 +811,18 @@ class NodeBounds:
     # fair queueing (node/fair_queue.py)
     tenant_share: int = 8
     """New work (decide, submit, saga or call) that a node always runs at a time for each tenant while other tenants are
-    active. Next to a tenant with 512 in flight, the median latency of 20 others doubles. Without this limit it is more than
-    ten times as long."""
+    active. Next to a tenant with 512 in flight, the median latency of 20 others doubles. Without this limit it is more
+    than ten times as long.
+    """
 
     tenant_active_ms: int = 1_000
     """How long after its last new work a tenant counts as active (ms)."""
 
     tenant_pace: int = 320
-    """New work that a tenant can always start each second. If its participants are slow, the share would allow too little."""
+    """New work that a tenant can always start each second.
+
+    If its participants are slow, the share would allow too little.
+    """
 
     tenant_pass_cost: int = 16
     """``ConnectionBounds.pass_cost_max`` for the connections of a tenant that must wait for its turn: 0.3 ms."""
@@ -713,8 +834,9 @@ class NodeBounds:
     """KiB of payloads in these transactions."""
 
     prepares_open_max: int = ConnectionBounds.requests_max // 2
-    """Open requests at one participant from which on new transactions are refused. The other half is for the delivery of
-    outcomes."""
+    """Open requests at one participant from which on new transactions are refused. The other half is for the delivery
+    of outcomes.
+    """
 
     traces_max: int = 4_096
     """Transactions whose steps a node keeps in memory for `txn why`: 10 MB."""
@@ -727,46 +849,64 @@ class NodeBounds:
     """Outcomes that a node holds for one participant. The oldest is dropped; the leader delivers it from the ledger."""
 
     delivery_answer_ms: int = 5_000
-    """How long one instance of a participant may take to acknowledge an outcome (ms) before another instance is tried."""
+    """How long one instance of a participant may take to acknowledge an outcome (ms) before another
+    instance is tried.
+    """
 
     delivery_retry_ms_min: int = 100
     delivery_retry_ms_max: int = 5_000
-    """The pause before an outcome is delivered again after a failure (ms). It doubles from the first value to the second, with
-    jitter."""
+    """The pause before an outcome is delivered again after a failure (ms). It doubles from the first value to the
+    second, with jitter.
+    """
 
     damage_retry_ms: int = 30_000
-    """The pause before an outcome is delivered again that the participant cannot carry out (ms). An operator must look at it."""
+    """The pause before an outcome is delivered again that the participant cannot carry out (ms).
+
+    An operator must look at it.
+    """
 
     damages_unseen_max: int = 10_000
     """Damaged branches that no operator has acknowledged. The next one is refused. Every node keeps them in memory."""
 
     acks_gather_ms: int = 200
     acks_gathered_max: int = 500
-    """Acknowledgements are replicated when this many have accumulated or this time (ms) has passed. No caller waits for them."""
+    """Acknowledgements are replicated when this many have accumulated or this time (ms) has passed.
+
+    No caller waits for them.
+    """
 
     acks_held_max: int = 100_000
-    """Acknowledgements that are held while there is no leader. The oldest are dropped, and those outcomes are delivered again."""
+    """Acknowledgements that are held while there is no leader.
+
+    The oldest are dropped, and those outcomes are delivered again.
+    """
 
     # clients that wait for outcomes
     watchers_max: int = 1_000
     """Callers that wait for outcomes at one node. The next one is refused as overloaded."""
 
     watch_ms_max: int = 20_000
-    """How long one request may wait for an outcome (ms). The node then returns the current state, and the client asks again."""
+    """How long one request may wait for an outcome (ms).
+
+    The node then returns the current state, and the client asks again.
+    """
 
     watch_pause_ms: int = 50
     """The shortest pause between two checks of the awaited outcomes (ms), so that many decisions cause one response."""
 
     watch_rest: int = 20
-    """After a check the node pauses for this many times the duration of the check, so that checks take at most 5 % of its
-    time."""
+    """After a check the node pauses for this many times the duration of the check, so that checks take at most 5 % of
+    its time.
+    """
 
     # commit pauses (node/commit_pauses.py)
     pause_ms_max: int = 250
     """How long commits may be held back for a reader of several databases (ms)."""
 
     pause_rest: int = 4
-    """After a pause, commits are not held back for this many times its duration, so readers get at most a fifth of the time."""
+    """After a pause, commits are not held back for this many times its duration, so readers get at most a fifth
+    of the time.
+    """
 
     pause_readers_max: int = 64
     """Readers that share a pause. Every decision is compared with the databases of each."""
@@ -777,19 +917,27 @@ class NodeBounds:
 
     # load, which it reports to clients
     load_ms: int = 1_000
-    """Over which time the load of a node is measured (ms), so that a burst or a garbage collection does not count as overload."""
+    """Over which time the load of a node is measured (ms), so that a burst or a garbage collection does not count
+    as overload.
+    """
 
     load_quiet: int = 10
-    """Quiet measurements in a row after which a full leader has room again, so that clients switch at most once in 10 s."""
+    """Quiet measurements in a row after which a full leader has room again, so that clients switch at most
+    once in 10 s.
+    """
 
     # background work of the leader
     redrive_every_ms: int = 1_000
-    """How often the leader looks for decisions that were not completed (ms). It delivers those again that are older than this."""
+    """How often the leader looks for decisions that were not completed (ms).
+
+    It delivers those again that are older than this.
+    """
 
     redrive_step: int = 500
     redrive_step_ms: int = 2
-    """Open decisions that are checked in one step, and the pause between two steps (ms), so that 100,000 of them do not block
-    the event loop."""
+    """Open decisions that are checked in one step, and the pause between two steps (ms), so that 100,000 of them do not
+    block the event loop.
+    """
 
     retire_every_ms: int = 60_000
     """How often the leader proposes to move the horizon (ms)."""
@@ -800,5 +948,6 @@ class NodeBounds:
     microseconds, during which the node does nothing else. This allows 40,000 a second, more than a cluster decides."""
 
     retire_step_ms_max: int = 10 * 60 * 1000
-    """How far the horizon moves at a time (ms). That is ten times as fast as time passes, so it catches up after an outage. If
-    a majority of clocks is wrong and this is noticed within minutes, only minutes of decisions are lost."""
+    """How far the horizon moves at a time (ms). That is ten times as fast as time passes, so it catches up after an
+    outage. If a majority of clocks is wrong and this is noticed within minutes, only minutes of decisions are lost.
+    """

@@ -94,14 +94,15 @@ class TxId(bytes):
         """Raise LocalProtocolError unless ``raw`` is 16 bytes with the version and variant bits of a UUIDv7."""
         if not isinstance(raw, bytes) or len(raw) != 16 or raw[6] >> 4 != 7 or raw[8] >> 6 != 2:
             raise LocalProtocolError(
-                f"{_short(raw.hex() if isinstance(raw, bytes) else raw)} is not a txid: a txid is a UUIDv7, written as 32 "
-                "hex digits"
+                f"{_short(raw.hex() if isinstance(raw, bytes) else raw)} is not a txid: a txid is a UUIDv7, written "
+                "as 32 hex digits"
             )
         return super().__new__(cls, raw)
 
     @classmethod
     def new(cls, ms: int | None = None, random_bytes: bytes | None = None) -> Self:
-        """A new id. ``ms``: Unix time in milliseconds, now if not given. ``random_bytes``: 10 bytes, random if not given.
+        """A new id. ``ms``: Unix time in milliseconds, now if not given. ``random_bytes``: 10 bytes, random
+        if not given.
 
         Without ``random_bytes``, the ids of one process are strictly increasing.
         """
@@ -115,8 +116,8 @@ class TxId(bytes):
     def parse(cls, text: object) -> Self:
         """The id from any form in which programs and databases store it. LocalProtocolError for anything else.
 
-        Valid are 32 hexadecimal digits with or without the hyphens of a UUID, as text or ASCII bytes; a ``uuid.UUID``; and the
-        16 bytes.
+        Valid are 32 hexadecimal digits with or without the hyphens of a UUID, as text or ASCII bytes; a ``uuid.UUID``;
+        and the 16 bytes.
         """
         if isinstance(text, cls):
             return text
@@ -194,7 +195,10 @@ def first_txid_of(ms: int) -> bytes:
 
 
 class Verdict(enum.IntEnum):
-    """The decision that is proposed for a transaction. The values are sent over the network and stored: never change them."""
+    """The decision that is proposed for a transaction.
+
+    The values are sent over the network and stored: never change them.
+    """
 
     ABORT = 0
     """Undo it everywhere."""
@@ -209,8 +213,8 @@ VERDICTS: Final = {int(verdict): verdict for verdict in Verdict}
 class State(enum.IntEnum):
     """The state of a transaction. The values are sent over the network: never change them.
 
-    COMMITTED is true and ABORTED is false. UNDECIDED and FORGOTTEN are not outcomes, so ``if state`` raises LocalProtocolError
-    for them.
+    COMMITTED is true and ABORTED is false. UNDECIDED and FORGOTTEN are not outcomes, so ``if state`` raises
+    LocalProtocolError for them.
     """
 
     ABORTED = 0
@@ -220,7 +224,9 @@ class State(enum.IntEnum):
     UNDECIDED = 2
     """It had no outcome when the node answered. It may have one now."""
     FORGOTTEN = 3
-    """Its outcome is no longer known: it is older than the retention, or its decision was lost with the disks of a majority."""
+    """Its outcome is no longer known: it is older than the retention, or its decision was lost with the disks
+    of a majority.
+    """
 
     def __str__(self) -> str:
         return self.name
@@ -235,12 +241,12 @@ class State(enum.IntEnum):
 class Answer:
     """The state of a transaction at the position (``term``, ``index``) of the replicated log.
 
-    ``state`` is COMMITTED, ABORTED (both are final), UNDECIDED or FORGOTTEN. ``reason`` explains an abort or a forgotten
-    outcome. After an abort, ``branch``, ``cause`` and ``code`` are those of Outcome. FORGOTTEN has the ``code`` "lost" if the
-    decision may have been lost with the disks of the nodes.
+    ``state`` is COMMITTED, ABORTED (both are final), UNDECIDED or FORGOTTEN. ``reason`` explains an abort or a
+    forgotten outcome. After an abort, ``branch``, ``cause`` and ``code`` are those of Outcome. FORGOTTEN has the
+    ``code`` "lost" if the decision may have been lost with the disks of the nodes.
 
-    ``if answer`` is true for a commit and false for an abort. It raises InDoubt if the transaction is not decided yet, and
-    ForgottenTxid if its outcome was forgotten, so that a program does not mistake either for an abort.
+    ``if answer`` is true for a commit and false for an abort. It raises InDoubt if the transaction is not decided yet,
+    and ForgottenTxid if its outcome was forgotten, so that a program does not mistake either for an abort.
     """
 
     txid: TxId
@@ -271,9 +277,9 @@ class Answer:
 class Outcome:
     """The outcome of a transaction, as recorded in the ledger at (``term``, ``index``). It never changes.
 
-    ``if outcome`` is true for a commit. After an abort, ``reason`` says why, and ``branch`` names the database or service that
-    caused it, or is None. ``cause`` is the reason for programs, and None for a commit. ``code`` is the code that a participant
-    gave with its no vote, such as ``sold-out``, or None.
+    ``if outcome`` is true for a commit. After an abort, ``reason`` says why, and ``branch`` names the database or
+    service that caused it, or is None. ``cause`` is the reason for programs, and None for a commit. ``code`` is the
+    code that a participant gave with its no vote, such as ``sold-out``, or None.
     """
 
     txid: TxId
@@ -308,8 +314,8 @@ class Outcome:
 class NoOutcome:
     """What ``submit_many`` yields for a transaction for which ``submit`` would have raised ``error``.
 
-    ``if result`` is false if nothing was done. If the transaction may have been committed, ``if result`` raises ``error``, so
-    that a program does not mistake it for an abort and repeat it.
+    ``if result`` is false if nothing was done. If the transaction may have been committed, ``if result`` raises
+    ``error``, so that a program does not mistake it for an abort and repeat it.
     """
 
     error: RaftcoordError
@@ -321,7 +327,10 @@ class NoOutcome:
 
 
 Payload = Any
-"""Data for a participant: None, bool, int, float, str, bytes, and lists and dicts of them. The keys of a dict are str."""
+"""Data for a participant: None, bool, int, float, str, bytes, and lists and dicts of them.
+
+The keys of a dict are str.
+"""
 
 
 class VoteKind(enum.IntEnum):
@@ -373,7 +382,8 @@ class Vote(_VoteFields):
 
     @classmethod
     def yes(cls, result: Payload = None) -> Vote:
-        """The participant has stored the work and can commit or abort it, even after a restart. It waits for the outcome.
+        """The participant has stored the work and can commit or abort it, even after a restart. It waits for
+        the outcome.
 
         ``result``: what ``tx.call`` returns, and what the later steps of a saga receive.
         """
@@ -381,10 +391,12 @@ class Vote(_VoteFields):
 
     @classmethod
     def no(cls, reason: str, code: str | None = None, *, cause: AbortCause = AbortCause.VOTED_NO) -> Vote:
-        """The participant cannot do the work, and keeps nothing of it. The client gets ``reason``, cut at 500 characters.
+        """The participant cannot do the work, and keeps nothing of it. The client gets ``reason``, cut at
+        500 characters.
 
         ``code``: the reason for programs, such as ``sold-out``: up to 40 letters, digits, ``.``, ``_`` and ``-``.
-        ``cause``: pass ``AbortCause.UNAVAILABLE`` if the same request may succeed later; ``Client.run`` then retries it.
+        ``cause``: pass ``AbortCause.UNAVAILABLE`` if the same request may succeed later; ``Client.run``
+        then retries it.
         """
         return cls(VoteKind.NO, with_code(reason, code)[: limits.REASON_LENGTH_MAX], None, cause, code or None)
 

@@ -30,8 +30,8 @@ _PERMANENT = "The old nodes must never be started again."
 def backup(file: Path, node: str | None, config: Config, output: Output) -> None:
     """Back up the ledger to FILE while the cluster runs.
 
-    Run it on the machine of a node, as the user who runs that node. FILE holds every decision up to one entry of the log, with
-    checksums. `raftcoord restore` founds a cluster from it.
+    Run it on the machine of a node, as the user who runs that node. FILE holds every decision up to one entry of the
+    log, with checksums. `raftcoord restore` founds a cluster from it.
     """
     from raftcoord.admin.backup import archive
 
@@ -103,7 +103,10 @@ _with_ahead = click.option(
     "--ahead",
     type=Number(0, 300),
     default=300.0,
-    help="How far the clock of a program may have been ahead, in seconds. New transactions begin after that. [default: 300]",
+    help=(
+        "How far the clock of a program may have been ahead, in seconds. New transactions begin after that. "
+        "[default: 300]"
+    ),
 )
 
 
@@ -119,8 +122,8 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
 
     Use this if the data of all nodes is lost. If one node still has its data, use `raftcoord recover`.
 
-    One node gets the data, and the others are added to it. Decisions made after the backup are lost. Transactions of that
-    time get no outcome until a person records it (raftcoord txn record).
+    One node gets the data, and the others are added to it. Decisions made after the backup are lost. Transactions of
+    that time get no outcome until a person records it (raftcoord txn record).
     """
     from raftcoord.admin.backup import archive, recovery
 
@@ -158,8 +161,8 @@ def recover(
 ) -> None:
     """Continue after a majority of the nodes has lost its data permanently.
 
-    DIRECTORIES are the remaining data directories, copied to this machine. The default is those of cluster.yaml. Give all of
-    them: the cluster is started again from the newest data. One node gets it, and the others are added.
+    DIRECTORIES are the remaining data directories, copied to this machine. The default is those of cluster.yaml. Give
+    all of them: the cluster is started again from the newest data. One node gets it, and the others are added.
 
     Decisions that only the lost nodes had are lost. Transactions of that time get no outcome until a person records it
     (raftcoord txn record).
@@ -170,8 +173,9 @@ def recover(
     best = survivors.latest(found)
     if here := survivors.majority(found, best):
         click.echo(
-            f"a majority of the nodes has its data here: {', '.join(here)}. If it is unchanged since they stopped, and the "
-            "cluster was not recovered or restored since, start only these nodes, and nothing is lost. Otherwise continue",
+            f"a majority of the nodes has its data here: {', '.join(here)}. If it is unchanged since they stopped, and "
+            "the cluster was not recovered or restored since, start only these nodes, and nothing is lost. "
+            "Otherwise continue",
             err=True,
         )
     if check:
@@ -219,7 +223,8 @@ def _must_be_ours(cluster_name: str, config: Config) -> None:
 
     if cluster_name != config.cluster:
         raise ConfigError(
-            f"this is the data of cluster {cluster_name!r}, and {config.path} describes {config.cluster!r}; nothing was changed"
+            f"this is the data of cluster {cluster_name!r}, and {config.path} describes {config.cluster!r}; "
+            "nothing was changed"
         )
 
 
@@ -233,9 +238,9 @@ def _must_be_down(config: Config) -> None:
 
     if running := running_nodes(config):
         raise ConfigError(
-            f"the cluster runs (the ports of {', '.join(running)} are in use), and nothing was changed. If a majority of the "
-            "nodes can be started with its data, do that, and nothing is lost. Otherwise stop the others first, and run this "
-            "again"
+            f"the cluster runs (the ports of {', '.join(running)} are in use), and nothing was changed. If a majority "
+            "of the nodes can be started with its data, do that, and nothing is lost. Otherwise stop the others first, "
+            "and run this again"
         )
 
 
@@ -271,17 +276,17 @@ def _tell(made: RecoveredCluster, uncertain: tuple[Decide, ...], config: Config,
     if others:
         lines.append("The data directories of the added nodes must be empty: move old files away.")
     lines.append(
-        f"A transaction that is older than {when(made.gap.until_ms)} and has no outcome gets none by itself. Check its other "
-        "branches, then record it: raftcoord txn record"
+        f"A transaction that is older than {when(made.gap.until_ms)} and has no outcome gets none by itself. Check its "
+        "other branches, then record it: raftcoord txn record"
     )
     lines.append(
-        f"New transactions begin at {when(made.gap.until_ms)}. Until then a txid may be older than the recovery, from a clock "
-        "that was ahead (--ahead)."
+        f"New transactions begin at {when(made.gap.until_ms)}. Until then a txid may be older than the recovery, from "
+        "a clock that was ahead (--ahead)."
     )
     if config.resources:
         lines.append(
-            "If the original cluster still runs, remove 'resources' from this cluster.yaml before you start a node. Both have "
-            "the same id, so this one would roll back branches of the original."
+            "If the original cluster still runs, remove 'resources' from this cluster.yaml before you start a node. "
+            "Both have the same id, so this one would roll back branches of the original."
         )
     value = {
         "node": made.node,

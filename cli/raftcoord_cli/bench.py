@@ -97,12 +97,13 @@ def decide(config: Path | None, output: Output, **given: Any) -> None:
 def clusters(output: Output, **given: Any) -> None:
     """Compare 1, 2 and 4 clusters side by side.
 
-    All of them run on this machine. With --rate each cluster does the same work in each case, so that a transaction costs the
-    same as long as the machine has enough cores. Without it the same number of transactions is in flight in each case, spread
-    over the clusters. The fewer a cluster has in flight, the fewer share a message and a sync, and the more each costs.
+    All of them run on this machine. With --rate each cluster does the same work in each case, so that a transaction
+    costs the same as long as the machine has enough cores. Without it the same number of transactions is in flight in
+    each case, spread over the clusters. The fewer a cluster has in flight, the fewer share a message and a sync, and
+    the more each costs.
 
-    CPU us: the processor time of a transaction over two databases in microseconds, without that of the databases: for all
-    processes together, and then for each kind.
+    CPU us: the processor time of a transaction over two databases in microseconds, without that of the databases: for
+    all processes together, and then for each kind.
     """
     from raftcoord.tools.bench import cluster
 
@@ -122,8 +123,8 @@ def clusters(output: Output, **given: Any) -> None:
 def transfer(output: Output, **given: Any) -> None:
     """Measure transactions over two SQLite participants.
 
-    They run on a temporary cluster. CPU us: the processor time of a transaction in microseconds, for all processes together,
-    and then for each kind.
+    They run on a temporary cluster. CPU us: the processor time of a transaction in microseconds, for all processes
+    together, and then for each kind.
     """
     from raftcoord.tools.bench import cluster
 
@@ -165,8 +166,8 @@ def calls(output: Output, **given: Any) -> None:
 def hops(output: Output, **given: Any) -> None:
     """Show where the time of a single decision goes.
 
-    It follows decisions, one at a time, from the client to the leader, to a follower, into its journal and back. The nodes of
-    the temporary cluster note the times, which makes each decision some microseconds longer.
+    It follows decisions, one at a time, from the client to the leader, to a follower, into its journal and back. The
+    nodes of the temporary cluster note the times, which makes each decision some microseconds longer.
 
     p50 us, p90 us: half of the decisions, and 9 of 10, took no longer for this step (microseconds).
     """
@@ -198,12 +199,14 @@ def databases(output: Output, **given: Any) -> None:
 
     coordinated: the same statements in `with client.transaction()`.
 
-    The same threads and connections (psycopg 3, PyMySQL) do both, alternating about every second. Afterwards the balances,
-    payments and prepared transactions are checked.
+    The same threads and connections (psycopg 3, PyMySQL) do both, alternating about every second. Afterwards the
+    balances, payments and prepared transactions are checked.
 
-    ratio: coordinated transfers/s divided by plain ones, while the nodes share the cores; the range is that of single turns.
+    ratio: coordinated transfers/s divided by plain ones, while the nodes share the cores; the range is that of
+    single turns.
 
-    without nodes: the same from the processor time of clients and databases only, as if the nodes ran on other machines.
+    without nodes: the same from the processor time of clients and databases only, as if the nodes ran on
+    other machines.
     """
     from raftcoord.tools.bench import databases
 
@@ -221,8 +224,8 @@ def databases(output: Output, **given: Any) -> None:
 def failover(output: Output, **given: Any) -> int:
     """Measure how long clients wait after the leader was killed.
 
-    It is the time from the kill to the first commit of the next leader, under load. In the end all outcomes are checked. Exit
-    code 6: a promise was broken.
+    It is the time from the kill to the first commit of the next leader, under load. In the end all outcomes are
+    checked. Exit code 6: a promise was broken.
     """
     from raftcoord.tools.bench import cluster
 
@@ -247,9 +250,9 @@ def _quantity(ctx: click.Context, parameter: click.Parameter, value: str | None)
 def growth(output: Output, **given: Any) -> int:
     """Fill a ledger, restart a node, copy the ledger to an emptied one.
 
-    The temporary cluster is in the temporary directory (TMPDIR chooses the disk). Ten times on the way the command shows the
-    rate, and the memory and disk space of each node: one figure for n1, one for n2, and so on. per million: the growth since
-    the ledger was empty, for each million decisions.
+    The temporary cluster is in the temporary directory (TMPDIR chooses the disk). Ten times on the way the command
+    shows the rate, and the memory and disk space of each node: one figure for n1, one for n2, and so on. per million:
+    the growth since the ledger was empty, for each million decisions.
 
     Then one node is killed and started again. Finally it is killed and started without its data, which it gets from the
     leader. A client makes decisions all the time and reports its longest pause.

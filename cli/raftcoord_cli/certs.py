@@ -32,7 +32,8 @@ def certs() -> None:
 def init(config: Config, output: Output) -> None:
     """Create an authority, and issue certificates for the nodes and for you.
 
-    If cluster.yaml has no line 'tls: certs', it is added. Existing certificates are kept, unless they expire within 30 days.
+    If cluster.yaml has no line 'tls: certs', it is added. Existing certificates are kept, unless they expire
+    within 30 days.
     """
     from raftcoord.processes.certificates import prepare, with_tls
 
@@ -116,7 +117,10 @@ def revoke(who: tuple[str, ...], older: bool, config: Config, output: Output) ->
     if count:
         copied = f"copy {REVOKED} and {TOKENS} from {config.tls} next to their certificates"
         told += [
-            f"revoked {counted(count, 'certificate or token', 'certificates and tokens')} of {theirs}{_reloaded(config)}",
+            (
+                f"revoked {counted(count, 'certificate or token', 'certificates and tokens')} of "
+                f"{theirs}{_reloaded(config)}"
+            ),
             f"for nodes on other machines {copied}; then {_RELOAD}",
         ]
     output.result({"revoked": count}, "\n".join(told))
@@ -142,8 +146,9 @@ def show(config: Config, output: Output) -> int:
 def rotate(yes: bool, config: Config, output: Output) -> None:
     """Replace the authority by a new one, in three steps.
 
-    Each call makes the next step: (1) all processes trust both authorities, (2) the new one issues all certificates, (3) the
-    old one is not trusted any more. After each step, copy the files to their machines, and let every node read them.
+    Each call makes the next step: (1) all processes trust both authorities, (2) the new one issues all certificates,
+    (3) the old one is not trusted any more. After each step, copy the files to their machines, and let every
+    node read them.
     """
     from raftcoord.processes.certificates import authority_of
 
@@ -160,7 +165,8 @@ def rotate(yes: bool, config: Config, output: Output) -> None:
     files = "\n".join(f"  {path}" for path in step.written)
     output.result(
         {"step": step.number, "written": [str(path) for path in step.written]},
-        f"step {step.number} of 3: {what}\n{files}\ncopy each to where it is used{_reloaded(config) or f'; then {_RELOAD}'}"
+        f"step {step.number} of 3: {what}\n{files}\ncopy each to where it is "
+        f"used{_reloaded(config) or f'; then {_RELOAD}'}"
         + ("" if step.number == 3 else "\nthen: raftcoord certs rotate"),
     )
 
@@ -178,7 +184,8 @@ def _must_be_ready(config: Config, authority: Authority) -> list[str]:
     if late:
         files = ", ".join(f"node.{name}.pem" for name in late)
         raise LocalProtocolError(
-            f"{', '.join(late)} would be cut off, and nothing was changed: copy {files} there, and {_RELOAD}; then run this again"
+            f"{', '.join(late)} would be cut off, and nothing was changed: copy {files} there, and {_RELOAD}; then "
+            "run this again"
         )
     return [name for name in told if name not in found]
 

@@ -56,7 +56,8 @@ def init(nodes: str, name: str, http: bool, force: bool, path: Path, output: Out
     file = "" if path == Path("cluster.yaml") else f" -c {path}"
     output.result(
         {"path": str(path), "cluster": config.cluster, "nodes": members},
-        f"wrote {path}: cluster {config.cluster}, {len(members)} node{'s' if len(members) > 1 else ''} on this machine\n"
+        f"wrote {path}: cluster {config.cluster}, {len(members)} node{'s' if len(members) > 1 else ''} on "
+        "this machine\n"
         f"next: raftcoord up -d{file}; raftcoord status{file}",
     )
 
@@ -70,8 +71,8 @@ def init(nodes: str, name: str, http: bool, force: bool, path: Path, output: Out
 def up(detach: bool, tls: bool, config: Config, output: Output) -> int:
     """Start the nodes of cluster.yaml on this machine.
 
-    If the file names resources, a resolver is started too. A running resolver is replaced if it is of an older release, or
-    if the file has changed. Without -d the command shows the logs, and Ctrl-C stops the nodes that it has started.
+    If the file names resources, a resolver is started too. A running resolver is replaced if it is of an older release,
+    or if the file has changed. Without -d the command shows the logs, and Ctrl-C stops the nodes that it has started.
     """
     import asyncio
 
@@ -125,8 +126,8 @@ def up(detach: bool, tls: bool, config: Config, output: Output) -> int:
 def down(config: Config, output: Output) -> None:
     """Stop everything that was started from cluster.yaml on this machine.
 
-    These are the nodes and the resolver, and participants that raftcoord has started in the background. Their data is kept.
-    Running programs that use Client.local do not restart them.
+    These are the nodes and the resolver, and participants that raftcoord has started in the background. Their data is
+    kept. Running programs that use Client.local do not restart them.
     """
     from raftcoord._internal.permissions import check_access
     from raftcoord.processes.local_cluster import LocalCluster

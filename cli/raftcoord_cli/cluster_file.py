@@ -1,7 +1,7 @@
 """Write a new cluster.yaml, with comments, for ``raftcoord init``.
 
-``raftcoord up`` can start the result as it is, because its ports are free loopback ports. An existing file is replaced only on
-request.
+``raftcoord up`` can start the result as it is, because its ports are free loopback ports. An existing file is replaced
+only on request.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ data_dir: data
 #   listen  optional: the host on which the node listens instead, such as 0.0.0.0 in a container
 nodes:
 {nodes}
-# How soon a lost leader is replaced (milliseconds). Each node waits for a random time between the two values of election_ms.
-# Nodes that are far apart wait longer by themselves.
+# How soon a lost leader is replaced (milliseconds). Each node waits for a random time between the two values of
+# election_ms. Nodes that are far apart wait longer by themselves.
 timing:
   heartbeat_ms: 50
   election_ms: [300, 600]
@@ -43,16 +43,18 @@ timing:
 # How long finished transactions are remembered. After that, clients get FORGOTTEN.
 retention_hours: 24
 
-# Disk space per node (MiB) for the history that `raftcoord txn why` shows. Without it, the history is lost at a restart.
+# Disk space per node (MiB) for the history that `raftcoord txn why` shows.
+# Without it, the history is lost at a restart.
 #past_mib: 64
 
-# Without TLS, nodes listen only on loopback addresses. `true` allows others, and then every program that can connect is trusted.
-# With TLS, any address is allowed, but nodes and programs need a certificate or a token. `raftcoord up --tls` sets this up.
+# Without TLS, nodes listen only on loopback addresses. `true` allows others, and then every program that can connect
+# is trusted. With TLS, any address is allowed, but nodes and programs need a certificate or a token.
+# `raftcoord up --tls` sets this up.
 allow_remote: false
 
-# Databases that take part in transactions. The resolver connects to each URL and finishes transactions that crashed programs left
-# prepared. `raftcoord up` starts a resolver if there are resources. ${{NAME}} takes a value from the environment, here and in any
-# other line. Only the resolver reads the URLs, so nodes need no database passwords.
+# Databases that take part in transactions. The resolver connects to each URL and finishes transactions that crashed
+# programs left prepared. `raftcoord up` starts a resolver if there are resources. ${{NAME}} takes a value from the
+# environment, here and in any other line. Only the resolver reads the URLs, so nodes need no database passwords.
 #resources:
 #  - {{name: ledger, url: "postgresql://app:${{PG_PASSWORD}}@127.0.0.1:5432/shop"}}
 #  - {{name: orders, url: "mariadb://app:${{MY_PASSWORD}}@127.0.0.1:3306/shop"}}
@@ -81,8 +83,8 @@ def write_new(path: Path, nodes: int, cluster: str = "", *, http: bool = False, 
 
     ``cluster``: the cluster's name; "" takes the name of the directory. With ``http``, each node gets an HTTP port.
 
-    Raises ConfigError if ``path`` cannot be written, or exists and ``force`` is not set; LocalProtocolError for an invalid
-    name.
+    Raises ConfigError if ``path`` cannot be written, or exists and ``force`` is not set; LocalProtocolError for an
+    invalid name.
     """
     name = checked_name(cluster, "cluster") if cluster else _name_of(path.absolute().parent)
     kinds = 3 if http else 2

@@ -48,8 +48,8 @@ def _files(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...
 def doctor(audit: bool, files: dict[str, Path], config: Config, output: Output) -> int:
     """Find problems of nodes, databases, clocks and disks, and show how to fix them.
 
-    It checks every node and resource of cluster.yaml, and changes nothing. Run it on each machine that has a node, because it
-    can only check the data directories of its own machine. It takes 15 s at most.
+    It checks every node and resource of cluster.yaml, and changes nothing. Run it on each machine that has a node,
+    because it can only check the data directories of its own machine. It takes 15 s at most.
 
     --audit compares every transaction that the ledger knows with the databases, while they are in use. Run it after a
     recovery, or after a database was restored from a backup.
@@ -106,7 +106,10 @@ def horizon() -> None:
 @click.option(
     "--after",
     type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z"]),
-    help="The latest time that the clock of any machine with programs showed, if one was ahead: 2026-01-31T12:00:00+0000.",
+    help=(
+        "The latest time that the clock of any machine with programs showed, if one was ahead: "
+        "2026-01-31T12:00:00+0000."
+    ),
 )
 @click.option("--say", metavar="SENTENCE", default="", help=f"Confirms that you know the consequences: '{SENTENCE}'.")
 @with_why
@@ -117,23 +120,24 @@ def lower(who: str, after: object, say: str, why: str, config: Config, output: O
     Forgotten outcomes stay forgotten. Every txid that was made until now, and in the next six minutes, is refused
     permanently. Later ones are accepted.
 
-    All nodes must run, with clocks that agree. If the clock of a machine with programs was ahead while the horizon was wrong,
-    give the latest time that it showed with --after. If the horizon was lowered before, --after is required.
+    All nodes must run, with clocks that agree. If the clock of a machine with programs was ahead while the horizon was
+    wrong, give the latest time that it showed with --after. If the horizon was lowered before, --after is required.
     """
     from datetime import datetime
 
     if say != SENTENCE:
         raise click.UsageError(
-            "every txid that was made until now, and in the next six minutes, is refused permanently, and forgotten outcomes "
-            "stay forgotten. If the clock of a machine with programs was ahead, give the latest time that it showed with "
-            f"--after, or its transactions could run twice. To confirm, add: --say '{SENTENCE}'"
+            "every txid that was made until now, and in the next six minutes, is refused permanently, and forgotten "
+            "outcomes stay forgotten. If the clock of a machine with programs was ahead, give the latest time that it "
+            f"showed with --after, or its transactions could run twice. To confirm, add: --say '{SENTENCE}'"
         )
     after_ms = int(after.timestamp() * 1000) if isinstance(after, datetime) else 0
     with connect(config, "horizon") as client:
         found = client.lower_horizon(who, after_ms=after_ms, why=why)
     output.result(
         found,
-        f"the horizon was lowered from {when(found['was_ms'])} to {when(found['horizon_ms'])}; new txids are refused until then",
+        f"the horizon was lowered from {when(found['was_ms'])} to {when(found['horizon_ms'])}; new txids are "
+        "refused until then",
     )
 
 
@@ -152,8 +156,9 @@ def _audited(config: Config, files: dict[str, Path], output: Output) -> int:
         output.progress(f"{name} was not compared: {why}")
     output.line(
         asdict(report),
-        f"{counted(report.contradictions, 'contradiction')}; {counted(report.agree, 'branch agrees', 'branches agree')}, "
-        f"{report.lost} wait for an operator, {report.unknown} are no longer known on one side",
+        f"{counted(report.contradictions, 'contradiction')}; "
+        f"{counted(report.agree, 'branch agrees', 'branches agree')}, {report.lost} wait for an operator, "
+        f"{report.unknown} are no longer known on one side",
     )
     if report.contradictions:
         return BROKEN

@@ -197,11 +197,11 @@ def run(names: tuple[str, ...], files: tuple[Path, ...], dry_run: bool, output: 
     Ctrl-C ends a drill early; it still checks the outcomes so far.
 
     --duration, --rounds and --rate are for drills with faults under load. --transfers, --workers and --orders are for
-    databases-transfers, and the others for databases-crash-matrix. If you run several drills, each uses the options that it
-    knows.
+    databases-transfers, and the others for databases-crash-matrix. If you run several drills, each uses the options
+    that it knows.
 
-    On a running cluster (--cluster) the drill uses its own participants and accounts. It kills nodes only with the commands
-    that you give with --hook.
+    On a running cluster (--cluster) the drill uses its own participants and accounts. It kills nodes only with the
+    commands that you give with --hook.
 
     --file runs a custom drill. Its steps run in order:
 
@@ -233,8 +233,8 @@ def databases() -> None:
 def crashes(output: Output, **given: Any) -> int:
     """Kill a program, or a database server, at every point of a transaction.
 
-    This is the drill databases-crash-matrix. It tries every pair of databases, with each installed driver. Afterwards both
-    databases must have the same data, and nothing may be prepared or locked. Exit code 0: HELD; 6: BROKEN.
+    This is the drill databases-crash-matrix. It tries every pair of databases, with each installed driver. Afterwards
+    both databases must have the same data, and nothing may be prepared or locked. Exit code 0: HELD; 6: BROKEN.
     """
     return _run(["databases-crash-matrix"], output, given)
 
@@ -245,8 +245,9 @@ def crashes(output: Output, **given: Any) -> int:
 def transfers(output: Output, **given: Any) -> int:
     """Pay orders between databases while programs, nodes and the resolver are killed.
 
-    This is the drill databases-transfers, with PostgreSQL and MariaDB. Half of the commits are left to the resolver. In the
-    end every order must be paid exactly once, in both databases, and nothing may be prepared. Exit code 0: HELD; 6: BROKEN.
+    This is the drill databases-transfers, with PostgreSQL and MariaDB. Half of the commits are left to the resolver. In
+    the end every order must be paid exactly once, in both databases, and nothing may be prepared. Exit code 0:
+    HELD; 6: BROKEN.
     """
     return _run(["databases-transfers"], output, given)
 

@@ -1,7 +1,7 @@
 """Errors of commands: the exit code, and one sentence.
 
-Exit codes: 0 committed or held, 1 internal, 2 usage, 3 aborted, 4 in doubt, 5 unavailable or overloaded, 6 a promise was
-broken, 130 interrupted.
+Exit codes: 0 committed or held, 1 internal, 2 usage, 3 aborted, 4 in doubt, 5 unavailable or overloaded, 6 a promise
+was broken, 130 interrupted.
 """
 
 from __future__ import annotations

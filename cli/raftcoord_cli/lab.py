@@ -57,8 +57,8 @@ def run(
 ) -> int:
     """Run protocols on the same seeds, and compare them.
 
-    Without a PROTOCOL it runs all; `raftcoord lab explain` lists them. Each seed has the same transactions, votes and faults
-    for every protocol. Ctrl-C ends it early and shows the results so far.
+    Without a PROTOCOL it runs all; `raftcoord lab explain` lists them. Each seed has the same transactions, votes and
+    faults for every protocol. Ctrl-C ends it early and shows the results so far.
 
     \b
     contradicted  transactions that one site has committed and another has aborted
@@ -67,8 +67,8 @@ def run(
     without need  aborted, although no participant had voted no
     undecided     the coordinator was down, or the outcome cannot be found
 
-    Exit code 0, even if a protocol of the literature contradicts itself; 6: raftcoord's own code did; 1: a run was ended
-    before its time; 130: Ctrl-C.
+    Exit code 0, even if a protocol of the literature contradicts itself; 6: raftcoord's own code did; 1: a run was
+    ended before its time; 130: Ctrl-C.
     """
     from raftcoord.errors import RaftcoordError
     from raftcoord.tools.drills.report_files import ReportFile

@@ -92,11 +92,11 @@ def run(
 ) -> int:
     """Run COMMAND while the lock NAME is held; put -- before it.
 
-    The command finds the fencing token in RAFTCOORD_LOCK_TOKEN. If the lock is lost, the command is killed. The exit code is
-    that of the command, 5 if the lock was not free in time, or 4 if it was lost.
+    The command finds the fencing token in RAFTCOORD_LOCK_TOKEN. If the lock is lost, the command is killed. The exit
+    code is that of the command, 5 if the lock was not free in time, or 4 if it was lost.
 
-    Ctrl-C, SIGTERM and SIGHUP are passed on to the command. The lock is released when the command has ended. A second signal
-    kills it.
+    Ctrl-C, SIGTERM and SIGHUP are passed on to the command. The lock is released when the command has ended. A second
+    signal kills it.
     """
     from raftcoord.errors import ConfigError
 
@@ -119,8 +119,8 @@ def run(
 def _run(command: tuple[str, ...], held: Lock, output: Output) -> int:
     """Run ``command`` and return its exit code as a shell does. With -o json its output goes to stderr.
 
-    Signals that ask this process to stop are passed on to the command, so that it can clean up. The lock is released when it
-    has ended.
+    Signals that ask this process to stop are passed on to the command, so that it can clean up. The lock is released
+    when it has ended.
     """
     from raftcoord.errors import ConfigError
 
@@ -133,7 +133,8 @@ def _run(command: tuple[str, ...], held: Lock, output: Output) -> int:
     for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, note)
-    # At a terminal the command stays in our process group. In its own group it could not read, and Ctrl-Z would not stop it.
+    # At a terminal the command stays in our process group. In its own group it could not read, and Ctrl-Z would
+    # not stop it.
     group = None if os.isatty(0) or os.isatty(1) or _is_in_foreground() else 0
     environment = {**os.environ, TOKEN: str(held.token)}
     try:

@@ -1,7 +1,7 @@
 """The root command, and the exit code of every command.
 
-An error is one sentence on stderr, or JSON on stdout with ``-o json``. RAFTCOORD_TRACEBACK=1 adds the traceback. A command's
-module is imported when the command is called, so that ``raftcoord --help`` is fast.
+An error is one sentence on stderr, or JSON on stdout with ``-o json``. RAFTCOORD_TRACEBACK=1 adds the traceback. A
+command's module is imported when the command is called, so that ``raftcoord --help`` is fast.
 """
 
 from __future__ import annotations

@@ -120,7 +120,8 @@ def logs(name: str, lines: int, follow: bool, config: Config, output: Output) ->
 def run(name: str, config: Config, output: Output) -> None:
     """Run node NAME in the foreground until Ctrl-C or SIGTERM.
 
-    This is for a service manager or a container. The node logs to stderr, and prints one line on stdout when it is ready.
+    This is for a service manager or a container. The node logs to stderr, and prints one line on stdout when
+    it is ready.
     """
     from raftcoord.node.main import run
 
@@ -137,8 +138,8 @@ def add(name: str, here: bool, why: str, config: Config, output: Output) -> None
 
     With --here, all nodes of the cluster run on this machine, and the command writes cluster.yaml and starts the node.
 
-    Otherwise the new node must run already, in an empty data directory and with a cluster.yaml that names all members and itself.
-    Afterwards add it to the cluster.yaml of the other nodes.
+    Otherwise the new node must run already, in an empty data directory and with a cluster.yaml that names all members
+    and itself. Afterwards add it to the cluster.yaml of the other nodes.
     """
     if here:
         from raftcoord.processes.autostart import start_another_node
@@ -171,7 +172,8 @@ def remove(name: str, yes: bool, why: str, config: Config, output: Output) -> No
         done = client.remove_node(name, why=why, timeout=_TIMEOUT_S)
     output.result(
         done,
-        f"node {name} is no longer a member; the members are {_described(done)}. Stop it, and remove it from cluster.yaml",
+        f"node {name} is no longer a member; the members are {_described(done)}. Stop it, and remove it "
+        "from cluster.yaml",
     )
 
 
@@ -183,8 +185,8 @@ def remove(name: str, yes: bool, why: str, config: Config, output: Output) -> No
 def replace(name: str, yes: bool, why: str, config: Config, output: Output) -> None:
     """Replace node NAME, which lost its data, with a new and empty one.
 
-    This is permanent. The old node must be stopped, and the new one must run in an empty data directory. The others refuse it
-    until this is done.
+    This is permanent. The old node must be stopped, and the new one must run in an empty data directory. The others
+    refuse it until this is done.
     """
     config.node(name)
     confirm(f"replace node {name}, and give up its old data permanently?", yes)
@@ -199,8 +201,8 @@ def replace(name: str, yes: bool, why: str, config: Config, output: Output) -> N
 def upgrade(yes: bool, why: str, config: Config, output: Output) -> None:
     """Finish a rolling upgrade, when every node runs the new release.
 
-    First install the new release on one node at a time. Until you run this command, each node can go back to the earlier
-    release with its data. Afterwards none can.
+    First install the new release on one node at a time. Until you run this command, each node can go back to the
+    earlier release with its data. Afterwards none can.
     """
     confirm("finish the upgrade? After that no node can run the earlier release again.", yes)
     with connect(config, "upgrade") as client:
@@ -225,8 +227,8 @@ def _check_upgraded(client: Client, version: int) -> None:
     ]
     who = " and ".join(earlier) or "the leader"
     raise NotYet(
-        f"{who} {'run' if len(earlier) > 1 else 'runs'} an earlier release, which does not read version {NEWEST}, and nothing "
-        "was changed; restart one node at a time with this release, and run `raftcoord upgrade` again"
+        f"{who} {'run' if len(earlier) > 1 else 'runs'} an earlier release, which does not read version {NEWEST}, and "
+        "nothing was changed; restart one node at a time with this release, and run `raftcoord upgrade` again"
     )
 
 
@@ -260,7 +262,8 @@ def _until_it_votes(client: Client, name: str, done: dict[str, Any], output: Out
     while not _votes(done, name):
         if time.monotonic() > end:
             raise Unavailable(
-                f"node {name} is a member and has not caught up after {_CATCH_UP_S:g} s; it votes when it has: raftcoord status"
+                f"node {name} is a member and has not caught up after {_CATCH_UP_S:g} s; it votes when it has: "
+                "raftcoord status"
             )
         time.sleep(_LOOK_S)
         statuses: list[dict[str, Any]] = [
@@ -272,7 +275,10 @@ def _until_it_votes(client: Client, name: str, done: dict[str, Any], output: Out
             default=done,
         )
         far = next((f"{status['applied_index']:,}" for status in statuses if status["node"] == name), "?")
-        line = f"node {name} has applied {far} of {max((status['commit_index'] for status in statuses), default=0):,} entries"
+        line = (
+            f"node {name} has applied {far} of "
+            f"{max((status['commit_index'] for status in statuses), default=0):,} entries"
+        )
         if line != shown:
             output.progress(line)
             shown = line

@@ -59,7 +59,10 @@ class Output:
         self.as_json = as_json
 
     def result(self, value: dict[str, Any], text: str | Callable[[], RenderableType]) -> None:
-        """Print the result: ``value`` for programs, ``text`` for people. ``text`` can be a function that returns a table."""
+        """Print the result: ``value`` for programs, ``text`` for people.
+
+        ``text`` can be a function that returns a table.
+        """
         if self.as_json:
             click.echo(json.dumps(value))
         else:
@@ -70,7 +73,10 @@ class Output:
             _name_file(text)
 
     def outcome(self, value: dict[str, Any], text: str) -> None:
-        """Print a result that is valid even if it cannot be printed. Then it goes to stderr, and the exit code stays the same."""
+        """Print a result that is valid even if it cannot be printed.
+
+        Then it goes to stderr, and the exit code stays the same.
+        """
         try:
             self.result(value, text)
             sys.stdout.flush()
@@ -135,7 +141,10 @@ def _print(shown: RenderableType) -> str:
 
 
 def _name_file(text: str) -> None:
-    """If ``text`` names commands, say that they need the ``-c`` of this one. They could act on another cluster without it."""
+    """If ``text`` names commands, say that they need the ``-c`` of this one.
+
+    They could act on another cluster without it.
+    """
     context = click.get_current_context(silent=True)
     path = None if context is None else context.meta.get(_FILE)
     if path is not None and re.search(r"\braftcoord [a-z]", text):
@@ -351,8 +360,8 @@ class Commands(click.Group):
 def _check_repeated_options(command: click.Command, name: str, args: list[str], parent: click.Context) -> None:
     """Report an option that takes one value and was given several. click would use the last one silently.
 
-    Scripts repeat an option to override it, so that is a warning. Two clusters are an error: the command could change the
-    wrong one.
+    Scripts repeat an option to override it, so that is a warning. Two clusters are an error: the command could change
+    the wrong one.
     """
     single = [each for each in command.params if isinstance(each, click.Option) and not (each.multiple or each.is_flag)]
     collecting = copy.copy(command)

@@ -38,7 +38,10 @@ def init(resource: str, config: Config, output: Output) -> None:
     metavar="TOPIC=URL",
     multiple=True,
     required=True,
-    help="Where the messages of a topic go: http(s)://, kafka://, amqp(s)://, nats:// or redis(s)://. Again for each topic.",
+    help=(
+        "Where the messages of a topic go: http(s)://, kafka://, amqp(s)://, nats:// or redis(s)://. Again "
+        "for each topic."
+    ),
 )
 @click.option(
     "--secret-file",
@@ -64,8 +67,8 @@ def run(
 ) -> None:
     """Send the messages in the outbox of RESOURCE, a database of cluster.yaml, until Ctrl-C.
 
-    Each message is sent at least once, and messages of one key are sent in order. A target that is down delays only its own
-    messages. You can run several: one sends, and another takes over when it ends.
+    Each message is sent at least once, and messages of one key are sent in order. A target that is down delays only its
+    own messages. You can run several: one sends, and another takes over when it ends.
     """
     from raftcoord.databases.resource_config import expanded_url
     from raftcoord.errors import ConfigError

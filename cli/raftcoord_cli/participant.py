@@ -63,7 +63,8 @@ def run(
 ) -> None:
     """Run the SQLite participant NAME on a file until Ctrl-C. It keeps accounts, and connects to every node.
 
-    Its operations: {"op": "add", "key": "alice", "amount": -10, "min": 0}, set, delete, expect. Amounts are integers (cents).
+    Its operations: {"op": "add", "key": "alice", "amount": -10, "min": 0}, set, delete, expect. Amounts are
+    integers (cents).
     """
     from raftcoord.participants.serve import accounts_of, ready_line, serve_accounts
 
@@ -79,7 +80,10 @@ def run(
 _secret_option = click.option(
     "--secret-file",
     type=FILE,
-    help="The secret that signs requests; else RAFTCOORD_PARTICIPANT_SECRET. Without one the service must be on this machine.",
+    help=(
+        "The secret that signs requests; else RAFTCOORD_PARTICIPANT_SECRET. Without one the service must be "
+        "on this machine."
+    ),
 )
 
 
@@ -138,8 +142,8 @@ def http(
 def check(url: str, payload: str, run: str, watch: str, secret_file: Path | None, output: Output) -> None:
     """Check whether the HTTP service at URL works as a participant.
 
-    Use a new state that you can throw away: the check commits transactions, and joins the service to a cluster that does not
-    exist. It shows each broken rule with how to fix it. The exit code is then 6.
+    Use a new state that you can throw away: the check commits transactions, and joins the service to a cluster that
+    does not exist. It shows each broken rule with how to fix it. The exit code is then 6.
     """
     from raftcoord.participants.http.checks import check_all
     from raftcoord.participants.http.service import read_secret, trusted
@@ -174,7 +178,8 @@ def _shown(each: CheckedObligation) -> str:
 def ls(config: Config, output: Output) -> None:
     """List the participants, with the identity of their state.
 
-    connected: how many instances are connected to the node that answers; raftcoord status shows the participants of each node.
+    connected: how many instances are connected to the node that answers; raftcoord status shows the participants
+    of each node.
     """
     with connect(config, "participant") as client:
         rows = client.participants()
@@ -191,8 +196,8 @@ def ls(config: Config, output: Output) -> None:
 def replace(name: str, who: str, identity: str | None, yes: bool, why: str, config: Config, output: Output) -> None:
     """Accept the new state of participant NAME, and give up the old one.
 
-    The old one must be stopped, and the new one must run: it is refused until this is done. Branches that were prepared in
-    the old state are lost, and are reported as damage.
+    The old one must be stopped, and the new one must run: it is refused until this is done. Branches that were prepared
+    in the old state are lost, and are reported as damage.
     """
     confirm(f"give up the old state of participant {name} permanently?", yes)
     with connect(config, "participant") as client:

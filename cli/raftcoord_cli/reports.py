@@ -1,4 +1,6 @@
-"""Progress and results of long commands: demos, drills, benchmarks and simulations; and the explanation of a transaction."""
+"""Progress and results of long commands: demos, drills, benchmarks and simulations; and the explanation of a
+transaction.
+"""
 
 from __future__ import annotations
 
@@ -213,7 +215,9 @@ def show_plan(plan: SeriesPlan, output: Output) -> int:
 
 
 def _activation() -> tuple[str, ...]:
-    """The command that adds ``raftcoord`` to PATH if it is missing there, because the demo may run in its own environment."""
+    """The command that adds ``raftcoord`` to PATH if it is missing there, because the demo may run in its own
+    environment.
+    """
     activate = Path(sys.prefix, "bin", "activate")
     return () if shutil.which("raftcoord") or not activate.exists() else (f". {activate}",)
 
@@ -243,7 +247,8 @@ def _cases(rows: Sequence[Mapping[str, Any]]) -> PrintedTable:
 
 
 class ProgressBar:
-    """A bar on a terminal, and nothing in a pipe or for programs. ``count``: the number of steps, or None if it is not known.
+    """A bar on a terminal, and nothing in a pipe or for programs. ``count``: the number of steps, or None if it
+    is not known.
 
     ``title``: a text before the bar. Without one, the text of ``step`` follows the bar.
     """

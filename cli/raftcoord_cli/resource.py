@@ -41,8 +41,8 @@ def resource() -> None:
 def init(name: str | None, config: Config, output: Output) -> int:
     """Create the table of markers in resource NAME, or in all resources.
 
-    The table proves which branches were committed. It also names its cluster and resource, so that a connection to another
-    database is refused. An existing table is not changed.
+    The table proves which branches were committed. It also names its cluster and resource, so that a connection to
+    another database is refused. An existing table is not changed.
 
     The command also shows what else the database lacks. Exit code 2: branches cannot be prepared there; 5: it cannot be
     reached.
@@ -110,8 +110,8 @@ def ls(config: Config, output: Output) -> int:
 def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:
     """Roll back the branches of other clusters in resource NAME, a copy of their database.
 
-    A copy, or a restored backup, contains the branches that were prepared when it was made. They keep their locks, and no
-    node of this cluster knows their transactions.
+    A copy, or a restored backup, contains the branches that were prepared when it was made. They keep their locks, and
+    no node of this cluster knows their transactions.
 
     Never use it on the database that the other cluster uses. There it would undo a part of committed transactions.
     """
@@ -122,8 +122,8 @@ def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:
     cluster = cluster_of(config)
     if not cluster:
         raise Unavailable(
-            "no node answers, so it is not known which branches are of this cluster. Nothing was changed. Start the nodes with: "
-            "raftcoord up -d"
+            "no node answers, so it is not known which branches are of this cluster. Nothing was changed. Start the "
+            "nodes with: raftcoord up -d"
         )
     found = of_others(resource, cluster)
     if found:
@@ -192,11 +192,11 @@ def resolver() -> None:
 def run(once: bool, safety: float, metrics: Address | None, configs: tuple[Config, ...], output: Output) -> int:
     """Run the resolver for all resources of cluster.yaml until Ctrl-C. Several can run at once.
 
-    It carries out decisions, and aborts transactions that are undecided for longer than --safety. It reports branches that it
-    cannot account for, and does not touch them or those of other clusters.
+    It carries out decisions, and aborts transactions that are undecided for longer than --safety. It reports branches
+    that it cannot account for, and does not touch them or those of other clusters.
 
-    Exit code with --once: 0 all is in order, 4 it could not account for a branch, 5 a resource cannot be reached, 6 damage
-    was found.
+    Exit code with --once: 0 all is in order, 4 it could not account for a branch, 5 a resource cannot be reached, 6
+    damage was found.
     """
     from raftcoord.resolver import serve
 

@@ -47,8 +47,8 @@ _BOTH: Final = "rc is a Client, arc an AsyncClient for await. Tab completes; hel
 def shell(path: Path | None, output: Output) -> None:
     """Open a Python prompt with a client of a temporary cluster.
 
-    `rc` is the client, `await` works at the prompt, and Tab completes names. There are two banks to pay from and to. With -c,
-    `rc` is a client of your own cluster, without the banks. Statements can also come from a pipe.
+    `rc` is the client, `await` works at the prompt, and Tab completes names. There are two banks to pay from and to.
+    With -c, `rc` is a client of your own cluster, without the banks. Statements can also come from a pipe.
     """
     from raftcoord_cli.prompt import converse
 

@@ -74,8 +74,8 @@ def faults(output: Output) -> None:
 def run(span: str, workers: int | None, output: Output, **given: Any) -> int:
     """Simulate each seed of A:B and check every promise.
 
-    A seed that breaks a promise is run again with fewer and fewer faults, and shown. Exit code 0: HELD; 6: BROKEN; 1: a seed
-    could not be judged; 130: Ctrl-C, after a summary so far.
+    A seed that breaks a promise is run again with fewer and fewer faults, and shown. Exit code 0: HELD; 6: BROKEN; 1: a
+    seed could not be judged; 130: Ctrl-C, after a summary so far.
     """
     from raftcoord.tools.sim.seed_runner import Summary, hunt
 
@@ -114,7 +114,8 @@ def run(span: str, workers: int | None, output: Output, **given: Any) -> int:
 def replay(seed: str, trace: bool, path: Path | None, output: Output, **given: Any) -> int:
     """Run one SEED again and show its history.
 
-    The same code, Python, seed and options give the same simulation, with the same digest. Exit code 0: HELD; 6: BROKEN.
+    The same code, Python, seed and options give the same simulation, with the same digest. Exit code 0:
+    HELD; 6: BROKEN.
     """
     from raftcoord.errors import ConfigError
     from raftcoord.tools.sim.case import built_from
@@ -170,7 +171,10 @@ def _recipe(
 
 
 def _explain(summary: Summary, recipe: Recipe, cases: list[Case], doubts: list[str]) -> None:
-    """Add the minimal case of the lowest seed for each invariant. ``doubts``: errors of cases that could not be explained."""
+    """Add the minimal case of the lowest seed for each invariant.
+
+    ``doubts``: errors of cases that could not be explained.
+    """
     from raftcoord.errors import RaftcoordError
     from raftcoord.tools.sim.case import explain
 

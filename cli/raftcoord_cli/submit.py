@@ -36,7 +36,10 @@ _CALLED: Final = {
     USAGE: "refused",
     ABORTED: "aborted",
 }
-"""The result of a line that was not committed, by exit code. The first one that occurs becomes the exit code of the command."""
+"""The result of a line that was not committed, by exit code.
+
+The first one that occurs becomes the exit code of the command.
+"""
 
 
 @click.command()
@@ -84,8 +87,8 @@ def submit(
         "bank-a": [{"op": "add", "key": "alice", "amount": -10, "min": 0}],
         "bank-b": [{"op": "add", "key": "bob", "amount": 10}]}}
 
-    With "locks": ["order:4711"] next to "branches", or with --lock, the transaction holds these locks until every participant
-    has carried out the outcome.
+    With "locks": ["order:4711"] next to "branches", or with --lock, the transaction holds these locks until every
+    participant has carried out the outcome.
 
     FILE can also have a saga, whose steps run one at a time, and are undone if one says no:
 
@@ -94,12 +97,12 @@ def submit(
         {"orders": {"customer": "alice"}},
         {"payment": {"order": {"$result": "orders.number"}, "amount": 1900}}]}
 
-    Exit code 0: committed; 3: aborted, and nothing happened; 4: in doubt, and the message has the command that shows the
-    outcome.
+    Exit code 0: committed; 3: aborted, and nothing happened; 4: in doubt, and the message has the command that shows
+    the outcome.
 
     With --many the exit code is 0 if all were committed. Otherwise it is 4 if one is in doubt, else 5 if one was not
-    attempted, else 2 if one was refused, else 3. If lines have a "txid" next to "branches", you can submit the same file
-    again: finished transactions do not run again, and their outcomes are reported.
+    attempted, else 2 if one was refused, else 3. If lines have a "txid" next to "branches", you can submit the same
+    file again: finished transactions do not run again, and their outcomes are reported.
     """
     from raftcoord.client.transport.requests import RECOVERED
     from raftcoord.errors import DecisionLost, Unavailable
@@ -171,8 +174,8 @@ class _Line(NamedTuple):
 class _Lines:
     """Reads the transactions of a file as they are needed. ``open``: those that were read and have no result yet.
 
-    ``count``: their number. A file is first read to its end, so that an invalid line is found before anything is sent. Input
-    that cannot be read twice has the count None, and stops at an invalid line.
+    ``count``: their number. A file is first read to its end, so that an invalid line is found before anything is sent.
+    Input that cannot be read twice has the count None, and stops at an invalid line.
     """
 
     def __init__(self, file: IO[str]) -> None:
@@ -193,7 +196,9 @@ class _Lines:
             yield line.txid, line.work, line.locks
 
     def _read(self, given: dict[TxId, int] | None = None) -> Iterator[_Line]:
-        """``given``: collects the txids of the file, to refuse duplicates. The second transaction with a txid would never run."""
+        """``given``: collects the txids of the file, to refuse duplicates. The second transaction with a txid
+        would never run.
+        """
         from raftcoord.errors import LocalProtocolError
         from raftcoord.types import TxId
 
@@ -204,8 +209,8 @@ class _Lines:
                     _check_encoding(text, f"{self._name}:{number}")
                     if text.lstrip().startswith("["):
                         _refuse(
-                            f"{self._name}:{number}: a list; write one transaction on each line, without the brackets and the "
-                            f"commas between them: {_EXAMPLE}"
+                            f"{self._name}:{number}: a list; write one transaction on each line, without the brackets "
+                            f"and the commas between them: {_EXAMPLE}"
                         )
                     value = _parsed(text, self._name, number)
                     written = value.pop("txid", None) if isinstance(value, dict) else None
@@ -213,7 +218,8 @@ class _Lines:
                     txid = TxId.new() if written is None else TxId.parse(written)
                     if written is not None and given is not None and given.setdefault(txid, number) != number:
                         _refuse(
-                            f"{self._name}:{number}: line {given[txid]} has this txid already; give each transaction its own"
+                            f"{self._name}:{number}: line {given[txid]} has this txid already; give each "
+                            "transaction its own"
                         )
                     yield _Line(number, txid, work, locks)
         except LocalProtocolError as error:
@@ -257,7 +263,10 @@ def _submit_all(lines: _Lines, how: dict[str, Any], config: Config, output: Outp
                     bar.say(f"line {line.number}: {text}")
                 bar.step(_summary(ended, None))
     except BaseException as error:
-        more = f', and {len(lines.open)} more may have been decided: raftcoord txn ls; lines with a "txid" can be submitted again'
+        more = (
+            f', and {len(lines.open)} more may have been decided: raftcoord txn ls; lines with a "txid" can be '
+            "submitted again"
+        )
         error.add_note(_summary(ended, lines.count) + more * bool(lines.open))
         raise
     output.progress(f"{_summary(ended, lines.count)}, in {time.monotonic() - began:.1f} s{reasons.summary()}")

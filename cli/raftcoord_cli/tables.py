@@ -1,8 +1,8 @@
 """Tables that fit the width of the terminal.
 
-On a narrow screen a table first wraps long texts, then leaves out columns and names them, and finally shows each row as lines.
-Cells are never cut, and columns that identify a row, such as a txid, are always shown. In a file or a pipe every row is one
-line with all columns, so that grep finds it.
+On a narrow screen a table first wraps long texts, then leaves out columns and names them, and finally shows each row as
+lines. Cells are never cut, and columns that identify a row, such as a txid, are always shown. In a file or a pipe every
+row is one line with all columns, so that grep finds it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,9 @@ _WRAPPED_MIN: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """``drop``: columns with the highest value are left out first; 0: never. ``wrap``: the text may take several lines."""
+    """``drop``: columns with the highest value are left out first; 0: never. ``wrap``: the text may take
+    several lines.
+    """
 
     name: str
     drop: int = 0
@@ -62,7 +64,10 @@ class PrintedTable:
             yield Text(f"not shown in {options.max_width} columns: {', '.join(dropped)} (-o json has them)", "dim")
 
     def _fitted(self, width: int) -> tuple[list[int], list[int]]:
-        """The columns that are shown, and their widths. The total is too wide if even the required columns do not fit."""
+        """The columns that are shown, and their widths.
+
+        The total is too wide if even the required columns do not fit.
+        """
         shown = list(range(len(self.columns)))
         while True:
             widths = [self._width(number) for number in shown]

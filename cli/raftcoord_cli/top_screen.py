@@ -36,7 +36,10 @@ _KEYS_OF_ONE: Final = "up/down scroll   esc back   q quit"
 _LINE_MAX: Final = 2_000
 
 _WHOLE_TXIDS_FROM: Final = 72
-"""The width from which on whole txids are shown. On a narrower terminal they would leave no room for the rest of the line."""
+"""The width from which on whole txids are shown.
+
+On a narrower terminal they would leave no room for the rest of the line.
+"""
 
 _KEY_PATTERN: Final = re.compile(rb"\x1b\[[0-9;]*[A-Za-z~]|\x1bO.|.", re.DOTALL)
 _KEY_NAMES: Final = {
@@ -154,7 +157,8 @@ class TopScreen:
         for moment in self.why.timeline:
             lines.append(
                 Text(
-                    f"{when(moment.at_ms)[11:]}  {sanitize(moment.node or '-', 40):<4}  {sanitize(moment.text, _LINE_MAX)}"
+                    f"{when(moment.at_ms)[11:]}  {sanitize(moment.node or '-', 40):<4}  "
+                    f"{sanitize(moment.text, _LINE_MAX)}"
                 )
             )
         return [*lines, Text(), *(Text(sanitize(line, _LINE_MAX), "dim") for line in self.why.unknown)]

@@ -80,8 +80,8 @@ def ls(state: str | None, limit: int, before: str | None, heuristic: bool, confi
 def show(txid: str, config: Config, output: Output) -> int:
     """Show the outcome of a transaction, its votes, and missing acknowledgements.
 
-    The node that ran the transaction remembers the votes, until it is restarted or has run a few thousand more. After that only
-    what the ledger has recorded is known.
+    The node that ran the transaction remembers the votes, until it is restarted or has run a few thousand more. After
+    that only what the ledger has recorded is known.
     """
     from raftcoord.types import State
 
@@ -142,15 +142,18 @@ def _hint(found: Why) -> str:
     "--after",
     type=click.IntRange(0),
     metavar="INDEX",
-    help="Begin after this index of the log. To continue, give the last index that you saw minus 1: several can be equal.",
+    help=(
+        "Begin after this index of the log. To continue, give the last index that you saw minus 1: "
+        "several can be equal."
+    ),
 )
 @click.option("--timeout", type=Number(0.001, 600), help="Seconds to wait for the outcome of TXID. [default: no end]")
 @with_cluster
 def watch(txid: str, after: int | None, timeout: float | None, config: Config, output: Output) -> int:
     """Wait for the outcome of a transaction, or follow all of them.
 
-    With TXID it waits until the transaction is decided, and changes nothing. With the first digits of txids, or without any,
-    it shows every outcome as it is recorded, until Ctrl-C. Continue later with --after.
+    With TXID it waits until the transaction is decided, and changes nothing. With the first digits of txids, or without
+    any, it shows every outcome as it is recorded, until Ctrl-C. Continue later with --after.
 
     Exit code with TXID: 0 committed, or forgotten; 3 aborted; 4 not decided within --timeout.
     """
@@ -225,8 +228,8 @@ def acknowledge(
 ) -> None:
     """Record that a damaged branch was corrected.
 
-    Give TXID and BRANCH, or --all. The ledger then stops waiting for the branch. The damage stays in the list until it is
-    older than the horizon.
+    Give TXID and BRANCH, or --all. The ledger then stops waiting for the branch. The damage stays in the list until it
+    is older than the horizon.
     """
     if every:
         if txid is not None:
@@ -266,8 +269,8 @@ def close(
 ) -> None:
     """Stop waiting for BRANCH, which will never come back.
 
-    Give TXID for one transaction, or --all for every transaction that waits for the branch. Outcomes do not change: if the
-    branch comes back after all, it gets them. Locks that were kept for the branch are released.
+    Give TXID for one transaction, or --all for every transaction that waits for the branch. Outcomes do not change: if
+    the branch comes back after all, it gets them. Locks that were kept for the branch are released.
     """
     from raftcoord.types import TxId
 
@@ -316,8 +319,8 @@ def record(
 ) -> int:
     """Record an outcome that was lost with the disks of the nodes.
 
-    Use this only after `raftcoord recover` or `raftcoord restore`, and only for earlier transactions. First check the other
-    branches: if one is committed, the transaction was committed. Each --branch then carries out the outcome.
+    Use this only after `raftcoord recover` or `raftcoord restore`, and only for earlier transactions. First check the
+    other branches: if one is committed, the transaction was committed. Each --branch then carries out the outcome.
 
     Exit code 0: committed; 3: aborted.
     """

@@ -38,8 +38,8 @@ NodeAnswers = Mapping[str, "NodeStatus | RaftcoordError"]
 class View:
     """The cluster at one moment. ``held``: nodes of this machine that are stopped by SIGSTOP.
 
-    ``resolver``: the pid of the resolver that was started here, 0 if it does not run, or None without resources. ``pace``: the
-    work since the previous view, or None.
+    ``resolver``: the pid of the resolver that was started here, 0 if it does not run, or None without resources.
+    ``pace``: the work since the previous view, or None.
     """
 
     cluster: str
@@ -151,7 +151,8 @@ class View:
         found = {
             name: f"has ended; its last lines say why: raftcoord node logs {name}"
             if name in ended
-            else f"does not answer at its address in cluster.yaml; if that was changed, restart it: raftcoord node stop {name}"
+            else "does not answer at its address in cluster.yaml; if that was changed, restart it: raftcoord "
+            f"node stop {name}"
             for name, status in self.answers.items()
             if not isinstance(status, dict)
         }
@@ -303,7 +304,10 @@ class ClusterPace(NamedTuple):
 
 
 def pace_between(before: Mapping[str, Any], now: Mapping[str, Any], seconds: float) -> ClusterPace | None:
-    """Compare two views. Each has the NodeStatus or error of each node. None if no node answered both times without a restart."""
+    """Compare two views.
+
+    Each has the NodeStatus or error of each node. None if no node answered both times without a restart.
+    """
     pairs = [
         (before[name], status)
         for name, status in now.items()

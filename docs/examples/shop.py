@@ -1,9 +1,10 @@
-"""Order, stock and payment: three services that reserve, confirm and cancel. Python's standard library is all that they need.
+"""Order, stock and payment: three services that reserve, confirm and cancel. Python's standard library is all
+that they need.
 
     python shop.py stock 8081 stock.db      # or order, or payment; on loopback, without a secret
 
-Under /tcc they answer the requests that docs/participants.md describes, and /report shows the committed data. This example keeps
-every txid. A service that runs for years deletes old ones, and then votes no on any txid that old.
+Under /tcc they answer the requests that docs/participants.md describes, and /report shows the committed data. This
+example keeps every txid. A service that runs for years deletes old ones, and then votes no on any txid that old.
 """
 
 import hashlib
@@ -21,7 +22,9 @@ TABLES = """
     CREATE TABLE IF NOT EXISTS joined (name TEXT PRIMARY KEY, value TEXT NOT NULL);
     CREATE TABLE IF NOT EXISTS branches (txid TEXT PRIMARY KEY, state TEXT NOT NULL, payload TEXT NOT NULL);
     CREATE TABLE IF NOT EXISTS orders (number INTEGER PRIMARY KEY, customer TEXT NOT NULL, state TEXT NOT NULL);
-    CREATE TABLE IF NOT EXISTS amounts (name TEXT PRIMARY KEY, free INTEGER NOT NULL CHECK (free >= 0), taken INTEGER NOT NULL);
+    CREATE TABLE IF NOT EXISTS amounts (
+        name TEXT PRIMARY KEY, free INTEGER NOT NULL CHECK (free >= 0), taken INTEGER NOT NULL
+    );
 """
 OPENED = {"stock": {"tea": 1_000_000}, "payment": {"alice": 100_000_000}, "order": {}}  # pounds of tea, and cents
 

@@ -1,4 +1,5 @@
-"""Two-phase commit as ZooKeeper's recipe has it: each site writes its vote, and a coordinator watches. See docs/locks.md.
+"""Two-phase commit as ZooKeeper's recipe has it: each site writes its vote, and a coordinator watches. See
+docs/locks.md.
 
 python votes.py cluster.yaml paris=ready tokyo=ready quito=full
 """
@@ -10,7 +11,10 @@ from raftcoord import ABORT, COMMIT, Client, TxId
 
 
 def vote(client, transaction, number, state):
-    """A site. Its vote is a separate decision, whose txid begins like that of the transaction. Then it waits for the outcome."""
+    """A site.
+
+    Its vote is a separate decision, whose txid begins like that of the transaction. Then it waits for the outcome.
+    """
     child = TxId.parse(f"{str(transaction)[:-2]}{number:02x}")
     client.decide(child, *((COMMIT,) if state == "ready" else (ABORT, (), state)))
     return client.outcome(transaction).state.name

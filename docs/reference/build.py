@@ -2,8 +2,8 @@
 
     python docs/reference/build.py DIRECTORY    (scripts/docs finds a suitable Python)
 
-pdoc makes the pages. This script selects the public modules, and replaces references such as "See Session.txid." by the text
-that they refer to, so that each page is complete.
+pdoc makes the pages. This script selects the public modules, and replaces references such as "See Session.txid." by the
+text that they refer to, so that each page is complete.
 """
 
 from __future__ import annotations

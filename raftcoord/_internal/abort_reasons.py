@@ -1,8 +1,8 @@
 """The reasons that nodes record for an abort, and how to find the cause in a text of an earlier release.
 
-From cluster version 6 on, the cause and the code of an abort are fields of the vote, the decision and the answer. Earlier
-releases store and send only a text. ``cause_of`` recognises their texts, and is used for nothing else. They also search the
-texts that this release writes, so the wording of the functions here must stay as it is.
+From cluster version 6 on, the cause and the code of an abort are fields of the vote, the decision and the answer.
+Earlier releases store and send only a text. ``cause_of`` recognises their texts, and is used for nothing else. They
+also search the texts that this release writes, so the wording of the functions here must stay as it is.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ _DEADLOCK: Final = "deadlock over "
 PRESUMED_ABORT: Final = f"it was undecided when its outcome was asked for {PRESUMED}"
 LOST_REASON: Final = (
     # Clients of other releases compare this text, so it must not change.
-    "it may have been decided before the cluster was recovered, and that decision is lost; look at what its other branches did, "
-    "and record its outcome (raftcoord txn record)"
+    "it may have been decided before the cluster was recovered, and that decision is lost; look at what its other "
+    "branches did, and record its outcome (raftcoord txn record)"
 )
 LOST_CODE: Final = "lost"
 """The code of a FORGOTTEN answer whose decision may be lost. An ordinary FORGOTTEN has no code."""
@@ -39,8 +39,8 @@ def is_presumed(reason: str) -> bool:
 def not_connected(branch: str) -> str:
     """The participant is not connected to the node that runs the transaction."""
     return (
-        f"participant {branch!r} is not connected to this node: start it, or correct the name; if it is connected to other nodes "
-        "(raftcoord status), restart it with a cluster.yaml that names this one"
+        f"participant {branch!r} is not connected to this node: start it, or correct the name; if it is connected to "
+        "other nodes (raftcoord status), restart it with a cluster.yaml that names this one"
     )
 
 

@@ -1,7 +1,7 @@
 """The wall clock, random numbers and CPU time that a node uses. A simulator passes its own ``Env``.
 
-Deadlines and pauses use the event loop's ``loop.time()``. The wall clock is used for txids, for the horizon and for times that
-people see.
+Deadlines and pauses use the event loop's ``loop.time()``. The wall clock is used for txids, for the horizon and for
+times that people see.
 """
 
 from __future__ import annotations
@@ -16,16 +16,17 @@ from typing import Final
 from raftcoord.limits import ClockBounds
 
 _STEADY: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""On Linux, only this clock includes the time for which the machine was suspended. None includes the time for which a virtual
-machine was paused by its host."""
+"""On Linux, only this clock includes the time for which the machine was suspended. None includes the time for which a
+virtual machine was paused by its host.
+"""
 
 
 @dataclass(frozen=True)
 class Env:
     """``wall_ms``: Unix time in milliseconds. ``rng``: for jitter and ids, but not for secrets.
 
-    ``clocks``: how much the clocks of other machines may differ. ``busy_s``: the CPU time that the calling thread has used
-    (s). ``steady_s``: a clock that nobody adjusts, and that also runs while this process is suspended (s).
+    ``clocks``: how much the clocks of other machines may differ. ``busy_s``: the CPU time that the calling thread has
+    used (s). ``steady_s``: a clock that nobody adjusts, and that also runs while this process is suspended (s).
     """
 
     wall_ms: Callable[[], int]
@@ -44,7 +45,9 @@ class Env:
 
 
 monotonic: Final = partial(time.monotonic)
-"""``time.monotonic`` (s). freezegun does not replace a ``partial``, so this clock keeps running in tests that freeze the time."""
+"""``time.monotonic`` (s). freezegun does not replace a ``partial``, so this clock keeps running in tests that
+freeze the time.
+"""
 
 _time_ns: Final = partial(time.time_ns)
 

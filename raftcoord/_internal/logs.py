@@ -1,12 +1,13 @@
 """Logging to stderr, and the rotation of log files.
 
-``raftcoord up`` and ``raftcoord node start`` redirect stdout and stderr of each process to a file, and put its name in the
-environment. The file holds log lines and everything else on stderr, such as the message of a node that stops. A full file is
-renamed to NAME.log.1, the previous one to NAME.log.2 and so on; the oldest is deleted.
+``raftcoord up`` and ``raftcoord node start`` redirect stdout and stderr of each process to a file, and put its name in
+the environment. The file holds log lines and everything else on stderr, such as the message of a node that stops. A
+full file is renamed to NAME.log.1, the previous one to NAME.log.2 and so on; the oldest is deleted.
 
-There are at most LOG_FILES_KEPT + 1 files of LOG_BYTES_MAX and one line, however many processes write to them, and even if one
-is killed. If a process is stopped while it renames a file, the others keep writing to that file. No line is lost, because a
-process writes to the old file until it has opened the new one. If rotation fails, the file keeps growing until it succeeds.
+There are at most LOG_FILES_KEPT + 1 files of LOG_BYTES_MAX and one line, however many processes write to them, and even
+if one is killed. If a process is stopped while it renames a file, the others keep writing to that file. No line is
+lost, because a process writes to the old file until it has opened the new one. If rotation fails, the file keeps
+growing until it succeeds.
 """
 
 from __future__ import annotations
@@ -40,8 +41,9 @@ _STDOUT, _STDERR = 1, 2
 
 _LOCK_TRIES: Final = 20
 _LOCK_PAUSE_S: Final = 0.0005
-"""How often, and after which pauses (s), a process tries to lock the full file, which another process may be renaming: 10 ms
-in all."""
+"""How often, and after which pauses (s), a process tries to lock the full file, which another process may be renaming:
+10 ms in all.
+"""
 
 log: Final = logging.getLogger("raftcoord.logs")
 
@@ -49,8 +51,8 @@ log: Final = logging.getLogger("raftcoord.logs")
 def to_stderr(form: str, *, bytes_max: int = limits.LOG_BYTES_MAX, **about: str) -> None:
     """Log to stderr in the format ``form`` (see logging.Formatter). Only the first call has an effect.
 
-    ``about``: fields that each JSON line has, if the environment selects JSON. Raises ConfigError for an unknown format or
-    level.
+    ``about``: fields that each JSON line has, if the environment selects JSON. Raises ConfigError for an unknown
+    format or level.
     """
     wanted, level = os.environ.get(FORMAT_VARIABLE, "text"), os.environ.get(LEVEL_VARIABLE, "info")
     if wanted not in ("text", "json"):
@@ -191,7 +193,10 @@ def _own_file(bytes_max: int) -> LogFile | None:
 
 
 def _rotate(descriptor: int, path: Path, tries: int = _LOCK_TRIES) -> bool:
-    """Rename the full file that is open as ``descriptor``, unless another process has done it. False if one is doing it now."""
+    """Rename the full file that is open as ``descriptor``, unless another process has done it.
+
+    False if one is doing it now.
+    """
     if not _is_locked(descriptor, tries):
         return False
     try:

@@ -45,7 +45,9 @@ async def wait_until(condition: Callable[[], _T], seconds: float) -> _T: ...
 
 
 async def wait_until(condition: Callable[[], Any], seconds: float) -> Any:
-    """Check every 10 ms until ``condition()`` returns something true, and return that; after ``seconds``, its last result."""
+    """Check every 10 ms until ``condition()`` returns something true, and return that; after ``seconds``, its
+    last result.
+    """
     loop = asyncio.get_running_loop()
     until_s = loop.time() + seconds
     while True:

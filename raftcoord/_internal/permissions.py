@@ -1,11 +1,11 @@
 """Files and directories that only their owner can use (modes 0600 and 0700).
 
-Read access is enough to do harm. A program that can read a file can lock it: a lock on node.db-shm stops a node, and one on a
-pid file stops ``raftcoord up``.
+Read access is enough to do harm. A program that can read a file can lock it: a lock on node.db-shm stops a node, and
+one on a pid file stops ``raftcoord up``.
 
-Files are created with these modes, so nobody else can open them in between. Wider permissions of existing files are removed,
-or refused with the command that removes them. Directories that may belong to others, such as a data_dir of ``/tmp``, stay
-unchanged.
+Files are created with these modes, so nobody else can open them in between. Wider permissions of existing files are
+removed, or refused with the command that removes them. Directories that may belong to others, such as a data_dir of
+``/tmp``, stay unchanged.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ _OTHERS: Final = 0o077
 
 
 def make_directory(directory: Path) -> None:
-    """Create ``directory`` (0700) and its parents if they are missing. An existing one stays as it is. Raises OSError."""
+    """Create ``directory`` (0700) and its parents if they are missing.
+
+    An existing one stays as it is. Raises OSError.
+    """
     directory.parent.mkdir(parents=True, exist_ok=True)
     directory.mkdir(mode=0o700, exist_ok=True)
 
@@ -95,19 +98,25 @@ def restrict(path: Path) -> bool:
         refused = str(error.strerror)
     if refused:
         raise ConfigError(
-            f"other users have access to {path}: they could read it, or stop its program with a lock. The access cannot be "
-            f"removed: {refused}. Run `{chmod_command(path)}` as its owner, or move it to a file system with permissions"
+            f"other users have access to {path}: they could read it, or stop its program with a lock. The access "
+            f"cannot be removed: {refused}. Run `{chmod_command(path)}` as its owner, or move it to a file system "
+            "with permissions"
         )
     return True
 
 
 def restrict_directory(directory: Path) -> list[Path]:
-    """``restrict`` a directory that belongs to raftcoord, and its files. Returns the paths that had been open to other users."""
+    """``restrict`` a directory that belongs to raftcoord, and its files. Returns the paths that had been open to
+    other users.
+    """
     return [path for path in (directory, *plain_files(directory)) if restrict(path)]
 
 
 def plain_files(directory: Path) -> Iterator[Path]:
-    """The regular files in ``directory``, sorted. Links are left out, because their targets may belong to somebody else."""
+    """The regular files in ``directory``, sorted.
+
+    Links are left out, because their targets may belong to somebody else.
+    """
     with os.scandir(directory) as entries:
         found = sorted(entry.name for entry in entries if entry.is_file(follow_symlinks=False))
     yield from (directory / name for name in found)

@@ -1,8 +1,8 @@
 """Text from other programs, made safe for logs and terminals.
 
-Reasons, names and errors can come from any program that connects. Here they are cut to a bounded length and put on one line,
-so that they cannot forge log lines or control a terminal. ``RateLimitedLogger`` bounds how many lines other programs can
-cause.
+Reasons, names and errors can come from any program that connects. Here they are cut to a bounded length and put on one
+line, so that they cannot forge log lines or control a terminal. ``RateLimitedLogger`` bounds how many lines other
+programs can cause.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ _VIRAMA: Final = 9
 def is_printable(text: str) -> bool:
     """``str.isprintable``, which also accepts the joiners U+200C and U+200D where they shape adjacent letters.
 
-    That is next to a virama and between Arabic letters. Elsewhere they are invisible, and could make two names look the same.
+    That is next to a virama and between Arabic letters. Elsewhere they are invisible, and could make two names
+    look the same.
     """
     if text.isprintable():
         return True
@@ -98,7 +99,8 @@ def shown_lines(text: str) -> str:
 
 
 class RateLimitedLogger:
-    """A logger for events that other programs cause. It writes each kind of line at a limited rate, and counts the rest.
+    """A logger for events that other programs cause. It writes each kind of line at a limited rate, and
+    counts the rest.
 
     ``clock``: seconds, monotonic. The kind is the line without its arguments. Text arguments go through ``shown``.
     """

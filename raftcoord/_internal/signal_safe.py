@@ -1,8 +1,8 @@
 """Locks that are released even if Ctrl-C interrupts the thread at any point.
 
-``with lock:`` is not enough. In CPython 3.14 a signal handler can run after the lock was taken and before the block has begun.
-In 3.12 and 3.13 it can run outside the block when a loop inside it starts its next round. If the handler raises, as that of
-Ctrl-C does, the lock is never released, and every other thread of the program waits for it.
+``with lock:`` is not enough. In CPython 3.14 a signal handler can run after the lock was taken and before the block has
+begun. In 3.12 and 3.13 it can run outside the block when a loop inside it starts its next round. If the handler raises,
+as that of Ctrl-C does, the lock is never released, and every other thread of the program waits for it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A strict YAML reader whose errors name file, line, key or value, and what to write instead.
 
-It has no defaults and converts nothing: ``on`` is not True, and ``050`` is not 40. It refuses duplicate keys and tags that
-create objects. Errors show no URL, because it may contain a password.
+It has no defaults and converts nothing: ``on`` is not True, and ``050`` is not 40. It refuses duplicate keys and tags
+that create objects. Errors show no URL, because it may contain a password.
 
 ``${NAME}`` in a value stands for the environment variable NAME. ``$${`` stands for ``${``.
 """
@@ -31,7 +31,10 @@ _NESTING_MAX: Final = 20
 """Levels of nested lists and mappings. A cluster.yaml has 4."""
 
 _TOKENS_MAX: Final = 50_000
-"""Names, values and punctuation marks in a document. PyYAML reads this many in a second. A drill of 1,000 steps has 15,000."""
+"""Names, values and punctuation marks in a document.
+
+PyYAML reads this many in a second. A drill of 1,000 steps has 15,000.
+"""
 
 
 class _TooLarge(Exception):
@@ -101,7 +104,8 @@ def escape(text: str) -> str:
 def read(text: str, source: str, examples: Mapping[str, str], environ: Mapping[str, str] | None = None) -> Value:
     """Parse the single document in ``text``. Raises ConfigError.
 
-    ``source``: the file's name. ``examples``: what to write, by key. ``environ``: the variables; None: those of this process.
+    ``source``: the file's name. ``examples``: what to write, by key. ``environ``: the variables; None: those of
+    this process.
     """
     line = 1
     try:
@@ -126,7 +130,8 @@ def read(text: str, source: str, examples: Mapping[str, str], environ: Mapping[s
         raise ConfigError(f"{source}:{line}: {error}; check that this is the right file") from None
     except (ValueError, OverflowError) as error:  # PyYAML does not check numbers in escapes
         raise ConfigError(
-            f"{source}:{line}: not YAML: an escape such as \\U00110000, or a number, out of bounds ({error}); write it without"
+            f"{source}:{line}: not YAML: an escape such as \\U00110000, or a number, out of bounds ({error}); "
+            "write it without"
         ) from None
     if root is None:
         raise ConfigError(f"{source}:1: the file is empty; write a new one with: raftcoord init --force")
@@ -134,7 +139,9 @@ def read(text: str, source: str, examples: Mapping[str, str], environ: Mapping[s
 
 
 def _check_invisible(text: str, source: str, line: int) -> None:
-    """Raise ConfigError if the text up to ``line`` contains an invisible character, which would explain why it is not YAML."""
+    """Raise ConfigError if the text up to ``line`` contains an invisible character, which would explain why it
+    is not YAML.
+    """
     for number, written in enumerate(text.splitlines()[:line], 1):
         for character in written:
             if (
@@ -244,7 +251,8 @@ class Value:
         value = self._expanded(written)
         if pattern.fullmatch(value) is None or not least <= float(value) <= most:
             raise self.error(
-                f"{self._what} must be {kind} of {unit} from {least:g} to {most:g}, and is {self._written()}{self._unquoted()}"
+                f"{self._what} must be {kind} of {unit} from {least:g} to {most:g}, and is "
+                f"{self._written()}{self._unquoted()}"
             )
         return value
 

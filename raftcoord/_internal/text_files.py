@@ -11,7 +11,10 @@ _UTF_16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 
 def decoded(raw: bytes, name: object) -> str:
-    """The text of the file ``name``, without a byte-order mark. ConfigError with the line if it is neither UTF-8 nor UTF-16."""
+    """The text of the file ``name``, without a byte-order mark.
+
+    ConfigError with the line if it is neither UTF-8 nor UTF-16.
+    """
     try:
         return raw.decode("utf-16" if raw.startswith(_UTF_16) else "utf-8-sig")
     except UnicodeDecodeError as error:
@@ -25,7 +28,9 @@ def credential(text: str) -> str:
 
 
 def plain_lines(raw: bytes, name: object) -> str:
-    """The text of a file of credentials as raftcoord wrote it, without the white space and empty lines that editors add."""
+    """The text of a file of credentials as raftcoord wrote it, without the white space and empty lines that
+    editors add.
+    """
     return "".join(f"{line}\n" for line in map(credential, decoded(raw, name).splitlines()) if line)
 
 

@@ -1,13 +1,15 @@
 """The one way in which raftcoord calls a function, hook or adapter of the application.
 
-Calling an ``async def`` function or a generator function runs none of its body. If raftcoord dropped the returned object, it
-would record work as done that never started. So every call goes through one of these functions:
+Calling an ``async def`` function or a generator function runs none of its body. If raftcoord dropped the returned
+object, it would record work as done that never started. So every call goes through one of these functions:
 
     run_to_end       in a thread of raftcoord: an awaitable result is awaited
     await_result     in an event loop: the same
-    call_blocking    in the application's thread, whose event loop raftcoord must not replace: an awaitable result is an error
+    call_blocking    in the application's thread, whose event loop raftcoord must not replace: an awaitable
+                     result is an error
 
-``check_signature`` finds a function with the wrong parameters when it is registered, before a transaction depends on it.
+``check_signature`` finds a function with the wrong parameters when it is registered, before a transaction
+depends on it.
 """
 
 from __future__ import annotations
@@ -26,7 +28,8 @@ _T = TypeVar("_T")
 def run_to_end(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
     """Call ``function`` and return its result. An awaitable result is awaited in a new event loop.
 
-    A CancelledError comes from the function's own tasks. It is raised as RuntimeError, so that it does not end the caller.
+    A CancelledError comes from the function's own tasks. It is raised as RuntimeError, so that it does not
+    end the caller.
     """
     try:
         result = function(*arguments, **keywords)
@@ -43,7 +46,10 @@ async def await_result(function: Callable[..., Any], /, *arguments: Any, **keywo
 
 
 def call_blocking(function: Callable[..., _T], /, *arguments: Any, advice: str, **keywords: Any) -> _T:
-    """Call ``function`` and return its result. An awaitable result raises LocalProtocolError, which ends with ``advice``."""
+    """Call ``function`` and return its result.
+
+    An awaitable result raises LocalProtocolError, which ends with ``advice``.
+    """
     result = function(*arguments, **keywords)
     if inspect.isawaitable(result):
         if inspect.iscoroutine(result):

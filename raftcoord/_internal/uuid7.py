@@ -28,11 +28,11 @@ _CLOCK_BACK_MS: Final = 1_000
 class Generator:
     """Strictly increasing UUIDv7s, for any number of threads and for signal handlers.
 
-    A UUIDv7 has 74 bits next to the time. Here they are a counter with a random start and a random step. Counting is a single
-    step of the interpreter, so it needs no lock, which could block a signal handler or a forked child forever.
+    A UUIDv7 has 74 bits next to the time. Here they are a counter with a random start and a random step. Counting is a
+    single step of the interpreter, so it needs no lock, which could block a signal handler or a forked child forever.
 
-    If the clock is set back by less than a second, the ids keep the last time until the clock has caught up. If it is set back
-    by more, the ids follow it, because nodes refuse txids from the future.
+    If the clock is set back by less than a second, the ids keep the last time until the clock has caught up. If it is
+    set back by more, the ids follow it, because nodes refuse txids from the future.
     """
 
     def __init__(self) -> None:

@@ -1,7 +1,7 @@
 """The answers of the operations: their values, and the codecs that clients and nodes share.
 
-A decoded answer is complete and of the expected type. Anything else raises UnreadableAnswer, which is never treated as an
-outcome.
+A decoded answer is complete and of the expected type. Anything else raises UnreadableAnswer, which is never treated
+as an outcome.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ class DamagePage(NamedTuple):
 
 
 class ParticipantRow(NamedTuple):
-    """A participant as one node sees it. ``identity``: of its state, "" if unknown; ``who``: the operator who bound it, or
-    "".
+    """A participant as one node sees it. ``identity``: of its state, "" if unknown; ``who``: the operator who
+    bound it, or "".
 
     ``before``: the identity that the operator replaced; ``sessions``: the number of instances connected to this node;
     ``refused``: identities of other states that this node has refused under the same name.
@@ -112,8 +112,9 @@ class CertificateStatus(TypedDict):
 class NodeStatus(TypedDict, total=False):
     """The status of a node, as it reports it. Nodes of other releases may omit keys.
 
-    ``committed``, ``aborted``: decisions applied since it started; ``durations``: of the transactions that it has run since
-    then, see times.py; ``oldest_open_ms``: when the oldest open transaction was decided (Unix time), 0 if none is open.
+    ``committed``, ``aborted``: decisions applied since it started; ``durations``: of the transactions that it has run
+    since then, see times.py; ``oldest_open_ms``: when the oldest open transaction was decided (Unix time), 0 if
+    none is open.
 
     ``resources``: the databases in its cluster.yaml; ``reports``: the latest reports of resolvers and participants, see
     problems.py; ``absent``: known participants that are not connected to it, which may be incomplete if there are many.
@@ -163,8 +164,8 @@ def not_raised(answering: Mapping[str, NodeStatus]) -> str:
     if newest <= version:
         return ""
     return (
-        f"every node can read version {newest}, but the cluster uses version {version}: new features are off, and nodes of "
-        f"a release that reads version {version} can still take part"
+        f"every node can read version {newest}, but the cluster uses version {version}: new features are off, and "
+        f"nodes of a release that reads version {version} can still take part"
     )
 
 
@@ -173,7 +174,8 @@ class UnreadableAnswer(RemoteProtocolError):
 
     def __init__(self, result: object) -> None:
         super().__init__(
-            f"this release cannot read a node's answer: {repr(result)[:80]}; use the same raftcoord release on both ends"
+            f"this release cannot read a node's answer: {repr(result)[:80]}; use the same raftcoord "
+            "release on both ends"
         )
 
 
@@ -334,7 +336,10 @@ def _participant(result: Any) -> ParticipantRow:
 
 
 def pages_of(read: Callable[[Any], T], write: Callable[[T], Any]) -> Codec[Page[T]]:
-    """A codec for pages. A truncated page is a map, which older clients refuse, so that they do not treat it as complete."""
+    """A codec for pages.
+
+    A truncated page is a map, which older clients refuse, so that they do not treat it as complete.
+    """
 
     def read_page(result: Any) -> Page[T]:
         match result:

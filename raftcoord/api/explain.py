@@ -1,10 +1,11 @@
 """The answer of ``txn why``: one explanation and one timeline, made from what every node remembers of a transaction.
 
-The sentences name the cause and the next step, and say what is unknown. Only recorded outcomes are reported as outcomes.
+The sentences name the cause and the next step, and say what is unknown. Only recorded outcomes are reported
+as outcomes.
 
-Each node reports its steps by its own clock, and how far the clocks of the other nodes are ahead. All times are converted
-to the clock of one node. That is accurate to a few milliseconds, and two steps may be closer together than that. So steps
-that follow from the decision are never shown before it. Other steps of one node keep their order.
+Each node reports its steps by its own clock, and how far the clocks of the other nodes are ahead. All times are
+converted to the clock of one node. That is accurate to a few milliseconds, and two steps may be closer together than
+that. So steps that follow from the decision are never shown before it. Other steps of one node keep their order.
 """
 
 from __future__ import annotations
@@ -58,7 +59,10 @@ class Why(NamedTuple):
     votes: list[BranchVote]
 
     def about(self, branch: str) -> str:
-        """Why this branch is outstanding, and what to do; "" if it is not. Such a sentence begins with the branch's name."""
+        """Why this branch is outstanding, and what to do; "" if it is not.
+
+        Such a sentence begins with the branch's name.
+        """
         return next((sentence for sentence in self.sentences if sentence.startswith(f"{branch} ")), "")
 
     def to_json(self) -> dict[str, Any]:
@@ -155,8 +159,8 @@ class _Explanation:
         damage = self._damage(name)
         if damage is not None:
             return (
-                f"{name} cannot carry it out: {damage.what}. Compare its data with the outcome and correct it, then run "
-                f"raftcoord txn acknowledge {self._txid} {name} --as YOUR-NAME."
+                f"{name} cannot carry it out: {damage.what}. Compare its data with the outcome and correct it, then "
+                f"run raftcoord txn acknowledge {self._txid} {name} --as YOUR-NAME."
             )
         late = f"{name} has not acknowledged for {span_text(self._now_ms - row['at_ms'])}"
         for problem in self._problems:
@@ -171,8 +175,8 @@ class _Explanation:
             behind = [trace.node for trace in self._traces if _decided_row([trace]) is None]
             if behind:
                 return (
-                    f"{late}: it is not connected to a node that has the decision. {', '.join(behind)} does not know of it "
-                    "yet. Check the nodes first: raftcoord status."
+                    f"{late}: it is not connected to a node that has the decision. {', '.join(behind)} does not know "
+                    "of it yet. Check the nodes first: raftcoord status."
                 )
             but = " that answers" if self._silent else ""
             return f"{late}: it is not connected to any node{but}. Start it; it then gets the outcome at once."
@@ -188,21 +192,32 @@ class _Explanation:
         if sent is not None:
             return f"it got the outcome at {clock_text(sent.last_ms)} and has not answered. Look at its log."
         if not any(_leads(trace) for trace in self._traces):
-            return f"it is connected to {', '.join(where)}, but no node leads, and only the leader delivers open decisions."
+            return (
+                f"it is connected to {', '.join(where)}, but no node leads, and only the leader delivers "
+                "open decisions."
+            )
         return f"it is connected to {', '.join(where)} and gets the outcome within seconds."
 
     def _postponed(self, row: Row) -> Iterator[str]:
-        """Branches that asked for the outcome ABORT themselves and cannot carry it out. The ledger does not wait for them."""
+        """Branches that asked for the outcome ABORT themselves and cannot carry it out.
+
+        The ledger does not wait for them.
+        """
         told = {step.branch for trace in self._traces for step in trace.steps if step.kind is StepKind.POSTPONED}
         for name in sorted(told.difference(row["branches"])):
             step = self._latest(StepKind.POSTPONED, name)
             if step is not None:
                 count = f"{step.times} times until" if step.times > 1 else "at"
-                yield f"{name} could not carry it out {count} {clock_text(step.last_ms)}: {step.detail}. It tries again."
+                yield (
+                    f"{name} could not carry it out {count} {clock_text(step.last_ms)}: {step.detail}. It tries again."
+                )
 
     def _closed(self, row: Row) -> Iterator[str]:
         for closing in row.get("closed", ()):
-            yield f"{closing['who']} has closed {closing['branch']}, so the cluster does not wait for it ({closing['why']})."
+            yield (
+                f"{closing['who']} has closed {closing['branch']}, so the cluster does not wait for it "
+                f"({closing['why']})."
+            )
 
     def _undecided(self, answer: Answer) -> Iterator[str]:
         if answer.state is State.FORGOTTEN:
@@ -261,7 +276,10 @@ class _Explanation:
             ahead_ms = self._ahead_ms(trace)
             ahead = ahead_ms or 0
             if ahead_ms is None and trace.steps:
-                yield f"The clock of {trace.node} was not compared with that of {self._reference.node}: its times may be off."
+                yield (
+                    f"The clock of {trace.node} was not compared with that of {self._reference.node}: its "
+                    "times may be off."
+                )
             elif abs(ahead) >= _CLOCKS_APART_MS:
                 yield (
                     f"The clock of {trace.node} is {span_text(abs(ahead))} {'ahead' if ahead > 0 else 'behind'}; all "
@@ -281,7 +299,10 @@ class _Explanation:
             how = "began" if kinds else "went"
             yield f"No node that answers remembers how it {how}; they remember what began after {clock_text(since_ms)}."
         elif _is_presumed(row):
-            yield "None of the nodes that answer saw it begin: a program ran it itself, or the node that ran it was restarted."
+            yield (
+                "None of the nodes that answer saw it begin: a program ran it itself, or the node that ran it "
+                "was restarted."
+            )
         elif not kinds and self._row is not None:
             yield "A program ran it over its own connections; the nodes only recorded the decision."
 
@@ -302,7 +323,9 @@ class _Explanation:
             if found:
                 first = " to ".join(map(clock_text, found[0]))
                 more = f", and {len(found) - 1} times since," if len(found) > 1 else ""
-                yield f"What {trace.node} saw from {first}{more} is not known: it was not running, or could not store it."
+                yield (
+                    f"What {trace.node} saw from {first}{more} is not known: it was not running, or could not store it."
+                )
 
     # -- the timeline ---------------------------------------------------------------------------------------------
 

@@ -1,7 +1,7 @@
 """The kinds of values in requests, with their bounds.
 
-Clients check values before they send a request, and nodes check them again before they act on it. An invalid value raises
-LocalProtocolError, whose text says what to give instead. The checks use neither the ledger nor a clock.
+Clients check values before they send a request, and nodes check them again before they act on it. An invalid value
+raises LocalProtocolError, whose text says what to give instead. The checks use neither the ledger nor a clock.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ other."""
 
 
 class WireField(NamedTuple):
-    """A kind of value. ``give`` checks what a caller passes in Python, ``read`` what came over the wire. Both return the
-    same type.
+    """A kind of value. ``give`` checks what a caller passes in Python, ``read`` what came over the wire. Both return
+    the same type.
     """
 
     give: Callable[[Any], Any]
@@ -63,7 +63,9 @@ def _one_of(values: Iterable[str]) -> Schema:
 
 
 def line_of(length_max: int) -> Schema:
-    """The pattern allows only ASCII, although all printable characters are accepted: JSON Schema cannot express those."""
+    """The pattern allows only ASCII, although all printable characters are accepted: JSON Schema cannot
+    express those.
+    """
     return {"type": "string", "pattern": "^[ -~]*[!-~][ -~]*$", "maxLength": length_max}
 
 
@@ -103,8 +105,8 @@ def optional(field: WireField) -> WireField:
 
 
 def txid(value: object) -> TxId:
-    """``value`` (a TxId or 32 hex digits) as a TxId. Only nodes check its time, because the clock of this machine may be
-    wrong.
+    """``value`` (a TxId or 32 hex digits) as a TxId. Only nodes check its time, because the clock of this machine
+    may be wrong.
     """
     return value if type(value) is TxId else TxId.parse(value)
 
@@ -429,7 +431,8 @@ def checked_identity(value: object) -> str:
     """``value`` if it is the identity of a participant's state: 32 hex digits."""
     if not is_identity(value):
         raise LocalProtocolError(
-            f"the identity {_short(value)} of a participant's state: give 32 hex digits, random, and kept with the state"
+            f"the identity {_short(value)} of a participant's state: give 32 hex digits, random, and kept "
+            "with the state"
         )
     return value
 

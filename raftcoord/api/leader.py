@@ -1,7 +1,7 @@
 """The leader and the voters, as the nodes report them.
 
-A node names the leader in its answer to a client's hello. If that hello has ``FOLLOWS``, the node also notifies the client
-of changes:
+A node names the leader in its answer to a client's hello. If that hello has ``FOLLOWS``, the node also notifies the
+client of changes:
 
     hello          {"leading": [leader, term, is_full], ...}
     notification   "leading" [leader, term, is_full]
@@ -31,8 +31,8 @@ class Leader(NamedTuple):
 
 
 class Hint(NamedTuple):
-    """The leader as a node reports it to clients. ``leader`` None: unknown; ``is_full``: this node leads, but has no room
-    for clients.
+    """The leader as a node reports it to clients. ``leader`` None: unknown; ``is_full``: this node leads, but has no
+    room for clients.
     """
 
     leader: Leader | None
@@ -65,8 +65,8 @@ def leader_among(said: Mapping[str, Any]) -> Leader | None:
 
 
 def not_voting(told: Mapping[str, Any]) -> dict[str, str]:
-    """Node name -> why it does not vote, for each node that answers. ``told``: node name -> its NodeStatus, or the error
-    instead.
+    """Node name -> why it does not vote, for each node that answers. ``told``: node name -> its NodeStatus, or the
+    error instead.
     """
     found, members = waiting(told), _members(told)
     for name, said in told.items():

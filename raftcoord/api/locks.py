@@ -1,4 +1,7 @@
-"""Requests about locks, their fields, and the codecs of the answers. For lease, ticket and flow see core/tables/locks.py."""
+"""Requests about locks, their fields, and the codecs of the answers.
+
+For lease, ticket and flow see core/tables/locks.py.
+"""
 
 from __future__ import annotations
 
@@ -116,9 +119,9 @@ class LockRequest(NamedTuple):
     that waits.
 
     Number the tickets of a lease from 1, and use each number once: a second request could get the answer for the first.
-    ``program``: the caller's name, for people. ``ttl_ms``: how long the lease lasts without a renewal. ``wounds``: if both
-    sides have this flag, a program that began earlier takes the lock from one that began later. ``is_transaction``: the
-    lease is the txid of a transaction that this program decides.
+    ``program``: the caller's name, for people. ``ttl_ms``: how long the lease lasts without a renewal. ``wounds``: if
+    both sides have this flag, a program that began earlier takes the lock from one that began later.
+    ``is_transaction``: the lease is the txid of a transaction that this program decides.
     """
 
     lease: _Lease
@@ -134,7 +137,10 @@ class LockRequest(NamedTuple):
 
 
 class UnlockRequest(NamedTuple):
-    """Release locks. The answer names tickets that had lost their locks before. The next renewal must not name these."""
+    """Release locks.
+
+    The answer names tickets that had lost their locks before. The next renewal must not name these.
+    """
 
     lease: _Lease
     numbers: Annotated[tuple[int, ...], _NUMBERS]
@@ -167,7 +173,10 @@ class BreakLockRequest(NamedTuple):
 
 
 class LockAnswer(NamedTuple):
-    """The state of ticket ``number``. ``token``: if it holds its locks; ``why``: who holds them, or how they were lost."""
+    """The state of ticket ``number``.
+
+    ``token``: if it holds its locks; ``why``: who holds them, or how they were lost.
+    """
 
     number: int
     state: TicketState

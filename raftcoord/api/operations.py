@@ -1,10 +1,10 @@
 """The table of operations: every request that a node accepts.
 
-An entry holds everything about an operation that both ends must agree on. Clients, participants and the HTTP port use the
-same table. To add an operation, add an entry here and a function in node/handlers.py.
+An entry holds everything about an operation that both ends must agree on. Clients, participants and the HTTP port use
+the same table. To add an operation, add an entry here and a function in node/handlers.py.
 
-On the wire a request is [method, parameters]. The parameters are the fields of the request in order. Those at the end that
-have a default may be omitted. A listing takes one map, in which every key may be omitted.
+On the wire a request is [method, parameters]. The parameters are the fields of the request in order. Those at the end
+that have a default may be omitted. A listing takes one map, in which every key may be omitted.
 """
 
 from __future__ import annotations
@@ -62,8 +62,8 @@ class Operation(Generic[R, A]):
     """One operation. ``request``: its parameters; ``answer``: the codec of its answer; ``methods``: role -> name on the
     wire. A role may also use the operations of the roles that it includes (INCLUDED).
 
-    ``repeatable``: repeating it is safe and gives the same answer, so a client may retry when it does not know whether the
-    request was carried out. ``settles``: it may decide its txid, so that an unknown result is reported as InDoubt.
+    ``repeatable``: repeating it is safe and gives the same answer, so a client may retry when it does not know whether
+    the request was carried out. ``settles``: it may decide its txid, so that an unknown result is reported as InDoubt.
     ``any_cluster``: a node accepts it before its cluster has an id. ``as_map``: the parameters are sent as one map.
     ``reads``: it changes nothing.
     """
@@ -110,7 +110,10 @@ class Operation(Generic[R, A]):
         return next((self.methods[each] for each in INCLUDED[role] if each in self.methods), None)
 
     def given(self, *values: Any) -> R:
-        """The request with these values, as a caller gives them. Raises LocalProtocolError if one of them is invalid."""
+        """The request with these values, as a caller gives them.
+
+        Raises LocalProtocolError if one of them is invalid.
+        """
         if len(values) == self._count:
             return self._make(map(call, self._gives, values))
         return self._checked(self._gives, values)
@@ -183,7 +186,8 @@ class BranchRequest(NamedTuple):
 class DecideRequest(NamedTuple):
     """Propose an outcome. ``branches``: those that must carry it out; ``reason``: of an abort, "" for a commit.
 
-    ``cause``: of an abort, for programs; ``branch``: the one that caused it; ``code``: the code of that branch's no vote.
+    ``cause``: of an abort, for programs; ``branch``: the one that caused it; ``code``: the code of that
+    branch's no vote.
     """
 
     txid: _Txid
@@ -197,8 +201,8 @@ class DecideRequest(NamedTuple):
 
 
 class SubmitRequest(NamedTuple):
-    """Run a transaction. ``wait``: until it is "decided" or "completed". ``digest``: of the payloads, if the request may be
-    repeated.
+    """Run a transaction. ``wait``: until it is "decided" or "completed". ``digest``: of the payloads, if the request
+    may be repeated.
 
     ``locks``: names that the transaction locks until it is complete; ``program``: the name of the caller, for people;
     ``flow``: the thread or task that waits, for the detection of deadlocks.
@@ -237,8 +241,8 @@ def digested(request: Any) -> Any:
 class CallRequest(NamedTuple):
     """Ask a participant to prepare a branch of a transaction that the caller decides.
 
-    ``held_ms``: how long the participant waits for the outcome before it asks for it. ``timeout_ms``: how long to wait for
-    its vote.
+    ``held_ms``: how long the participant waits for the outcome before it asks for it. ``timeout_ms``: how long to wait
+    for its vote.
     """
 
     txid: Annotated[TxId, fields.TXID]
@@ -255,7 +259,10 @@ class HeartbeatRequest(NamedTuple):
 
 
 class TakeBackRequest(NamedTuple):
-    """Abort the branches of called ``participants``, and wait until they have. The caller must not name them in a COMMIT."""
+    """Abort the branches of called ``participants``, and wait until they have.
+
+    The caller must not name them in a COMMIT.
+    """
 
     txid: _Txid
     participants: Annotated[tuple[str, ...], fields.BRANCHES]
@@ -297,8 +304,8 @@ class AwaitRequest(NamedTuple):
 
 
 class WatchRequest(NamedTuple):
-    """Get the outcomes recorded after log index ``after``, of txids that begin with ``prefix``. Waits up to ``timeout_ms``
-    for one.
+    """Get the outcomes recorded after log index ``after``, of txids that begin with ``prefix``. Waits up to
+    ``timeout_ms`` for one.
 
     ``after`` None: returns no outcomes, only the last log index that the node has applied.
     """
@@ -321,8 +328,8 @@ class InFlightRequest(NamedTuple):
 class PauseCommitsRequest(NamedTuple):
     """Pause new COMMITs over two or more of ``branches``, so that a reader can begin in all of these databases.
 
-    ``reader``: a random id of this read. Without ``branches``, end the pause. Returns how long the pause may last (ms); 0:
-    there is none.
+    ``reader``: a random id of this read. Without ``branches``, end the pause. Returns how long the pause may last (ms);
+    0: there is none.
     """
 
     reader: Annotated[str, fields.IDENTITY]
@@ -399,7 +406,10 @@ class CloseRequest(NamedTuple):
 
 
 class RecordOutcomeRequest(NamedTuple):
-    """Record the outcome of a transaction whose decision was lost. ``branches``: those that must still carry out a COMMIT."""
+    """Record the outcome of a transaction whose decision was lost.
+
+    ``branches``: those that must still carry out a COMMIT.
+    """
 
     txid: _Txid
     verdict: Annotated[Verdict, fields.VERDICT]

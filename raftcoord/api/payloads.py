@@ -1,7 +1,7 @@
 """The payloads of transactions and sagas, checked by clients and nodes.
 
-A payload that passes can be encoded, and every node and participant can decode it. Its meaning is up to the participant.
-The functions for callers return the payload as plain values (plain.py).
+A payload that passes can be encoded, and every node and participant can decode it. Its meaning is up to the
+participant. The functions for callers return the payload as plain values (plain.py).
 """
 
 from __future__ import annotations
@@ -119,8 +119,8 @@ def _in_order(value: Iterable[object]) -> dict[Any, Payload]:
 def payload_of_step(step: str, payload: Payload, results: Mapping[str, Payload]) -> Payload:
     """``payload`` with its references replaced by the results of earlier steps.
 
-    Raises NoSuchResult, or LocalProtocolError if it does not fit into a frame. The sizes are added up before anything is
-    built, because a short payload can refer to a long result ten thousand times.
+    Raises NoSuchResult, or LocalProtocolError if it does not fit into a frame. The sizes are added up before anything
+    is built, because a short payload can refer to a long result ten thousand times.
     """
     pack, size = frames.packer(), 0
     for result in named_in(payload, results):
@@ -153,7 +153,8 @@ def checked_result(value: object, participant: str) -> Payload:
     packed = frames.packer()(value)
     if len(packed) > limits.RESULT_BYTES_MAX:
         raise LocalProtocolError(
-            f"{where} has {len(packed)} bytes: at most {limits.RESULT_BYTES_MAX} are allowed; return a reference to large content"
+            f"{where} has {len(packed)} bytes: at most {limits.RESULT_BYTES_MAX} are allowed; return a reference "
+            "to large content"
         )
     _check_items(packed, f"{where} has", "return a reference to large content")
     return value
@@ -170,7 +171,8 @@ def _check_participants(value: dict[Any, Any]) -> None:
 def _check_size(size: int) -> None:
     if size > limits.PAYLOAD_BYTES_MAX:
         raise LocalProtocolError(
-            f"payloads of {size} bytes: at most {limits.PAYLOAD_BYTES_MAX} are allowed; send a reference to large content"
+            f"payloads of {size} bytes: at most {limits.PAYLOAD_BYTES_MAX} are allowed; send a reference "
+            "to large content"
         )
 
 
@@ -240,8 +242,8 @@ def _check_leaf(item: Any, where: str) -> None:
             (f"send {how} instead" for kind, how in _INSTEAD if isinstance(item, kind)), "send values like these"
         )
         raise _NotPlain(
-            f"{where} contains a {type(item).__name__}; {fix}. A payload is made of None, bool, int, float, str, bytes, Decimal, "
-            "UUID, dates and enums, and of lists, str-keyed dicts, dataclasses and models of them"
+            f"{where} contains a {type(item).__name__}; {fix}. A payload is made of None, bool, int, float, str, "
+            "bytes, Decimal, UUID, dates and enums, and of lists, str-keyed dicts, dataclasses and models of them"
         )
     elif not _INT_MIN <= item <= _INT_MAX:
         raise LocalProtocolError(f"{where} contains an integer of more than 64 bits; send it as text")

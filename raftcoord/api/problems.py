@@ -29,8 +29,8 @@ class ReportRequest(NamedTuple):
     """Report the state of the database of a branch. Resolvers and participants send this.
 
     ``reporter``: a random id of the process; ``trouble``: why it cannot use the database, or "", and for how long;
-    ``prepared``: the number of branches that are prepared there, and the age of the oldest; ``left``: why some of them are
-    not finished.
+    ``prepared``: the number of branches that are prepared there, and the age of the oldest; ``left``: why some of them
+    are not finished.
     """
 
     branch: Annotated[str, fields.BRANCH]
@@ -63,7 +63,9 @@ class ProblemKind(enum.StrEnum):
 
 
 class Problem(NamedTuple):
-    """A problem with ``branches``: ``what`` is wrong, ``why``, the next step ``todo``, and the command ``run`` for it."""
+    """A problem with ``branches``: ``what`` is wrong, ``why``, the next step ``todo``, and the command
+    ``run`` for it.
+    """
 
     kind: ProblemKind
     branches: Sequence[str]

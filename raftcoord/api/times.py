@@ -50,7 +50,10 @@ class Durations:
 
 
 def quantile_ms(counts: Sequence[int], share: float) -> float | None:
-    """The duration (ms) below which ``share`` (0 to 1) of them are, interpolated within its class. None: there are none."""
+    """The duration (ms) below which ``share`` (0 to 1) of them are, interpolated within its class.
+
+    None: there are none.
+    """
     wanted = share * sum(counts)
     if not wanted:
         return None

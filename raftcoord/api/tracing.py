@@ -34,7 +34,8 @@ NO_VOTE: Final = "none: "
 
 
 class TraceStep(NamedTuple):
-    """A step that happened at ``first_ms``, and ``times`` times until ``last_ms`` (Unix time, ms, by that node's clock).
+    """A step that happened at ``first_ms``, and ``times`` times until ``last_ms`` (Unix time, ms, by that
+    node's clock).
 
     ``branch``: "" if it concerns the whole transaction; ``detail``: of the last time.
     """
@@ -58,8 +59,8 @@ class Leadership(NamedTuple):
 class Trace(NamedTuple):
     """Everything that one node remembers of a transaction. ``now_ms``: the node's clock when it answered.
 
-    ``since_ms``: earlier steps may be forgotten; ``clocks``: how far the clocks of other nodes are ahead (ms); ``row``: as
-    in the answer to ``show``; ``connected``: branches whose participants are connected to this node; ``resources``:
+    ``since_ms``: earlier steps may be forgotten; ``clocks``: how far the clocks of other nodes are ahead (ms); ``row``:
+    as in the answer to ``show``; ``connected``: branches whose participants are connected to this node; ``resources``:
     branches that are databases; ``unseen``: periods in which the node did not run, or could not store its steps.
     """
 
@@ -158,8 +159,8 @@ NOT_KNOWN: Final = "not known"
 class BranchVote(NamedTuple):
     """A branch's answer to the prepare request.
 
-    ``vote``: "yes", "no", "read-only", "none" (it did not answer), "not asked", or "not known". ``reason``: of the vote, or
-    "".
+    ``vote``: "yes", "no", "read-only", "none" (it did not answer), "not asked", or "not known". ``reason``: of the
+    vote, or "".
     """
 
     branch: str
@@ -183,8 +184,9 @@ _CALLED: Final = {
 def votes_of(row: Row | None, traces: Iterable[Trace]) -> list[BranchVote]:
     """The votes of all known branches. ``row``: the decision, if there is one; ``traces``: from all nodes.
 
-    The node that ran the transaction remembers every vote. The ledger has less: for a COMMIT the branches that voted yes,
-    and for an ABORT the reason, its cause, and the branches that may have prepared. Votes are not inferred from an abort.
+    The node that ran the transaction remembers every vote. The ledger has less: for a COMMIT the branches that voted
+    yes, and for an ABORT the reason, its cause, and the branches that may have prepared. Votes are not inferred
+    from an abort.
     """
     causes = {row["branch"]: row["reason"]} if row and row["branch"] else {}
     for trace in traces:

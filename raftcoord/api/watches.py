@@ -1,7 +1,7 @@
 """Outcomes in the order in which they were recorded, as the operation ``watch`` returns them.
 
-The log is the queue. All nodes have the same entries at the same indices. So a client can continue at any node after the
-last index that it has seen, and the nodes store nothing for it. If entries were already removed from the log, the
+The log is the queue. All nodes have the same entries at the same indices. So a client can continue at any node after
+the last index that it has seen, and the nodes store nothing for it. If entries were already removed from the log, the
 answer names them.
 """
 
@@ -20,8 +20,8 @@ class WatchedOutcome(NamedTuple):
     """The outcome of one transaction, recorded in the log entry at (``term``, ``index``).
 
     ``state``: COMMITTED or ABORTED, or FORGOTTEN if it is now too old. ``branch``: the one that caused an abort, or "".
-    ``branches``: the databases and services that must carry it out. ``at_ms``: when it was decided (Unix time, ms), by the
-    clock of the client that proposed it.
+    ``branches``: the databases and services that must carry it out. ``at_ms``: when it was decided (Unix time, ms), by
+    the clock of the client that proposed it.
     """
 
     txid: TxId
@@ -39,8 +39,8 @@ class WatchedOutcome(NamedTuple):
 
 
 class OutcomesMissed(NamedTuple):
-    """The outcomes after log index ``after`` and up to ``upto`` are no longer in the log, because the client was away too
-    long.
+    """The outcomes after log index ``after`` and up to ``upto`` are no longer in the log, because the client was
+    away too long.
 
     They are still in the ledger. Use ``resolve`` for the transactions that matter, or list them.
     """

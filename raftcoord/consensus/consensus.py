@@ -458,7 +458,8 @@ class Consensus:
             return
         if members is self._identities.members and applied is self._identities.applied:
             if self._identities.reported is not self._dialed:
-                # A new member may lead, and this node needs a connection to it to answer. It is not in this node's log yet.
+                # A new member may lead, and this node needs a connection to it to answer. It is not in this
+                # node's log yet.
                 self._dialed = self._identities.reported
                 self._peers.follow_members()
             return

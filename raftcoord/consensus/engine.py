@@ -200,8 +200,8 @@ class Engine(Protocol):
 
     @property
     def due_at(self) -> float:
-        """When the next step is needed if no message arrives (s, as ``now``): for a heartbeat, an election or entries that
-        wait. If a step has passed that time, or at infinity, regular steps are enough.
+        """When the next step is needed if no message arrives (s, as ``now``): for a heartbeat, an election or entries
+        that wait. If a step has passed that time, or at infinity, regular steps are enough.
         """
 
     def answering(self, now: float) -> frozenset[int]:
@@ -211,8 +211,8 @@ class Engine(Protocol):
         """On the leader: the index up to which the log of that peer, on its disk, is known to match."""
 
     def patience_s(self, node: int) -> float:
-        """How long a node may need for its part in an exchange (s): the shortest election timeout, or several round trips if it
-        is further away than a majority.
+        """How long a node may need for its part in an exchange (s): the shortest election timeout, or several round
+        trips if it is further away than a majority.
         """
 
     def measured(self, node: int, round_trip_s: float) -> None:
@@ -246,8 +246,8 @@ class Engine(Protocol):
         """Process a message. Raises RemoteProtocolError, and changes nothing, if its numbers are impossible."""
 
     def propose(self, data: bytes, forwarded_by: int | None = None) -> int:
-        """Append an entry, on the leader only, and return its index. The next step sends it. ``forwarded_by``: the peer that
-        forwarded it, if any.
+        """Append an entry, on the leader only, and return its index. The next step sends it. ``forwarded_by``: the peer
+        that forwarded it, if any.
         """
 
     def step(self, now: float, congested: Collection[int]) -> Ready:
@@ -292,6 +292,7 @@ def check_copy(term: int, index: int, index_term: int, our_term: int, applied_in
     check_term(term, our_term)
     if index_term > term or index > applied_index + limits.INDEX_LEAP_MAX:
         raise RemoteProtocolError(
-            f"a peer in term {term} sent a copy of its ledger up to index {index} of term {index_term}, which no log reaches, so "
-            "the copy was ignored; examine that node's data directory, and replace the node if it is damaged"
+            f"a peer in term {term} sent a copy of its ledger up to index {index} of term {index_term}, which no log "
+            "reaches, so the copy was ignored; examine that node's data directory, and replace the node "
+            "if it is damaged"
         )

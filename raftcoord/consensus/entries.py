@@ -141,7 +141,10 @@ def _open(entry: bytes) -> Sealed:
 
 
 def _next_members(data: bytes, before: Members | None) -> Members:
-    """The set of members in an entry. ``before``: the set that precedes it by one step, or None if that is not known."""
+    """The set of members in an entry.
+
+    ``before``: the set that precedes it by one step, or None if that is not known.
+    """
     members = decode(data[1:])
     if members is None:
         _refuse("a set of members that this version cannot read")
@@ -229,7 +232,7 @@ def members_in(data: bytes) -> Members:
     members = decode(data[1:])
     if members is None:
         raise Halt(
-            "the log holds a set of members that this version cannot read. It was written by a newer version of raftcoord; start "
-            "this node with that version"
+            "the log holds a set of members that this version cannot read. It was written by a newer version of "
+            "raftcoord; start this node with that version"
         )
     return members

@@ -5,11 +5,13 @@ The caller (host.py or the simulator) repeats these steps:
     receive, propose, barrier      any number of times
     ready = step(now)
     send ready.at_once             before, during or after the next line
-    store ready.write              in one synced commit; during it, call nothing but ``propose``, ``barrier`` and ``apply``
+    store ready.write              in one synced commit; during it, call nothing but ``propose``, ``barrier``
+                                   and ``apply``
     stored(ready.write)
     send ready.after_sync          votes, vote requests and acknowledgements: they promise what is on disk
     apply(now)                     any time before the next step: neither sending nor syncing waits for it
-    ledger_write(now)              returns what to store of the ledger, in a commit that needs no sync; then call ``stored``
+    ledger_write(now)              returns what to store of the ledger, in a commit that needs no sync; then
+                                   call ``stored``
 
 ``apply`` calls the ``done`` callbacks. So an answer is given only when a majority has the entry on disk.
 

@@ -7,13 +7,13 @@ added as a new one.
 
 Before a node knows the members, it has only cluster.yaml:
 
-    first contact   The node stores a peer's identity, if it has none under that name, in a synced commit. Only then does it use
-                    anything else from that peer, or tell the peer that it knows it.
+    first contact   The node stores a peer's identity, if it has none under that name, in a synced commit. Only then
+                    does it use anything else from that peer, or tell the peer that it knows it.
     rejected        A peer whose name has another identity here, or whose cluster.yaml names other nodes.
-    founding        The node has met every other node in its cluster.yaml: each had the other's identity on disk and said so.
-                    Then it creates the founding set of members by itself, and takes part.
-    joining         A peer reports a later set than the founding one, with this node's identity in it. If this node is a voter
-                    in it, the set must also be later than the confirmed one.
+    founding        The node has met every other node in its cluster.yaml: each had the other's identity on disk and
+                    said so. Then it creates the founding set of members by itself, and takes part.
+    joining         A peer reports a later set than the founding one, with this node's identity in it. If this node is a
+                    voter in it, the set must also be later than the confirmed one.
 
 Why two founding sets never elect two leaders. A node uses its founding set only after all nodes in it have met this
 node, with the same names. So all nodes that take part in the founding have the same names and ids, whatever their files
@@ -69,7 +69,10 @@ class NonMember(NamedTuple):
 
 
 class Introduction(NamedTuple):
-    """What a node reports about itself in a hello. ``knows``: the identity that it has on disk for the receiver, or ""."""
+    """What a node reports about itself in a hello.
+
+    ``knows``: the identity that it has on disk for the receiver, or "".
+    """
 
     name: NodeName
     identity: str
@@ -95,8 +98,8 @@ def parse_introduction(details: Mapping[str, Any]) -> Introduction:
         or (rows is not None and members is None)
     ):
         raise ConfigError(
-            f"node {checked} did not send its identity and the members in a form that this release knows; run the same raftcoord "
-            "release on every node"
+            f"node {checked} did not send its identity and the members in a form that this release knows; run the same "
+            "raftcoord release on every node"
         )
     peer, client = (str(Address.parse(each)) for each in addresses)  # type: ignore[union-attr]
     return Introduction(checked, identity, knows, tuple(names), members, peer, client)  # type: ignore[arg-type]
@@ -122,9 +125,9 @@ def not_taken_over(stored: Stored, own: NodeName, file: Iterable[NodeName]) -> s
     if stored.members is not None or stored.joined is not None or not took_part or then == set(file):
         return ""
     return (
-        f"cluster.yaml names the nodes {', '.join(sorted(file))}, and the data of node {own} is of an earlier release, in "
-        f"which the nodes were {', '.join(sorted(then))}; nothing was changed: start every node with exactly these in its "
-        "file, and change them afterwards, with `raftcoord node add`, `node remove` and `node replace`"
+        f"cluster.yaml names the nodes {', '.join(sorted(file))}, and the data of node {own} is of an earlier release, "
+        f"in which the nodes were {', '.join(sorted(then))}; nothing was changed: start every node with exactly these "
+        "in its file, and change them afterwards, with `raftcoord node add`, `node remove` and `node replace`"
     )
 
 
@@ -204,9 +207,9 @@ class Identities:
             return ""
         return (
             f"cluster.yaml names the nodes {', '.join(sorted(self._file))}, and the members of this cluster are "
-            f"{', '.join(newest.names)} (epoch {newest.epoch}, stored in this node's data directory). The file does not change "
-            "who the members are: write these names into it; to change them, use `raftcoord node add`, `node remove` and `node "
-            "replace` while the cluster runs"
+            f"{', '.join(newest.names)} (epoch {newest.epoch}, stored in this node's data directory). The file does "
+            "not change who the members are: write these names into it; to change them, use `raftcoord node add`, "
+            "`node remove` and `node replace` while the cluster runs"
         )
 
     @property
@@ -244,7 +247,10 @@ class Identities:
     # -- identities -----------------------------------------------------------------------------------------------
 
     def introduction(self, to: NodeName, identity: str = "") -> dict[str, Any]:
-        """The fields of a hello to the peer ``to``. ``identity``: that of the peer, if it has sent its hello already."""
+        """The fields of a hello to the peer ``to``.
+
+        ``identity``: that of the peer, if it has sent its hello already.
+        """
         names = self._file if self.members is None else self.members.names
         place = self._file[self.name]
         return {
@@ -304,8 +310,8 @@ class Identities:
         """Check and record a peer by its hello. Raises ConfigError if it is rejected."""
         if said.identity == self.own:
             raise ConfigError(
-                f"another process uses a copy of the data of node {self.name} ({self.own[:8]}); stop one of the two, and give "
-                "each node its own data directory"
+                f"another process uses a copy of the data of node {self.name} ({self.own[:8]}); stop one of the two, "
+                "and give each node its own data directory"
             )
         if self.members is None:
             self._check_by_file(said)
@@ -348,7 +354,8 @@ class Identities:
         member = self._member(said.identity)
         if member is None or member.name != said.name:
             raise ConfigError(
-                f"node {said.name} uses the data of another node ({said.identity[:8]}); give each node its own directory"
+                f"node {said.name} uses the data of another node ({said.identity[:8]}); give each node "
+                "its own directory"
             )
 
     def _accept_reported_members(self, said: Introduction) -> bool:

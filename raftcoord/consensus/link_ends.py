@@ -109,8 +109,8 @@ def _check_proven(conn: Connection, name: object) -> None:
     principal = conn.principal
     if principal != (Role.NODE, name):
         raise NotTrusted(
-            f"it says that it is node {str(name)[: limits.NAME_LENGTH_MAX]!r}, and its certificate is of {principal}; give each "
-            "node its own: raftcoord certs issue node:NAME"
+            f"it says that it is node {str(name)[: limits.NAME_LENGTH_MAX]!r}, and its certificate is of {principal}; "
+            "give each node its own: raftcoord certs issue node:NAME"
         )
 
 

@@ -68,8 +68,8 @@ def _added(name: NodeName, members: Members, seen: LeaderView) -> Members:
         )  # its data was deleted again before it could vote, so no vote depends on it
     if non_member is not None:
         raise LocalProtocolError(
-            f"node {name} is a member with other data than the node that was started under its name; if the data of the member "
-            f"is lost, run `raftcoord node replace {name}`"
+            f"node {name} is a member with other data than the node that was started under its name; if the data of "
+            f"the member is lost, run `raftcoord node replace {name}`"
         )
     return members
 
@@ -93,9 +93,9 @@ def _replaced(name: NodeName, members: Members, seen: LeaderView) -> Members:
 
 def _not_seen(name: NodeName, step: str) -> str:
     return (
-        f"the leader is not connected to a new node {name}, and nothing was changed; start it in an empty data directory with a "
-        f"cluster.yaml that names the members and itself (raftcoord node start {name}), then run `raftcoord node {step} {name}` "
-        "again"
+        f"the leader is not connected to a new node {name}, and nothing was changed; start it in an empty data "
+        f"directory with a cluster.yaml that names the members and itself (raftcoord node start {name}), then run "
+        f"`raftcoord node {step} {name}` again"
     )
 
 
@@ -105,8 +105,8 @@ def _with_a_majority(after: Members, step: str, name: NodeName, seen: LeaderView
         names = ", ".join(member.name for member in after.members if member.voter and member.id not in up)
         raise NotYet(
             f"without node {name} only {len(up)} of {len(after.voters)} voters would be up, which is no majority: the "
-            f"cluster would stop, and nothing was changed; bring these back first: {names} (raftcoord node start NAME), then run "
-            f"`raftcoord node {step} {name}` again"
+            f"cluster would stop, and nothing was changed; bring these back first: {names} (raftcoord node start "
+            f"NAME), then run `raftcoord node {step} {name}` again"
         )
     return after
 
@@ -168,8 +168,8 @@ class MembershipRequest(NamedTuple):
 class MembershipChanges:
     """Processes the requests, and proposes the leader's own changes.
 
-    ``group`` returns the current group. ``patience(node)`` returns the time limit (s) for the last round of that learner, and
-    for handing leadership over.
+    ``group`` returns the current group. ``patience(node)`` returns the time limit (s) for the last round of that
+    learner, and for handing leadership over.
     """
 
     def __init__(
@@ -240,8 +240,8 @@ class MembershipChanges:
             elif group.node not in after.voters and (told := self._peers.supporting(RESIGNATION)):
                 group.leave(told, now + self._patience(group.node))
                 raise Unavailable(
-                    f"node {self._own} leads, and hands leadership over before it is removed; nothing was changed yet: try "
-                    "again in a moment"
+                    f"node {self._own} leads, and hands leadership over before it is removed; nothing was changed yet: "
+                    "try again in a moment"
                 )
             else:
                 group.change_members(after, asked.deadline, asked.done)

@@ -15,7 +15,8 @@ These nodes are rejected too:
 - A node that missed the recovery of the cluster (backup/). It halts when it receives this answer. Otherwise it could
   form a majority with other nodes from before the recovery.
 - A node whose release cannot run in this cluster (core/releases.py).
-- A second process that uses a copy of a member's data, while the first one responds. Both would vote as the same member.
+- A second process that uses a copy of a member's data, while the first one responds. Both would vote as the
+  same member.
 
 A malformed message (wire.py) closes its connection and affects no other.
 """
@@ -361,8 +362,8 @@ class Peers:
             if theirs == ours or (key == "cluster" and "" in (ours, theirs)):
                 continue
             raise ConfigError(
-                f"node {said.name} belongs to another cluster ({key} {str(theirs)[:40]!r}, node {self._name} has {ours!r}); "
-                "check its cluster.yaml and its data directory"
+                f"node {said.name} belongs to another cluster ({key} {str(theirs)[:40]!r}, node {self._name} has "
+                f"{ours!r}); check its cluster.yaml and its data directory"
             )
         if details.get("cluster"):
             self._check_recovery(said.name, details)
@@ -408,9 +409,9 @@ class Peers:
                 self._check_alive(other)
                 if other.is_alive:
                     raise ConfigError(
-                        f"two processes use the data of node {said.name} ({said.identity[:8]}), and the other one responds; "
-                        "check which of the two is the copy (pid, machine, data_dir), stop that one, and give it its own "
-                        "directory"
+                        f"two processes use the data of node {said.name} ({said.identity[:8]}), and the other one "
+                        "responds; check which of the two is the copy (pid, machine, data_dir), stop that one, and "
+                        "give it its own directory"
                     )
                 raise Unavailable(
                     f"node {said.name} is connected already; this node checks whether that connection still responds"

@@ -1,11 +1,11 @@
 """The proposals of one node that have no answer yet.
 
-Everything that is proposed between two steps gathers in a batch. When a leader is known, a batch becomes one entry, named
-(origin, boot, seq). Commands are idempotent, so an entry whose fate is not known is handed to the next leader again. The
-exception is a command that was proposed for one term only.
+Everything that is proposed between two steps gathers in a batch. When a leader is known, a batch becomes one entry,
+named (origin, boot, seq). Commands are idempotent, so an entry whose fate is not known is handed to the next leader
+again. The exception is a command that was proposed for one term only.
 
-Each proposal gets exactly one answer: the results of its commands or, at its deadline, an error that says whether it was handed
-to a leader (hazard H14): Unavailable if not, NotKnown if it may have been.
+Each proposal gets exactly one answer: the results of its commands or, at its deadline, an error that says whether it
+was handed to a leader (hazard H14): Unavailable if not, NotKnown if it may have been.
 """
 
 from __future__ import annotations
@@ -26,13 +26,16 @@ BarrierDone = Callable[[tuple[int, int] | RaftcoordError], None]
 
 NEVER: Final = float("inf")
 NEVER_HANDED_OVER: Final = (
-    "no leader could be reached before the deadline, so nothing was attempted; check that a majority of the nodes is up "
-    "(raftcoord status) and try again"
+    "no leader could be reached before the deadline, so nothing was attempted; check that a majority of the nodes is "
+    "up (raftcoord status) and try again"
 )
 
 
 class Proposal(NamedTuple):
-    """Commands that were proposed together, and as MessagePack. ``done`` gets their results, or one error for all of them."""
+    """Commands that were proposed together, and as MessagePack.
+
+    ``done`` gets their results, or one error for all of them.
+    """
 
     commands: Sequence[Command]
     encoded: bytes
@@ -208,7 +211,9 @@ class Proposals:
         return batch if batch is not None and batch.proposer == (entry.origin, entry.boot) else None
 
     def applied(self, batch: Batch, results: Sequence[Result], term: int, index: int) -> None:
-        """The entry of ``batch`` was applied at (term, index): answer its proposals, unless all were answered before."""
+        """The entry of ``batch`` was applied at (term, index): answer its proposals, unless all were
+        answered before.
+        """
         if not self._land(batch):
             return
         start = 0

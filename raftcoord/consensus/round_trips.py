@@ -1,7 +1,7 @@
 """Measures the round-trip time to each peer, so that elections fit the distance between the nodes.
 
-A ping goes out often while a connection is new or an answer was late, and every few seconds otherwise. The shortest of the last
-times counts, because a busy process or a lost packet only makes a ping longer.
+A ping goes out often while a connection is new or an answer was late, and every few seconds otherwise. The shortest of
+the last times counts, because a busy process or a lost packet only makes a ping longer.
 """
 
 from __future__ import annotations

@@ -11,7 +11,10 @@ from collections.abc import Callable
 from typing import Any, Final
 
 QUICK_S: Final = 0.001
-"""A small write runs in the event loop if the last sync was faster than this (s). Using the thread costs 0.1 to 0.2 ms."""
+"""A small write runs in the event loop if the last sync was faster than this (s).
+
+Using the thread costs 0.1 to 0.2 ms.
+"""
 
 
 class Runner(ABC):

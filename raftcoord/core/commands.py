@@ -5,13 +5,13 @@ An entry carries a batch: everything that one node proposed in one tick.
     entry   = [FORMAT, origin, boot, seq, [command, ...]]
     command = [kind, field, ...]                          the fields of the NamedTuple, in order
 
-``origin``, ``boot`` and ``seq`` identify the batch: the id of the node that proposed it (0 while a new node has none), a
-random number of 63 bits that the node made when it started, and a counter. A node that applies an entry of its own answers the
-callers that wait for it. An entry without commands is a read barrier.
+``origin``, ``boot`` and ``seq`` identify the batch: the id of the node that proposed it (0 while a new node has none),
+a random number of 63 bits that the node made when it started, and a counter. A node that applies an entry of its own
+answers the callers that wait for it. An entry without commands is a read barrier.
 
-If a committed entry cannot be decoded, a newer release wrote it or it is damaged. The node halts: if one node skipped an
-entry that another one applied, their ledgers would diverge (hazard H9). Every command is idempotent, so a node may propose
-a batch again when it does not know whether the first attempt was committed.
+If a committed entry cannot be decoded, a newer release wrote it or it is damaged. The node halts: if one node skipped
+an entry that another one applied, their ledgers would diverge (hazard H9). Every command is idempotent, so a node may
+propose a batch again when it does not know whether the first attempt was committed.
 """
 
 from __future__ import annotations
@@ -51,8 +51,9 @@ def check_version(command: Command, version: int) -> None:
     since = SINCE.get(type(command), 0)
     if since > version:
         raise NotYet(
-            f"this needs version {since} of the cluster, which has {version} so that nodes can go back to an earlier release; "
-            "nothing was attempted. When every node runs this release and is to stay with it, run `raftcoord upgrade`"
+            f"this needs version {since} of the cluster, which has {version} so that nodes can go back to an earlier "
+            "release; nothing was attempted. When every node runs this release and is to stay with it, run "
+            "`raftcoord upgrade`"
         )
 
 
@@ -107,8 +108,8 @@ class Sealed(NamedTuple):
 def open_entry(data: bytes, items_max: int = (1 << 16) - 1) -> Sealed:
     """Decode the header of an entry. Raises Halt for anything that this release would not have written.
 
-    ``items_max``: the largest array to accept. The parser allocates memory for the length that an array header claims, and
-    headers can be nested.
+    ``items_max``: the largest array to accept. The parser allocates memory for the length that an array header claims,
+    and headers can be nested.
     """
     try:
         value = msgpack.unpackb(

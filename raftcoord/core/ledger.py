@@ -87,8 +87,8 @@ class Ledger:
         return rule(command, term, index)
 
     def apply_all(self, commands: Sequence[Command], term: int, index: int) -> list[Result]:
-        """Apply the commands of the entry at (term, index), in order. Entries with decisions only, which are the most, take
-        a shorter way.
+        """Apply the commands of the entry at (term, index), in order. Entries with decisions only, which are the most,
+        take a shorter way.
         """
         if not self._locked and set(map(type, commands)) == {Decide}:
             return cast("list[Result]", self[Decisions].decide_all(cast("Sequence[Decide]", commands), term, index))
@@ -114,7 +114,10 @@ class Ledger:
                 table.stored(changes[table.name])
 
     def shed(self, stored_index: int, rows_max: int) -> None:
-        """Free memory if a table has more than ``rows_max`` rows. Every change up to log index ``stored_index`` is on disk."""
+        """Free memory if a table has more than ``rows_max`` rows.
+
+        Every change up to log index ``stored_index`` is on disk.
+        """
         for table in self:
             table.shed(stored_index, rows_max)
 

@@ -6,10 +6,11 @@ A request is a generator. It looks at the ledger as this node has applied it:
     absent, and older than the horizon    FORGOTTEN after a read barrier, because the horizon may have been lowered
     absent                                proves nothing before a read barrier (Confirm); then it looks again
     absent, and the caller uses resolve   it proposes ABORT (Propose) and returns the ledger's answer
-    absent, and in the gap                no node gives an outcome until an operator has recorded one (tables/lost_range.py)
+    absent, and in the gap                no node gives an outcome until an operator has recorded one
+                                          (tables/lost_range.py)
 
-The generator yields the next step and receives its result. It returns the answer or raises it as an error. node/handlers.py
-carries out the steps, and adds what depends on time, on other nodes and on callers:
+The generator yields the next step and receives its result. It returns the answer or raises it as an error.
+node/handlers.py carries out the steps, and adds what depends on time, on other nodes and on callers:
 
     Confirm    receives (term, index) of the barrier, or raises Unavailable
     Propose    receives the Result, or raises NotKnown. If nothing was attempted, the request ends without resuming
@@ -115,7 +116,10 @@ def abort_command(applied: AppliedState, txid: TxId, reason: str, cause: AbortCa
 
 
 def running(known: TxnStatus, reason: str = RUNS_HERE) -> TxnStatus:
-    """Add the reason to an UNDECIDED status. It has one only while a coordinator is expected to decide the transaction."""
+    """Add the reason to an UNDECIDED status.
+
+    It has one only while a coordinator is expected to decide the transaction.
+    """
     return known._replace(reason=reason) if known.state is State.UNDECIDED else known
 
 
@@ -158,8 +162,8 @@ def final(txid: TxId, applied: AppliedState) -> TxnStatus | None:
 def for_branch(known: TxnStatus, txid: TxId, branch: str, applied: AppliedState) -> TxnStatus:
     """The status as a prepared branch must take it.
 
-    A COMMIT that does not name the branch means ABORTED for it. So does FORGOTTEN: a COMMIT is forgotten only after every
-    branch that it names has acknowledged it, and a branch that has acknowledged is no longer prepared
+    A COMMIT that does not name the branch means ABORTED for it. So does FORGOTTEN: a COMMIT is forgotten only after
+    every branch that it names has acknowledged it, and a branch that has acknowledged is no longer prepared
     (core/tables/decisions.py).
 
     Two cases break that argument, so FORGOTTEN stays FORGOTTEN, and the branch waits for an operator:
@@ -250,7 +254,8 @@ def resolve(
 def record(
     applied: AppliedState, txid: TxId, verdict: Verdict, branches: tuple[str, ...], who: str, why: str, now_ms: int
 ) -> Question[TxnStatus]:
-    """Record the outcome of a transaction in the gap, which operator ``who`` has found out. Returns the recorded outcome.
+    """Record the outcome of a transaction in the gap, which operator ``who`` has found out. Returns the
+    recorded outcome.
 
     That is another one if an outcome was recorded before.
     """
@@ -261,8 +266,8 @@ def record(
     if known is None:
         if not applied.ledger.in_gap(txid):
             raise LocalProtocolError(
-                f"no decision of transaction {txid} was lost, so there is none to record; get its outcome with `raftcoord txn "
-                f"resolve {txid}`"
+                f"no decision of transaction {txid} was lost, so there is none to record; get its outcome with "
+                f"`raftcoord txn resolve {txid}`"
             )
         if txid.ms < applied.ledger.horizon_ms:
             raise LocalProtocolError(
@@ -306,8 +311,8 @@ def complete(applied: AppliedState, txid: TxId, branches: tuple[str, ...] | None
 def check_new(
     applied: AppliedState, txid: TxId, running: Container[TxId], now_ms: int, clocks: ClockBounds, digest: str = ""
 ) -> None:
-    """Raise an error unless a transaction may begin under ``txid``. ``running``: those that this node runs. ``digest``: see
-    ``used``.
+    """Raise an error unless a transaction may begin under ``txid``. ``running``: those that this node runs. ``digest``:
+    see ``used``.
 
     If ``txid`` is older than the horizon of this node, pass a read barrier first.
     """
@@ -324,15 +329,15 @@ def check_new(
         raise DecisionLost(txid, LOST_REASON)
     if txid.ms < applied.ledger.horizon_ms:
         raise ForgottenTxid(
-            f"txid {txid} is older than the horizon, before which finished transactions are forgotten, so it may have run "
-            "before: use a new txid only if you know that it has not",
+            f"txid {txid} is older than the horizon, before which finished transactions are forgotten, so it may have "
+            "run before: use a new txid only if you know that it has not",
             txid,
         )
     if txid.ms > now_ms + clocks.future_ms_max:
         raise FutureTxid(
             f"txid {txid} is {(txid.ms - now_ms) // 1000} s ahead of this node's clock; at most "
-            f"{clocks.future_ms_max // 1000} s are allowed: correct the clock of the machine that made it, or of this node "
-            "(raftcoord doctor compares them)"
+            f"{clocks.future_ms_max // 1000} s are allowed: correct the clock of the machine that made it, or of this "
+            "node (raftcoord doctor compares them)"
         )
 
 
@@ -343,8 +348,8 @@ def check_decidable(txid: TxId, now_ms: int) -> None:
     """
     if txid.ms > now_ms + limits.DECIDE_FUTURE_MS_MAX:
         raise FutureTxid(
-            f"txid {txid} is more than {limits.DECIDE_FUTURE_MS_MAX // 86_400_000} days ahead of this node's clock, so its "
-            "decision would be kept too long; correct the clock of the machine that made it, or of this node"
+            f"txid {txid} is more than {limits.DECIDE_FUTURE_MS_MAX // 86_400_000} days ahead of this node's clock, so "
+            "its decision would be kept too long; correct the clock of the machine that made it, or of this node"
         )
 
 
@@ -352,13 +357,14 @@ def check_has_branch(decision: Decision, branch: str) -> None:
     """Raise LocalProtocolError unless ``decision`` names ``branch``."""
     if branch not in decision.branches:
         raise LocalProtocolError(
-            f"transaction {decision.txid} has no branch {branch!r}; its branches: {', '.join(decision.branches) or 'none'}"
+            f"transaction {decision.txid} has no branch {branch!r}; its branches: "
+            f"{', '.join(decision.branches) or 'none'}"
         )
 
 
 def is_same(decision: Decision, digest: str, applied: AppliedState) -> bool:
-    """Whether ``decision`` answers a transaction with this digest, which the client submits again. False if ``digest`` is
-    "".
+    """Whether ``decision`` answers a transaction with this digest, which the client submits again. False if
+    ``digest`` is "".
 
     Two kinds of decisions have no digest and answer any transaction:
 
@@ -374,8 +380,8 @@ def used(txid: TxId, decision: Decision, digest: str = "") -> TxidUsed:
     """The error for a txid under which another transaction was recorded, or one that may be the same.
 
     The second is a COMMIT without a digest on one of the two sides: an earlier release or an operator recorded it, or a
-    client of an earlier release submits again. If the client retried under a new txid, it could pay twice. ``digest``: of
-    the new transaction.
+    client of an earlier release submits again. If the client retried under a new txid, it could pay twice. ``digest``:
+    of the new transaction.
     """
     names = ", ".join(decision.branches) or "no branches"
     recorded = f"{decision.state.name}, with {names}, in entry {decision.index} of term {decision.term}"
@@ -385,8 +391,8 @@ def used(txid: TxId, decision: Decision, digest: str = "") -> TxidUsed:
         text = f"txid {txid} was used before: {recorded}. A retry needs a new txid"
     else:
         text = (
-            f"txid {txid} was used before: {recorded}. If that was this very transaction, it is done, so do not run it under "
-            "another txid; another one needs a new txid"
+            f"txid {txid} was used before: {recorded}. If that was this very transaction, it is done, so do not run it "
+            "under another txid; another one needs a new txid"
         )
     return TxidUsed(text, txid, status_of_decision(decision))
 

@@ -17,15 +17,17 @@ This module only decides. It touches no file, clock or lock. A branch is in one 
 
 The reasons, where they are not obvious:
 
-- UNKNOWN, prepare: only a yes vote is recorded. A no or a read-only vote leaves nothing behind, so the state stays UNKNOWN.
-- PREPARED, prepare: the first answer may have been lost, so the same payload gets the same yes. Another payload under the
-  same txid is a mistake of the caller; a yes would promise something that was never prepared.
+- UNKNOWN, prepare: only a yes vote is recorded. A no or a read-only vote leaves nothing behind, so the state
+  stays UNKNOWN.
+- PREPARED, prepare: the first answer may have been lost, so the same payload gets the same yes. Another payload under
+  the same txid is a mistake of the caller; a yes would promise something that was never prepared.
 - COMMITTED or ABORTED, prepare: a finished txid never runs again. A repeat would move the money twice.
-- UNKNOWN, commit: this is never reported as success. If one side has lost its branch and says "done" while the other side
-  pays, money is created.
-- ABORTED, commit: the outcome contradicts the one that this branch got before. Nothing changes, and an operator must look.
-- COMMITTED, abort: the same contradiction. It also happens without a fault: a branch that asks for its outcome while COMMIT
-  is being delivered may get ABORTED, if the transaction has been forgotten since.
+- UNKNOWN, commit: this is never reported as success. If one side has lost its branch and says "done" while the other
+  side pays, money is created.
+- ABORTED, commit: the outcome contradicts the one that this branch got before. Nothing changes, and an
+  operator must look.
+- COMMITTED, abort: the same contradiction. It also happens without a fault: a branch that asks for its outcome while
+  COMMIT is being delivered may get ABORTED, if the transaction has been forgotten since.
 - UNKNOWN, abort: the prepare request may still arrive. The tombstone refuses it.
 - EXPIRED, prepare: records are deleted by the age of their txid, so this txid may have run.
 
@@ -121,8 +123,8 @@ _REFUSALS: Final = {
     BranchState.COMMITTED: "is already committed here and never runs twice: use a new txid",
     BranchState.ABORTED: "is already aborted here and never runs again: use a new txid",
     BranchState.EXPIRED: (
-        "is older than what this participant remembers, so it may have run already: use a new txid only if you know that "
-        "it has not"
+        "is older than what this participant remembers, so it may have run already: use a new txid only if you know "
+        "that it has not"
     ),
 }
 
@@ -136,8 +138,8 @@ _NOT_PREPARED: Final = {
 def state_without_record(txid: TxId, forgotten: bytes, now_ms: int, retention_ms: int) -> BranchState:
     """EXPIRED if a record of ``txid`` may have been deleted, else UNKNOWN.
 
-    ``forgotten``: the greatest txid whose record was deleted, b"" if none. It counts in addition to the clock: a clock that
-    ran ahead and was set back must not make an old txid acceptable again. ``now_ms`` is Unix time.
+    ``forgotten``: the greatest txid whose record was deleted, b"" if none. It counts in addition to the clock: a clock
+    that ran ahead and was set back must not make an old txid acceptable again. ``now_ms`` is Unix time.
     """
     if txid <= forgotten or txid.ms < now_ms - retention_ms:
         return BranchState.EXPIRED

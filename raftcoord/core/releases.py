@@ -3,8 +3,8 @@
 Each node sends its release in its hello:
 
     release   [name, oldest, newest, version]    it can run in clusters of the versions ``oldest`` to ``newest``
-                                                 (tables/version.py). ``version``: the cluster's, as far as the node has applied
-                                                 the log; 0: it belongs to no cluster yet
+                                                 (tables/version.py). ``version``: the cluster's, as far as the node has
+                                                 applied the log; 0: it belongs to no cluster yet
 """
 
 from __future__ import annotations
@@ -54,46 +54,49 @@ def release_in(value: object) -> NodeRelease:
 def check_fits(node: str, theirs: NodeRelease, own: NodeRelease) -> None:
     """Raise ConfigError if ``node`` and this node cannot run in the same cluster.
 
-    The higher of the two reported versions counts, because one node may not have applied the latest upgrade yet. Before the
-    cluster is founded, any version that both can read will do.
+    The higher of the two reported versions counts, because one node may not have applied the latest upgrade yet. Before
+    the cluster is founded, any version that both can read will do.
     """
     version = max(theirs.version, own.version) or min(max(theirs.oldest, own.oldest), own.newest)
     for who, release in ((f"node {node}", theirs), ("this node", own)):
         if release.newest < version:
             raise ConfigError(
-                f"{who} runs {release}, which is too old: it can read cluster version {release.newest}, but this cluster has "
-                f"version {version}; install the release of the other nodes there"
+                f"{who} runs {release}, which is too old: it can read cluster version {release.newest}, but this "
+                f"cluster has version {version}; install the release of the other nodes there"
             )
         if release.oldest > version:
             raise ConfigError(
-                f"{who} runs {release}, which is too new: it needs cluster version {release.oldest}, but this cluster has "
-                f"version {version}; start it with the release of the other nodes, and continue one release at a time, with "
-                "`raftcoord upgrade` after each"
+                f"{who} runs {release}, which is too new: it needs cluster version {release.oldest}, but this cluster "
+                f"has version {version}; start it with the release of the other nodes, and continue one release at a "
+                "time, with `raftcoord upgrade` after each"
             )
 
 
 def read_by_all(others: Iterable[NodeRelease | None]) -> int:
-    """The highest version that this node and all ``others`` can read. None: that node has not reported its release yet."""
+    """The highest version that this node and all ``others`` can read.
+
+    None: that node has not reported its release yet.
+    """
     return min([NEWEST, *(OLDEST if each is None else each.newest for each in others)])
 
 
 def raise_version(applied: AppliedState, others: Mapping[NodeName, NodeRelease | None]) -> Question[dict[str, int]]:
     """Raise the cluster to the newest version of this release. Runs at the leader; returns the old and the new version.
 
-    ``others``: the releases of the other members. Raises NotYet, and changes nothing, if one of them cannot read the new
-    version.
+    ``others``: the releases of the other members. Raises NotYet, and changes nothing, if one of them cannot read the
+    new version.
     """
     was = applied.ledger.version
     for name, release in sorted(others.items()):
         if release is None:
             raise NotYet(
-                f"node {name} has not been in contact since this one started, so its release is unknown; nothing was changed; "
-                f"start it (raftcoord node start {name}), or take it out (raftcoord node remove {name})"
+                f"node {name} has not been in contact since this one started, so its release is unknown; nothing was "
+                f"changed; start it (raftcoord node start {name}), or take it out (raftcoord node remove {name})"
             )
         if release.newest < NEWEST:
             raise NotYet(
-                f"node {name} runs {release}, which does not read version {NEWEST}, and nothing was changed; install the release "
-                "of the leader there, restart it, and run `raftcoord upgrade` again"
+                f"node {name} runs {release}, which does not read version {NEWEST}, and nothing was changed; install "
+                "the release of the leader there, restart it, and run `raftcoord upgrade` again"
             )
     if was < NEWEST:
         try:

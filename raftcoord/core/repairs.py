@@ -1,16 +1,16 @@
 """Repairs by operators: damaged branches, lost branches, and a horizon that wrong clocks have moved.
 
 Damage is a branch that ended differently from the decision. It is recorded once, and stays listed until an operator has
-acknowledged it and it is older than the horizon. By acknowledging it the operator confirms that the branch is dealt with,
-so the ledger no longer waits for that branch. An operator can also close outstanding branches that will never come back. No
-outcome changes, and no unacknowledged damage is deleted.
+acknowledged it and it is older than the horizon. By acknowledging it the operator confirms that the branch is dealt
+with, so the ledger no longer waits for that branch. An operator can also close outstanding branches that will never
+come back. No outcome changes, and no unacknowledged damage is deleted.
 
 Every client may report damage. So only branches of recorded decisions are accepted, and their number is limited.
 
 Why records can be deleted: to close a branch of a COMMIT, or to acknowledge its damage, also closes it in the decision,
-which is then kept permanently (tables/decisions.py). If the branch is prepared after all, it still gets COMMIT. An ABORT
-needs no record, because its branches may be aborted at any time. To close one of those counts as its acknowledgement, and
-releases the locks that the transaction holds for it.
+which is then kept permanently (tables/decisions.py). If the branch is prepared after all, it still gets COMMIT. An
+ABORT needs no record, because its branches may be aborted at any time. To close one of those counts as its
+acknowledgement, and releases the locks that the transaction holds for it.
 
 The functions that return a Question are requests as in outcome_queries.py.
 """
@@ -60,10 +60,11 @@ def too_many_damages(unseen: int) -> str:
 
 
 def report(applied: AppliedState, txid: TxId, branch: str, what: str, now_ms: int, unseen_max: int) -> Question[None]:
-    """Record damage. The first record for a branch stays. Raises Overloaded if ``unseen_max`` others are not acknowledged.
+    """Record damage. The first record for a branch stays. Raises Overloaded if ``unseen_max`` others are not
+    acknowledged.
 
-    The read barrier matters: this node may lag, and still have a decision that was completed and forgotten. Such a branch
-    is not damaged.
+    The read barrier matters: this node may lag, and still have a decision that was completed and forgotten. Such a
+    branch is not damaged.
     """
     if applied.ledger.damage(txid, branch) is None:
         yield from confirmed("nothing was recorded: this node could not confirm the decision in time; report it again")
@@ -79,8 +80,8 @@ def _check_report(applied: AppliedState, txid: TxId, branch: str, unseen_max: in
         raise LocalProtocolError(
             f"transaction {txid} is {ledger.state(txid)}, and only branches of known decisions can be damaged"
         )
-    # An ABORT names only the branches that may have prepared, and an operator's COMMIT those that the operator knew. Other
-    # branches may be damaged, too.
+    # An ABORT names only the branches that may have prepared, and an operator's COMMIT those that the operator knew.
+    # Other branches may be damaged, too.
     may_be_any = decision.verdict is Verdict.ABORT or recorded_by_operator(decision, applied)
     if not may_be_any:
         check_has_branch(decision, branch)
@@ -105,7 +106,8 @@ def acknowledge(applied: AppliedState, txid: TxId, branch: str, who: str, now_ms
     damage = applied.ledger.damage(txid, branch)
     if damage is None:  # or it was acknowledged earlier, and the horizon has passed it
         raise LocalProtocolError(
-            f"no damage is recorded for branch {branch!r} of transaction {txid}; list it with raftcoord txn ls --heuristic"
+            f"no damage is recorded for branch {branch!r} of transaction {txid}; list it with raftcoord txn "
+            "ls --heuristic"
         )
     return damage
 
@@ -115,8 +117,8 @@ def acknowledge_all(
 ) -> Question[tuple[int, int]]:
     """Acknowledge up to BRANCHES_SETTLED_MAX damages, of the branch name ``branch`` or of any (None).
 
-    Only damage reported up to ``upto_ms`` counts, because the operator has not seen later reports. Returns how many were
-    acknowledged and how many are left.
+    Only damage reported up to ``upto_ms`` counts, because the operator has not seen later reports. Returns how many
+    were acknowledged and how many are left.
     """
 
     def meant() -> list[Damage]:
@@ -185,8 +187,8 @@ def _to_close(
             check_has_branch(decision, name)
             if name in decision.outstanding and is_connected(name):
                 raise LocalProtocolError(
-                    f"participant {name!r} is connected, so its branches are not lost: it gets the outcome. If it cannot "
-                    "carry it out, that is damage: raftcoord txn ls --heuristic"
+                    f"participant {name!r} is connected, so its branches are not lost: it gets the outcome. If it "
+                    "cannot carry it out, that is damage: raftcoord txn ls --heuristic"
                 )
         outstanding = tuple(name for name in names if name in decision.outstanding)
         if outstanding:
@@ -215,21 +217,21 @@ def lower_horizon(
 ) -> Question[LowerHorizon]:
     """Lower a horizon that wrong clocks have moved into the future. Runs at the leader; returns the recorded command.
 
-    While the horizon is in the future, every new txid is refused, and finished transactions are forgotten at once. Without
-    an operator that ends only when the clocks reach the horizon. Why it is safe to lower it:
+    While the horizon is in the future, every new txid is refused, and finished transactions are forgotten at once.
+    Without an operator that ends only when the clocks reach the horizon. Why it is safe to lower it:
 
-    - A forgotten transaction may have been reported as FORGOTTEN, and a branch may have rolled back because of that. So no
-      txid that was ever used may become undecided again: it could then be committed.
-    - Nodes begin no txid that is more than ``future_ms_max`` ahead of their clocks. The new horizon is therefore the latest
-      clock of all nodes plus ``future_ms_max`` and ``spread_ms_max``. All used txids are below it and stay forgotten, and
-      txids made a few minutes later are accepted.
-    - Every node must have reported its clock, and the clocks must agree. A clock that is still wrong would move the horizon
-      too little or too much.
-    - A client whose clock was further ahead may have made later txids. The nodes cannot know that, so the operator gives
-      the latest such time as ``after_ms``. An open decision beyond the new horizon reveals such a client; then this raises
-      an error.
-    - A lowering without ``after_ms`` could go below the time that was given for an earlier one. So each lowering after the
-      first needs ``after_ms``.
+    - A forgotten transaction may have been reported as FORGOTTEN, and a branch may have rolled back because of that. So
+      no txid that was ever used may become undecided again: it could then be committed.
+    - Nodes begin no txid that is more than ``future_ms_max`` ahead of their clocks. The new horizon is therefore the
+      latest clock of all nodes plus ``future_ms_max`` and ``spread_ms_max``. All used txids are below it and stay
+      forgotten, and txids made a few minutes later are accepted.
+    - Every node must have reported its clock, and the clocks must agree. A clock that is still wrong would move the
+      horizon too little or too much.
+    - A client whose clock was further ahead may have made later txids. The nodes cannot know that, so the operator
+      gives the latest such time as ``after_ms``. An open decision beyond the new horizon reveals such a client; then
+      this raises an error.
+    - A lowering without ``after_ms`` could go below the time that was given for an earlier one. So each lowering after
+      the first needs ``after_ms``.
 
     ``offsets``: how far the clock of each other node is ahead (ms). Raises NotYet if one is unknown or wrong,
     LocalProtocolError if the horizon must not be lowered.
@@ -248,15 +250,15 @@ def lower_horizon(
         raise LocalProtocolError(f"the horizon {why}, so there is nothing to lower; nothing was changed")
     if not after_ms and any(is_lowering(damage) for damage in applied.ledger.damages()):
         raise LocalProtocolError(
-            "the horizon was lowered before (raftcoord acts), and without --after a forgotten txid could become undecided; "
-            "nothing was changed. Wait until the clocks reach the horizon, or give --after with the latest time that any "
-            "clock of a machine with programs has shown"
+            "the horizon was lowered before (raftcoord acts), and without --after a forgotten txid could become "
+            "undecided; nothing was changed. Wait until the clocks reach the horizon, or give --after with the latest "
+            "time that any clock of a machine with programs has shown"
         )
     late_ms = max((each.txid.ms for each in applied.ledger.open_decisions() if each.txid.ms < was_ms), default=0)
     if late_ms >= horizon_ms:
         raise LocalProtocolError(
-            f"an open decision was made by a clock that showed {late_ms} ms (Unix time), ahead of all nodes, and others may have "
-            "been, too; give a time after it, or let that decision complete. Nothing was changed"
+            f"an open decision was made by a clock that showed {late_ms} ms (Unix time), ahead of all nodes, and "
+            "others may have been, too; give a time after it, or let that decision complete. Nothing was changed"
         )
     command = LowerHorizon(was_ms, horizon_ms, who, now_ms)
     try:
@@ -273,8 +275,8 @@ def _ahead_ms(offsets: Mapping[NodeName, int | None], spread_ms_max: int) -> int
     known = {name: offset for name, offset in offsets.items() if offset is not None}
     for name in sorted(offsets.keys() - known):
         raise NotYet(
-            f"the clock of node {name} is not known, and nothing was changed; all nodes must be running, so start it first "
-            f"(raftcoord node start {name})"
+            f"the clock of node {name} is not known, and nothing was changed; all nodes must be running, so start it "
+            f"first (raftcoord node start {name})"
         )
     for name, offset in known.items():
         if abs(offset) > spread_ms_max:

@@ -1,7 +1,7 @@
 """Everything that one kind of database provides to the rest of raftcoord.
 
-To add a database, create a folder with a ``DATABASE`` and add it to registry.py. The client, the resolver, the doctor, the
-integrations, the drills and the tests then use this object. They never compare its name.
+To add a database, create a folder with a ``DATABASE`` and add it to registry.py. The client, the resolver, the doctor,
+the integrations, the drills and the tests then use this object. They never compare its name.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ class Driver:
     module: str
     """The module to import."""
     session: str
-    """"module:class" of its DriverSession or AsyncDriverSession. It is imported when a connection of this driver is first used.
+    """"module:class" of its DriverSession or AsyncDriverSession. It is imported when a connection of this driver
+    is first used.
     """
     opens: Callable[[Any, str], Any]
     """Opens a connection, not in autocommit mode, from the imported module and a URL."""
@@ -68,7 +69,10 @@ class Driver:
         return True
 
     def connect(self, url: str) -> Any:
-        """A connection as a program opens it, not in autocommit mode. It must be awaited if the driver is asynchronous."""
+        """A connection as a program opens it, not in autocommit mode.
+
+        It must be awaited if the driver is asynchronous.
+        """
         return self.opens(import_module(self.module), url)
 
     def makes(self, connection: type) -> bool:
@@ -155,13 +159,17 @@ class OutboxSql(NamedTuple):
     name: str = "VARCHAR({})"
     """The type of a text that is compared exactly."""
     in_turn: str = ""
-    """Makes other writers of the same key wait until this transaction has ended, even if it is prepared. Not necessary in a
-    database with one writer at a time."""
-    once: str = "INSERT INTO {table} (consumer, id, at_ms) VALUES ({consumer}, {id}, {at_ms}) ON CONFLICT DO NOTHING RETURNING id"
+    """Makes other writers of the same key wait until this transaction has ended, even if it is prepared. Not necessary
+    in a database with one writer at a time.
+    """
+    once: str = (
+        "INSERT INTO {table} (consumer, id, at_ms) VALUES ({consumer}, {id}, {at_ms}) ON CONFLICT DO "
+        "NOTHING RETURNING id"
+    )
     """Inserts a row and returns its id, or returns nothing if the row exists."""
     alone: str = ""
-    """Takes a lock for the length of the session, and returns 1 if no other session has it. Not necessary if the file can be
-    locked.
+    """Takes a lock for the length of the session, and returns 1 if no other session has it. Not necessary if the file
+    can be locked.
     """
     alone_pooled: tuple[str, ...] = ()
     """The same inside a transaction that stays open, for connections through a pooler."""

@@ -1,8 +1,8 @@
 """How a kind of database takes part: the SQL protocols, and the table of markers that all databases have.
 
-A marker is a row that a branch writes in its own transaction, with its gid as the key. So the marker exists if and only if the
-branch was committed. The keys sort by time, because txids do. Other rows name the owner of the table (owners.py) or record
-since when it exists (``owners.SINCE``).
+A marker is a row that a branch writes in its own transaction, with its gid as the key. So the marker exists if and only
+if the branch was committed. The keys sort by time, because txids do. Other rows name the owner of the table (owners.py)
+or record since when it exists (``owners.SINCE``).
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ _SAVEPOINT: Final = "raftcoord_seen"
 class Dialect(abc.ABC):
     """The protocols of one kind of database. Each is a generator of statements (steps.py), and can run on any session.
 
-    The client uses ``begin`` to ``rollback`` and ``see`` to ``still_seen``; the resolver, the doctor and others use the rest.
+    The client uses ``begin`` to ``rollback`` and ``see`` to ``still_seen``; the resolver, the doctor and others
+    use the rest.
     """
 
     name: str
@@ -60,7 +61,10 @@ class Dialect(abc.ABC):
     tells_reads = False
     """``has_only_read`` works."""
     commits_alone = True
-    """A commit by ``commit_one_phase`` survives a crash of the server. So a transaction with one branch needs no decision."""
+    """A commit by ``commit_one_phase`` survives a crash of the server.
+
+    So a transaction with one branch needs no decision.
+    """
 
     # -- one branch, on the connection that it began on ---------------------------------------------------------------
 
@@ -68,8 +72,8 @@ class Dialect(abc.ABC):
     def begin(self, gid: Gid, *, checked: bool) -> Steps[Marks]:
         """Start the branch, and return the state of the table of markers.
 
-        ``checked``: this connection already had a branch of this resource. Raises CannotPrepare, with what to change; the
-        connection is then as it was before.
+        ``checked``: this connection already had a branch of this resource. Raises CannotPrepare, with what to change;
+        the connection is then as it was before.
         """
 
     def cause_of(self, error: SqlError) -> AbortCause:
@@ -82,7 +86,9 @@ class Dialect(abc.ABC):
         return False
 
     def place(self) -> Steps[str]:
-        """The SQL prefix for tables of the database that the connection uses, or "" if a connection cannot switch databases."""
+        """The SQL prefix for tables of the database that the connection uses, or "" if a connection cannot
+        switch databases.
+        """
         yield from ()
         return ""
 
@@ -90,7 +96,8 @@ class Dialect(abc.ABC):
     def prepare(self, gid: Gid, *, marks: bool, place: str = "") -> Steps[None]:
         """Prepare the branch, and prove that it is prepared. Raises CannotPrepare or BranchEnded.
 
-        ``marks``: write a marker. ``place``: fail unless the connection uses the database with that prefix (see ``place``).
+        ``marks``: write a marker. ``place``: fail unless the connection uses the database with that prefix
+        (see ``place``).
         """
 
     def commit_prepared_here(self, gid: Gid) -> Steps[BranchStatus]:
@@ -99,10 +106,11 @@ class Dialect(abc.ABC):
 
     @abc.abstractmethod
     def commit_one_phase(self, gid: Gid, within_s: float) -> Steps[None]:
-        """Commit a branch that was not prepared, if ``commits_alone``. Raises CannotPrepare or BranchEnded if it was rolled back.
+        """Commit a branch that was not prepared, if ``commits_alone``. Raises CannotPrepare or BranchEnded if it was
+        rolled back.
 
-        After ConnectionLost it may be committed. The client waits for ``within_s``, so the database must not commit it later than
-        that.
+        After ConnectionLost it may be committed. The client waits for ``within_s``, so the database must not commit it
+        later than that.
         """
 
     @abc.abstractmethod
@@ -128,7 +136,8 @@ class Dialect(abc.ABC):
         """Roll back a prepared branch, and return its state afterwards. COMMITTED means damage."""
 
     def holders(self, gids: Sequence[Gid]) -> Steps[Holders | None]:
-        """The sessions that hold these branches, or None if a prepared branch belongs to no session in this kind of database.
+        """The sessions that hold these branches, or None if a prepared branch belongs to no session in this kind
+        of database.
 
         Another session must not end a branch while it is held: see resolver/holds.py.
         """
@@ -136,11 +145,17 @@ class Dialect(abc.ABC):
         return None
 
     def end_holder(self, gid: Gid, session: int, *, is_locked: bool) -> Steps[None]:
-        """End the ``session`` that holds a branch. ``is_locked``: only if it still has the lock. Raises SqlError if refused."""
+        """End the ``session`` that holds a branch.
+
+        ``is_locked``: only if it still has the lock. Raises SqlError if refused.
+        """
         yield from ()
 
     def wait_for_standby(self) -> Steps[None]:
-        """Wait until synchronous standbys have everything that this session has committed or read. Raises NotReplicated."""
+        """Wait until synchronous standbys have everything that this session has committed or read.
+
+        Raises NotReplicated.
+        """
         yield from ()
 
     def timeline(self) -> Steps[PrimaryTimeline | None]:
@@ -149,7 +164,10 @@ class Dialect(abc.ABC):
         return None
 
     def proof(self, gid: Gid) -> Steps[BranchStatus]:
-        """The state of a branch. The marker is read last: a branch that is committed between the two statements then has one."""
+        """The state of a branch.
+
+        The marker is read last: a branch that is committed between the two statements then has one.
+        """
         if (yield from self.is_prepared(gid)):
             return BranchStatus.PREPARED
         return (yield from self.mark_of(gid))
@@ -177,27 +195,30 @@ class Dialect(abc.ABC):
         return frozenset() if found is None else frozenset(text_of(gid) for (gid,) in found.rows)
 
     def marked_in(self, cluster: str, branch: str, since: bytes, before: bytes, limit: int) -> Steps[list[TxId]]:
-        """The newest ``limit`` transactions with a marker of ``branch``, newest first, from txid ``since`` up to but not
-        ``before``.
+        """The newest ``limit`` transactions with a marker of ``branch``, newest first, from txid ``since`` up to but
+        not ``before``.
         """
         head = _head(cluster)
         found = yield Statement(
             f"SELECT gid FROM {self.marks} WHERE gid >= '{head}{since.hex()}' AND gid < '{head}{before.hex()}' "
-            f"AND substr(gid, {len(head) + 2 * len(since) + 2}) = '{checked_branch(branch)}' ORDER BY gid DESC LIMIT {limit}",
+            f"AND substr(gid, {len(head) + 2 * len(since) + 2}) = '{checked_branch(branch)}' ORDER BY gid DESC "
+            f"LIMIT {limit}",
             reads=True,
             outside=True,
         )
         return [TxId.parse(text_of(gid).removeprefix(head).partition(".")[0]) for (gid,) in found.rows]
 
     def covers(self, gid: Gid) -> Steps[bool]:
-        """Whether the table is known to be older than the transaction, so that a missing marker proves that it was not committed.
+        """Whether the table is known to be older than the transaction, so that a missing marker proves that it was
+        not committed.
 
         It is if it has an older marker, or was created or named before.
         """
         older = f"gid >= '{_head(gid.cluster)}' AND gid < '{gid}'"
         created = f"(gid = '{owners.SINCE}' OR {NAMING}) AND {self.marked_ms} < {gid.txid.ms + 1}"
         found = yield Statement(
-            f"SELECT EXISTS (SELECT 1 FROM {self.marks} WHERE {older}) OR EXISTS (SELECT 1 FROM {self.marks} WHERE {created})",
+            f"SELECT EXISTS (SELECT 1 FROM {self.marks} WHERE {older}) OR EXISTS (SELECT 1 FROM {self.marks} "
+            f"WHERE {created})",
             reads=True,
             outside=True,
         )
@@ -286,8 +307,8 @@ class Dialect(abc.ABC):
     def places(self, table: str, *, found_by_name: bool = False) -> Steps[list[str]]:
         """The SQL prefixes of all tables called ``table`` that raftcoord has created, the one in use first.
 
-        ``found_by_name``: put the table first that the connection finds without a prefix. Returns [] if there is no table, or
-        if this kind of database needs no prefix.
+        ``found_by_name``: put the table first that the connection finds without a prefix. Returns [] if there is no
+        table, or if this kind of database needs no prefix.
         """
         yield from ()
         return []

@@ -1,8 +1,8 @@
 """Finds the database and driver of a connection, and creates the session for it.
 
-A driver's module is imported only for a connection of that driver. Sessions raise SqlError if the server refused a statement,
-and ConnectionLost for any other error of the driver, because it is then not known whether the statement was executed. They read
-rows as tuples, whatever row factory the program uses, and never call the tpc_* methods of drivers.
+A driver's module is imported only for a connection of that driver. Sessions raise SqlError if the server refused a
+statement, and ConnectionLost for any other error of the driver, because it is then not known whether the statement was
+executed. They read rows as tuples, whatever row factory the program uses, and never call the tpc_* methods of drivers.
 """
 
 from __future__ import annotations
@@ -54,7 +54,10 @@ def async_session(connection: Any, branch: Branch) -> AsyncDriverSession | Drive
 
 
 def session_of_either_kind(connection: Any, branch: Branch) -> BaseSession:
-    """The session for a synchronous or asynchronous ``connection``. Raises LocalProtocolError if its type is not supported."""
+    """The session for a synchronous or asynchronous ``connection``.
+
+    Raises LocalProtocolError if its type is not supported.
+    """
     driver = _driver(connection)
     if driver is None:
         raise _unsupported(connection, branch, None, "")
@@ -65,8 +68,8 @@ def session_of_either_kind(connection: Any, branch: Branch) -> BaseSession:
 def connect(url: str) -> DriverSession:
     """Connect to the ``url`` of a resource, in autocommit mode, with the first synchronous driver that is installed.
 
-    Raises ConfigError for a wrong URL or a missing driver, LoginRefused, and ConnectionLost if the database does not answer. On
-    the new session, a protocol that takes too long raises ConnectionLost too.
+    Raises ConfigError for a wrong URL or a missing driver, LoginRefused, and ConnectionLost if the database does not
+    answer. On the new session, a protocol that takes too long raises ConnectionLost too.
     """
     connector = Connector(url)
     errors: dict[str, ConnectionLost] = {}

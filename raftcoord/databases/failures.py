@@ -1,4 +1,5 @@
-"""Errors that a program gets from its driver: which of them are temporary, and which mean that the database cannot be reached.
+"""Errors that a program gets from its driver: which of them are temporary, and which mean that the database
+cannot be reached.
 
 This depends on the type and code of an error and on the function that raised it, never on the text of the message.
 """
@@ -36,9 +37,11 @@ def _codes(error: BaseException) -> Iterator[str]:
 
 
 def cannot_connect(error: BaseException | None) -> bool:
-    """Whether ``error``, or one of its causes, was raised while a driver opened a connection. Then nothing was executed.
+    """Whether ``error``, or one of its causes, was raised while a driver opened a connection. Then nothing
+    was executed.
 
-    The error itself does not show that: psycopg2 raises the same one if a connection is lost later, possibly during a COMMIT.
+    The error itself does not show that: psycopg2 raises the same one if a connection is lost later, possibly
+    during a COMMIT.
     """
     while error is not None:
         for frame, _ in walk_tb(error.__traceback__):

@@ -1,17 +1,18 @@
-"""Fences: rows that store the newest token of a lock, so that a transaction of an earlier holder of the lock is refused.
+"""Fences: rows that store the newest token of a lock, so that a transaction of an earlier holder of the
+lock is refused.
 
-A branch updates the row of its fence in its own transaction, and so locks the row until that transaction has ended. If two
-programs both think that they hold the lock, one waits for the other at this row. The one with the older token then finds the
-newer token. The UPDATE always changes the row, because a transaction sees its own version of a row, however old its snapshot
-is.
+A branch updates the row of its fence in its own transaction, and so locks the row until that transaction has ended. If
+two programs both think that they hold the lock, one waits for the other at this row. The one with the older token then
+finds the newer token. The UPDATE always changes the row, because a transaction sees its own version of a row, however
+old its snapshot is.
 
-The column ``uses`` gets a number that identifies the transaction. Before it commits, the transaction reads the row again. So it
-notices if a rollback to a savepoint, possibly by a framework, has undone the update. PostgreSQL then also releases the row
-lock, and other transactions may have passed the fence.
+The column ``uses`` gets a number that identifies the transaction. Before it commits, the transaction reads the row
+again. So it notices if a rollback to a savepoint, possibly by a framework, has undone the update. PostgreSQL then also
+releases the row lock, and other transactions may have passed the fence.
 
 The table is ``rc_fences``. For a SQLite branch it is like any table of the program. In PostgreSQL it is in the schema
-``raftcoord``, so that all programs use the same one, whatever their search_path is. If an earlier release has created it
-elsewhere, that one is used.
+``raftcoord``, so that all programs use the same one, whatever their search_path is. If an earlier release has created
+it elsewhere, that one is used.
 """
 
 from __future__ import annotations
@@ -29,13 +30,17 @@ TABLE: Final = "rc_fences"
 
 
 def moved(database: Database, name: str, token: int, mark: int, place: str = "") -> Steps[int]:
-    """Show ``token`` to the fence ``name``, and return the newest token it has seen. If that is larger, the lock was lost.
+    """Show ``token`` to the fence ``name``, and return the newest token it has seen. If that is larger, the
+    lock was lost.
 
-    ``mark``: a number below 2**62 that no other transaction has. ``place``: the prefix of the table (``place_of``). All holders
-    of the lock must use the same row.
+    ``mark``: a number below 2**62 that no other transaction has. ``place``: the prefix of the table (``place_of``). All
+    holders of the lock must use the same row.
     """
     key, table = database.statements.outbox.text(name), f"{place or database.dialect.home}{TABLE}"
-    move = f"UPDATE {table} SET token = CASE WHEN token < {token} THEN {token} ELSE token END, uses = {mark} WHERE name = {key}"
+    move = (
+        f"UPDATE {table} SET token = CASE WHEN token < {token} THEN {token} ELSE token END, uses = {mark} "
+        f"WHERE name = {key}"
+    )
     newest = f"SELECT token FROM {table} WHERE name = {key}"
     try:
         found = yield Statement(move, given=True)
@@ -59,7 +64,10 @@ def moved(database: Database, name: str, token: int, mark: int, place: str = "")
 
 
 def still_passed(database: Database, tokens: Mapping[str, int], mark: int, place: str = "") -> Steps[bool]:
-    """Whether the transaction with that ``mark`` still holds all its fences. ``tokens``: the tokens it has shown, by name."""
+    """Whether the transaction with that ``mark`` still holds all its fences.
+
+    ``tokens``: the tokens it has shown, by name.
+    """
     names = ", ".join(map(database.statements.outbox.text, tokens))
     table = f"{place or database.dialect.home}{TABLE}"
     found = yield Statement(f"SELECT token FROM {table} WHERE name IN ({names}) AND uses = {mark}", reads=True)

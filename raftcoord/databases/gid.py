@@ -3,8 +3,9 @@
     PostgreSQL, SQLite    rc1.<cluster>.<txid>.<branch>
     MariaDB, MySQL        gtrid rc1.<cluster>.<txid>, bqual <branch>
 
-It consists of [a-z0-9.-], so it can be quoted in SQL where a driver takes no parameters. ``parse`` returns None for every name
-that ``make`` would not have written. Such a branch belongs to another program, and raftcoord does not touch it.
+It consists of [a-z0-9.-], so it can be quoted in SQL where a driver takes no parameters. ``parse`` returns None for
+every name that ``make`` would not have written. Such a branch belongs to another program, and raftcoord does
+not touch it.
 """
 
 from __future__ import annotations
@@ -73,7 +74,9 @@ def parse(text: object) -> Gid | None:
 
 
 def parse_xa(format_id: object, gtrid_bytes: object, bqual_bytes: object, joined: object) -> Gid | None:
-    """The Gid in one row of XA RECOVER (formatID, gtrid_length, bqual_length, data), or None if it is not one of raftcoord."""
+    """The Gid in one row of XA RECOVER (formatID, gtrid_length, bqual_length, data), or None if it is not one
+    of raftcoord.
+    """
     if isinstance(joined, (bytes, bytearray)):
         joined = bytes(joined).decode("latin-1")
     if not isinstance(joined, str) or not isinstance(gtrid_bytes, int) or not isinstance(bqual_bytes, int):

@@ -1,7 +1,7 @@
 """A URL with several hosts, of which one is the primary.
 
-raftcoord tries the hosts itself, so that a host that has failed comes last. libpq would begin with the first one each time, and
-wait for the whole connect timeout if that one hangs.
+raftcoord tries the hosts itself, so that a host that has failed comes last. libpq would begin with the first one each
+time, and wait for the whole connect timeout if that one hangs.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ class DatabaseHost(NamedTuple):
 
 
 def in_order(base: str, options: Options) -> list[DatabaseHost]:
-    """The hosts of a PostgreSQL URL in the order to try them. ``base``: the URL without its ``options``. Raises ConfigError."""
+    """The hosts of a PostgreSQL URL in the order to try them.
+
+    ``base``: the URL without its ``options``. Raises ConfigError.
+    """
     parts = _PARTS.fullmatch(base)
     assert parts is not None, "the URL begins with scheme://"
     login, places, database = parts.groups()

@@ -33,7 +33,10 @@ _FLAGS: Final = {
 
 
 class Options(dict[str, str]):
-    """Decoded values by name. The methods return None for a missing option, and raise ConfigError for an invalid value."""
+    """Decoded values by name.
+
+    The methods return None for a missing option, and raise ConfigError for an invalid value.
+    """
 
     @classmethod
     def parse(cls, query: str, decode: Callable[[str], str]) -> Options:
@@ -43,7 +46,8 @@ class Options(dict[str, str]):
             found = OPTION.fullmatch(decode(part))
             if found is None:
                 raise ConfigError(
-                    "the options of the database URL must have the form ?NAME=VALUE&NAME=VALUE; write '&' in a value as %26"
+                    "the options of the database URL must have the form ?NAME=VALUE&NAME=VALUE; write '&' in "
+                    "a value as %26"
                 )
             name, value = found.groups()
             if options.setdefault(name, value) != value:

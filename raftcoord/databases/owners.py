@@ -2,13 +2,13 @@
 
     is.<cluster>.<resource>
 
-If a branch is prepared in another database than the one of its resource, the resolver does not find it there after a crash: it
-stays prepared, and the right database seems to have lost it. So a program that begins a branch compares the names with its
-resource.
+If a branch is prepared in another database than the one of its resource, the resolver does not find it there after a
+crash: it stays prepared, and the right database seems to have lost it. So a program that begins a branch compares the
+names with its resource.
 
-``raftcoord resource init`` and the resolver write the names, because they know the url of the resource. Programs never do. A
-table has several names if clusters share a database, or if the urls of two resources lead to it. A table without names is
-accepted; the resolver names it later.
+``raftcoord resource init`` and the resolver write the names, because they know the url of the resource. Programs never
+do. A table has several names if clusters share a database, or if the urls of two resources lead to it. A table without
+names is accepted; the resolver names it later.
 
 The names sort apart from all markers, and are never deleted with them.
 """
@@ -32,7 +32,10 @@ FIRST: Final = _PREFIX
 LAST: Final = "is/"
 """Names sort at or after FIRST and before LAST, in ASCII order."""
 SINCE: Final = "since"
-"""A row that is written into a new table. Transactions that are older than this row may have been committed without a marker."""
+"""A row that is written into a new table.
+
+Transactions that are older than this row may have been committed without a marker.
+"""
 
 
 class Marks(enum.IntEnum):
@@ -74,24 +77,26 @@ def check(owners: frozenset[Owner], gid: Gid) -> Marks:
         return Marks.NAMED
     if ours:
         raise CannotPrepare(
-            f"the connection leads to the database of resource {ours[0]!r}, but was enlisted as {gid.branch!r}; enlist it as "
-            f"{ours[0]!r}, or connect to the database of {gid.branch!r}. If both resources use this database, give both the same "
-            f"url in cluster.yaml, and run: raftcoord resource init {gid.branch}"
+            f"the connection leads to the database of resource {ours[0]!r}, but was enlisted as {gid.branch!r}; enlist "
+            f"it as {ours[0]!r}, or connect to the database of {gid.branch!r}. If both resources use this database, "
+            f"give both the same url in cluster.yaml, and run: raftcoord resource init {gid.branch}"
         )
     if owners:
         raise NotSetUp(
-            f"the connection leads to a database of another cluster ({min(owners).cluster}), not to resource {gid.branch!r} of "
-            f"cluster {gid.cluster}; connect to that one. If both clusters use this database, run: raftcoord resource init "
-            f"{gid.branch}"
+            f"the connection leads to a database of another cluster ({min(owners).cluster}), not to resource "
+            f"{gid.branch!r} of cluster {gid.cluster}; connect to that one. If both clusters use this database, run: "
+            f"raftcoord resource init {gid.branch}"
         )
     return Marks.UNNAMED
 
 
 def claim(session: DriverSession, owner: Owner, elsewhere: Collection[str]) -> bool:
-    """Write the name of ``owner`` into the table of markers, if there is a table without that name. Returns whether it did.
+    """Write the name of ``owner`` into the table of markers, if there is a table without that name. Returns
+    whether it did.
 
-    ``elsewhere``: the resources whose url in cluster.yaml leads to another database. Raises ConfigError if the table has the
-    name of one of them, or if the server is a replica: branches that are missing there would be mistaken for damage.
+    ``elsewhere``: the resources whose url in cluster.yaml leads to another database. Raises ConfigError if the table
+    has the name of one of them, or if the server is a replica: branches that are missing there would be
+    mistaken for damage.
     """
     refuse_replica(owner.name, session.run(session.dialect.may_be_behind()))
     owners = session.run(session.dialect.owners())
@@ -100,15 +105,18 @@ def claim(session: DriverSession, owner: Owner, elsewhere: Collection[str]) -> b
     others = sorted(each.name for each in owners if each.cluster == owner.cluster and each.name in elsewhere)
     if others:
         raise ConfigError(
-            f"the url of resource {owner.name!r} leads to the database of resource {others[0]!r}, according to its table of "
-            "markers; correct the urls in cluster.yaml"
+            f"the url of resource {owner.name!r} leads to the database of resource {others[0]!r}, according to its "
+            "table of markers; correct the urls in cluster.yaml"
         )
     session.run(session.dialect.add_owner(owner))
     return True
 
 
 def refuse_replica(name: str, may_be_behind: bool) -> None:
-    """Raise ConfigError if the server may be behind. PostgreSQL's standbys do not even list the primary's prepared branches."""
+    """Raise ConfigError if the server may be behind.
+
+    PostgreSQL's standbys do not even list the primary's prepared branches.
+    """
     if may_be_behind:
         raise ConfigError(
             f"the url of resource {name!r} leads to a replica, or to a read-only server; write the primary into it"

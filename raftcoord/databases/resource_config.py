@@ -1,8 +1,8 @@
 """A resource of cluster.yaml: a database, with the URL to connect to it and the name of its branches.
 
-Error messages name the mistake in a URL and the correct form, but never show the URL, because it may contain a password.
-Variables in a URL are only replaced before connecting: nodes and clients read the same cluster.yaml, and do not need the
-credentials.
+Error messages name the mistake in a URL and the correct form, but never show the URL, because it may contain a
+password. Variables in a URL are only replaced before connecting: nodes and clients read the same cluster.yaml, and do
+not need the credentials.
 """
 
 from __future__ import annotations
@@ -54,8 +54,8 @@ class ResourceConfig:
     def url(self, environ: Mapping[str, str] | None = None) -> str:
         """The URL to connect with, in the form that all drivers read. It may contain a password.
 
-        ``environ``: the variables; None: this process's environment. Raises ConfigError if the URL is wrong or a variable is
-        not set.
+        ``environ``: the variables; None: this process's environment. Raises ConfigError if the URL is wrong or a
+        variable is not set.
         """
         try:
             url = expanded_url(self.written, os.environ if environ is None else environ)
@@ -126,7 +126,9 @@ def expanded_url(written: str, environ: Mapping[str, str]) -> str:
 
 
 def _secrets(read: SplitResult) -> set[str]:
-    """The password, and options that contain one, in all forms in which a driver may show them: encoded, decoded, or in parts."""
+    """The password, and options that contain one, in all forms in which a driver may show them: encoded, decoded,
+    or in parts.
+    """
     options = [value for name, value in parse_qsl(read.query) if "pass" in name.lower()]
     whole = {
         text

@@ -1,7 +1,7 @@
 """A session runs SQL protocols (steps.py) on one connection: that of a program, or one of the resolver.
 
-A subclass knows how one driver executes a statement. The order of the statements is up to the dialect. Each session ends with
-``clean``, which returns the connection in its original state and outside of a transaction, or with ``close``.
+A subclass knows how one driver executes a statement. The order of the statements is up to the dialect. Each session
+ends with ``clean``, which returns the connection in its original state and outside of a transaction, or with ``close``.
 """
 
 from __future__ import annotations
@@ -49,7 +49,10 @@ class BaseSession(abc.ABC):
 
     @property
     def lasting(self) -> Any:
-        """The object that stays the same while the connection is open. A pool may hand it out in a new wrapper each time."""
+        """The object that stays the same while the connection is open.
+
+        A pool may hand it out in a new wrapper each time.
+        """
         return self.connection
 
     @cached_property
@@ -69,7 +72,10 @@ class BaseSession(abc.ABC):
         return False
 
     def is_in_transaction(self) -> bool:
-        """Whether a transaction is open, as far as the driver knows. Not needed for MariaDB, where XA START then fails."""
+        """Whether a transaction is open, as far as the driver knows.
+
+        Not needed for MariaDB, where XA START then fails.
+        """
         return False
 
     def is_begun(self) -> bool:
@@ -90,7 +96,9 @@ class BaseSession(abc.ABC):
         return False
 
     def check_fit(self) -> None:
-        """Raise LocalProtocolError unless a branch can begin on the connection, and Unavailable if the connection was lost."""
+        """Raise LocalProtocolError unless a branch can begin on the connection, and Unavailable if the
+        connection was lost.
+        """
         if self.is_closed():
             error = self.unfit("is closed", "open a new one")
             raise error if self.was_closed_here() else Unavailable(str(error))
@@ -130,7 +138,9 @@ class DriverSession(BaseSession):
         """Execute one statement, after those in ``ahead`` if ``at_once``. Raises SqlError or ConnectionLost."""
 
     def is_pooled(self) -> bool:
-        """Whether the connection leads to a connection pooler, which may use another server session for each transaction."""
+        """Whether the connection leads to a connection pooler, which may use another server session for each
+        transaction.
+        """
         return False
 
     def enter(self) -> None:
@@ -138,7 +148,10 @@ class DriverSession(BaseSession):
 
     @abc.abstractmethod
     def clean(self) -> None:
-        """Restore the state in which the connection was given, outside of a transaction. After any error, call ``close``."""
+        """Restore the state in which the connection was given, outside of a transaction.
+
+        After any error, call ``close``.
+        """
 
     def close(self) -> None:
         """Close the connection, whatever its state."""
@@ -216,14 +229,19 @@ class AsyncDriverSession(BaseSession):
 
     @abc.abstractmethod
     async def clean(self) -> None:
-        """Restore the state in which the connection was given, outside of a transaction. After any error, call ``close``."""
+        """Restore the state in which the connection was given, outside of a transaction.
+
+        After any error, call ``close``.
+        """
 
     @abc.abstractmethod
     async def close(self) -> None:
         """Close the connection, whatever its state."""
 
     async def check_alone(self) -> None:
-        """Before a protocol: raise ConnectionLost if another task reads from the connection, and would get our answers."""
+        """Before a protocol: raise ConnectionLost if another task reads from the connection, and would get
+        our answers.
+        """
 
     async def run(self, steps: Steps[_T]) -> _T:
         """Run a protocol, and return its result. If this is cancelled, close the connection."""

@@ -1,15 +1,17 @@
 """The types that SQL protocols are written with, the errors that they raise, and the functions that run them.
 
-A protocol is a generator. It yields a Statement and receives its Result. If the statement fails, SqlError or ConnectionLost is
-raised at the ``yield``, and the protocol can continue with another statement. So one text serves synchronous and asynchronous
-drivers, the client and the resolver.
+A protocol is a generator. It yields a Statement and receives its Result. If the statement fails, SqlError or
+ConnectionLost is raised at the ``yield``, and the protocol can continue with another statement. So one text serves
+synchronous and asynchronous drivers, the client and the resolver.
 
-- SqlError means that the database refused the statement. It has the SQLSTATE or error number; protocols never decide by the text.
+- SqlError means that the database refused the statement. It has the SQLSTATE or error number; protocols never decide
+  by the text.
 - ConnectionLost means that it is not known whether the statement was executed.
-- The ``__cause__`` of both, and of a CannotPrepare that they lead to, is the driver's exception. Errors of connecting have none,
-  because a driver may quote the URL with its password.
-- Any other exception, such as Ctrl-C or a cancellation, closes the generator and is raised to the caller, who then closes the
-  connection. So a protocol cleans up only after a RaftcoordError: no statement that it yields later would be executed.
+- The ``__cause__`` of both, and of a CannotPrepare that they lead to, is the driver's exception. Errors of connecting
+  have none, because a driver may quote the URL with its password.
+- Any other exception, such as Ctrl-C or a cancellation, closes the generator and is raised to the caller, who then
+  closes the connection. So a protocol cleans up only after a RaftcoordError: no statement that it yields later would
+  be executed.
 """
 
 from __future__ import annotations
@@ -33,15 +35,20 @@ class Statement(NamedTuple):
     outside: bool = False
     """It must not run inside a transaction, as COMMIT PREPARED. A driver must not begin one for it."""
     ahead: tuple[str, ...] = ()
-    """Statements to execute before it, in the same round trip if the driver can do that. An error in one of them is raised for
-    all.
+    """Statements to execute before it, in the same round trip if the driver can do that. An error in one of them is
+    raised for all.
     """
     apart: bool = False
-    """SQLite only: execute it on a second connection to the same file, without any settings of the program's connection."""
+    """SQLite only: execute it on a second connection to the same file, without any settings of the
+    program's connection.
+    """
     given: bool = False
     """SQLite only: execute it on the object that the program uses, which must record the change."""
     replicated: bool = False
-    """PostgreSQL only, and not with ``reads``: it waits for synchronous standbys. Raise NotReplicated if that is cancelled."""
+    """PostgreSQL only, and not with ``reads``: it waits for synchronous standbys.
+
+    Raise NotReplicated if that is cancelled.
+    """
 
 
 class Result(NamedTuple):
@@ -112,7 +119,10 @@ async def run_async(steps: Steps[_T], execute: Callable[[Statement], Awaitable[R
 
 
 class SqlError(RaftcoordError):
-    """The database refused a statement. ``code``: SQLSTATE (PostgreSQL), error number as text (MariaDB), or name (SQLite)."""
+    """The database refused a statement.
+
+    ``code``: SQLSTATE (PostgreSQL), error number as text (MariaDB), or name (SQLite).
+    """
 
     def __init__(self, code: str, text: str) -> None:
         super().__init__(f"{text} ({code})" if code else text)
@@ -121,7 +131,10 @@ class SqlError(RaftcoordError):
 
 
 class NotReplicated(SqlError):
-    """The statement took effect on the primary, but its wait for a synchronous standby was cancelled. A failover may undo it."""
+    """The statement took effect on the primary, but its wait for a synchronous standby was cancelled.
+
+    A failover may undo it.
+    """
 
 
 class ConnectionLost(RaftcoordError):
@@ -163,13 +176,15 @@ class Occupied(CannotPrepare):
 
 
 class BranchEnded(RaftcoordError):
-    """The branch's transaction was ended by something else: commit() or rollback() inside the block, or the connection's pool."""
+    """The branch's transaction was ended by something else: commit() or rollback() inside the block, or the
+    connection's pool.
+    """
 
 
 POOLED: Final = "its connection was given back to the pool inside the block; return it after the block"
 CLOSED: Final = (
-    "its connection was closed inside the block, and may have committed before, as psycopg's `with connection:` does; open it "
-    "before the block, and close it after"
+    "its connection was closed inside the block, and may have committed before, as psycopg's `with connection:` does; "
+    "open it before the block, and close it after"
 )
 """Messages for BranchEnded."""
 
@@ -199,10 +214,16 @@ class PreparedHere(NamedTuple):
 
 
 class Holders(NamedTuple):
-    """The sessions of a server in which a prepared branch stays bound to its session. Sessions are named by their ids."""
+    """The sessions of a server in which a prepared branch stays bound to its session.
+
+    Sessions are named by their ids.
+    """
 
     locking: Mapping[Gid, int]
-    """The session that has the lock of each branch, which it took with the prepare. Branches of older releases have no lock."""
+    """The session that has the lock of each branch, which it took with the prepare.
+
+    Branches of older releases have no lock.
+    """
     sessions: frozenset[int]
     """All other sessions that this user may see."""
     busy: frozenset[int]

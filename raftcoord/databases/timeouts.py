@@ -1,8 +1,8 @@
 """Limits for how long a program waits for an answer of a database.
 
-A driver waits indefinitely if the server's host has vanished, and most drivers cannot change that for an open connection. So the
-socket is shut down beneath the driver, which then reports that its connection is lost. This needs no setting and no round trip,
-and works with every driver.
+A driver waits indefinitely if the server's host has vanished, and most drivers cannot change that for an open
+connection. So the socket is shut down beneath the driver, which then reports that its connection is lost. This needs no
+setting and no round trip, and works with every driver.
 """
 
 from __future__ import annotations
@@ -124,7 +124,9 @@ class _Watch:
             self._hang_up_overdue()
 
     def _hang_up_overdue(self) -> None:
-        """In ``_look`` these variables would keep a dropped session and its transaction alive while the thread sleeps."""
+        """In ``_look`` these variables would keep a dropped session and its transaction alive while the
+        thread sleeps.
+        """
         waits = self._waits.copy()
         if waits:
             self._any.set()
@@ -137,8 +139,8 @@ class _Watch:
     def _hang_up(self, wait: _Wait, now: float) -> None:
         """Shut its socket down, unless its thread has just stopped waiting.
 
-        That thread sets ``until`` and then reads ``hung_up``. Here ``hung_up`` is set before ``until`` is read. So one of the two
-        notices the other, and the number of the socket is not used again before the socket is shut down.
+        That thread sets ``until`` and then reads ``hung_up``. Here ``hung_up`` is set before ``until`` is read. So one
+        of the two notices the other, and the number of the socket is not used again before the socket is shut down.
         """
         wait.hung_up = True
         if wait.until > now:
@@ -249,7 +251,8 @@ def shut_down(fileno: int) -> None:
 def keep_alive(fileno: int, given: Mapping[str, int]) -> None:
     """Make the kernel check whether the server's host is still up. ``fileno``: -1 if there is no socket.
 
-    ``given``: values of KEEPALIVE_OPTIONS that replace the defaults. As in libpq, 0 leaves a time or count to the system.
+    ``given``: values of KEEPALIVE_OPTIONS that replace the defaults. As in libpq, 0 leaves a time or count
+    to the system.
     """
     if fileno < 0:
         return

@@ -1,4 +1,7 @@
-"""The URLs of databases, on a server or in a file. Error messages never show a URL, because it may contain a password."""
+"""The URLs of databases, on a server or in a file.
+
+Error messages never show a URL, because it may contain a password.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +26,8 @@ _QUERY: Final = re.compile(r"([^/]*//(?:[^/@]*@)?[^?]*)\??(.*)", re.DOTALL)
 class Place(abc.ABC):
     """The form of the URLs of one kind of database.
 
-    ``schemes``: accepted schemes, which may be followed by "+driver"; raftcoord writes the first one. ``has_login``: user and
-    password are before an '@'.
+    ``schemes``: accepted schemes, which may be followed by "+driver"; raftcoord writes the first one. ``has_login``:
+    user and password are before an '@'.
     """
 
     schemes: tuple[str, ...]
@@ -44,7 +47,10 @@ class Place(abc.ABC):
 
     @abc.abstractmethod
     def read(self, url: str, directory: Path) -> tuple[str, str]:
-        """The mistake in ``url``, or "", and the URL in the form that all drivers read. ``directory``: for relative paths."""
+        """The mistake in ``url``, or "", and the URL in the form that all drivers read.
+
+        ``directory``: for relative paths.
+        """
 
     @abc.abstractmethod
     def shown(self, url: str) -> str:
@@ -83,7 +89,10 @@ class ServerPlace(Place):
             places = _hosts(read)
         except ValueError:
             return (
-                "cannot be read: its port must be from 1 to 65535, and '@', '/' or '#' in a password are %40, %2F or %23",
+                (
+                    "cannot be read: its port must be from 1 to 65535, and '@', '/' or '#' in a password are "
+                    "%40, %2F or %23"
+                ),
                 "",
             )
         if any(port == 0 for _, port in places):

@@ -1,14 +1,14 @@
 """Admission of participants: each participant name belongs to one durable state.
 
-The state of a participant has an identity, which is random and never changes. The worker sends it in the hello, and the ledger
-binds the name to the first identity that arrives (``Bind``). From then on, every node admits only workers with that identity,
-however many instances there are. Two states under one name would each get some of the branches: money would be split, and a
-COMMIT would go to a state that never prepared it.
+The state of a participant has an identity, which is random and never changes. The worker sends it in the hello, and the
+ledger binds the name to the first identity that arrives (``Bind``). From then on, every node admits only workers with
+that identity, however many instances there are. Two states under one name would each get some of the branches: money
+would be split, and a COMMIT would go to a state that never prepared it.
 
     bound to this identity    admitted
     bound to another one      refused until an operator replaces the binding
-    not bound yet             refused for a moment: the node proposes the binding, and the participant dials again. Two nodes
-                              cannot admit two different states, because both ask the ledger first
+    not bound yet             refused for a moment: the node proposes the binding, and the participant dials again. Two
+                              nodes cannot admit two different states, because both ask the ledger first
     no identity sent          admitted while the name is not bound (workers of an older release), refused afterwards
 
 When a binding is replaced, each node closes the sessions of the old state as soon as it applies the change.
@@ -59,7 +59,8 @@ class Admission:
     def check(self, name: str, value: object) -> str:
         """Return the identity in ``value`` if the participant ``name`` may connect with it.
 
-        Raises LocalProtocolError if it may not, and Unavailable while the name is being bound; the participant dials again.
+        Raises LocalProtocolError if it may not, and Unavailable while the name is being bound; the participant
+        dials again.
         """
         if value is None or value == "":
             self._check_unproven(name)
@@ -162,7 +163,10 @@ class Admission:
         return (yield from self._rebind(Bind(name, identity, known.identity, who, self._env.wall_ms())))
 
     def forget(self, name: str, who: str) -> Question[dict[str, Any]]:
-        """Remove the binding of a name. The next state that connects gets the name. Raises the same errors as ``replace``."""
+        """Remove the binding of a name.
+
+        The next state that connects gets the name. Raises the same errors as ``replace``.
+        """
         known = self._must_be_known(name)
         self._must_be_away(known)
         return (yield from self._rebind(Bind(name, "", known.identity, who, self._env.wall_ms())))

@@ -92,7 +92,9 @@ def reason_given(caller: Caller, text: str) -> str:
 
 
 def own_words(who: object, text: str) -> str:
-    """``text`` as a reason given by ``who``. If it looks like a reason recorded by a node, it is marked as a quotation."""
+    """``text`` as a reason given by ``who``. If it looks like a reason recorded by a node, it is marked as
+    a quotation.
+    """
     if is_presumed(text) or _NAMES_AN_OPERATOR.match(text):
         return f"{who} says: {text}"[: limits.REASON_LENGTH_MAX]
     return text

@@ -1,8 +1,8 @@
 """Calls to participants inside a transaction that the program itself decides.
 
-The program gets the participant's vote. After Unavailable, Overloaded or a "no" the participant holds nothing; after InDoubt it
-may be prepared. The node neither decides nor records the call. The program names every branch when it proposes the outcome, and
-a participant that receives no outcome in time asks for it.
+The program gets the participant's vote. After Unavailable, Overloaded or a "no" the participant holds nothing; after
+InDoubt it may be prepared. The node neither decides nor records the call. The program names every branch when it
+proposes the outcome, and a participant that receives no outcome in time asks for it.
 
 ``take_back`` and ``finish`` deliver an outcome to called participants that no decision may name, and wait for their
 acknowledgements. The node stores nothing for them: if it fails, the program repeats the request at another node.

@@ -1,17 +1,18 @@
 """Commit pauses: hold back decisions for a moment, so that a reader gets a consistent snapshot of several databases.
 
-A snapshot of several databases (client/txn/snapshots.py) is repeated if a transaction was committed in one of them but not yet in
-another. If that happens every time, the reader asks for a pause. Until the reader has its snapshot, or the pause is over, this
-node does not propose COMMITs over two or more of the reader's databases.
+A snapshot of several databases (client/txn/snapshots.py) is repeated if a transaction was committed in one of them but
+not yet in another. If that happens every time, the reader asks for a pause. Until the reader has its snapshot, or the
+pause is over, this node does not propose COMMITs over two or more of the reader's databases.
 
-The reader checks its snapshot even then, so a pause that is lost or has no effect costs only another attempt. Therefore pauses
-are not replicated. Each node has its own, for the decisions that programs send to it.
+The reader checks its snapshot even then, so a pause that is lost or has no effect costs only another attempt. Therefore
+pauses are not replicated. Each node has its own, for the decisions that programs send to it.
 
     another reader    shares the pause. In the second half, or while the node rests, it is refused and asks again
-    rest              after a pause, the node decides as usual for ``pause_rest`` times as long before it starts the next one
+    rest              after a pause, the node decides as usual for ``pause_rest`` times as long before it starts
+                      the next one
 
-A held COMMIT is proposed when the pause ends, at most ``pause_ms_max`` after it began, even if the reader has died. ABORTs and
-COMMITs with little time left do not wait.
+A held COMMIT is proposed when the pause ends, at most ``pause_ms_max`` after it began, even if the reader has died.
+ABORTs and COMMITs with little time left do not wait.
 """
 
 from __future__ import annotations

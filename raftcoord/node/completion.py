@@ -1,10 +1,11 @@
 """Record in the ledger which branches have acknowledged their outcome.
 
-Acknowledgements are proposed in batches (``Complete``), again and again until they are known to be applied. Once all branches
-of a transaction that holds locks have acknowledged, the batch is proposed immediately, because others wait for the locks.
+Acknowledgements are proposed in batches (``Complete``), again and again until they are known to be applied. Once all
+branches of a transaction that holds locks have acknowledged, the batch is proposed immediately, because others wait
+for the locks.
 
-No request waits for any of this. If an acknowledgement is lost here, the ledger still has the decision as open, so the outcome
-is delivered and acknowledged once more.
+No request waits for any of this. If an acknowledgement is lost here, the ledger still has the decision as open, so the
+outcome is delivered and acknowledged once more.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """``decide``: a program proposes the outcome of a transaction, and gets the one that the ledger recorded.
 
-Nearly all such requests ask for a decision about a new transaction, and many arrive together. ``decide_together`` checks them a
-column at a time, proposes them with one call, and answers them with one write. ``decide`` takes one request at a time. It serves
-all the others: a request that arrives alone, a repeated or an old txid, a reason, a malformed request, or a time in which commits
-are paused. ``Client`` gives every ABORT a reason, so its ABORTs, and the requests that arrive with one, go through ``decide``.
+Nearly all such requests ask for a decision about a new transaction, and many arrive together. ``decide_together``
+checks them a column at a time, proposes them with one call, and answers them with one write. ``decide`` takes one
+request at a time. It serves all the others: a request that arrives alone, a repeated or an old txid, a reason, a
+malformed request, or a time in which commits are paused. ``Client`` gives every ABORT a reason, so its ABORTs, and the
+requests that arrive with one, go through ``decide``.
 """
 
 from __future__ import annotations
@@ -45,7 +46,10 @@ from raftcoord.telemetry.events import Decided
 from raftcoord.types import VERDICTS, State, TxId, TxnStatus, Verdict, first_txid_of, txids_of
 
 _TIMEOUTS_DIFFER_MAX: Final = 0.05
-"""Requests are proposed together if their timeouts differ by no more than this part. The shortest one counts for all."""
+"""Requests are proposed together if their timeouts differ by no more than this part.
+
+The shortest one counts for all.
+"""
 
 _params: Final = itemgetter(3)
 
@@ -209,7 +213,10 @@ def _not_decided(txid: TxId, result: object) -> RaftcoordError:
 
 
 def _new_decisions(requests: Sequence[frames.Message], now_ms: int) -> tuple[list[Decide], int] | None:
-    """The commands for ``requests``, and their timeout (ms). None unless all are valid (api/fields.py) and have no reason."""
+    """The commands for ``requests``, and their timeout (ms).
+
+    None unless all are valid (api/fields.py) and have no reason.
+    """
     try:
         raw, verdicts, names, reasons, timeouts = zip(*map(_params, requests), strict=True)
         if set(map(type, verdicts + timeouts)) != {int} or not set(verdicts) <= VERDICTS.keys() or set(reasons) != {""}:

@@ -1,13 +1,14 @@
 """Deliver outcomes to branches.
 
-Each outcome is sent to its branch until the branch acknowledges it: with capped and jittered pauses, and immediately when the
-participant connects.
+Each outcome is sent to its branch until the branch acknowledges it: with capped and jittered pauses, and immediately
+when the participant connects.
 
-If a branch answers that it cannot carry out the outcome, that is damage. It is recorded in the ledger and logged once as
-critical, and never counts as an acknowledgement. The node continues to send the outcome, slowly and without delaying others,
-until the branch carries it out or an operator acknowledges the damage.
+If a branch answers that it cannot carry out the outcome, that is damage. It is recorded in the ledger and logged once
+as critical, and never counts as an acknowledgement. The node continues to send the outcome, slowly and without delaying
+others, until the branch carries it out or an operator acknowledges the damage.
 
-Nothing here needs to survive a restart. The decision stays open in the ledger, and the leader delivers it (recovery.py).
+Nothing here needs to survive a restart. The decision stays open in the ledger, and the leader delivers it
+(recovery.py).
 """
 
 from __future__ import annotations
@@ -258,8 +259,8 @@ class _Route:
             if self._delivery.events.transactions_wanted:
                 self._delivery.events.tell(Damaged(outcome.txid, self._name, what))
             self._delivery.log.critical(
-                "DAMAGE: transaction %s is decided, and participant %s cannot carry it out: %s. A person must compare its "
-                "state with the ledger (raftcoord txn show %s)",
+                "DAMAGE: transaction %s is decided, and participant %s cannot carry it out: %s. A person must compare "
+                "its state with the ledger (raftcoord txn show %s)",
                 outcome.txid,
                 self._name,
                 what,

@@ -2,19 +2,20 @@
 
 A tenant is a proven identity with all its connections. Without TLS, each connection is a tenant.
 
-    new work        decide, submit, saga and call. If several tenants have new work, each gets a share: the number of requests
-                    that it may have open, twice the average of the others. So tenants with similar demand never wait, and one
-                    with far more than the others does. Its other requests wait in order. If the open ones are blocked by slow
-                    participants, a few more are started now and then
-    other requests  status, resolve, complete and everything that participants ask for never wait here, because others may be
-                    blocked until they are answered
+    new work        decide, submit, saga and call. If several tenants have new work, each gets a share: the number of
+                    requests that it may have open, twice the average of the others. So tenants with similar demand
+                    never wait, and one with far more than the others does. Its other requests wait in order. If the
+                    open ones are blocked by slow participants, a few more are started now and then
+    other requests  status, resolve, complete and everything that participants ask for never wait here, because others
+                    may be blocked until they are answered
     limits          on the open requests and payloads of one tenant leave room for other tenants and other requests
 
 A request that is refused here gets Overloaded, and nothing was done for it.
 
-Decisions of a tenant within its share must cost nothing extra. ``_look`` runs every 50 ms while there is new work, counts what
-each tenant has open, and routes its next request through ``_ask``. There, decisions of a tenant within its share are switched
-back to the plain handlers until the next look. Only the decisions of a greedy tenant are counted one by one.
+Decisions of a tenant within its share must cost nothing extra. ``_look`` runs every 50 ms while there is new work,
+counts what each tenant has open, and routes its next request through ``_ask``. There, decisions of a tenant within its
+share are switched back to the plain handlers until the next look. Only the decisions of a greedy tenant are
+counted one by one.
 """
 
 from __future__ import annotations
@@ -60,7 +61,10 @@ class NewWork(NamedTuple):
 
 
 class Tenant:
-    """One tenant. ``methods``: the plain request handlers; ``counted``: the same, with new work routed through ``_ask``."""
+    """One tenant.
+
+    ``methods``: the plain request handlers; ``counted``: the same, with new work routed through ``_ask``.
+    """
 
     __slots__ = (
         "callers",
@@ -253,7 +257,8 @@ class FairQueue:
             is_slowed = tenant.is_greedy and not is_alone
             for conn, caller in tenant.callers.items():
                 caller.methods = tenant.counted
-                # Fewer requests of a greedy tenant are read in one pass of the event loop, so others get their turn sooner.
+                # Fewer requests of a greedy tenant are read in one pass of the event loop, so others get their
+                # turn sooner.
                 conn.pass_cost_max = bounds.tenant_pass_cost if is_slowed else conn.bounds.pass_cost_max
             if tenant.waiting:
                 if now - tenant.logged_at > _LOG_S:

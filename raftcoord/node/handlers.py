@@ -1,10 +1,11 @@
 """The request handlers of a node: one for each operation of the table (api/operations.py).
 
-The client port (port_rpc.py) and the HTTP port (http/app.py) decode a request, call the handler that ``methods`` has for the
-caller's role, and send the answer. A handler calls ``answer`` once, with a value or a RaftcoordError, or it raises the error.
+The client port (port_rpc.py) and the HTTP port (http/app.py) decode a request, call the handler that ``methods`` has
+for the caller's role, and send the answer. A handler calls ``answer`` once, with a value or a RaftcoordError, or it
+raises the error.
 
-An answer is either a recorded outcome or an error that says whether anything was attempted. Unavailable and Overloaded mean
-that nothing was. Invalid input changes nothing.
+An answer is either a recorded outcome or an error that says whether anything was attempted. Unavailable and Overloaded
+mean that nothing was. Invalid input changes nothing.
 """
 
 from __future__ import annotations
@@ -244,7 +245,10 @@ class RequestHandlers:
     def after_read_barrier(
         self, otherwise: str, act: Callable[[], None], answer: OnAnswer, timeout_ms: int | None = None
     ) -> None:
-        """Call ``act`` once a majority has confirmed that this node is up to date. An error that it raises is the answer."""
+        """Call ``act`` once a majority has confirmed that this node is up to date.
+
+        An error that it raises is the answer.
+        """
 
         def confirmed(result: tuple[int, int] | RaftcoordError) -> None:
             if isinstance(result, RaftcoordError):
@@ -481,7 +485,10 @@ def change_members(
     deadline: float,
     done: Callable[[dict[str, Any] | RaftcoordError], None],
 ) -> None:
-    """Add, remove or replace the node ``name``. ``done`` gets the new members once the change is committed, or an error."""
+    """Add, remove or replace the node ``name``.
+
+    ``done`` gets the new members once the change is committed, or an error.
+    """
 
     def changed(result: Members | RaftcoordError) -> None:
         if isinstance(result, NotKnown):

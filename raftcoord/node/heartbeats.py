@@ -1,7 +1,8 @@
 """The transactions whose programs have reported that they are alive (client/transport/side_channel.py).
 
-The resolver and the participants leave such a transaction to its program. The reports are kept in memory and are not replicated,
-because they only delay a request for the outcome. Without them the transaction is aborted, which is always safe.
+The resolver and the participants leave such a transaction to its program. The reports are kept in memory and are not
+replicated, because they only delay a request for the outcome. Without them the transaction is aborted, which is
+always safe.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Tell clients which node leads, and whether it is overloaded.
 
-A decision that is sent to the leader needs one message less each way. If the leader is overloaded, it says so, and its clients
-spread their requests over all nodes.
+A decision that is sent to the leader needs one message less each way. If the leader is overloaded, it says so, and its
+clients spread their requests over all nodes.
 
 Clients that subscribe in their hello get every change within ``load_ms``. Requests cost nothing extra.
 """
@@ -25,8 +25,8 @@ class OverloadDetector:
     """Detects overload from the load in successive intervals, without flapping.
 
     A leader of ``nodes`` that reports overload still gets at least one in ``nodes`` requests. So its load stays above
-    LEADER_FULL / nodes as long as the demand does not change. The overload ends when the load was below half of that for
-    ``quiet`` intervals in a row. By then the demand has halved, and the leader can handle all of it.
+    LEADER_FULL / nodes as long as the demand does not change. The overload ends when the load was below half of that
+    for ``quiet`` intervals in a row. By then the demand has halved, and the leader can handle all of it.
     """
 
     def __init__(self, quiet: int) -> None:

@@ -1,9 +1,10 @@
 """Long listings, read one page at a time so that they do not delay decisions.
 
-The node reads one page, does other work, and then reads a page for the next caller. A caller with too many open listings is
-refused, and a caller that does not read its answers has to wait.
+The node reads one page, does other work, and then reads a page for the next caller. A caller with too many open
+listings is refused, and a caller that does not read its answers has to wait.
 
-An answer must fit into a frame. If it is cut short, it says so and has at least one row, so that the next request gets further.
+An answer must fit into a frame. If it is cut short, it says so and has at least one row, so that the next request
+gets further.
 """
 
 from __future__ import annotations
@@ -45,7 +46,10 @@ class StoredDecisions(Protocol):
 
 
 class Portion(Generic[T]):
-    """Collects as many rows as fit into one answer. ``write`` gives a row as it is sent; ``bytes_max`` limits them all."""
+    """Collects as many rows as fit into one answer.
+
+    ``write`` gives a row as it is sent; ``bytes_max`` limits them all.
+    """
 
     def __init__(self, write: Callable[[T], Any], bytes_max: int) -> None:
         self.page: Page[T] = Page([], False)

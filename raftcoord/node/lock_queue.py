@@ -1,8 +1,8 @@
 """Wait for locks: take tickets, and answer when a lock is granted.
 
-The queue itself is a replicated table (core/tables/locks.py), so any node can serve any program. If a node is lost, the program
-keeps its place in the queue and waits at another node. A node observes the table only while a caller waits. Transactions that
-name locks wait here too, before any participant is asked for a vote (transactions.py).
+The queue itself is a replicated table (core/tables/locks.py), so any node can serve any program. If a node is lost, the
+program keeps its place in the queue and waits at another node. A node observes the table only while a caller waits.
+Transactions that name locks wait here too, before any participant is asked for a vote (transactions.py).
 
 A lock is reported as held only after that is committed.
 """
@@ -64,7 +64,8 @@ class LockQueue:
     ) -> None:
         """Take a ticket within ``timeout_ms``. Answer when it no longer waits, or after ``patience_ms``.
 
-        The answer is a LockAnswer or an error. After NotKnown the ticket may have been taken; after other errors it was not.
+        The answer is a LockAnswer or an error. After NotKnown the ticket may have been taken; after other
+        errors it was not.
         """
         key, until = (command.lease, command.number), self._alarms.time() + patience_ms / 1000
         if self._table.ticket(*key) is not None:

@@ -162,13 +162,14 @@ OUT_OF_TIME: Final = "its time was up while it held locks or waited for them: wh
 class LeaseExpiry:
     """Ends leases that were not renewed in time, while this node leads.
 
-    The leader counts from the moment at which it saw the last renewal, with its own monotonic clock. Time in which its process
-    is suspended does not count. A new leader gives every lease its full time again.
+    The leader counts from the moment at which it saw the last renewal, with its own monotonic clock. Time in which its
+    process is suspended does not count. A new leader gives every lease its full time again.
 
         lease of a program        ends, and its locks with it
-        lease of a transaction    the transaction is aborted if it is undecided, because its coordinator is gone or suspended. Its
-                                  locks are free once all participants that may have been asked have received the abort
-                                  (core/tables/locks.py). If its decision may have been lost, an operator has to decide
+        lease of a transaction    the transaction is aborted if it is undecided, because its coordinator is gone or
+                                  suspended. Its locks are free once all participants that may have been asked have
+                                  received the abort (core/tables/locks.py). If its decision may have been lost, an
+                                  operator has to decide
 
     The end of a lease is a proposal. It has no effect if a renewal or a decision is committed first.
     """
@@ -181,7 +182,10 @@ class LeaseExpiry:
         self._term = 0
         self._looked_at = alarms.time()
         self._now = 0.0
-        """The seconds counted so far. No renewal can arrive while this process is suspended, so that time is left out."""
+        """The seconds counted so far.
+
+        No renewal can arrive while this process is suspended, so that time is left out.
+        """
         # By lease: the last renewal seen, and when the lease expires.
         self._due: dict[str, tuple[int, float]] = {}
         alarms.after(self._every_ms, self._look)

@@ -1,8 +1,8 @@
 """The process of one node: ``python -m raftcoord.node CLUSTER_YAML NAME``.
 
-It prints one line to stdout when it is ready. SIGTERM and SIGINT stop it cleanly, with exit code 0. If it cannot run, it prints
-one sentence to stderr, not a traceback, and exits with 2 (a mistake in cluster.yaml, a directory or a port) or 1. If it meets
-an error that it cannot handle safely, it ends at once (``_halt``).
+It prints one line to stdout when it is ready. SIGTERM and SIGINT stop it cleanly, with exit code 0. If it cannot run,
+it prints one sentence to stderr, not a traceback, and exits with 2 (a mistake in cluster.yaml, a directory or a port)
+or 1. If it meets an error that it cannot handle safely, it ends at once (``_halt``).
 """
 
 from __future__ import annotations
@@ -51,7 +51,8 @@ OPEN_TO_ALL: Final = (
 _SWITCH_S: Final = 0.0005
 """How long a busy thread keeps the interpreter (s).
 
-With Python's default of 5 ms, the thread that writes node.db would wait ten times longer for its turn than a sync takes.
+With Python's default of 5 ms, the thread that writes node.db would wait ten times longer for its turn than
+a sync takes.
 """
 
 _CHECK_S: Final = 1.0
@@ -60,8 +61,8 @@ _CHECK_S: Final = 1.0
 _GC_THRESHOLD: Final = 50_000
 """Allocations between two collections of the youngest generation.
 
-A node keeps hundreds of thousands of decisions and creates few reference cycles. Each collection of an older generation would
-walk all decisions and delay every answer.
+A node keeps hundreds of thousands of decisions and creates few reference cycles. Each collection of an older generation
+would walk all decisions and delay every answer.
 """
 
 
@@ -70,14 +71,17 @@ _MMAP_THRESHOLD: Final = (-3, 128 << 10)
 
 
 _START_US: Final = 60_000_000
-"""The longest time without progress during a start (µs). Before the first progress, the service manager's own limit applies."""
+"""The longest time without progress during a start (µs).
+
+Before the first progress, the service manager's own limit applies.
+"""
 
 
 class Supervisor:
     """Reports the state of this process to its service manager (sd_notify(3)). Does nothing without one.
 
-    ``address``: the manager's socket, or "". ``watchdog_s``: the manager restarts the process if it is silent for this long; 0
-    means never.
+    ``address``: the manager's socket, or "". ``watchdog_s``: the manager restarts the process if it is silent for this
+    long; 0 means never.
     """
 
     def __init__(self, address: str, watchdog_s: float = 0.0) -> None:
@@ -129,8 +133,8 @@ class Supervisor:
 class Overrides(NamedTuple):
     """Parts of a node that drills and benchmarks replace.
 
-    ``env``: None for the real one. ``observer``: receives the events of transactions; with ``observes_all`` also those of
-    consensus and of each decision. ``disk``: used by the journal.
+    ``env``: None for the real one. ``observer``: receives the events of transactions; with ``observes_all`` also those
+    of consensus and of each decision. ``disk``: used by the journal.
     """
 
     env: Env | None = None
@@ -144,7 +148,10 @@ NO_OVERRIDES: Final = Overrides()
 
 
 def main(argv: list[str], overrides: Overrides = NO_OVERRIDES) -> int:
-    """Run the node until it is stopped. Returns the exit code: 0 stopped, 1 cannot run, 2 wrong arguments or configuration."""
+    """Run the node until it is stopped.
+
+    Returns the exit code: 0 stopped, 1 cannot run, 2 wrong arguments or configuration.
+    """
     if len(argv) != 2:
         print(USAGE, file=sys.stderr)
         return 2
@@ -223,8 +230,8 @@ def raise_open_files() -> None:
 def give_memory_back() -> None:
     """Return large blocks of memory to the system as soon as they are freed.
 
-    Otherwise glibc raises its threshold to the largest block that was ever freed. After one large message, the process would
-    keep the memory of all smaller ones.
+    Otherwise glibc raises its threshold to the largest block that was ever freed. After one large message, the process
+    would keep the memory of all smaller ones.
     """
     with contextlib.suppress(AttributeError, OSError, TypeError):  # not glibc
         ctypes.CDLL(None).mallopt(*_MMAP_THRESHOLD)
@@ -301,7 +308,10 @@ def _reload(trust: Trust, check_proven: Callable[[], None]) -> None:
 
 
 def http_port(node: Node, config: Config, trust: Trust | None = None) -> HttpPort | None:
-    """The HTTP port of ``node``, already listening, or None if it has none. Raises ConfigError if it cannot be opened."""
+    """The HTTP port of ``node``, already listening, or None if it has none.
+
+    Raises ConfigError if it cannot be opened.
+    """
     address = node.config.http
     if address is None:
         return None

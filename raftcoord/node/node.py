@@ -1,7 +1,7 @@
 """One node: creates its parts and connects them.
 
-After ``start`` both ports listen. After ``stop`` neither does, and nothing of the node runs. A node does not need its own
-process (main.py gives it one); the simulator runs many in one process.
+After ``start`` both ports listen. After ``stop`` neither does, and nothing of the node runs. A node does not need its
+own process (main.py gives it one); the simulator runs many in one process.
 """
 
 from __future__ import annotations
@@ -51,10 +51,10 @@ _LOOK_S: Final = 0.005
 class Node:
     """The node ``name`` of ``config``. Must be created inside a running event loop.
 
-    ``consensus``: started and stopped by the node. ``stored``: lists the decisions on disk. ``on_halt(error)``: called if the
-    node cannot continue safely; after that, no reply or message may leave it. ``trust``: checks the credentials of callers;
-    None serves all callers. ``past``: stores the history for ``txn why``, and is closed by the node; None keeps it only in
-    memory.
+    ``consensus``: started and stopped by the node. ``stored``: lists the decisions on disk. ``on_halt(error)``: called
+    if the node cannot continue safely; after that, no reply or message may leave it. ``trust``: checks the credentials
+    of callers; None serves all callers. ``past``: stores the history for ``txn why``, and is closed by the node; None
+    keeps it only in memory.
     """
 
     def __init__(

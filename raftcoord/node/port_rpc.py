@@ -1,7 +1,7 @@
 """The client port, which serves clients and participants over RPC.
 
-In the hello, it checks that a caller belongs to this cluster, and that a participant has the state that is bound to its name.
-Requests are decoded with the table of operations and passed to handlers.py.
+In the hello, it checks that a caller belongs to this cluster, and that a participant has the state that is bound to its
+name. Requests are decoded with the table of operations and passed to handlers.py.
 """
 
 from __future__ import annotations
@@ -114,7 +114,10 @@ def _voted(voted: OnVote, error: RpcError | None, result: Any) -> None:
 
 
 def _read_vote(result: Any) -> Vote | None:
-    """Read [kind, reason], [YES, "", result] or [NO, reason, cause, code]. A match statement would take three times as long."""
+    """Read [kind, reason], [YES, "", result] or [NO, reason, cause, code].
+
+    A match statement would take three times as long.
+    """
     if type(result) is not list or len(result) < 2:
         return None
     kind, reason, *more = result
@@ -289,7 +292,8 @@ class ClientPort:
         instance = details.get("instance")
         if type(instance) is not str or not 0 < len(instance) <= _INSTANCE_LENGTH_MAX:
             raise LocalProtocolError(
-                f"the hello of a participant needs 'instance': 1 to {_INSTANCE_LENGTH_MAX} characters, random at each start"
+                f"the hello of a participant needs 'instance': 1 to {_INSTANCE_LENGTH_MAX} characters, "
+                "random at each start"
             )
         if not self._agreement.ledger.cluster:
             raise Unavailable(
@@ -371,8 +375,8 @@ class ClientPort:
 def _of_another_cluster(details: dict[str, Any], ours: str, name: str) -> str:
     """Why a hello with ``details`` is not for this cluster, which has the id ``ours`` and this ``name``; or "".
 
-    Two clusters can have the same name, such as ``demo`` in two directories, but not the same id. A caller that does not know
-    the id yet gets it in the reply.
+    Two clusters can have the same name, such as ``demo`` in two directories, but not the same id. A caller that does
+    not know the id yet gets it in the reply.
     """
     called = details.get("cluster_name")
     if type(called) is str and called and called != name:
@@ -384,6 +388,6 @@ def _of_another_cluster(details: dict[str, Any], ours: str, name: str) -> str:
     if type(theirs) is not str or not theirs or not ours or theirs == ours:
         return ""
     return (
-        f"it belongs to the cluster with the id {theirs[:16]!r}, and this node to {ours!r}: two clusters are called {name!r}; "
-        "correct the addresses in its cluster.yaml"
+        f"it belongs to the cluster with the id {theirs[:16]!r}, and this node to {ours!r}: two clusters are called "
+        f"{name!r}; correct the addresses in its cluster.yaml"
     )

@@ -18,9 +18,9 @@ def check_machine(config: Config, node: NodeConfig) -> None:
     kind = kind_of(node.data_dir)
     if kind in NETWORK and not config.allow_network_disk:
         raise ConfigError(
-            f"{node.data_dir} is on a network file system ({kind}). Another machine could write to it at the same time and "
-            "destroy the data, so the node was not started. Move data_dir to a local disk. If no other machine can run this "
-            "node, accept it with 'allow_network_disk: true' at the top level of cluster.yaml"
+            f"{node.data_dir} is on a network file system ({kind}). Another machine could write to it at the same time "
+            "and destroy the data, so the node was not started. Move data_dir to a local disk. If no other machine can "
+            "run this node, accept it with 'allow_network_disk: true' at the top level of cluster.yaml"
         )
     if (what := only_local(node)) and any(_is_elsewhere(other.peer) for other in config.nodes if other is not node):
         raise ConfigError(f"{what}. The node was not started. Add {LISTEN} to node {node.name} in cluster.yaml")
@@ -35,8 +35,8 @@ def only_local(node: NodeConfig) -> str:
         here = node.listens_at(address)
         if not here.loopback and (found := _loopback(here.host)):
             return (
-                f"the name {here.host} leads to {found} on this machine (see /etc/hosts). Node {node.name} would listen there, "
-                "and no other machine could connect to it"
+                f"the name {here.host} leads to {found} on this machine (see /etc/hosts). Node {node.name} would "
+                "listen there, and no other machine could connect to it"
             )
     return ""
 

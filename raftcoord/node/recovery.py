@@ -1,18 +1,20 @@
 """The leader delivers the outcomes of open decisions whose coordinator is gone.
 
-A decision is open until every branch has acknowledged it. The leader delivers it to each connected branch: immediately after an
-election or when the participant connects, otherwise within about two periods (``redrive_every_ms``). Decisions younger than the
-last sweep are left to the nodes that coordinate them. Delivery (delivery.py) sets the pace and ignores duplicates.
+A decision is open until every branch has acknowledged it. The leader delivers it to each connected branch: immediately
+after an election or when the participant connects, otherwise within about two periods (``redrive_every_ms``). Decisions
+younger than the last sweep are left to the nodes that coordinate them. Delivery (delivery.py) sets the pace and
+ignores duplicates.
 
-Very many decisions can be open, mostly for participants that are down, and those must cost nothing. So only a new leader reads
-all open decisions. After that, each sweep reads the decisions recorded since the last one, and keeps their txids by branch:
+Very many decisions can be open, mostly for participants that are down, and those must cost nothing. So only a new
+leader reads all open decisions. After that, each sweep reads the decisions recorded since the last one, and keeps their
+txids by branch:
 
     parked    not given to delivery: the participant is not connected, or delivery has no room
     handed    given to delivery. Checked again now and then, because delivery drops outcomes if it has too many
 
-Then it goes through the branches that are connected. It checks only then whether a decision was completed in the meantime.
-Everything happens in small steps: 100,000 open decisions, after a participant was down all night, must not block the event
-loop.
+Then it goes through the branches that are connected. It checks only then whether a decision was completed in the
+meantime. Everything happens in small steps: 100,000 open decisions, after a participant was down all night, must not
+block the event loop.
 """
 
 from __future__ import annotations
@@ -144,7 +146,10 @@ class Recovery:
             self._alarm = self._alarms.at(self._next_at, self._periodic)
 
     def _take_up(self, mark: int) -> Iterator[None]:
-        """Park new open decisions, then deliver what is possible. Yields after each step, like the other parts of a sweep."""
+        """Park new open decisions, then deliver what is possible.
+
+        Yields after each step, like the other parts of a sweep.
+        """
         grown: dict[str, None] = {}
         for decision in self._agreement.ledger.open_since(self._seen):
             if decision.index <= mark:
@@ -162,7 +167,9 @@ class Recovery:
                 yield from self._purge(name)
 
     def _catch_up(self) -> Iterator[None]:
-        """Deliver all open decisions to participants that have just connected, even those younger than the last sweep."""
+        """Deliver all open decisions to participants that have just connected, even those younger than
+        the last sweep.
+        """
         connected, self._connected = set(self._connected), []
         for name in sorted(connected):
             yield from self._hand_over(name)
@@ -177,7 +184,10 @@ class Recovery:
             self._parked.setdefault(branch, []).append(decision.txid)
 
     def _purge(self, name: str) -> Iterator[None]:
-        """Drop decisions that were completed without this node. Those of databases are never delivered, and would pile up."""
+        """Drop decisions that were completed without this node.
+
+        Those of databases are never delivered, and would pile up.
+        """
         parked = self._parked[name]
         if len(parked) <= self._purge_at.setdefault(name, 2 * len(parked) + _PURGE_SLACK):
             return
@@ -190,7 +200,10 @@ class Recovery:
         self._parked[name] = left
 
     def _hand_over(self, name: str) -> Iterator[None]:
-        """Deliver the outcomes parked for ``name``, oldest first, while there is room. Damaged ones do not block the others."""
+        """Deliver the outcomes parked for ``name``, oldest first, while there is room.
+
+        Damaged ones do not block the others.
+        """
         parked = deque(self._parked.pop(name, ()))
         aside: list[TxId] = []
         while parked and self._sessions.pick(name):

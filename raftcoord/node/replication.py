@@ -88,20 +88,23 @@ class ReplicatedLedger(Protocol):
     ) -> None:
         """Add, remove or replace node ``name``, at the leader. ``step`` is "add", "remove" or "replace".
 
-        ``done`` is called once: with the new members when they are committed, with LocalProtocolError or Unavailable if nothing
-        was attempted, or with NotKnown.
+        ``done`` is called once: with the new members when they are committed, with LocalProtocolError or Unavailable if
+        nothing was attempted, or with NotKnown.
         """
 
     def peers_status(self) -> Mapping[NodeName, dict[str, Any]]:
         """The status of each peer.
 
-        ``up``, and ``why`` if it is not; ``match``: the last log index that it shares with the leader, known at the leader;
-        ``voter``: whether it counts for a majority; ``awaited``: this node must meet it before it takes part; ``expelled``: it
-        refuses this node, which is not a member; ``refused``: the identity last refused under this name, or "".
+        ``up``, and ``why`` if it is not; ``match``: the last log index that it shares with the leader, known at the
+        leader; ``voter``: whether it counts for a majority; ``awaited``: this node must meet it before it takes part;
+        ``expelled``: it refuses this node, which is not a member; ``refused``: the identity last refused under this
+        name, or "".
         """
 
     def releases(self) -> Mapping[NodeName, NodeRelease | None]:
-        """The release that each other member last reported, or None if it has not reported one since this node started."""
+        """The release that each other member last reported, or None if it has not reported one since this
+        node started.
+        """
 
     def clock_offsets(self) -> Mapping[NodeName, int | None]:
         """How far each peer's clock is ahead (ms), measured within the last election timeout. None if unknown."""
@@ -109,8 +112,8 @@ class ReplicatedLedger(Protocol):
     def propose(self, command: Command, deadline: float, done: Callable[[Result | RaftcoordError], None]) -> None:
         """Propose ``command``. Raises Overloaded or Unavailable if nothing was attempted.
 
-        Otherwise ``done`` is called once: with the result from the ledger, with Unavailable if the proposal never reached a
-        leader, or with NotKnown if it may still be applied. ``done`` must not raise.
+        Otherwise ``done`` is called once: with the result from the ledger, with Unavailable if the proposal never
+        reached a leader, or with NotKnown if it may still be applied. ``done`` must not raise.
         """
 
     def propose_together(

@@ -1,13 +1,14 @@
 """Proposals that the leader makes by itself: the cluster's id and version once, and the horizon every minute.
 
-Transactions older than the horizon are forgotten, and one wrong clock must not cause that. So the leader moves the horizon only
-while its clock agrees with a majority of the clocks, its own included, within ``spread_ms_max`` (ClockBounds). A peer's clock
-that was not measured within an election timeout does not agree. The horizon stays one retention behind the time that a majority
-of the clocks has reached, and moves by at most ``retire_step_ms_max`` (NodeBounds) per minute. A delayed heartbeat reports a
-clock as it was, so a wrong clock still counts until its last such heartbeat is an election timeout old.
+Transactions older than the horizon are forgotten, and one wrong clock must not cause that. So the leader moves the
+horizon only while its clock agrees with a majority of the clocks, its own included, within ``spread_ms_max``
+(ClockBounds). A peer's clock that was not measured within an election timeout does not agree. The horizon stays one
+retention behind the time that a majority of the clocks has reached, and moves by at most ``retire_step_ms_max``
+(NodeBounds) per minute. A delayed heartbeat reports a clock as it was, so a wrong clock still counts until its last
+such heartbeat is an election timeout old.
 
-All nodes delete forgotten decisions at the same moment, and neither send nor answer anything while they do. So the horizon
-moves in small steps that forget few decisions each.
+All nodes delete forgotten decisions at the same moment, and neither send nor answer anything while they do. So the
+horizon moves in small steps that forget few decisions each.
 
 After a recovery, the horizon does not move until one retention has passed. During that time, an operator can record the
 outcomes that were lost (core/tables/lost_range.py).
@@ -54,7 +55,8 @@ def _propose(agreement: ReplicatedLedger, alarms: TimerQueue, command: Command, 
 class Founder:
     """Gives the cluster its id, 16 hex digits chosen by the first leader. The ledger ignores a second proposal.
 
-    It also proposes the newest version that all members can read, because a new cluster has no earlier release to return to.
+    It also proposes the newest version that all members can read, because a new cluster has no earlier release
+    to return to.
     """
 
     def __init__(self, agreement: ReplicatedLedger, alarms: TimerQueue, env: Env) -> None:
@@ -140,8 +142,8 @@ class Retirement:
     def _next_ms(self) -> int:
         """Where the horizon may move now.
 
-        After a recovery it does not move until one retention has passed. An operator must be able to record the lost outcomes,
-        which is impossible behind the horizon. Their branches would stay prepared permanently.
+        After a recovery it does not move until one retention has passed. An operator must be able to record the lost
+        outcomes, which is impossible behind the horizon. Their branches would stay prepared permanently.
         """
         offsets = sorted((offset for offset in self._offsets() if offset is not None), reverse=True)
         reached_ms = self._env.wall_ms() + min(0, offsets[len(self._offsets()) // 2])

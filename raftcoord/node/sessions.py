@@ -1,8 +1,8 @@
 """The participants that are connected to a node, and the latest reports of participants and resolvers.
 
-Several instances can serve one participant name if they share its state. ``Sessions.pick`` returns the one with the fewest open
-requests. A participant cannot have the name of a resource in cluster.yaml, because the resolver finishes the branches of
-resources.
+Several instances can serve one participant name if they share its state. ``Sessions.pick`` returns the one with the
+fewest open requests. A participant cannot have the name of a resource in cluster.yaml, because the resolver finishes
+the branches of resources.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ OnFinished = Callable[[NotDone | None], None]
 class Endpoint(Protocol):
     """The connection to one instance of a participant. Answers arrive later, never during a call.
 
-    Transactions, delivery and recovery reach branches only through this interface. ``port_rpc.RpcEndpoint`` implements it.
+    Transactions, delivery and recovery reach branches only through this interface. ``port_rpc.RpcEndpoint``
+    implements it.
     """
 
     @property
@@ -180,8 +181,8 @@ PARTICIPANTS_SHOWN: Final = 20
 class Reports:
     """The latest reports of resolvers and participants, in memory. api/problems.py evaluates them.
 
-    Reports are kept only for a database in cluster.yaml or a connected participant, and at most REPORTERS_MAX for each. So a
-    client can neither fill the memory nor displace the reports of others. ``time``: seconds, monotonic.
+    Reports are kept only for a database in cluster.yaml or a connected participant, and at most REPORTERS_MAX for each.
+    So a client can neither fill the memory nor displace the reports of others. ``time``: seconds, monotonic.
     """
 
     def __init__(self, sessions: Sessions, time: Callable[[], float]) -> None:

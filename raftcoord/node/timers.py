@@ -1,7 +1,7 @@
 """Many deadlines with one timer of the event loop.
 
-A transaction sets three alarms and cancels nearly all of them, so setting one must cost no more than a push onto a heap. An
-alarm rings once, at its time or slightly later, unless it is cancelled.
+A transaction sets three alarms and cancels nearly all of them, so setting one must cost no more than a push onto a
+heap. An alarm rings once, at its time or slightly later, unless it is cancelled.
 """
 
 from __future__ import annotations

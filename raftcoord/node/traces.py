@@ -1,12 +1,13 @@
 """The history of recent transactions at this node, for ``raftcoord txn why``.
 
-Each step is kept once per branch, with the time of its first and last occurrence and a count. So a branch that is sent its
-outcome for days takes no more space than others. If there are too many transactions, the oldest is dropped. Open ones are
-spared if there are only a few, because users ask about them most. ``since_ms`` is the time from which on nothing was dropped.
+Each step is kept once per branch, with the time of its first and last occurrence and a count. So a branch that is sent
+its outcome for days takes no more space than others. If there are too many transactions, the oldest is dropped. Open
+ones are spared if there are only a few, because users ask about them most. ``since_ms`` is the time from which on
+nothing was dropped.
 
-If cluster.yaml has ``past_mib``, each step is also written to disk (``TraceHistory``). The disk is searched if the start of a
-transaction is no longer in memory. An event costs only an append to a list; a separate thread writes many steps at a time. If
-the disk cannot keep up, steps are dropped and the gap is reported.
+If cluster.yaml has ``past_mib``, each step is also written to disk (``TraceHistory``). The disk is searched if the
+start of a transaction is no longer in memory. An event costs only an append to a list; a separate thread writes many
+steps at a time. If the disk cannot keep up, steps are dropped and the gap is reported.
 
 No decision depends on any of this, or waits for it.
 """
@@ -68,7 +69,9 @@ _Seen = tuple[Any, int, int, int]
 """An event, when it first and last happened (ms), and how often."""
 
 _MERGE_FROM: Final = 64
-"""The number of events of a transaction from which on repeated ones are merged at once, and not only when the history is read."""
+"""The number of events of a transaction from which on repeated ones are merged at once, and not only when the
+history is read.
+"""
 
 
 def _branch_of(event: Any) -> str:

@@ -1,14 +1,14 @@
 """The transactions that this node coordinates. It carries out what core/protocols/two_phase.py and saga.py decide.
 
-Every submit is answered once, no later than its timeout, and only with what the ledger answered. The effects of a protocol are
-carried out in order.
+Every submit is answered once, no later than its timeout, and only with what the ledger answered. The effects of a
+protocol are carried out in order.
 
-Time: votes must arrive before the timeout minus a reserve, which is for the ledger. A participant that is not connected gets a
-moment to connect, because a worker that lost its connection dials again within a second.
+Time: votes must arrive before the timeout minus a reserve, which is for the ledger. A participant that is not connected
+gets a moment to connect, because a worker that lost its connection dials again within a second.
 
-Locks: if a transaction names locks, they are taken after all participants have connected and before any of them is asked for a
-vote. They are not released here. They are free when the transaction has no outstanding branches in the ledger
-(core/tables/locks.py).
+Locks: if a transaction names locks, they are taken after all participants have connected and before any of them is
+asked for a vote. They are not released here. They are free when the transaction has no outstanding branches in the
+ledger (core/tables/locks.py).
 """
 
 from __future__ import annotations
@@ -145,7 +145,10 @@ class Transactions:
         sessions.on_connected.append(self._connected)
 
     def submit(self, request: Submission) -> None:
-        """Run a transaction. Raises Overloaded or LocalProtocolError if nothing was attempted. The txid must not be running."""
+        """Run a transaction.
+
+        Raises Overloaded or LocalProtocolError if nothing was attempted. The txid must not be running.
+        """
         if len(self.running) >= self._running_max:
             raise Overloaded(
                 f"this node is at its limit of {len(self.running)} running transactions; try again in a moment"
@@ -170,7 +173,10 @@ class Transactions:
             made.await_locks(request.locks)
 
     def note_call(self, txid: TxId, held_ms: int) -> None:
-        """Note that a program has called a participant and will decide ``txid`` within ``held_ms``. Old notes are dropped."""
+        """Note that a program has called a participant and will decide ``txid`` within ``held_ms``.
+
+        Old notes are dropped.
+        """
         self._called[txid] = max(self.alarms.time() + held_ms / 1000, self._called.pop(txid, 0.0))
         if len(self._called) > self._running_max:
             del self._called[next(iter(self._called))]
@@ -359,7 +365,10 @@ class RunningTransaction:
             self._feed_later(BranchVoted(branch, Vote.no(str(error))))
 
     def _await_participant(self, step: str) -> None:
-        """The participant was connected when the saga began, and is missing now. It may connect again within a second."""
+        """The participant was connected when the saga began, and is missing now.
+
+        It may connect again within a second.
+        """
         owner = self._owner
         self._connect_until = self._connect_until or owner.alarms.time() + limits.CONNECT_WAIT_MS / 1000
 
@@ -370,7 +379,10 @@ class RunningTransaction:
         self._alarms.append(owner.alarms.after(_CONNECT_LOOK_MS, look))
 
     def _payload_of_step(self, step: str) -> Payload:
-        """The payload with the results of earlier steps. Raises NoSuchResult if the saga has been decided in the meantime."""
+        """The payload with the results of earlier steps.
+
+        Raises NoSuchResult if the saga has been decided in the meantime.
+        """
         if self._owner.agreement.ledger.decision(self._request.txid) is not None:
             raise NoSuchResult("the saga was decided before this step")
         return payload_of_step(step, self._request.payloads[step], self._results)
@@ -391,7 +403,10 @@ class RunningTransaction:
     # -- the decision ---------------------------------------------------------------------------------------------
 
     def _propose(self, proposal: ProposeDecide) -> None:
-        """Propose the decision. Retry until the timeout if this node cannot take it, because branches are prepared and wait."""
+        """Propose the decision.
+
+        Retry until the timeout if this node cannot take it, because branches are prepared and wait.
+        """
         owner = self._owner
         command = Decide(
             self._request.txid,
@@ -435,7 +450,10 @@ class RunningTransaction:
             self.feed(ProposalDecided(result))
 
     def _acknowledge_idle(self, proposal: ProposeDecide, result: DecideResult) -> None:
-        """Acknowledge for branches that have nothing to do. Otherwise the ledger waits for them, and they keep the locks."""
+        """Acknowledge for branches that have nothing to do.
+
+        Otherwise the ledger waits for them, and they keep the locks.
+        """
         for branch in () if result.decision is None else result.decision.outstanding:
             if branch not in proposal.branches:
                 self._owner.delivery.completion.add(self._request.txid, branch)

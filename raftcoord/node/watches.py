@@ -1,11 +1,12 @@
 """Requests that wait for outcomes: of one transaction (``await``), or of all (``watch``).
 
-The log is the queue, and each watcher says how far it has read (api/watches.py). So a node stores nothing for a watcher except
-its waiting request. After entries were applied, the node checks all waiting requests, and then rests before it checks them
-again.
+The log is the queue, and each watcher says how far it has read (api/watches.py). So a node stores nothing for a watcher
+except its waiting request. After entries were applied, the node checks all waiting requests, and then rests before it
+checks them again.
 
-A log entry has proposals. The ledger shows which of them became outcomes: such a decision has the index of the entry. A watcher
-gets all outcomes after its index, in order. If the log no longer has all of them, the answer says where it begins.
+A log entry has proposals. The ledger shows which of them became outcomes: such a decision has the index of the entry. A
+watcher gets all outcomes after its index, in order. If the log no longer has all of them, the answer says
+where it begins.
 """
 
 from __future__ import annotations
@@ -307,8 +308,8 @@ def _outcome_of(made: Decision) -> WatchedOutcome:
 def _may_differ(outcome: Decision | WatchedOutcome, names: frozenset[str]) -> bool:
     """Whether one of ``names`` may have carried out the outcome while another has not.
 
-    A COMMIT with a reason was recorded by an operator. It names only the branches that had not carried it out yet. The branches
-    of a forgotten transaction are unknown.
+    A COMMIT with a reason was recorded by an operator. It names only the branches that had not carried it out yet. The
+    branches of a forgotten transaction are unknown.
     """
     if outcome.state is State.COMMITTED:
         return bool(outcome.reason) or len(names.intersection(outcome.branches)) > 1

@@ -23,9 +23,9 @@ _REDIS_TIMEOUT_S: Final = 10.0
 class Webhook:
     """Sends each message as a POST to ``url``. An answer with status 2xx accepts the message.
 
-    ``secret`` signs the requests like those to HTTP participants, unless it is b"". ``timeout``: how long the receiver has for
-    one message (s). ``allow_remote``: the setting in cluster.yaml. Raises ConfigError if other programs could read the messages
-    or answer for the receiver.
+    ``secret`` signs the requests like those to HTTP participants, unless it is b"". ``timeout``: how long the receiver
+    has for one message (s). ``allow_remote``: the setting in cluster.yaml. Raises ConfigError if other programs could
+    read the messages or answer for the receiver.
     """
 
     def __init__(
@@ -78,8 +78,8 @@ class RedisStream:
         path = urlsplit(url).path.strip("/")
         if path and not path.isdecimal():
             log.warning(
-                "the path in the URL of Redis is ignored, because it is not the number of a database. Messages go to the "
-                "stream with the name of their topic"
+                "the path in the URL of Redis is ignored, because it is not the number of a database. Messages go to "
+                "the stream with the name of their topic"
             )
 
     def send(self, message: OutboxMessage) -> None:
@@ -111,7 +111,7 @@ def adapter_for(url: str, secret: bytes, config: Config, timeout: float = TIMEOU
     if scheme in ("nats", "tls"):
         return NatsSubject(url)
     raise ConfigError(
-        "a target must begin with http://, https://, kafka://, amqp://, amqps://, nats://, tls://, redis:// or rediss://, and "
-        "this one does not. For another target, write an "
-        "adapter in Python: `python -m pydoc raftcoord.outbox.OutboxRelay` shows how"
+        "a target must begin with http://, https://, kafka://, amqp://, amqps://, nats://, tls://, redis:// or "
+        "rediss://, and this one does not. For another target, write an adapter in Python: "
+        "`python -m pydoc raftcoord.outbox.OutboxRelay` shows how"
     )

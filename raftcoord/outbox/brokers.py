@@ -1,7 +1,7 @@
 """Message brokers as targets of the outbox: Kafka, RabbitMQ and NATS JetStream.
 
-Each adapter returns when the broker has acknowledged that it stored the message. A message that is sent again has the same id, so
-that consumers can drop repeats.
+Each adapter returns when the broker has acknowledged that it stored the message. A message that is sent again has the
+same id, so that consumers can drop repeats.
 """
 
 from __future__ import annotations
@@ -24,8 +24,9 @@ log: Final = logging.getLogger("raftcoord.outbox.brokers")
 ANSWER_S: Final = 30.0
 """How long a broker has to acknowledge a message (s)."""
 _CLOSE_S: Final = 1.0
-"""How long a broker has to end its connection (s). The clients write their buffers first, and would wait permanently for a broker
-that reads nothing."""
+"""How long a broker has to end its connection (s). The clients write their buffers first, and would wait permanently
+for a broker that reads nothing.
+"""
 
 
 def _missing(broker: str, extra: str) -> ConfigError:
@@ -35,8 +36,8 @@ def _missing(broker: str, extra: str) -> ConfigError:
 class KafkaTopic:
     """Writes each message to a Kafka topic, under its key, with its id in the header ``id``.
 
-    ``url``: kafka://HOST:PORT[,HOST:PORT...]/TOPIC. Without TOPIC it is the topic of the message. Parameters after a ``?`` are
-    settings of librdkafka, such as ``security.protocol=SASL_SSL``. Raises ConfigError.
+    ``url``: kafka://HOST:PORT[,HOST:PORT...]/TOPIC. Without TOPIC it is the topic of the message. Parameters after a
+    ``?`` are settings of librdkafka, such as ``security.protocol=SASL_SSL``. Raises ConfigError.
     """
 
     def __init__(self, url: str) -> None:
@@ -169,7 +170,10 @@ class _AsyncAdapter(abc.ABC):
         """Close the connection, if there is one."""
 
     async def _shut(self) -> None:
-        """Close the connection. The clients may not end when they are cancelled, so this uses no ``asyncio.timeout``."""
+        """Close the connection.
+
+        The clients may not end when they are cancelled, so this uses no ``asyncio.timeout``.
+        """
         ending = asyncio.ensure_future(self._disconnect())
         await asyncio.wait({ending}, timeout=_CLOSE_S)
         if ending.done():
@@ -185,10 +189,11 @@ class _AsyncAdapter(abc.ABC):
 
 
 class RabbitMqExchange(_AsyncAdapter):
-    """Publishes each message to RabbitMQ as a persistent one, with its topic as the routing key and a publisher confirm.
+    """Publishes each message to RabbitMQ as a persistent one, with its topic as the routing key and a
+    publisher confirm.
 
-    ``url``: amqp://USER:PASSWORD@HOST:PORT/VHOST, or amqps://. Without ``?exchange=NAME`` the messages of a topic go to the queue
-    with its name. Raises ConfigError.
+    ``url``: amqp://USER:PASSWORD@HOST:PORT/VHOST, or amqps://. Without ``?exchange=NAME`` the messages of a topic go to
+    the queue with its name. Raises ConfigError.
     """
 
     _broker = "RabbitMQ"
@@ -245,7 +250,8 @@ class RabbitMqExchange(_AsyncAdapter):
 
 
 class NatsSubject(_AsyncAdapter):
-    """Publishes each message to a JetStream stream, with its id in ``Nats-Msg-Id``: the stream drops repeats for a while.
+    """Publishes each message to a JetStream stream, with its id in ``Nats-Msg-Id``: the stream drops repeats
+    for a while.
 
     ``url``: nats://USER:PASSWORD@HOST:PORT/SUBJECT, or tls://. Without SUBJECT it is the topic of the message. Raises
     ConfigError.

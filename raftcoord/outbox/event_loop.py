@@ -13,7 +13,10 @@ from typing import Any, Final
 from raftcoord._internal.user_code import await_result, run_to_end
 
 CANCEL_S: Final = 1.0
-"""How long cancelled tasks have to end (s). Some clients ignore a cancellation, or wait for a server that reads nothing."""
+"""How long cancelled tasks have to end (s).
+
+Some clients ignore a cancellation, or wait for a server that reads nothing.
+"""
 
 
 class AdapterLoop:
@@ -38,7 +41,10 @@ class AdapterLoop:
         return run_to_end(called)
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
-        """Return the result of ``work``. Raises concurrent.futures.CancelledError if it is cancelled or the loop stops."""
+        """Return the result of ``work``.
+
+        Raises concurrent.futures.CancelledError if it is cancelled or the loop stops.
+        """
         result: Future[Any] = Future()
         with self._starting:
             if self._is_stopping:

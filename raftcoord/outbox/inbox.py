@@ -4,8 +4,8 @@
         ...  # the work, in the same transaction
     connection.commit()
 
-A message can arrive again, for example after a crash of its sender. ``is_new`` stores its id in the transaction that does the
-work, so the id is there if and only if the work was done.
+A message can arrive again, for example after a crash of its sender. ``is_new`` stores its id in the transaction that
+does the work, so the id is there if and only if the work was done.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ TABLE: Final = "rc_inbox"
 def is_new(connection: Any, consumer: str, message_id: str) -> bool:
     """Record in the open transaction that ``consumer`` handles a message. False: it has handled it before, so skip it.
 
-    ``connection``: the driver's own connection, or the one that ``tx.enlist`` returned. ``consumer``: a name for the program,
-    which consists of [a-z0-9-]; each consumer handles each message once. Another transaction that handles the same message waits
-    until this one has ended.
+    ``connection``: the driver's own connection, or the one that ``tx.enlist`` returned. ``consumer``: a name for the
+    program, which consists of [a-z0-9-]; each consumer handles each message once. Another transaction that handles the
+    same message waits until this one has ended.
 
     Raises LocalProtocolError for invalid input, and for a connection that is asynchronous or in autocommit.
     """
@@ -85,8 +85,8 @@ def _insert(database: Database, schemas: list[str], consumer: str, message_id: s
         not is_text or not 0 < len(message_id) <= KEY_LENGTH_MAX or message_id.endswith(" ")
     ):  # MariaDB ignores that space
         raise LocalProtocolError(
-            f"the id {message_id!r:.60} of a message is invalid: use a str of 1 to {KEY_LENGTH_MAX} printable characters that "
-            "does not end with a space"
+            f"the id {message_id!r:.60} of a message is invalid: use a str of 1 to {KEY_LENGTH_MAX} printable "
+            "characters that does not end with a space"
         )
     return database.statements.outbox.once.format(
         table=f"{schemas[0] if schemas else database.dialect.home}{TABLE}",

@@ -4,10 +4,10 @@
 
 The message belongs to the open transaction, and is sent only if that is committed.
 
-Messages of one key are sent in the order of their numbers. The database assigns a number when the row is written, but the row
-becomes visible when its transaction is committed, which can take long for a prepared transaction. Without a lock, another program
-could commit a higher number in the meantime, and its message would be sent first. So ``put`` first writes to a row that stands
-for the key. The next writer of the key then waits until this transaction has ended.
+Messages of one key are sent in the order of their numbers. The database assigns a number when the row is written, but
+the row becomes visible when its transaction is committed, which can take long for a prepared transaction. Without a
+lock, another program could commit a higher number in the meantime, and its message would be sent first. So ``put``
+first writes to a row that stands for the key. The next writer of the key then waits until this transaction has ended.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ TOPICS_MAX: Final = 1_000
 """Topics that ``first_messages`` returns. It runs a query for each."""
 
 NO_TABLE: Final = frozenset({"42P01", "3F000", "1146", "1046", "SQLITE_ERROR"})
-"""The error codes for a missing table or schema. SQLite has only a general code, which has no other cause in these statements."""
+"""The error codes for a missing table or schema.
+
+SQLite has only a general code, which has no other cause in these statements.
+"""
 
 
 class OutboxMessage(NamedTuple):
@@ -61,12 +64,13 @@ class OutboxMessage(NamedTuple):
 def put(connection: Any, topic: str, key: str, body: Payload) -> str:
     """Write a message in the open transaction of ``connection``. It is sent after the commit. Returns its id.
 
-    ``connection``: the driver's own connection, or the one that ``tx.enlist`` returned. ``topic``: chooses the target; it
-    consists of [a-z0-9-]. ``key``: messages of one topic and key are sent in the order in which their transactions were
-    committed; other writers of the key wait until this transaction has ended. ``body``: any value that JSON can represent.
+    ``connection``: the driver's own connection, or the one that ``tx.enlist`` returned. ``topic``: chooses the target;
+    it consists of [a-z0-9-]. ``key``: messages of one topic and key are sent in the order in which their transactions
+    were committed; other writers of the key wait until this transaction has ended. ``body``: any value that JSON
+    can represent.
 
-    Raises LocalProtocolError for invalid input, and for a connection that is asynchronous or in autocommit. Then nothing was
-    written.
+    Raises LocalProtocolError for invalid input, and for a connection that is asynchronous or in autocommit. Then
+    nothing was written.
     """
     session, database = transaction_of(connection, "put", is_async=False)
     message = _new_message(database, topic, key, body)
@@ -125,9 +129,9 @@ def _create_tables(database: Database, schema: str) -> Iterator[str]:
     outbox = database.statements.outbox
     name, key = outbox.name.format(limits.NAME_LENGTH_MAX), outbox.name.format(KEY_LENGTH_MAX)
     yield (
-        f"CREATE TABLE IF NOT EXISTS {schema}{TABLE} (number {outbox.number}, id CHAR(32) NOT NULL, topic {name} NOT NULL, "
-        f"message_key {key} NOT NULL, {outbox.body} {database.statements.own.text} NOT NULL, at_ms BIGINT NOT NULL, "
-        f"UNIQUE (topic, number)){database.statements.table}"
+        f"CREATE TABLE IF NOT EXISTS {schema}{TABLE} (number {outbox.number}, id CHAR(32) NOT NULL, topic {name} NOT "
+        f"NULL, message_key {key} NOT NULL, {outbox.body} {database.statements.own.text} NOT NULL, at_ms BIGINT NOT "
+        f"NULL, UNIQUE (topic, number)){database.statements.table}"
     )
     if outbox.in_turn:
         yield (
@@ -176,7 +180,10 @@ class FirstMessage(NamedTuple):
 
 
 def first_messages(session: DriverSession) -> Iterator[FirstMessage]:
-    """The first waiting message of each topic. Each query reads one row through the index, however many messages wait."""
+    """The first waiting message of each topic.
+
+    Each query reads one row through the index, however many messages wait.
+    """
     table, topic = table_in(session), ""
     for _ in range(TOPICS_MAX):
         after = f"topic > {literal(session.database, topic)}"
@@ -191,8 +198,8 @@ def first_messages(session: DriverSession) -> Iterator[FirstMessage]:
 def count_up_to(session: DriverSession, topic: str, most: int) -> int:
     """The number of waiting messages of ``topic``, or ``most`` if there are more.
 
-    For a condition ``topic = ...`` without statistics, PostgreSQL would read all messages of the topic. So this reads the next
-    ``most`` rows of the index, and counts those of the topic.
+    For a condition ``topic = ...`` without statistics, PostgreSQL would read all messages of the topic. So this reads
+    the next ``most`` rows of the index, and counts those of the topic.
     """
     name = literal(session.database, topic)
     rows = f"SELECT topic FROM {table_in(session)} WHERE topic >= {name} ORDER BY topic, number LIMIT {most}"
@@ -204,7 +211,8 @@ def count_up_to(session: DriverSession, topic: str, most: int) -> int:
 def forget_keys(session: DriverSession, topic: str, bounds: limits.OutboxBounds) -> int:
     """Delete some rows of keys that were not used for long. Returns their number.
 
-    The first query takes no locks. MariaDB locks all rows that a locking query reads, and every writer of the topic would wait.
+    The first query takes no locks. MariaDB locks all rows that a locking query reads, and every writer of the
+    topic would wait.
     """
     table = f"{table_in(session)}_keys"
     old = f"topic = '{topic}' AND at_ms < {time.time_ns() // 1_000_000 - bounds.key_kept_ms}"
@@ -265,10 +273,11 @@ def _statements(database: Database, schemas: list[str], message: _NewMessage) ->
 
 
 def transaction_of(connection: Any, function: str, *, is_async: bool) -> tuple[BaseSession | None, Database]:
-    """The session for ``connection``, or None for a SQLite branch. ``function``: the name of the caller, without ``_async``.
+    """The session for ``connection``, or None for a SQLite branch. ``function``: the name of the caller,
+    without ``_async``.
 
-    Raises LocalProtocolError if the connection is not of the caller's kind, or if no transaction is open and the driver begins
-    none with the next statement.
+    Raises LocalProtocolError if the connection is not of the caller's kind, or if no transaction is open and the driver
+    begins none with the next statement.
     """
     is_recorded = isinstance(getattr(connection, "recorder", None), Recorder)
     session = None if is_recorded else drivers.session_of_either_kind(connection, NO_BRANCH)
@@ -280,8 +289,8 @@ def transaction_of(connection: Any, function: str, *, is_async: bool) -> tuple[B
     never_begins = session.is_autocommit() or hasattr(connection, "is_in_transaction")  # asyncpg
     if never_begins and not session.is_begun():
         raise LocalProtocolError(
-            "the connection is in no transaction and begins none, so the message would be sent even if your work is rolled back: "
-            "switch autocommit off, or begin a transaction first. Nothing was written"
+            "the connection is in no transaction and begins none, so the message would be sent even if your work is "
+            "rolled back: switch autocommit off, or begin a transaction first. Nothing was written"
         )
     return session, session.database
 
@@ -290,7 +299,8 @@ def _checked_key(key: object) -> str:
     if isinstance(key, str) and 0 < len(key) <= KEY_LENGTH_MAX and is_printable(key):
         return key
     raise LocalProtocolError(
-        f"the key {key!r:.60} of a message is invalid: use 1 to {KEY_LENGTH_MAX} printable characters. Nothing was written"
+        f"the key {key!r:.60} of a message is invalid: use 1 to {KEY_LENGTH_MAX} printable characters. "
+        "Nothing was written"
     )
 
 
@@ -301,7 +311,7 @@ def _as_json(body: Payload) -> str:
         raise LocalProtocolError(f"JSON cannot represent the message: {error}. Nothing was written") from None
     if len(made) > BODY_BYTES_MAX:
         raise LocalProtocolError(
-            f"the message has {len(made)} bytes, at most {BODY_BYTES_MAX} are allowed: send a reference to large content. "
-            "Nothing was written"
+            f"the message has {len(made)} bytes, at most {BODY_BYTES_MAX} are allowed: send a reference to large "
+            "content. Nothing was written"
         )
     return made

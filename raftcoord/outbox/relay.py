@@ -1,12 +1,12 @@
 """Sends the messages of one topic to a target until each is accepted, and keeps the order of each key.
 
-One thread works with the database, the others call the target. The first one deletes the accepted messages, reads the oldest
-remaining ones, and passes the messages of each key to another thread, which sends them one at a time. If the target does not
-accept a message, its key pauses, and the other keys continue.
+One thread works with the database, the others call the target. The first one deletes the accepted messages, reads the
+oldest remaining ones, and passes the messages of each key to another thread, which sends them one at a time. If the
+target does not accept a message, its key pauses, and the other keys continue.
 
-A message is deleted after it was accepted, so that it is sent at least once. A lock in the database lets one relay at a time
-serve a topic. If the lock was lost and two relays run, messages can arrive twice, but not out of order: each
-relay sends a message only after the earlier ones of its key were accepted.
+A message is deleted after it was accepted, so that it is sent at least once. A lock in the database lets one relay at a
+time serve a topic. If the lock was lost and two relays run, messages can arrive twice, but not out of order: each relay
+sends a message only after the earlier ones of its key were accepted.
 """
 
 from __future__ import annotations
@@ -72,7 +72,10 @@ class NotDelivered(RaftcoordError):
 
 
 class Adapter(Protocol):
-    """Sends messages to a target. Both methods can be ``async def``; they then run in one event loop for this adapter."""
+    """Sends messages to a target.
+
+    Both methods can be ``async def``; they then run in one event loop for this adapter.
+    """
 
     def send(self, message: OutboxMessage) -> Awaitable[None] | None:
         """Return when the target has accepted ``message``, or raise NotDelivered with the reason for the log.
@@ -93,7 +96,8 @@ class _CheckedAdapter:
             self._adapter = self._created(given)
             if not hasattr(self._adapter, "send"):
                 raise LocalProtocolError(
-                    f"{type(self._adapter).__name__} is not an adapter; pass an object with the methods send(message) and close()"
+                    f"{type(self._adapter).__name__} is not an adapter; pass an object with the methods "
+                    "send(message) and close()"
                 )
             check_signature(self._adapter.send, ["message"])
             if hasattr(self._adapter, "close"):
@@ -148,8 +152,8 @@ class _Ended(NamedTuple):
 class _Key:
     """A key whose messages are being sent or have failed.
 
-    After a failure only message ``number`` is read and sent again. There is no index of the keys, so that reading all messages of
-    the key would read the whole table.
+    After a failure only message ``number`` is read and sent again. There is no index of the keys, so that reading all
+    messages of the key would read the whole table.
     """
 
     due: float = 0.0
@@ -166,9 +170,9 @@ class _Key:
 class UnservedTopics:
     """Logs which topics of a database have waiting messages but no relay.
 
-    All relays of a process for that database share it. ``served``: their topics. The database does not show which topics other
-    relays serve. But while a relay sends the messages of a topic, the first one changes. If it is the same after ``report_ms``,
-    no relay sends them.
+    All relays of a process for that database share it. ``served``: their topics. The database does not show which
+    topics other relays serve. But while a relay sends the messages of a topic, the first one changes. If it is the same
+    after ``report_ms``, no relay sends them.
     """
 
     def __init__(self, served: Collection[str]) -> None:
@@ -200,8 +204,8 @@ class UnservedTopics:
                 count = count_up_to(session, first.topic, _COUNTED_MAX)
                 self._limited_log.warning(
                     "outbox topic %s: this relay does not serve it, and its messages wait (%s, the oldest for %s). Add "
-                    "--to %s=URL, or start a relay for the topic. If another relay serves it, that relay or its target may be "
-                    "down",
+                    "--to %s=URL, or start a relay for the topic. If another relay serves it, that relay or its "
+                    "target may be down",
                     first.topic,
                     f"{count} or more" if count == _COUNTED_MAX else str(count),
                     span_text(time.time_ns() // 1_000_000 - first.at_ms),
@@ -221,11 +225,11 @@ class OutboxRelay:
 
         OutboxRelay("postgresql://app@127.0.0.1/shop", "letters", Printer()).run(threading.Event())
 
-    ``adapter``: an Adapter, or a function that returns one. An ``async def`` function runs in the adapter's event loop. Raises
-    LocalProtocolError if the adapter's methods have the wrong parameters.
+    ``adapter``: an Adapter, or a function that returns one. An ``async def`` function runs in the adapter's event loop.
+    Raises LocalProtocolError if the adapter's methods have the wrong parameters.
 
-    ``run`` blocks until its event is set. ``end_s``: how long it then waits for running calls of ``send``, before it calls
-    ``close``. ``unserved``: give all relays of this database in a process the same one.
+    ``run`` blocks until its event is set. ``end_s``: how long it then waits for running calls of ``send``, before it
+    calls ``close``. ``unserved``: give all relays of this database in a process the same one.
     """
 
     def __init__(
@@ -263,8 +267,8 @@ class OutboxRelay:
     def run(self, stop: threading.Event) -> None:
         """Send messages until ``stop`` is set, even if the database is down for some time.
 
-        At the end it waits for running calls of the adapter, so that their messages are not sent again. The messages of calls
-        that take too long stay in the database.
+        At the end it waits for running calls of the adapter, so that their messages are not sent again. The messages of
+        calls that take too long stay in the database.
         """
         with ThreadPoolExecutor(THREADS, f"outbox {self.topic}") as threads:
             try:
@@ -298,8 +302,8 @@ class OutboxRelay:
             self._delete(session)
         if self._sending:
             log.warning(
-                "outbox topic %s: the target has not accepted %d messages within %g s. They stay in the database, and the next "
-                "relay sends them again",
+                "outbox topic %s: the target has not accepted %d messages within %g s. They stay in the database, and "
+                "the next relay sends them again",
                 self.topic,
                 self._sending,
                 self._end_s,
@@ -319,7 +323,10 @@ class OutboxRelay:
     # -- the database -------------------------------------------------------------------------------------------------
 
     def _find_table(self, session: DriverSession) -> None:
-        """Earlier releases created an outbox in each schema in which ``outbox init`` was run. Only the first one is used."""
+        """Earlier releases created an outbox in each schema in which ``outbox init`` was run.
+
+        Only the first one is used.
+        """
         first, *others = session.run(schemas_with_outbox(session.database)) or [session.dialect.home]
         self._table = f"{first}{TABLE}"
         if others:
@@ -334,8 +341,8 @@ class OutboxRelay:
     def _send_page(self, session: DriverSession, threads: ThreadPoolExecutor) -> bool:
         """Delete accepted messages, read a page, and pass it to the threads. Returns whether there may be more to read.
 
-        A message that is accepted between the deletion and the reading is read again. It is not sent again: its key counts as
-        being sent until ``_Ended`` is handled, and ``_Accepted`` comes before that.
+        A message that is accepted between the deletion and the reading is read again. It is not sent again: its key
+        counts as being sent until ``_Ended`` is handled, and ``_Accepted`` comes before that.
         """
         self._handle_events()
         self._delete(session)
@@ -462,7 +469,9 @@ class OutboxRelay:
         self._unserved.report(session, now, self._bounds)
 
     def _forget(self, session: DriverSession, now: float) -> None:
-        """Delete the rows of unused keys once a minute, and without a pause if there are many: each message may have its own."""
+        """Delete the rows of unused keys once a minute, and without a pause if there are many: each message may
+        have its own.
+        """
         if now < self._forget_at or not session.database.statements.outbox.in_turn:
             return
         self._forget_at = now + self._bounds.report_ms / 1000
@@ -486,11 +495,12 @@ def _move(table: str, first: str) -> str:
 
 
 class _TopicLock:
-    """Connects to the database at ``url`` and tries to lock ``topic``. ``is_held``: whether no other relay has the lock.
+    """Connects to the database at ``url`` and tries to lock ``topic``. ``is_held``: whether no other relay
+    has the lock.
 
-    PostgreSQL and MariaDB release the lock when the session ends. A connection pooler keeps the session, and with it the lock. So
-    behind a pooler, a second connection holds the lock in an open transaction: the pooler reserves a session for that, and ends
-    it if the connection breaks. For SQLite the lock is a file next to the database.
+    PostgreSQL and MariaDB release the lock when the session ends. A connection pooler keeps the session, and with it
+    the lock. So behind a pooler, a second connection holds the lock in an open transaction: the pooler reserves a
+    session for that, and ends it if the connection breaks. For SQLite the lock is a file next to the database.
     """
 
     session: DriverSession

@@ -20,7 +20,10 @@ from raftcoord.processes import daemon
 log: Final = logging.getLogger("raftcoord.outbox")
 
 _BROKER_END_S: Final = 1.0
-"""How long to wait at the end for the acknowledgements of a broker (s). Consumers recognize a message that is sent again."""
+"""How long to wait at the end for the acknowledgements of a broker (s).
+
+Consumers recognize a message that is sent again.
+"""
 _JOIN_S: Final = END_S + 4.0
 """How long to wait at the end for a relay (s), whose database may not answer."""
 

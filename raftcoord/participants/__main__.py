@@ -1,7 +1,8 @@
 """``python -m raftcoord.participants --config cluster.yaml --name bank-a --db bank-a.db`` runs the SQLite participant.
 
-It prints ``raftcoord participant NAME ready`` to stdout when the first node has accepted it, and logs to stderr. SIGTERM and
-SIGINT end it after the running batch. Exit codes: 0 stopped, 2 wrong arguments, cluster.yaml or file, 1 any other error.
+It prints ``raftcoord participant NAME ready`` to stdout when the first node has accepted it, and logs to stderr.
+SIGTERM and SIGINT end it after the running batch. Exit codes: 0 stopped, 2 wrong arguments, cluster.yaml or file, 1 any
+other error.
 """
 
 from __future__ import annotations

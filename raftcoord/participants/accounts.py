@@ -1,10 +1,10 @@
 """The SQLite participant's file, with its accounts, prepared branches and finished txids.
 
-``write`` is one commit, synced to disk when it returns. Opening the file checks that it is undamaged: SQLite's ``quick_check``
-for the tables, and a CRC-32 for each prepared branch.
+``write`` is one commit, synced to disk when it returns. Opening the file checks that it is undamaged: SQLite's
+``quick_check`` for the tables, and a CRC-32 for each prepared branch.
 
-Other programs can read the file at any time, because it is in WAL mode. Only the participant may write to it, from one process at
-a time (file_lock.py).
+Other programs can read the file at any time, because it is in WAL mode. Only the participant may write to it, from one
+process at a time (file_lock.py).
 """
 
 from __future__ import annotations
@@ -44,8 +44,12 @@ _HEADER_BYTES: Final = 100
 _TABLES: Final = {
     "meta": "CREATE TABLE meta(name TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID",
     "accounts": "CREATE TABLE accounts(key TEXT PRIMARY KEY, amount INTEGER NOT NULL) WITHOUT ROWID",
-    "prepared": "CREATE TABLE prepared(txid BLOB PRIMARY KEY, record BLOB NOT NULL, crc INTEGER NOT NULL) WITHOUT ROWID",
-    "finished": "CREATE TABLE finished(txid BLOB PRIMARY KEY, verdict INTEGER NOT NULL, at_ms INTEGER NOT NULL) WITHOUT ROWID",
+    "prepared": (
+        "CREATE TABLE prepared(txid BLOB PRIMARY KEY, record BLOB NOT NULL, crc INTEGER NOT NULL) WITHOUT ROWID"
+    ),
+    "finished": (
+        "CREATE TABLE finished(txid BLOB PRIMARY KEY, verdict INTEGER NOT NULL, at_ms INTEGER NOT NULL) WITHOUT ROWID"
+    ),
 }
 
 
@@ -68,7 +72,10 @@ class BranchKey(TxId):
 
 
 class PreparedBranch(NamedTuple):
-    """A branch that got a yes. ``keys``: its locks; ``writes``: the amounts after a commit, None deletes the account."""
+    """A branch that got a yes.
+
+    ``keys``: its locks; ``writes``: the amounts after a commit, None deletes the account.
+    """
 
     digest: bytes
     keys: tuple[str, ...]
@@ -95,8 +102,8 @@ class AccountsFile:
     def __init__(self, path: Path) -> None:
         """Open or create the file.
 
-        Raises ConfigError if it is in use, not writable, of a newer release or of another program; CorruptionError if it is
-        damaged.
+        Raises ConfigError if it is in use, not writable, of a newer release or of another program; CorruptionError if
+        it is damaged.
         """
         self.path = path
         self._lock = FileLock(path)
@@ -121,7 +128,10 @@ class AccountsFile:
         self._lock.release()
 
     def __del__(self) -> None:
-        """Close the connections if ``close`` was not called. Since Python 3.13, the sqlite3 module warns of open ones."""
+        """Close the connections if ``close`` was not called.
+
+        Since Python 3.13, the sqlite3 module warns of open ones.
+        """
         if hasattr(self, "_querying"):
             self.close()
 
@@ -220,16 +230,18 @@ class AccountsFile:
             return _corrupt(self.path, f"its table prepared has the key {str(raw)[:40]!r}, which is not a txid")
         txid, cluster = raw[:16].hex(), raw[16:].hex() or self.meta("cluster").decode("ascii", "replace")
         return (
-            f"the prepared branch of transaction {txid} in {self.path} is damaged (its CRC differs). Restore the file from a "
-            f"backup. Or get the outcome from {cluster_shown(self.name_of(cluster), cluster)}, because no other cluster has it: "
-            f"`raftcoord txn resolve {txid} -c FILE`, with the cluster.yaml of that cluster. Apply the branch by hand if it is "
-            f"COMMITTED, and then remove it: sqlite3 {self.path} \"DELETE FROM prepared WHERE txid = x'{raw.hex()}'\""
+            f"the prepared branch of transaction {txid} in {self.path} is damaged (its CRC differs). Restore the file "
+            f"from a backup. Or get the outcome from {cluster_shown(self.name_of(cluster), cluster)}, because no other "
+            f"cluster has it: `raftcoord txn resolve {txid} -c FILE`, with the cluster.yaml of that cluster. Apply the "
+            f'branch by hand if it is COMMITTED, and then remove it: sqlite3 {self.path} "DELETE FROM prepared WHERE '
+            f"txid = x'{raw.hex()}'\""
         )
 
     def _value(self, sql: str, key: str | bytes, kind: type[T], what: str) -> T | None:
         """The value that ``sql`` selects for ``key``, or None. Raises CorruptionError if it has another type.
 
-        ``what`` describes the value, with {} for the key. It is formatted only for an error, because every request comes here.
+        ``what`` describes the value, with {} for the key. It is formatted only for an error, because every
+        request comes here.
         """
         rows = self._read(sql, (key,))
         if not rows:
@@ -265,7 +277,10 @@ class AccountsFile:
     # -- writing --------------------------------------------------------------------------------------------------
 
     def write(self, changes: Changes) -> None:
-        """Commit the changes. Raises WriteRefused if nothing was written; after any other StorageError, open the file again."""
+        """Commit the changes.
+
+        Raises WriteRefused if nothing was written; after any other StorageError, open the file again.
+        """
         db = self._db
         try:
             db.execute("BEGIN IMMEDIATE")
@@ -380,8 +395,8 @@ def _primary(error: sqlite3.Error) -> int:
 
 
 def _translate(path: Path, error: sqlite3.Error | UnicodeDecodeError) -> RaftcoordError:
-    # For invalid UTF-8, the sqlite3 module raises an OperationalError without a code, or a UnicodeDecodeError if its message
-    # quotes the text.
+    # For invalid UTF-8, the sqlite3 module raises an OperationalError without a code, or a UnicodeDecodeError if its
+    # message quotes the text.
     if isinstance(error, UnicodeDecodeError) or (type(error) is sqlite3.OperationalError and not _primary(error)):
         return CorruptionError(_corrupt(path, "it contains text that is not UTF-8"))
     match _primary(error):
@@ -410,7 +425,10 @@ def _is_text(path: Path) -> bool:
 
 
 def _corrupt(path: Path, what: str) -> str:
-    return f"{path} is damaged ({what}); nothing was changed. Restore it from a backup, or repair it with `sqlite3 .recover`"
+    return (
+        f"{path} is damaged ({what}); nothing was changed. Restore it from a backup, or repair it with "
+        "`sqlite3 .recover`"
+    )
 
 
 def _refused(path: Path, error: sqlite3.Error) -> str:
@@ -423,8 +441,8 @@ def _refused(path: Path, error: sqlite3.Error) -> str:
 
 def _broken(path: Path, error: sqlite3.Error) -> str:
     return (
-        f"a write to {path} failed ({error}; {_free(path)} bytes free), and the last write may be lost: check the disk, then "
-        "start the participant again"
+        f"a write to {path} failed ({error}; {_free(path)} bytes free), and the last write may be lost: check the "
+        "disk, then start the participant again"
     )
 
 

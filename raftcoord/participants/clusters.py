@@ -1,12 +1,12 @@
 """One participant that takes part in the transactions of several clusters.
 
-The state has a part for each cluster, with the branches that this cluster has prepared. Each cluster has its own worker, which
-uses the participant through a ``ClusterPart``. So a branch is finished only by the cluster that prepared it, even after a crash,
-and two transactions with the same txid in two clusters are two branches.
+The state has a part for each cluster, with the branches that this cluster has prepared. Each cluster has its own
+worker, which uses the participant through a ``ClusterPart``. So a branch is finished only by the cluster that prepared
+it, even after a crash, and two transactions with the same txid in two clusters are two branches.
 
-The part of the first cluster is what the participant has stored if it has served only one cluster. The state also has the id of
-each cluster by the name in its cluster.yaml. A cluster with that name and another id is refused, so that a wrong address in the
-file cannot mix two clusters.
+The part of the first cluster is what the participant has stored if it has served only one cluster. The state also has
+the id of each cluster by the name in its cluster.yaml. A cluster with that name and another id is refused, so that a
+wrong address in the file cannot mix two clusters.
 
 All parts have the identity of the state. Each cluster binds the participant's name to it.
 """
@@ -27,7 +27,9 @@ from raftcoord.types import Payload, TxId, Vote
 _log: Final = logging.getLogger("raftcoord.participants")
 
 _POLL_MS: Final = 10
-"""How often a part checks whether a call of another part has answered one of its requests, such as one that waited for a lock."""
+"""How often a part checks whether a call of another part has answered one of its requests, such as one that
+waited for a lock.
+"""
 
 
 class SeveralClusters(Participant):
@@ -70,8 +72,8 @@ class ClusterPart(Participant):
     """The participant ``whole`` for the cluster ``name``. All parts must be used in the same thread, unless
     ``whole`` has its own threads.
 
-    ``is_first``: whether a state that has served one cluster until now belongs to this one. ``owners``: shared by all parts of a
-    participant; for each request without a reply, the part that got it.
+    ``is_first``: whether a state that has served one cluster until now belongs to this one. ``owners``: shared by all
+    parts of a participant; for each request without a reply, the part that got it.
     """
 
     def __init__(self, whole: SeveralClusters, name: str, is_first: bool, owners: dict[int, ClusterPart]) -> None:
@@ -189,7 +191,8 @@ def cluster_shown(name: str, cluster: str) -> str:
 
 
 def warn_of_others(participant: Participant, name: str, clusters: Collection[str]) -> None:
-    """Log a warning if participant ``name`` has prepared branches of others than the ``clusters`` that it is about to serve.
+    """Log a warning if participant ``name`` has prepared branches of others than the ``clusters`` that it is
+    about to serve.
 
     The only cluster of a state has no name, and needs no warning: if another one is given, that is refused.
     """
@@ -199,8 +202,8 @@ def warn_of_others(participant: Participant, name: str, clusters: Collection[str
     for cluster, count in participant.count_prepared().items():
         if cluster not in served and (called := participant.name_of(cluster)):
             _log.warning(
-                "participant %s has prepared branches of %s (%d), and no file names that cluster. They keep their locks. Run the "
-                "participant with the cluster.yaml of that cluster, too, until they are finished",
+                "participant %s has prepared branches of %s (%d), and no file names that cluster. They keep their "
+                "locks. Run the participant with the cluster.yaml of that cluster, too, until they are finished",
                 name,
                 cluster_shown(called, cluster),
                 count,
@@ -216,7 +219,7 @@ def parts_of(participant: Participant, clusters: Sequence[str]) -> list[Particip
         return [ClusterPart(participant, name, name == clusters[0], owners) for name in clusters]
     if len(clusters) > 1:
         raise ConfigError(
-            f"{type(participant).__name__} stores the branches of one cluster only. Start one process for each cluster, each "
-            "with its own state; or derive from DatabaseParticipant, which can serve several"
+            f"{type(participant).__name__} stores the branches of one cluster only. Start one process for each "
+            "cluster, each with its own state; or derive from DatabaseParticipant, which can serve several"
         )
     return [participant]

@@ -9,8 +9,8 @@ Put a class like this into a test file, and run it with pytest:
         def bad_payload(self): return {"seat": 7}
         def observe(self, participant): return dict(participant.taken)
 
-Every test runs twice: without crashes, and with a crash before every call. A crash drops the participant without calling
-``close``, and makes it again from the same directory. The message of a failed test names the broken obligation.
+Every test runs twice: without crashes, and with a crash before every call. A crash drops the participant without
+calling ``close``, and makes it again from the same directory. The message of a failed test names the broken obligation.
 
 The tests need pytest's fixture ``tmp_path``, but this module does not import pytest. Tests that cannot run raise
 ``unittest.SkipTest``.
@@ -78,8 +78,9 @@ class ParticipantConformance:
     """Derive from it, choose a name that starts with Test, and implement the four methods for your participant."""
 
     importable: str = ""
-    """``module:callable``, where ``callable(directory)`` makes the participant. It is needed for the tests with a real kill
-    -9."""
+    """``module:callable``, where ``callable(directory)`` makes the participant. It is needed for the tests with a
+    real kill -9.
+    """
 
     works_at_once: bool = False
     """Whether the participant is a step of a saga, whose work is visible before the commit."""
@@ -309,15 +310,15 @@ class ParticipantConformance:
             identity = subject.identity()
             if identity == "":
                 raise Skipped(
-                    "recommended: this participant has no identity(), so the cluster cannot detect a second instance that was "
-                    "started in an empty directory. Return os.urandom(16).hex(), generated when the state is created and stored "
-                    "with it"
+                    "recommended: this participant has no identity(), so the cluster cannot detect a second instance "
+                    "that was started in an empty directory. Return os.urandom(16).hex(), generated when the state is "
+                    "created and stored with it"
                 )
             must(
                 len(identity) == 32 and set(identity) <= set("0123456789abcdef"),
                 10,
-                f"identity() returned {identity!r}, not 32 hex digits: generate them with os.urandom(16).hex() when the state is "
-                "created, and store them with it",
+                f"identity() returned {identity!r}, not 32 hex digits: generate them with os.urandom(16).hex() when "
+                "the state is created, and store them with it",
             )
             txid = TxId.new()
             subject.must_prepare(txid, self.good_payload(1))

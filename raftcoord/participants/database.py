@@ -5,12 +5,12 @@
         def confirm(self, connection, payload): ...     # the transaction is committed: sell the seat
         def cancel(self, connection, payload): ...      # the transaction is aborted: release the seat
 
-Each function runs in a local transaction that also records the state of the branch, so that both are stored or neither is. This
-class follows all obligations of ``interface``: after any crash, each ``reserve`` that succeeded is followed by one ``confirm`` or
-one ``cancel`` that takes effect.
+Each function runs in a local transaction that also records the state of the branch, so that both are stored or neither
+is. This class follows all obligations of ``interface``: after any crash, each ``reserve`` that succeeded is followed by
+one ``confirm`` or one ``cancel`` that takes effect.
 
-If a function raises an exception, its changes are rolled back. If it commits or rolls back by itself, the savepoint around the
-call is gone, and the branch fails.
+If a function raises an exception, its changes are rolled back. If it commits or rolls back by itself, the savepoint
+around the call is gone, and the branch fails.
 """
 
 from __future__ import annotations
@@ -86,7 +86,9 @@ class _ConcurrentChange(Exception):
 
 
 class _TransactionEnded(Exception):
-    """The local transaction cannot continue because of ``request``, whose function is not called again for this ``reply``."""
+    """The local transaction cannot continue because of ``request``, whose function is not called again for
+    this ``reply``.
+    """
 
     def __init__(self, request: Request, reply: Vote | RaftcoordError) -> None:
         super().__init__(str(reply))
@@ -118,8 +120,9 @@ class _CurrentCall(threading.local):
 class DatabaseBacked(SeveralClusters):
     """The common part of ``DatabaseParticipant`` and the steps in steps.py.
 
-    ``name``: the participant's name, which is the key of its rows. ``url``: postgresql://, mariadb:// or sqlite:///FILE. Raises
-    ConfigError for a wrong URL or a missing driver, LocalProtocolError if ``payload`` is a type that no payload can have.
+    ``name``: the participant's name, which is the key of its rows. ``url``: postgresql://, mariadb:// or
+    sqlite:///FILE. Raises ConfigError for a wrong URL or a missing driver, LocalProtocolError if ``payload`` is a type
+    that no payload can have.
     """
 
     _functions: ClassVar[Mapping[type[Request], str]]
@@ -137,14 +140,15 @@ class DatabaseBacked(SeveralClusters):
     """Statements that run at each start, such as CREATE TABLE IF NOT EXISTS ... for your own tables."""
 
     concurrency: ClassVar[int] = 1
-    """How many transactions run at a time, each on its own connection. With more than 1, your functions run in several threads,
-    and their statements must be safe to run at the same time."""
+    """How many transactions run at a time, each on its own connection. With more than 1, your functions run in several
+    threads, and their statements must be safe to run at the same time.
+    """
 
     outcome_timeout: ClassVar[float] = 60.0
     """How long a function of the second phase may run (s). The first phase has the deadline of its transaction.
 
-    Then a warning is logged. With PostgreSQL and MariaDB the function's connection is closed, and it is called again later.
-    The limit also ends the wait for a primary that hangs.
+    Then a warning is logged. With PostgreSQL and MariaDB the function's connection is closed, and it is called again
+    later. The limit also ends the wait for a primary that hangs.
     """
 
     def __init__(self, name: str, url: str, *, retention_ms: int = limits.PARTICIPANT_RETENTION_MS) -> None:
@@ -165,7 +169,8 @@ class DatabaseBacked(SeveralClusters):
         """Raise LocalProtocolError for a function or setting that would fail only after a vote."""
         if not isinstance(self.outcome_timeout, int | float) or not self.outcome_timeout > 0:
             raise LocalProtocolError(
-                f"outcome_timeout of {type(self).__name__} is {self.outcome_timeout!r}; give a number of seconds above 0"
+                f"outcome_timeout of {type(self).__name__} is {self.outcome_timeout!r}; give a number of "
+                "seconds above 0"
             )
         for phase, name in self._functions.items():
             if name == "commit":  # a step has no function for it
@@ -201,8 +206,8 @@ class DatabaseBacked(SeveralClusters):
         self._sessions.retry(lambda session: self._records.join(session, cluster))
         if (known := self._own().cluster) != cluster:
             raise WrongCluster(
-                f"the state of participant {self._name} belongs to cluster {known}, not to {cluster}: connect it to its own "
-                "cluster, or use another database"
+                f"the state of participant {self._name} belongs to cluster {known}, not to {cluster}: connect it to "
+                "its own cluster, or use another database"
             )
 
     def cluster_named(self, name: str) -> str:
@@ -258,7 +263,10 @@ class DatabaseBacked(SeveralClusters):
         self._serve_alone(Abort(txid))
 
     def prepared(self) -> Collection[TxId]:
-        """The txids of all prepared branches. Also deletes the records of branches that ended before the retention period."""
+        """The txids of all prepared branches.
+
+        Also deletes the records of branches that ended before the retention period.
+        """
 
         def read(session: DriverSession) -> set[TxId]:
             self._records.forget(session, _now_ms() - self._retention_ms)
@@ -267,10 +275,11 @@ class DatabaseBacked(SeveralClusters):
         return self._known.refresh(lambda: self._sessions.retry(read))
 
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
-        """Serve quick requests with one commit, or ``concurrency`` transactions at a time. Requests of one txid stay in order.
+        """Serve quick requests with one commit, or ``concurrency`` transactions at a time. Requests of one txid
+        stay in order.
 
-        A prepare that another program blocks is retried later, so that it does not delay the others. A worker gets each reply
-        as soon as it is ready. Any other caller waits for the whole batch.
+        A prepare that another program blocks is retried later, so that it does not delay the others. A worker gets each
+        reply as soon as it is ready. Any other caller waits for the whole batch.
         """
         part = self._branches_in_use
         due = part.blocked.due(_now_ms())
@@ -320,7 +329,10 @@ class DatabaseBacked(SeveralClusters):
             return self._serve_each([request])
 
     def _serve_backlog(self, part: _ClusterBranches) -> Replies:
-        """Serve the next group of new requests, or retried ones, which are committed separately. The two kinds take turns."""
+        """Serve the next group of new requests, or retried ones, which are committed separately.
+
+        The two kinds take turns.
+        """
         new: list[Request] = []
         retried: list[Request] = []
         for request in part.backlog:
@@ -336,19 +348,26 @@ class DatabaseBacked(SeveralClusters):
         return replies
 
     def _serve_together(self, batch: Sequence[Request]) -> Replies:
-        """Serve the start of the batch with one commit, which syncs the disk once. If that fails, commit each separately."""
+        """Serve the start of the batch with one commit, which syncs the disk once.
+
+        If that fails, commit each separately.
+        """
         if len(batch) > 1:
             try:
                 return self._sessions.retry(lambda session: self._transaction(session, batch), PAUSES_S[:1])
             except _TransactionEnded as error:
-                # The other requests are served again. This function may have committed some of its work, or may be slow.
+                # The other requests are served again. This function may have committed some of its work, or
+                # may be slow.
                 return [(error.request, error.reply)]
             except Exception as error:
                 _log.debug("the requests of a batch are served separately, because of %r", error)
         return self._serve_each(batch)
 
     def _serve_each(self, requests: Iterable[Request]) -> Replies:
-        """Commit the first requests separately, for as long as a group may take. Prepares that are blocked now are left out."""
+        """Commit the first requests separately, for as long as a group may take.
+
+        Prepares that are blocked now are left out.
+        """
         replies: Replies = []
         until = monotonic() + _GROUP_S
         for request in requests:
@@ -377,7 +396,10 @@ class DatabaseBacked(SeveralClusters):
             return failure_of(self, request, error)
 
     def _reply_to_blocked(self, txid: TxId, error: DatabaseBusy) -> Vote | RaftcoordError:
-        """The reply to a prepare that stayed blocked. It is a no only if the branch is not prepared: a no gets no abort."""
+        """The reply to a prepare that stayed blocked.
+
+        It is a no only if the branch is not prepared: a no gets no abort.
+        """
         if error.may_be_done or self._find_branch(txid)[0] is BranchState.PREPARED:
             return error
         return votes.busy(str(error))
@@ -418,7 +440,10 @@ class DatabaseBacked(SeveralClusters):
         return replies
 
     def _serve_inside(self, session: DriverSession, request: Request) -> Reply:
-        """Serve one request inside a savepoint. If the savepoint is gone afterwards, the author's function has ended it."""
+        """Serve one request inside a savepoint.
+
+        If the savepoint is gone afterwards, the author's function has ended it.
+        """
         reply: Reply = None
         try:
             if isinstance(request, Prepare):
@@ -432,9 +457,9 @@ class DatabaseBacked(SeveralClusters):
             execute(session, f"{'ROLLBACK TO' if is_no else 'RELEASE'} SAVEPOINT {_SAVEPOINT}")
         except SqlError as error:
             why = (
-                f"{self._functions[type(request)]} of participant {self._name} has ended its transaction, or continued after an "
-                f"error in it ({error}): remove commit, rollback and `with connection:` from it, and do not catch errors of the "
-                "database"
+                f"{self._functions[type(request)]} of participant {self._name} has ended its transaction, or continued "
+                f"after an error in it ({error}): remove commit, rollback and `with connection:` from it, and do not "
+                "catch errors of the database"
             )
             raise _TransactionEnded(request, ParticipantFailed(why)) from None
         return reply
@@ -550,8 +575,8 @@ class DatabaseBacked(SeveralClusters):
             return self._call(session, request, first, payload, *more, **keywords)
         except VoteNo as refused:
             raise ParticipantFailed(
-                f"{name} of transaction {request.txid} raised VoteNo ({refused}), which only {self._functions[Prepare]} may do: "
-                "correct it; it is called again"
+                f"{name} of transaction {request.txid} raised VoteNo ({refused}), which only "
+                f"{self._functions[Prepare]} may do: correct it; it is called again"
             ) from None
 
     def _finish_inside(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
@@ -559,8 +584,8 @@ class DatabaseBacked(SeveralClusters):
         returned = self._call_to_finish(session, request, session.connection, *self._stored_arguments(request, stored))
         if returned is not None:
             raise ParticipantFailed(
-                f"{self._functions[type(request)]} of participant {self._name} has returned {sanitize(repr(returned))}, and must "
-                "return nothing"
+                f"{self._functions[type(request)]} of participant {self._name} has returned "
+                f"{sanitize(repr(returned))}, and must return nothing"
             )
 
     def _stored_arguments(self, request: Request, stored: StoredBranch) -> tuple[Any, Any]:
@@ -573,8 +598,8 @@ class DatabaseBacked(SeveralClusters):
         except (DoesNotFit, VoteNo) as error:
             raise ParticipantFailed(
                 f"the stored {what} of transaction {request.txid} does not fit its class any more ({error}), so "
-                f"{self._functions[type(request)]} was not called. Give new fields a default and keep the old ones, or run the "
-                f"previous release of participant {self._name} until its prepared branches are finished"
+                f"{self._functions[type(request)]} was not called. Give new fields a default and keep the old ones, or "
+                f"run the previous release of participant {self._name} until its prepared branches are finished"
             ) from None
 
     def _with_result(self, stored: StoredBranch, returned: object, *, in_list: bool = False) -> StoredBranch:
@@ -607,8 +632,8 @@ class DatabaseBacked(SeveralClusters):
         own = self._sessions.retry(self._records.own)
         if own is None:
             raise StorageError(
-                f"the row of participant {self._name} in raftcoord_participants is gone: stop it, and restore the database from "
-                "a backup"
+                f"the row of participant {self._name} in raftcoord_participants is gone: stop it, and restore the "
+                "database from a backup"
             )
         return own
 
@@ -623,15 +648,18 @@ class DatabaseParticipant(DatabaseBacked):
 
     @abc.abstractmethod
     def reserve(self, connection: Any, payload: Any) -> Any:
-        """Hold what the transaction needs, so that ``confirm`` cannot fail. Raise VoteNo with the reason if that is impossible.
+        """Hold what the transaction needs, so that ``confirm`` cannot fail. Raise VoteNo with the reason if that
+        is impossible.
 
-        ``connection`` is the driver's (psycopg, PyMySQL, sqlite3), inside a transaction. Do not commit or roll back. Any other
-        exception also counts as a no, and is logged. If you return a dict or a dataclass, ``call`` returns it to the program.
+        ``connection`` is the driver's (psycopg, PyMySQL, sqlite3), inside a transaction. Do not commit or roll back.
+        Any other exception also counts as a no, and is logged. If you return a dict or a dataclass, ``call`` returns it
+        to the program.
         """
 
     @abc.abstractmethod
     def confirm(self, connection: Any, payload: Any) -> None:
-        """The transaction is committed: make the reservation final. After an exception, which is logged, it is called again.
+        """The transaction is committed: make the reservation final. After an exception, which is logged, it is
+        called again.
 
         With a third parameter it also gets what ``reserve`` returned.
         """
@@ -645,8 +673,8 @@ class DatabaseParticipant(DatabaseBacked):
         is_pair = isinstance(result, tuple | list) and bool(result) and result[0] is False  # return False, "sold out"
         if is_pair or isinstance(result, Vote | int | float | str | bytes | Enum):  # these may be meant as a no
             raise ParticipantFailed(
-                f"reserve of participant {self._name} has returned {sanitize(repr(result))}: return a dict or nothing, and raise "
-                "VoteNo to refuse"
+                f"reserve of participant {self._name} has returned {sanitize(repr(result))}: return a dict or nothing, "
+                "and raise VoteNo to refuse"
             )
         return result
 

@@ -46,8 +46,8 @@ class FailedOutcomes:
 class RequestSource:
     """The requests of one cluster, and their replies.
 
-    ``serve`` runs in a thread of the dispatcher. It returns the reply with its request, or nothing if the request is submitted
-    again later. ``on_reply`` is called in that thread afterwards.
+    ``serve`` runs in a thread of the dispatcher. It returns the reply with its request, or nothing if the request is
+    submitted again later. ``on_reply`` is called in that thread afterwards.
     """
 
     def __init__(self, serve: Callable[[Request], Replies]) -> None:

@@ -1,8 +1,9 @@
 """Commits of a participant that are as durable as the database can make them, including a synchronous standby.
 
-PostgreSQL makes a commit visible on the primary even if the wait for the standby ends early: when the session is ended, or when
-the wait is cancelled. In the second case COMMIT succeeds with a warning. A vote based on such a commit is lost in a failover.
-So the participant retries the request, and writes the branch's row again: that commit also waits for all earlier ones.
+PostgreSQL makes a commit visible on the primary even if the wait for the standby ends early: when the session is ended,
+or when the wait is cancelled. In the second case COMMIT succeeds with a warning. A vote based on such a commit is lost
+in a failover. So the participant retries the request, and writes the branch's row again: that commit also waits for all
+earlier ones.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ def commit_durably(session: DriverSession, seconds: float) -> None:
                 execute(session, _BEFORE_COMMIT, "COMMIT")
     except ConnectionLost as error:
         raise CommitUnconfirmed(str(error)) from None
-    # The warning has no specific code. One from a deferred trigger costs only a retry, which does not fire the trigger again.
+    # The warning has no specific code. One from a deferred trigger costs only a retry, which does not fire the
+    # trigger again.
     if warnings:
         raise CommitUnconfirmed(
             "PostgreSQL answered COMMIT with a warning; the wait for its standby may have been cancelled"

@@ -1,8 +1,8 @@
 """Makes sure that only one process uses a file of accounts, whatever path it uses.
 
-A FileLock locks ``<file>.lock`` next to the file, after it has followed symbolic links. On Linux it also locks the file itself,
-which does not interfere with SQLite: flock(2) and SQLite's locks are independent there. A file with several names (hard links) is
-refused, because SQLite finds the journal of a crashed process by the file's name.
+A FileLock locks ``<file>.lock`` next to the file, after it has followed symbolic links. On Linux it also locks the file
+itself, which does not interfere with SQLite: flock(2) and SQLite's locks are independent there. A file with several
+names (hard links) is refused, because SQLite finds the journal of a crashed process by the file's name.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from raftcoord.errors import ConfigError
 class FileLock:
     """The exclusive right to use ``path``, until ``release`` or the end of the process.
 
-    Release it after SQLite's connections are closed. If this process closes any descriptor of the file, SQLite loses its locks.
+    Release it after SQLite's connections are closed. If this process closes any descriptor of the file, SQLite
+    loses its locks.
     """
 
     def __init__(self, path: Path) -> None:
@@ -45,7 +46,8 @@ class FileLock:
             holder = os.pread(self._fd, 20, 0).decode("ascii", "replace").strip() or "unknown"
             self.release()
             raise ConfigError(
-                f"{path} is in use by another participant (process {holder}): stop that one, or choose another file with --db"
+                f"{path} is in use by another participant (process {holder}): stop that one, or choose another "
+                "file with --db"
             ) from None
         try:
             os.ftruncate(self._fd, 0)

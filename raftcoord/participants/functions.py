@@ -20,8 +20,8 @@ def check_parameters(function: object, parameters: Sequence[str], keywords: Sequ
 def result_arguments(function: Callable[..., Any], result: Any, *, always: bool) -> tuple[list[Any], dict[str, Any]]:
     """The arguments that pass ``result`` to a function of the second phase, after its first two.
 
-    ``always``: pass it to any function that can take it. Otherwise a parameter with a default other than None keeps it, unless
-    its name is ``result``.
+    ``always``: pass it to any function that can take it. Otherwise a parameter with a default other than None keeps it,
+    unless its name is ``result``.
     """
     parameters = _parameters(function)[2:]
     for at, each in enumerate(parameters):

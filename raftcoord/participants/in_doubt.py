@@ -1,16 +1,16 @@
 """The branches that are in doubt, and when to ask a node for the outcome of each.
 
-The worker calls ``take`` for the queries that are due, and sends them. At most limits.RESOLVES_MAX are open at a time. Times are
-seconds of the event loop's clock, and passed in.
+The worker calls ``take`` for the queries that are due, and sends them. At most limits.RESOLVES_MAX are open at a time.
+Times are seconds of the event loop's clock, and passed in.
 
-A query is ``status`` or ``resolve``. ``status`` changes nothing: the coordinator may still be collecting votes. ``resolve``
-aborts the transaction if it is undecided. It is allowed from a certain time on, or as soon as the coordinator's connection has
-ended: no other node continues to collect the votes, and the branch would hold its locks for nothing. A branch of
-``tx.call`` has PROGRAM as its coordinator, and keeps its time whatever happens to the nodes.
+A query is ``status`` or ``resolve``. ``status`` changes nothing: the coordinator may still be collecting votes.
+``resolve`` aborts the transaction if it is undecided. It is allowed from a certain time on, or as soon as the
+coordinator's connection has ended: no other node continues to collect the votes, and the branch would hold its locks
+for nothing. A branch of ``tx.call`` has PROGRAM as its coordinator, and keeps its time whatever happens to the nodes.
 
-After a restart the coordinator is not known. The queries then go to one node after another. The coordinator reports that it runs
-the transaction, and ``resolve`` is not sent before every node was asked. Every node reports that for a living program, so
-the search starts again if that node is lost.
+After a restart the coordinator is not known. The queries then go to one node after another. The coordinator reports
+that it runs the transaction, and ``resolve`` is not sent before every node was asked. Every node reports that for a
+living program, so the search starts again if that node is lost.
 """
 
 from __future__ import annotations
@@ -31,8 +31,9 @@ BACKOFF_S_MIN: Final = 0.2
 BACKOFF_S_MAX: Final = 5.0
 
 RUNS_S: Final = 60.0
-"""How long to wait for a coordinator after its last report that it runs a transaction (s). It is asked every few seconds. A
-paused process keeps its connection but does not answer, and the locks must not wait for it."""
+"""How long to wait for a coordinator after its last report that it runs a transaction (s). It is asked every few
+seconds. A paused process keeps its connection but does not answer, and the locks must not wait for it.
+"""
 
 PROGRAM: Final = object()
 """The coordinator of a branch that was prepared by ``tx.call``."""
@@ -87,7 +88,8 @@ class Doubts:
         return set(self._doubts)
 
     def add(self, txid: TxId, resolve_at: float, ask_at: float, coordinator: object = None) -> None:
-        """Ask for ``txid`` from ``ask_at`` on, and resolve it from ``resolve_at`` on. Does nothing if it was added before.
+        """Ask for ``txid`` from ``ask_at`` on, and resolve it from ``resolve_at`` on. Does nothing if it was
+        added before.
 
         ``coordinator``: the connection on which the prepare arrived.
         """

@@ -14,23 +14,25 @@ The worker (``raftcoord.participants.worker``) calls all methods from one thread
 
 Obligations
 
-1. ``prepare`` votes yes only after the branch is synced to disk. From then on only ``commit`` or ``abort`` ends the branch:
-   no timeout, restart or lost connection may release its locks.
+1. ``prepare`` votes yes only after the branch is synced to disk. From then on only ``commit`` or ``abort`` ends the
+   branch: no timeout, restart or lost connection may release its locks.
 2. After a yes, never decide alone. Wait for the outcome; the worker gets it from any node.
-3. ``commit`` of a prepared branch must succeed. If it cannot succeed now (the disk is full), raise an exception: it is called
-   again. Return only when the effect is durable, because the coordinator then forgets the branch.
-4. ``commit`` of a txid that is neither prepared nor committed here raises ``NotPrepared``. If it returned without an error,
-   the transaction would count as complete although this part of it is missing.
-5. ``abort`` of an unknown txid stores the txid as aborted (a tombstone), so that a ``prepare`` that arrives later gets a no.
-6. All three can be repeated, and a repeated yes has the same result. A finished txid never runs again: its ``prepare`` gets a no.
+3. ``commit`` of a prepared branch must succeed. If it cannot succeed now (the disk is full), raise an exception: it is
+   called again. Return only when the effect is durable, because the coordinator then forgets the branch.
+4. ``commit`` of a txid that is neither prepared nor committed here raises ``NotPrepared``. If it returned without an
+   error, the transaction would count as complete although this part of it is missing.
+5. ``abort`` of an unknown txid stores the txid as aborted (a tombstone), so that a ``prepare`` that arrives
+   later gets a no.
+6. All three can be repeated, and a repeated yes has the same result. A finished txid never runs again: its
+   ``prepare`` gets a no.
 7. A payload that cannot be understood gets a no with a reason. It raises no exception and changes nothing.
 8. ``abort`` of a txid that is committed here raises ``AlreadyCommitted`` and changes nothing.
-9. ``join`` durably stores the first cluster id that it gets, and raises ``WrongCluster`` for any other. Another cluster does
-   not have this cluster's transactions, and would report ABORTED for a committed one.
-10. ``identity`` returns 32 random hex digits that belong to the stored state. Generate them when the state is created, store
-   them before you return them, and never change them. Instances that share the state return the same digits. The cluster
-   accepts one identity per name, so that an empty or restored state cannot take over branches that it does not contain.
-   A copy of the state has the same identity, so never run it while the original is running.
+9. ``join`` durably stores the first cluster id that it gets, and raises ``WrongCluster`` for any other. Another cluster
+   does not have this cluster's transactions, and would report ABORTED for a committed one.
+10. ``identity`` returns 32 random hex digits that belong to the stored state. Generate them when the state is created,
+    store them before you return them, and never change them. Instances that share the state return the same digits. The
+    cluster accepts one identity per name, so that an empty or restored state cannot take over branches that it does not
+    contain. A copy of the state has the same identity, so never run it while the original is running.
 
 ``raftcoord.core.participant.TABLE`` has the states and requests behind 4, 5, 6 and 8.
 """
@@ -67,7 +69,9 @@ _log = logging.getLogger("raftcoord.participants")
 
 
 class NotPrepared(LocalProtocolError):
-    """``commit`` was called for a transaction that is not prepared here. Nothing was changed; a person must investigate."""
+    """``commit`` was called for a transaction that is not prepared here. Nothing was changed; a person must
+    investigate.
+    """
 
 
 class AlreadyCommitted(LocalProtocolError):
@@ -79,11 +83,17 @@ class ParticipantFailed(RaftcoordError):
 
 
 class WrongCluster(ConfigError):
-    """The participant's stored state belongs to another cluster. Connect it to that cluster, or start with a new state."""
+    """The participant's stored state belongs to another cluster.
+
+    Connect it to that cluster, or start with a new state.
+    """
 
 
 class Prepare(NamedTuple):
-    """Vote on this branch. ``deadline_ms``: Unix time (ms) at which the transaction is aborted if the vote is missing."""
+    """Vote on this branch.
+
+    ``deadline_ms``: Unix time (ms) at which the transaction is aborted if the vote is missing.
+    """
 
     txid: TxId
     payload: Payload
@@ -111,15 +121,15 @@ Reply = Vote | RaftcoordError | None
 class Participant(abc.ABC):
     """A service that takes part in transactions. Derive from it, and implement the five abstract methods.
 
-    ``run`` handles many requests at once, for participants that can share one sync among them. The numbered obligations are
-    listed at the top of this module.
+    ``run`` handles many requests at once, for participants that can share one sync among them. The numbered obligations
+    are listed at the top of this module.
     """
 
     def identity(self) -> str:
         """The identity of the stored state: 32 hexadecimal digits (obligation 10).
 
-        "" is what participants of older releases return. The cluster then accepts the participant only if its name belongs to
-        no known state.
+        "" is what participants of older releases return. The cluster then accepts the participant only if its name
+        belongs to no known state.
         """
         return ""
 
@@ -147,7 +157,8 @@ class Participant(abc.ABC):
 
     @abc.abstractmethod
     def abort(self, txid: TxId) -> None:
-        """Undo the prepared work. If nothing was prepared, remember the txid, so that a late prepare is refused (obligation 5).
+        """Undo the prepared work. If nothing was prepared, remember the txid, so that a late prepare is refused
+        (obligation 5).
 
         Raise AlreadyCommitted if the work was committed (obligation 8).
         """
@@ -162,9 +173,9 @@ class Participant(abc.ABC):
         Returns pairs of (request, reply) with the same request objects. Errors are replies too. An exception stops the
         worker, so raise one only if nothing can be served before a restart.
 
-        To answer a request later, for example because it waits for a lock, leave it out and return it from a later call.
-        Answer a Prepare no later than in the first call after its deadline. ``run`` is called with an empty list when the
-        time ``due_ms`` has come.
+        To answer a request later, for example because it waits for a lock, leave it out and return it from a later
+        call. Answer a Prepare no later than in the first call after its deadline. ``run`` is called with an empty list
+        when the time ``due_ms`` has come.
         """
         return [(request, self._serve(request)) for request in batch]
 
@@ -173,7 +184,8 @@ class Participant(abc.ABC):
         return None
 
     def state_trouble(self) -> str:
-        """Why the state cannot be used now, such as "the database is down"; "" if it can. The nodes show it to operators.
+        """Why the state cannot be used now, such as "the database is down"; "" if it can. The nodes show it
+        to operators.
 
         It is called after each ``run`` and ``prepared``, in another thread than they run in.
         """
@@ -190,7 +202,9 @@ class Participant(abc.ABC):
         return False
 
     def _stop_threads(self) -> Sequence[tuple[Request, Reply]]:
-        """Undo ``_start_threads``: drop the requests that have not started, and return the replies to the running ones."""
+        """Undo ``_start_threads``: drop the requests that have not started, and return the replies to the
+        running ones.
+        """
         return ()
 
     def _serve(self, request: Request) -> Reply:

@@ -37,7 +37,9 @@ ALREADY_COMMITTED = "already_committed"
 
 
 def encodable(text: str) -> str:
-    """``text`` with escapes for lone surrogates, which cannot be sent. Python uses them for undecodable bytes in file names."""
+    """``text`` with escapes for lone surrogates, which cannot be sent. Python uses them for undecodable bytes
+    in file names.
+    """
     return text.encode(errors="backslashreplace").decode()
 
 
@@ -65,14 +67,17 @@ class IncomingRequest:
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether it is a prepare whose connection has ended, so that its vote cannot count. Outcomes are always carried out."""
+        """Whether it is a prepare whose connection has ended, so that its vote cannot count.
+
+        Outcomes are always carried out.
+        """
         return self.conn is not None and self.conn.closed and isinstance(self.request, Prepare)
 
     def reply_from_participant(self, reply: Reply) -> None:
         """Send the participant's reply.
 
-        An error of a prepare is sent as ParticipantFailed, because the branch may be prepared. After Overloaded or Unavailable, a
-        node assumes that the participant did not get the request.
+        An error of a prepare is sent as ParticipantFailed, because the branch may be prepared. After Overloaded or
+        Unavailable, a node assumes that the participant did not get the request.
         """
         if isinstance(reply, Vote) and reply.result is not None:
             try:

@@ -1,12 +1,12 @@
 """Exclusive locks on keys. Waiting transactions get them by age: the smallest txid first.
 
-Each key has a queue, and the transaction at its head owns the key. A transaction enters the queues of all its keys at once, and
-has its locks when it is at the head of each. From then on it keeps them, and newcomers wait behind it, ordered by age. All queues
-of a participant have the same order, so that its locks cannot deadlock.
+Each key has a queue, and the transaction at its head owns the key. A transaction enters the queues of all its keys at
+once, and has its locks when it is at the head of each. From then on it keeps them, and newcomers wait behind it,
+ordered by age. All queues of a participant have the same order, so that its locks cannot deadlock.
 
-A deadlock between participants is possible but rare: each can have granted its lock before the other transaction arrived. One of
-the two then waits for a younger transaction, and such waits end early (limits.LOCK_WAIT_OLDER_MS). This module has no clock; the
-caller calls ``release`` for a transaction that has waited too long.
+A deadlock between participants is possible but rare: each can have granted its lock before the other transaction
+arrived. One of the two then waits for a younger transaction, and such waits end early (limits.LOCK_WAIT_OLDER_MS). This
+module has no clock; the caller calls ``release`` for a transaction that has waited too long.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ class Locks:
         return txid in self._keys
 
     def acquire(self, txid: TxId, keys: Iterable[str]) -> bool:
-        """Enter the queues of ``keys``. Returns True if the locks are held now, else False until ``release`` returns ``txid``."""
+        """Enter the queues of ``keys``.
+
+        Returns True if the locks are held now, else False until ``release`` returns ``txid``.
+        """
         check(txid not in self._keys, f"transaction {txid} called acquire twice")
         wanted = tuple(dict.fromkeys(keys))
         behind = 0
@@ -51,7 +54,10 @@ class Locks:
         return int(bool(queue) and queue[0] not in self._behind)
 
     def release(self, txid: TxId) -> list[TxId]:
-        """Release the locks of ``txid``, or end its wait. Returns the transactions that have just got all their locks."""
+        """Release the locks of ``txid``, or end its wait.
+
+        Returns the transactions that have just got all their locks.
+        """
         granted = []
         for key in self._keys.pop(txid, ()):
             queue = self._queues[key]
@@ -82,5 +88,8 @@ class Locks:
         raise KeyError(txid)
 
     def waits_for_younger(self, txid: TxId) -> bool:
-        """Whether a younger transaction has a lock that ``txid`` waits for. It cannot be overtaken by others that are younger."""
+        """Whether a younger transaction has a lock that ``txid`` waits for.
+
+        It cannot be overtaken by others that are younger.
+        """
         return any(self._queues[key][0] > txid for key in self._keys[txid])

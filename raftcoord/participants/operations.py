@@ -6,8 +6,8 @@
     {"op": "expect", "key": "alice", "amount": 100}            fails if the amount differs; null: if the account exists
     {"op": "fence", "key": "alice", "token": 4711}             fails if this key has had a larger fencing token
 
-``parse`` checks the payload. ``evaluate`` runs the operations in order, and returns the new amounts; it reads the current ones
-through a function. Amounts are integers (cents) of 64 bits.
+``parse`` checks the payload. ``evaluate`` runs the operations in order, and returns the new amounts; it reads the
+current ones through a function. Amounts are integers (cents) of 64 bits.
 """
 
 from __future__ import annotations
@@ -32,7 +32,10 @@ _KEYS: Final[dict[str, tuple[frozenset[str], frozenset[str]]]] = {  # op: (requi
 _EXAMPLE: Final = '[{"op": "add", "key": "alice", "amount": -10, "min": 0}]'
 
 FENCE: Final = "\x1f"
-"""Prefix of a fence's key in the file. Keys of accounts are printable, so they cannot start with it. Its amount is the token."""
+"""Prefix of a fence's key in the file.
+
+Keys of accounts are printable, so they cannot start with it. Its amount is the token.
+"""
 
 
 class PayloadRefused(Exception):
@@ -117,8 +120,8 @@ def _amount(number: int, op: str, name: str, value: object) -> int:
 def evaluate(operations: tuple[AccountOperation, ...], read: Callable[[str], int | None]) -> dict[str, int | None]:
     """Run the operations in order. Returns the new amount of each changed key, or None for a deleted account.
 
-    ``read`` returns the current amount, or None if the account does not exist. The result is empty if nothing changes. Raises
-    PayloadRefused with the account and the amounts.
+    ``read`` returns the current amount, or None if the account does not exist. The result is empty if nothing changes.
+    Raises PayloadRefused with the account and the amounts.
     """
     written: dict[str, int | None] = {}
     for op, key, amount, least in operations:
@@ -149,8 +152,8 @@ def _check_expected(key: str, current: int | None, expected: int | None) -> None
 def _newest(key: str, seen: int | None, token: int) -> int:
     if seen is not None and seen > token:
         raise PayloadRefused(
-            f"fence {key.removeprefix(FENCE)!r}: a later holder of the lock has been here (its token is {seen}, yours is "
-            f"{token}), so you have lost the lock: take it again"
+            f"fence {key.removeprefix(FENCE)!r}: a later holder of the lock has been here (its token is {seen}, yours "
+            f"is {token}), so you have lost the lock: take it again"
         )
     return token
 

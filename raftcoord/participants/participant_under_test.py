@@ -1,7 +1,7 @@
 """Drives a participant for the conformance suite, and crashes it.
 
-A crash drops the participant without calling ``close``. For a real one, ``run_and_kill`` runs steps in a new process, which then
-kills itself with SIGKILL.
+A crash drops the participant without calling ``close``. For a real one, ``run_and_kill`` runs steps in a new process,
+which then kills itself with SIGKILL.
 """
 
 from __future__ import annotations
@@ -59,7 +59,10 @@ def must_raise(kind: type[RaftcoordError], obligation: int, what: str) -> Iterat
 
 
 class ParticipantUnderTest:
-    """A participant that ``suite`` makes from ``directory``. ``crashing``: it crashes and restarts before every call."""
+    """A participant that ``suite`` makes from ``directory``.
+
+    ``crashing``: it crashes and restarts before every call.
+    """
 
     def __init__(self, suite: ParticipantConformance, directory: Path, *, crashing: bool) -> None:
         self._suite = suite

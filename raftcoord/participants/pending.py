@@ -22,7 +22,8 @@ _PAUSE_MS_MAX: Final = 800
 class PreparedCache:
     """The prepared branches of a participant whose state is elsewhere, for times when that cannot be reached.
 
-    The worker keeps asking the nodes for the outcomes of these branches. A branch that is missing here is in the next list.
+    The worker keeps asking the nodes for the outcomes of these branches. A branch that is missing here is in
+    the next list.
     """
 
     def __init__(self) -> None:
@@ -56,7 +57,8 @@ class PreparedCache:
 
 
 class BlockedPrepare(NamedTuple):
-    """A prepare that failed with ``error``, and is retried at ``due_ms`` (Unix time), ``pause_ms`` after the last attempt.
+    """A prepare that failed with ``error``, and is retried at ``due_ms`` (Unix time), ``pause_ms`` after the
+    last attempt.
 
     ``due_ms`` is None while it waits for a thread.
     """
@@ -68,7 +70,8 @@ class BlockedPrepare(NamedTuple):
 
 
 class BlockedPrepares:
-    """Prepares that a lock of another program blocks. They are retried until their deadline, while other requests continue.
+    """Prepares that a lock of another program blocks. They are retried until their deadline, while other
+    requests continue.
 
     Several threads can use it, as long as each request belongs to one thread.
     """

@@ -3,12 +3,13 @@
     raftcoord_participants    a row per participant: its identity, its cluster, and the greatest txid that was deleted
     raftcoord_branches        a row per txid: prepared with its payload (stored.py), committed, or aborted
 
-A participant of several clusters has another row for each of them, under the name ``participant@cluster``. The row has the id of
-that cluster. Its branches are under the same name, except those of the cluster in the participant's first row.
+A participant of several clusters has another row for each of them, under the name ``participant@cluster``. The row has
+the id of that cluster. Its branches are under the same name, except those of the cluster in the
+participant's first row.
 
-Several instances of a participant can share the database. The primary key of raftcoord_branches lets only one of them continue
-with a txid. ``Records`` leaves BEGIN and COMMIT to its caller, except in ``forget``. All values in its statements are numbers or
-checked text of [0-9a-z:-], and need no quotes.
+Several instances of a participant can share the database. The primary key of raftcoord_branches lets only one of them
+continue with a txid. ``Records`` leaves BEGIN and COMMIT to its caller, except in ``forget``. All values in its
+statements are numbers or checked text of [0-9a-z:-], and need no quotes.
 """
 
 from __future__ import annotations
@@ -41,18 +42,22 @@ _TABLES: Final = (
 _DELETE_ROWS: Final = 1_000
 """Rows per DELETE."""
 _DELETES_MAX: Final = 30
-"""DELETEs in one call of ``forget``: enough for 1,000 transactions a second, because the worker calls every 30 seconds."""
+"""DELETEs in one call of ``forget``: enough for 1,000 transactions a second, because the worker calls
+every 30 seconds.
+"""
 
 _LOCK_WAIT_MS: Final = 250
-"""How long a statement waits for a lock of another program or instance (ms). It is short because other transactions wait behind
-it; the work is retried. MariaDB counts in whole seconds, and waits for one."""
+"""How long a statement waits for a lock of another program or instance (ms). It is short because other transactions
+wait behind it; the work is retried. MariaDB counts in whole seconds, and waits for one.
+"""
 
 PAUSES_S: Final = (0.0, 0.02, 0.1, 0.3)
 """The pause before each attempt (s). A deadlock, a lock or a faster instance can make an attempt fail."""
 
 ANSWER_S: Final = 10.0
-"""How long the database has for one of raftcoord's own statements (s). Then the connection is replaced, which finds a new primary
-if the old one hangs. A COMMIT and the author's functions have other limits."""
+"""How long the database has for one of raftcoord's own statements (s). Then the connection is replaced, which finds a
+new primary if the old one hangs. A COMMIT and the author's functions have other limits.
+"""
 
 _T = TypeVar("_T")
 
@@ -95,10 +100,11 @@ def answer_within(session: DriverSession, seconds: float | None) -> Iterator[Non
 class ThreadSessions:
     """The connections of participant ``name`` to the database at ``url``: one per thread, opened when it is needed.
 
-    A missing SQLite file is created. ``is_transient(session, error)`` returns whether a retry may succeed. Raises ConfigError if
-    the file cannot be created.
+    A missing SQLite file is created. ``is_transient(session, error)`` returns whether a retry may succeed. Raises
+    ConfigError if the file cannot be created.
 
-    ``is_quick``: all work is short. Threads then use a SQLite file in turn, because its own lock can starve one of them.
+    ``is_quick``: all work is short. Threads then use a SQLite file in turn, because its own lock can starve
+    one of them.
     """
 
     def __init__(
@@ -122,7 +128,10 @@ class ThreadSessions:
                 raise ConfigError(f"{why}: create its directory, or name another file") from None
 
     def mine(self) -> DriverSession:
-        """This thread's connection. Its commits are synced to disk. Raises StorageError if the database cannot be reached."""
+        """This thread's connection.
+
+        Its commits are synced to disk. Raises StorageError if the database cannot be reached.
+        """
         session: DriverSession | None = getattr(self._local, "session", None)
         if session is not None and not session.is_closed():
             return session
@@ -279,12 +288,18 @@ class Records:
         return execute(session, f"{change} WHERE {self._mine} AND txid = '{txid}' AND state = 'prepared'").touched == 1
 
     def touch(self, session: DriverSession, txid: TxId, state: BranchState) -> bool:
-        """Write the row of a branch again, so that the commit waits for a standby. Returns False if it has another state."""
+        """Write the row of a branch again, so that the commit waits for a standby.
+
+        Returns False if it has another state.
+        """
         which = f"{self._mine} AND txid = '{txid}' AND state = '{state.value}'"
         return execute(session, f"UPDATE raftcoord_branches SET at_ms = at_ms + 1 WHERE {which}").touched == 1
 
     def reopen(self, session: DriverSession, txid: TxId, text: str) -> None:
-        """Mark an aborted branch as prepared again, because there may be more to undo. Other states stay as they are."""
+        """Mark an aborted branch as prepared again, because there may be more to undo.
+
+        Other states stay as they are.
+        """
         change = f"UPDATE raftcoord_branches SET state = 'prepared', payload = '{text}'"
         execute(session, f"{change} WHERE {self._mine} AND txid = '{txid}' AND state = 'aborted'")
 
@@ -305,10 +320,13 @@ class Records:
         return {TxId.parse(txid) for (txid,) in execute(session, sql, reads=True).rows}
 
     def count_prepared(self, session: DriverSession, identity: str) -> dict[str, int]:
-        """The number of prepared branches by the id of their cluster, in all rows of the participant with this identity."""
+        """The number of prepared branches by the id of their cluster, in all rows of the participant with
+        this identity.
+        """
         sql = (
             "SELECT p.cluster, count(*) FROM raftcoord_participants p JOIN raftcoord_branches b "
-            f"ON b.participant = p.participant AND b.state = 'prepared' WHERE p.identity = '{identity}' GROUP BY p.cluster"
+            f"ON b.participant = p.participant AND b.state = 'prepared' WHERE p.identity = '{identity}' "
+            "GROUP BY p.cluster"
         )
         return {cluster: int(count) for cluster, count in execute(session, sql, reads=True).rows}
 

@@ -5,8 +5,8 @@ With a list of several clusters, the participant takes part in the transactions 
 SIGTERM and SIGINT end the process after the running requests, when their replies are sent. The caller must close the
 participant. The event loop is uvloop's if that is installed (the extra "fast").
 
-A participant with a database connects to it when it is created. With ``serve(lambda: Seats("seats", url), ...)`` the process
-waits until the database can be reached, so it can be started first. ``serve`` then closes the participant.
+A participant with a database connects to it when it is created. With ``serve(lambda: Seats("seats", url), ...)`` the
+process waits until the database can be reached, so it can be started first. ``serve`` then closes the participant.
 """
 
 from __future__ import annotations
@@ -54,7 +54,10 @@ def _print(ready: str) -> None:
 
 
 def ready_line(name: str, cluster: str = "") -> str:
-    """The line that says that participant ``name`` is connected. ``cluster``: its name if the process serves several."""
+    """The line that says that participant ``name`` is connected.
+
+    ``cluster``: its name if the process serves several.
+    """
     return (
         f"raftcoord participant {name} of cluster {cluster} ready" if cluster else f"raftcoord participant {name} ready"
     )
@@ -70,15 +73,16 @@ def serve(
 ) -> None:
     """Serve until SIGTERM or SIGINT. ``config``: one cluster or several.
 
-    ``participant`` can be a function that creates it. While the function cannot reach the database, it is called again every
-    second, and the log has the reason. A login that the database refuses ends the process.
+    ``participant`` can be a function that creates it. While the function cannot reach the database, it is called again
+    every second, and the log has the reason. A login that the database refuses ends the process.
 
     ``on_ready`` gets ``ready_line`` when the first node of a cluster has accepted the participant.
 
     ``metrics``: the address of a port for Prometheus; needs ``pip install 'raftcoord[http]'``.
 
-    An error is printed to stderr and ends the process (SystemExit). The exit code is 2 for a mistake in the setup, such as the
-    state of another cluster, else 1. Exceptions of the participant's ``run`` that are not a RaftcoordError are raised.
+    An error is printed to stderr and ends the process (SystemExit). The exit code is 2 for a mistake in the setup, such
+    as the state of another cluster, else 1. Exceptions of the participant's ``run`` that are not a
+    RaftcoordError are raised.
     """
     try:
         run(participant, name, config, on_ready, metrics=metrics)
@@ -113,7 +117,9 @@ def run(
 
 
 def _outage(error: Exception) -> str:
-    """Why the participant's database cannot be reached, or "" if waiting does not help: it refuses the login, or is a file."""
+    """Why the participant's database cannot be reached, or "" if waiting does not help: it refuses the login,
+    or is a file.
+    """
     cause = error.__cause__ or error.__context__  # `raise ... from None` sets the context too
     if not isinstance(error, StorageError) or not isinstance(cause, ConnectionLost) or isinstance(cause, LoginRefused):
         return ""
@@ -152,7 +158,8 @@ def serve_http(
     *,
     metrics: Address | None = None,
 ) -> None:
-    """Serve the HTTP service at ``url`` as participant ``name``, and log to stderr. First waits until the service answers.
+    """Serve the HTTP service at ``url`` as participant ``name``, and log to stderr. First waits until the
+    service answers.
 
     Raises ConfigError, WrongCluster, or ServiceFailed.
     """
@@ -162,8 +169,9 @@ def serve_http(
     first, *others = load_clusters(config)
     if others:
         raise ConfigError(
-            "an HTTP service stores the branches of one cluster only. Run this command once for each cluster, with a URL of the "
-            f"service for each, such as {url}/{first.cluster} and {url}/{others[0].cluster}, and let the service store them apart"
+            "an HTTP service stores the branches of one cluster only. Run this command once for each cluster, with a "
+            f"URL of the service for each, such as {url}/{first.cluster} and {url}/{others[0].cluster}, and let the "
+            "service store them apart"
         )
     service = trusted(url, secret, allow_remote=first.allow_remote)
     _prepare_process(name)

@@ -3,17 +3,17 @@
 It processes a batch in memory, writes all changes in one SQLite commit, and then returns the replies.
 
     payload        operations.py: add, set, delete, expect, fence
-    locks          locks.py. A branch locks every key of its payload until its outcome. A prepare waits for a locked key until its
-                   deadline, but at most ``lock_wait_ms``
-    read-only      a payload with only ``expect`` compares committed amounts. It stores nothing and releases its locks at once, so
-                   the amounts can change before the transaction commits
+    locks          locks.py. A branch locks every key of its payload until its outcome. A prepare waits for a locked key
+                   until its deadline, but at most ``lock_wait_ms``
+    read-only      a payload with only ``expect`` compares committed amounts. It stores nothing and releases its locks
+                   at once, so the amounts can change before the transaction commits
     file           accounts.py; after a restart, prepared branches have their locks again
-    clusters       clusters.py. The key of a branch is its txid, and in a second cluster its txid and the id of that cluster. All
-                   clusters share the accounts and the locks
+    clusters       clusters.py. The key of a branch is its txid, and in a second cluster its txid and the id of that
+                   cluster. All clusters share the accounts and the locks
 
 If the disk is full, nothing of the batch is written. All its requests and all waiting ones get a StorageError, and the
-participant keeps running. After any other failed write the state of the file is unknown: ``run`` raises, and the participant must
-be opened again.
+participant keeps running. After any other failed write the state of the file is unknown: ``run`` raises, and the
+participant must be opened again.
 """
 
 from __future__ import annotations
@@ -71,8 +71,8 @@ class SqliteParticipant(SeveralClusters):
     ``retention_ms``: how long finished txids are stored. ``lock_wait_ms``: how long a prepare waits for a lock
     (limits.LOCK_WAIT_MS). ``lock_waiters_max``: how many prepares can wait at the same time.
 
-    Raises ConfigError if the file is in use, not writable or of another program; CorruptionError if it is damaged; StorageError
-    if the disk fails.
+    Raises ConfigError if the file is in use, not writable or of another program; CorruptionError if it is damaged;
+    StorageError if the disk fails.
     """
 
     def __init__(
@@ -143,7 +143,10 @@ class SqliteParticipant(SeveralClusters):
         self.open_accounts({key: amount})
 
     def open_accounts(self, accounts: Mapping[str, int]) -> None:
-        """Create accounts in one commit. Do not call it while a worker runs. Raises LocalProtocolError if one exists."""
+        """Create accounts in one commit.
+
+        Do not call it while a worker runs. Raises LocalProtocolError if one exists.
+        """
         amounts: dict[str, int | None] = {}
         for key, amount in accounts.items():
             try:
@@ -187,8 +190,8 @@ class SqliteParticipant(SeveralClusters):
         checked_cluster_id(cluster)
         if self._cluster and self._cluster != cluster:
             raise WrongCluster(
-                f"{self._file.path} belongs to cluster {self._cluster}, not to {cluster}: connect it to its own cluster, "
-                "or give this one a new file with --db"
+                f"{self._file.path} belongs to cluster {self._cluster}, not to {cluster}: connect it to its own "
+                "cluster, or give this one a new file with --db"
             )
         if not self._cluster:
             with self._ends_if_broken():
@@ -211,7 +214,10 @@ class SqliteParticipant(SeveralClusters):
 
     @contextmanager
     def _ends_if_broken(self) -> Iterator[None]:
-        """The worker calls ``join`` again after a StorageError. Raise another error if the file must be opened again."""
+        """The worker calls ``join`` again after a StorageError.
+
+        Raise another error if the file must be opened again.
+        """
         try:
             yield
         except WriteRefused:

@@ -8,9 +8,9 @@
         def do(self, txid, payload): ...                        # call an external service
         def undo(self, txid, payload, result): ...              # result None: do may or may not have been carried out
 
-Any other participant can be a step too. Every ``do`` and ``undo`` of a DatabaseStep takes effect once, even after a crash. A
-RemoteStep records the branch before it calls ``do``, so that ``undo`` follows even if the process is killed. Either of its
-functions can be called more than once.
+Any other participant can be a step too. Every ``do`` and ``undo`` of a DatabaseStep takes effect once, even after a
+crash. A RemoteStep records the branch before it calls ``do``, so that ``undo`` follows even if the process is killed.
+Either of its functions can be called more than once.
 """
 
 from __future__ import annotations
@@ -63,20 +63,26 @@ class _Step(DatabaseBacked):
 
 
 class DatabaseStep(_Step):
-    """A step that changes the database at ``url``: postgresql://, mariadb:// or sqlite:///FILE. ``name``: the participant's."""
+    """A step that changes the database at ``url``: postgresql://, mariadb:// or sqlite:///FILE.
+
+    ``name``: the participant's.
+    """
 
     @abc.abstractmethod
     def do(self, connection: Any, payload: Any) -> Payload:
         """Do the work, or raise VoteNo with the reason if it cannot be done. The saga then undoes the earlier steps.
 
-        ``connection`` is the driver's (psycopg, PyMySQL, sqlite3), inside a transaction. Do not commit or roll back. Any other
-        exception also counts as a no, and is logged. The return value is passed to later steps and to ``undo``; it is None or
-        anything that a payload can contain.
+        ``connection`` is the driver's (psycopg, PyMySQL, sqlite3), inside a transaction. Do not commit or roll back.
+        Any other exception also counts as a no, and is logged. The return value is passed to later steps and to
+        ``undo``; it is None or anything that a payload can contain.
         """
 
     @abc.abstractmethod
     def undo(self, connection: Any, payload: Any, result: Any) -> None:
-        """Undo what ``do`` did; ``result`` is what it returned. After an exception, which is logged, it is called again."""
+        """Undo what ``do`` did; ``result`` is what it returned.
+
+        After an exception, which is logged, it is called again.
+        """
 
     def _perform(self, session: DriverSession, request: Prepare, payload: Any) -> Any:
         return self._call(session, request, session.connection, payload)
@@ -91,8 +97,8 @@ class RemoteStep(_Step):
 
     Pass the txid to the service as the idempotency key, so that a repeated call has no second effect.
 
-    Two clusters can use the same txid. If the participant serves several, your functions get the txid itself for the cluster that
-    it joined first, and for each other cluster a txid that is derived from it.
+    Two clusters can use the same txid. If the participant serves several, your functions get the txid itself for the
+    cluster that it joined first, and for each other cluster a txid that is derived from it.
     """
 
     _first_parameter = "txid"
@@ -107,14 +113,17 @@ class RemoteStep(_Step):
 
     @abc.abstractmethod
     def do(self, txid: TxId, payload: Any) -> Payload:
-        """Do the work. Raise VoteNo only if nothing was done and nothing will be. The return value is passed to later steps.
+        """Do the work. Raise VoteNo only if nothing was done and nothing will be. The return value is passed to
+        later steps.
 
-        After any other exception the call may or may not have taken effect: the saga is aborted, and ``undo`` is called.
+        After any other exception the call may or may not have taken effect: the saga is aborted, and
+        ``undo`` is called.
         """
 
     @abc.abstractmethod
     def undo(self, txid: TxId, payload: Any, result: Any) -> None:
-        """Undo the work. ``result`` is what ``do`` returned, or None if it did not return. Then the work may not have been done.
+        """Undo the work. ``result`` is what ``do`` returned, or None if it did not return. Then the work may not
+        have been done.
 
         After an exception, which is logged, it is called again.
         """

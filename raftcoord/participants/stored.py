@@ -9,9 +9,9 @@ The text in raftcoord_branches has up to four parts, separated by colons. Each i
 
 Release 0.2.0 wrote only the first two parts. Its typed payloads are validated again.
 
-A snapshot is a plain value, or a list whose first item names the type. An instance is restored from its attributes, without
-``__init__`` or validators, which could compute other values. Only dataclasses, models, Structs, enums and named tuples are
-restored, and only from modules that are already imported: a row cannot make the participant run other code.
+A snapshot is a plain value, or a list whose first item names the type. An instance is restored from its attributes,
+without ``__init__`` or validators, which could compute other values. Only dataclasses, models, Structs, enums and named
+tuples are restored, and only from modules that are already imported: a row cannot make the participant run other code.
 """
 
 from __future__ import annotations
@@ -47,7 +47,10 @@ _EXACT: Final = frozenset(
     {*LEAVES, *_COLLECTIONS.values(), *(kind for kind, _ in _AS_TEXT.values()), dict, datetime, timedelta}
 )
 _UNSTORED: Final = ["unstored"]
-"""Stands for a value of any other type in a typed payload, such as a URL. It is taken from the payload as it was sent."""
+"""Stands for a value of any other type in a typed payload, such as a URL.
+
+It is taken from the payload as it was sent.
+"""
 
 _Fallback = Callable[[], Any]
 """Returns the value at the same place in a payload that was validated again."""

@@ -1,8 +1,8 @@
 """Typed payloads: the payload that a client sent, converted to the class that the participant's author chose.
 
-A wrong payload gets a no that names the field and the expected type. Values are not converted: "7" is not accepted for 7. Only
-types that the wire lacks, such as Decimal, are read from the form that api/plain.py gives them. A class with a type that no
-payload can have is refused when the participant is created.
+A wrong payload gets a no that names the field and the expected type. Values are not converted: "7" is not accepted
+for 7. Only types that the wire lacks, such as Decimal, are read from the form that api/plain.py gives them. A class
+with a type that no payload can have is refused when the participant is created.
 """
 
 from __future__ import annotations
@@ -59,10 +59,10 @@ Reader = Callable[[Payload, str], Any]
 def reader_of(kind: type) -> Callable[[Payload], Any]:
     """A function that converts a payload to ``kind``, or raises VoteNo.
 
-    ``kind``: a dataclass, a pydantic model or a msgspec Struct. pydantic and msgspec do their own conversion. The fields of a
-    dataclass can be str, int, float, bool, bytes, Decimal, UUID, datetime, date, time, enums, list[...], tuple[...],
-    dict[str, ...], Literal[...], other dataclasses, models and Structs, and unions of these, such as ``str | None``. Raises
-    LocalProtocolError for anything else.
+    ``kind``: a dataclass, a pydantic model or a msgspec Struct. pydantic and msgspec do their own conversion. The
+    fields of a dataclass can be str, int, float, bool, bytes, Decimal, UUID, datetime, date, time, enums, list[...],
+    tuple[...], dict[str, ...], Literal[...], other dataclasses, models and Structs, and unions of these, such as
+    ``str | None``. Raises LocalProtocolError for anything else.
     """
     if is_struct(kind):
         return _struct(kind)
@@ -70,7 +70,8 @@ def reader_of(kind: type) -> Callable[[Payload], Any]:
         return _model(kind)
     if not dataclasses.is_dataclass(kind):
         raise LocalProtocolError(
-            f"the payload's type {kind!r} is not a dataclass, pydantic model or msgspec Struct: put @dataclass before its class"
+            f"the payload's type {kind!r} is not a dataclass, pydantic model or msgspec Struct: put @dataclass "
+            "before its class"
         )
     read = _dataclass(kind, {})
     return lambda payload: read(payload, "")
@@ -124,7 +125,10 @@ def _check_strict(kind: type, is_strict: bool, what: str) -> None:
 
 
 def _reader(kind: Any, where: str, known: dict[type, Reader]) -> Reader:
-    """The reader for an annotation. ``known``: the readers of the dataclasses around it, which can refer to themselves."""
+    """The reader for an annotation.
+
+    ``known``: the readers of the dataclasses around it, which can refer to themselves.
+    """
     origin, arguments = typing.get_origin(kind), typing.get_args(kind)
     if kind in _PLAIN:
         return _plain(*_PLAIN[kind])
@@ -152,8 +156,8 @@ def _reader(kind: Any, where: str, known: dict[type, Reader]) -> Reader:
         if is_model(kind) or is_struct(kind):
             return _nested(reader_of(kind))
     raise LocalProtocolError(
-        f"{where} has the type {kind!r}, which no payload can have: use str, int, float, bool, bytes, Decimal, UUID, datetime, "
-        "date, time, an enum, list[...], tuple[...], dict[str, ...], Literal[...] or a dataclass"
+        f"{where} has the type {kind!r}, which no payload can have: use str, int, float, bool, bytes, Decimal, UUID, "
+        "datetime, date, time, an enum, list[...], tuple[...], dict[str, ...], Literal[...] or a dataclass"
     )
 
 

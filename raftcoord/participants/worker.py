@@ -1,12 +1,12 @@
 """The worker: the event loop that serves a participant.
 
-It connects to every node of the cluster and collects their requests. While one batch runs in the participant's thread, the next
-one gathers. Each reply goes to the connection on which the request arrived. A participant with its own threads only starts the
-requests of a batch, and wakes the worker for each reply.
+It connects to every node of the cluster and collects their requests. While one batch runs in the participant's thread,
+the next one gathers. Each reply goes to the connection on which the request arrived. A participant with its own threads
+only starts the requests of a batch, and wakes the worker for each reply.
 
-The worker checks that a node belongs to the right cluster before it passes on any request. If the outcome of a prepared branch is
-overdue, it asks the nodes until one returns it; it never decides by itself. Other instances can share the participant's state, so
-the worker regularly compares its list of prepared branches with the participant's.
+The worker checks that a node belongs to the right cluster before it passes on any request. If the outcome of a prepared
+branch is overdue, it asks the nodes until one returns it; it never decides by itself. Other instances can share the
+participant's state, so the worker regularly compares its list of prepared branches with the participant's.
 """
 
 from __future__ import annotations
@@ -93,12 +93,13 @@ _DUE_S_MAX: Final = 1.0
 class Worker:
     """Serves ``participant`` under ``name`` to the nodes at ``addresses`` (their client ports).
 
-    ``cluster_name``: refuse nodes of other clusters. ``executor``: runs the participant's methods, one at a time; by default a
-    new thread. ``keyring``: the participant's certificate or token; None for a cluster without TLS. ``run`` serves until
-    ``stop``. ``ready`` is set while at least one node is connected and admitted. ``tally`` has the metrics.
+    ``cluster_name``: refuse nodes of other clusters. ``executor``: runs the participant's methods, one at a time; by
+    default a new thread. ``keyring``: the participant's certificate or token; None for a cluster without TLS. ``run``
+    serves until ``stop``. ``ready`` is set while at least one node is connected and admitted. ``tally`` has
+    the metrics.
 
-    ``is_one_of_several``: the process serves other clusters, too. Then ``run`` does not end if every node is refused, and logs
-    and metrics name the cluster.
+    ``is_one_of_several``: the process serves other clusters, too. Then ``run`` does not end if every node is refused,
+    and logs and metrics name the cluster.
     """
 
     def __init__(
@@ -156,7 +157,10 @@ class Worker:
         return self._hello if self._keyring is None else self._hello | self._keyring.introduction
 
     async def run(self) -> None:
-        """Serve until ``stop``. Raises what the participant's ``run`` raises, or WrongCluster if every node is refused."""
+        """Serve until ``stop``.
+
+        Raises what the participant's ``run`` raises, or WrongCluster if every node is refused.
+        """
         executor = self._executor or ThreadPoolExecutor(1, thread_name_prefix=f"participant {self._name}")
         loop = asyncio.get_running_loop()
 
@@ -248,8 +252,8 @@ class Worker:
             self._hello["identity"] = identity
         else:
             _log.warning(
-                "participant %s has no identity for its state: implement the method identity() of Participant, so that no "
-                "other state can serve under its name",
+                "participant %s has no identity for its state: implement the method identity() of Participant, so that "
+                "no other state can serve under its name",
                 self._name,
             )
 
@@ -272,7 +276,8 @@ class Worker:
                 conn.close(f"the participant cannot use its state now: {error}")
             else:
                 if link.said_cluster not in ("", cluster):
-                    # The hello named the cluster that the state belonged to until now, so the node sends no requests here.
+                    # The hello named the cluster that the state belonged to until now, so the node sends no
+                    # requests here.
                     conn.close("the participant has joined this cluster, and connects again")
                     continue
                 link.admit(conn)
@@ -284,8 +289,8 @@ class Worker:
         """Check the name first, because ``join`` ties the state to a cluster permanently."""
         if self._cluster_name and cluster_name != self._cluster_name:
             raise WrongCluster(
-                f"participant {self._name} is for cluster {self._cluster_name!r}, this node is in cluster {cluster_name!r}: "
-                "correct the addresses in cluster.yaml"
+                f"participant {self._name} is for cluster {self._cluster_name!r}, this node is in cluster "
+                f"{cluster_name!r}: correct the addresses in cluster.yaml"
             )
 
     async def _check_cluster(self, executor: Executor, cluster: str) -> None:
@@ -297,8 +302,8 @@ class Worker:
             self._cluster = cluster  # last: if the first sweep fails, the next connection must repeat it
         elif cluster != self._cluster:
             raise WrongCluster(
-                f"participant {self._name} serves cluster {self._cluster}, this node is in cluster {cluster or '(none)'}: "
-                "correct the addresses in cluster.yaml"
+                f"participant {self._name} serves cluster {self._cluster}, this node is in cluster "
+                f"{cluster or '(none)'}: correct the addresses in cluster.yaml"
             )
 
     def _refuse(self, link: WorkerLink, conn: Connection, error: Exception) -> None:

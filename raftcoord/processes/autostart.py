@@ -1,9 +1,9 @@
 """A cluster of one node for the programs of one machine. The first program starts it.
 
-Its directory has a cluster.yaml, and the data and logs of the node and the resolver. Each program locks the directory, starts
-the processes that do not run, and releases the lock, so there is only one node however many programs start at the same time.
-The processes are those of ``raftcoord up -d``: every command works with them, and they continue after the program. If one dies,
-supervisor.py restarts it.
+Its directory has a cluster.yaml, and the data and logs of the node and the resolver. Each program locks the directory,
+starts the processes that do not run, and releases the lock, so there is only one node however many programs start at
+the same time. The processes are those of ``raftcoord up -d``: every command works with them, and they continue after
+the program. If one dies, supervisor.py restarts it.
 
 In a cluster.yaml that was edited by hand, programs only add their resources, and ``raftcoord node add --here`` a node.
 """
@@ -32,7 +32,10 @@ from raftcoord.types import Branch
 
 FILE: Final = "cluster.yaml"
 _LIST: Final = r"^{}:.*?(?=(?:^(?:#[^\n]*)?\n)*(?:^[^\s#-]|\Z))"
-"""Matches up to the next key and the comments before it. The items may start in the first column, with comments between them."""
+"""Matches up to the next key and the comments before it.
+
+The items may start in the first column, with comments between them.
+"""
 _RESOURCES: Final = re.compile(_LIST.format("resources"), re.M | re.S)
 _NODES: Final = re.compile(_LIST.format("nodes"), re.M | re.S)
 _ITEM: Final = re.compile(r"(?:[ ]*(?:#[^\n]*)?\n)*([ ]*)- ")
@@ -64,13 +67,15 @@ def ensure_running(directory: str | Path, resources: Mapping[str, str]) -> Confi
             cluster.start_resolver()
     except OSError as error:
         raise ConfigError(
-            f"the directory {where} cannot be used for raftcoord's data: {error.strerror}; give one that this user can write to"
+            f"the directory {where} cannot be used for raftcoord's data: {error.strerror}; give one that this "
+            "user can write to"
         ) from None
     return config
 
 
 def start_another_node(config: Config, name: str) -> Config:
-    """Write the new node ``name`` into cluster.yaml, with free ports of this machine, and start it. It is not a member yet.
+    """Write the new node ``name`` into cluster.yaml, with free ports of this machine, and start it. It is not
+    a member yet.
 
     Raises ConfigError, and leaves the file as it was, if that is not possible.
     """
@@ -80,7 +85,8 @@ def start_another_node(config: Config, name: str) -> Config:
         raise ConfigError(f"{path} has the node {name!r} already: leave out --here, or give another name")
     if not all(node.peer.loopback for node in config.nodes):
         raise ConfigError(
-            f"the nodes of {path} are on several machines: write the new one into the file, with an address that they can reach"
+            f"the nodes of {path} are on several machines: write the new one into the file, with an address that "
+            "they can reach"
         )
     before = path.read_text(encoding="utf-8")
     peer, client, http = free_ports(3)
@@ -103,7 +109,10 @@ def start_another_node(config: Config, name: str) -> Config:
 
 @contextmanager
 def locked_directory(directory: Path, *, wait: bool = True) -> Iterator[bool]:
-    """Lock the directory against other programs that start processes. Without ``wait``, yields False if one has the lock."""
+    """Lock the directory against other programs that start processes.
+
+    Without ``wait``, yields False if one has the lock.
+    """
     descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
     try:
         _held.add(descriptor)
@@ -155,7 +164,10 @@ def _written(directory: Path, resources: Mapping[str, str]) -> Config:
 
 
 def _check_options(resource: ResourceConfig) -> None:
-    """Report the options of the URL to the program. The resolver would only log them, and could not finish its branches."""
+    """Report the options of the URL to the program.
+
+    The resolver would only log them, and could not finish its branches.
+    """
     url = resource.url()
     if any(driver.installed and not driver.asynchronous for driver in resource.database().drivers):
         try:
@@ -165,8 +177,9 @@ def _check_options(resource: ResourceConfig) -> None:
 
 
 def _leads_to(known: ResourceConfig | None, url: str) -> bool:
-    """Whether cluster.yaml has this URL. Its password may be in an environment variable, which must not be replaced by the
-    password."""
+    """Whether cluster.yaml has this URL. Its password may be in an environment variable, which must not be replaced by
+    the password.
+    """
     try:
         return known is not None and known.url() == url
     except ConfigError:  # a variable is not set here
@@ -182,10 +195,10 @@ def _check_same_database(known: ResourceConfig, given: ResourceConfig, path: Pat
         directory = shlex.quote(str(path.parent))
         raise ConfigError(
             f"the resource '{known.name}' is {known.shown(environ)} in {path}, and this program gives {given.shown()}. "
-            "Nothing was changed, because the resolver would no longer finish transactions in the first database. For a "
-            "second database, such as one for tests, use another name or directory. If the database has moved, stop the "
-            f"programs, wait until `raftcoord resource ls -c {directory}` lists no prepared branch, and change the url in "
-            "that file"
+            "Nothing was changed, because the resolver would no longer finish transactions in the first database. For "
+            "a second database, such as one for tests, use another name or directory. If the database has moved, stop "
+            f"the programs, wait until `raftcoord resource ls -c {directory}` lists no prepared branch, and change the "
+            "url in that file"
         )
 
 

@@ -1,7 +1,7 @@
 """Issues the certificates that the cluster of one cluster.yaml needs on this machine.
 
-Only certificates that are missing or expire soon are issued. A cluster.yaml without ``tls:`` gets that line, and no other
-change.
+Only certificates that are missing or expire soon are issued. A cluster.yaml without ``tls:`` gets that line, and no
+other change.
 """
 
 from __future__ import annotations
@@ -67,8 +67,8 @@ def hosts_of(config: Config, principal: Principal) -> list[str]:
 def with_tls(config: Config) -> Config:
     """The same cluster with TLS. Adds the line to cluster.yaml if it is missing.
 
-    Raises ConfigError if the file cannot be written, and LocalProtocolError if nodes run, because they would continue without
-    TLS.
+    Raises ConfigError if the file cannot be written, and LocalProtocolError if nodes run, because they would continue
+    without TLS.
     """
     if config.tls is not None:
         return config
@@ -79,7 +79,10 @@ def with_tls(config: Config) -> Config:
     path = config.path
     if path is None:
         raise ConfigError("the nodes read cluster.yaml themselves: write the configuration to a file first")
-    line = f"\n# Certificates and tokens, relative to this file. With them every connection is encrypted.\ntls: {DIRECTORY}\n"
+    line = (
+        "\n# Certificates and tokens, relative to this file. With them every connection is encrypted.\ntls: "
+        f"{DIRECTORY}\n"
+    )
     text = path.read_text(encoding="utf-8").rstrip("\n") + "\n" + line
     try:
         made = Config.parse(text, path)
@@ -97,7 +100,7 @@ def with_tls(config: Config) -> Config:
 def _directory(config: Config) -> Path:
     if config.tls is None:
         raise ConfigError(
-            f"{config.path or 'cluster.yaml'} does not say where certificates are; write 'tls: {DIRECTORY}' into it, or let "
-            "raftcoord certs init do it"
+            f"{config.path or 'cluster.yaml'} does not say where certificates are; write 'tls: {DIRECTORY}' into it, "
+            "or let raftcoord certs init do it"
         )
     return config.tls

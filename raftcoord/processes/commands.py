@@ -1,7 +1,7 @@
 """The command lines of raftcoord's own processes.
 
-They use the Python interpreter of this process. A server that embeds Python, such as uWSGI or mod_wsgi, is not an interpreter
-itself. Its processes use the interpreter of the same installation, and get the server's module path.
+They use the Python interpreter of this process. A server that embeds Python, such as uWSGI or mod_wsgi, is not an
+interpreter itself. Its processes use the interpreter of the same installation, and get the server's module path.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ def check_interpreter(what: str) -> None:
     """Raise ConfigError if there is no Python to run the process ``what``."""
     if not _interpreter():
         raise ConfigError(
-            f"{what} cannot be started from this program: sys.executable ({sys.executable!r}) is not Python, and there is "
-            f"no interpreter in {Path(sys.prefix, 'bin')}. Start it before the program: raftcoord up -d -c DIRECTORY"
+            f"{what} cannot be started from this program: sys.executable ({sys.executable!r}) is not Python, and there "
+            f"is no interpreter in {Path(sys.prefix, 'bin')}. Start it before the program: raftcoord up -d -c DIRECTORY"
         )
 
 

@@ -1,8 +1,8 @@
 """The setup that background processes share: signals, file permissions, logging, and waiting for a database.
 
-The processes of a throwaway cluster also exit when the process that started them ends, even after a kill -9. The parent holds one
-end of a pipe, and its children inherit the other. When the parent ends, the kernel closes its end, and each child reads the end
-of the file. A child that is stopped by SIGSTOP exits as soon as it continues.
+The processes of a throwaway cluster also exit when the process that started them ends, even after a kill -9. The parent
+holds one end of a pipe, and its children inherit the other. When the parent ends, the kernel closes its end, and each
+child reads the end of the file. A child that is stopped by SIGSTOP exits as soon as it continues.
 """
 
 from __future__ import annotations
@@ -33,10 +33,11 @@ _REPEAT_S: Final = 60.0
 
 
 def begin() -> threading.Event:
-    """Set up a process that runs threads, and log to stderr. SIGTERM and SIGINT set the returned event, which asks it to stop.
+    """Set up a process that runs threads, and log to stderr. SIGTERM and SIGINT set the returned event, which
+    asks it to stop.
 
-    SIGHUP reopens the log file. If stderr is a terminal, which has then been closed, SIGHUP sets the event too. Call this in the
-    main thread.
+    SIGHUP reopens the log file. If stderr is a terminal, which has then been closed, SIGHUP sets the event too. Call
+    this in the main thread.
     """
     exit_with_parent()
     os.umask(permissions.UMASK)
@@ -51,8 +52,8 @@ def begin() -> threading.Event:
 def wait_for(what: str, attempt: Callable[[], _T], outage: Callable[[Exception], str]) -> _T | None:
     """Call ``attempt`` every second until it succeeds, and return its result. Returns None after SIGTERM or SIGINT.
 
-    ``outage`` returns the reason if an exception can be cured by waiting, which is logged; "" raises it. Call this in the main
-    thread.
+    ``outage`` returns the reason if an exception can be cured by waiting, which is logged; "" raises it. Call this in
+    the main thread.
     """
 
     def end(*_: object) -> NoReturn:

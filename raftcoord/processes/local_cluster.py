@@ -2,9 +2,9 @@
 
 A later LocalCluster of the same cluster.yaml finds the processes again. Other processes are never touched.
 
-Besides the directories of the nodes, data_dir contains ``NAME.log`` and ``NAME.pid`` for each node, ``participant.NAME.log``
-and ``.pid`` for each participant, and ``resolver.1.log`` and ``.pid``. All methods block; call them from a thread, not from an
-event loop.
+Besides the directories of the nodes, data_dir contains ``NAME.log`` and ``NAME.pid`` for each node,
+``participant.NAME.log`` and ``.pid`` for each participant, and ``resolver.1.log`` and ``.pid``. All methods block; call
+them from a thread, not from an event loop.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from raftcoord.types import NodeName, checked_name
 
 
 class LocalCluster:
-    """The processes of the cluster that ``config`` describes. ``config.path`` must be a file, because the nodes read it.
+    """The processes of the cluster that ``config`` describes. ``config.path`` must be a file, because the
+    nodes read it.
 
     ``throwaway``: they end when this process ends, even by kill -9.
     ``node_module``: the module that ``python -m`` runs for a node.
@@ -59,8 +60,8 @@ class LocalCluster:
     def start(self, name: str, *, wait_ready: bool = True, on_reading: OnReading = unwatched) -> None:
         """Start node ``name``. Raises ConfigError or RaftcoordError with the message of the node if it does not start.
 
-        Waits as long as the node makes progress with reading its data, and calls ``on_reading``. Any other exception, such as
-        Ctrl-C, stops the node.
+        Waits as long as the node makes progress with reading its data, and calls ``on_reading``. Any other exception,
+        such as Ctrl-C, stops the node.
         """
         process = self._node(name)
         was_idle = process.pid is None
@@ -74,7 +75,10 @@ class LocalCluster:
             raise
 
     def start_all(self, *, wait_ready: bool = True, on_reading: OnReading = unwatched) -> list[str]:
-        """Start every node that does not run; their names. If one fails, all nodes that this call started are stopped."""
+        """Start every node that does not run; their names.
+
+        If one fails, all nodes that this call started are stopped.
+        """
         if not any(node.data_dir.exists() for node in self.config.nodes):
             self.config.check_founding()
         started = [name for name, process in self._nodes.items() if process.pid is None]
@@ -167,7 +171,8 @@ class LocalCluster:
         return _stop_on_purpose([self._node(name) for name in names])
 
     def start_resolver(self) -> bool:
-        """Start the resolver, if there are resources and it does not run. False if nothing was started. Raises ConfigError.
+        """Start the resolver, if there are resources and it does not run. False if nothing was started. Raises
+        ConfigError.
 
         A running resolver is replaced if cluster.yaml has changed since its start, or if it is of an older release.
         """
@@ -193,7 +198,10 @@ class LocalCluster:
         return True
 
     def stop_all(self) -> list[str]:
-        """Stop the resolver, all participants and all nodes. Returns those that ran (``node n1``, ``participant bank-a``)."""
+        """Stop the resolver, all participants and all nodes.
+
+        Returns those that ran (``node n1``, ``participant bank-a``).
+        """
         participants = [self._participant(name) for name in self.participants()]
         return _stop_on_purpose([self.resolver, *participants, *self._nodes.values()])
 
@@ -252,7 +260,9 @@ def _stop_on_purpose(processes: Sequence[LocalProcess]) -> list[str]:
 
 
 def write_local_config(directory: Path, nodes: int = 3, cluster: str = "demo") -> Config:
-    """Write the cluster.yaml of a cluster with ``nodes`` nodes on free loopback ports, whose data is also in ``directory``."""
+    """Write the cluster.yaml of a cluster with ``nodes`` nodes on free loopback ports, whose data is also in
+    ``directory``.
+    """
     ports = iter(free_ports(2 * nodes))
     data_dir = directory.absolute() / "data"
     members = []

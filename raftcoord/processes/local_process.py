@@ -1,7 +1,9 @@
-"""One process of raftcoord on this machine, which runs independently of its parent and is found again through its pid file.
+"""One process of raftcoord on this machine, which runs independently of its parent and is found again through
+its pid file.
 
-The file contains the pid and the start time of the process, so a signal never reaches another process that got the same pid.
-Processes are never searched by name. The file also records the release of the process, and whether a command has stopped it.
+The file contains the pid and the start time of the process, so a signal never reaches another process that got the same
+pid. Processes are never searched by name. The file also records the release of the process, and whether a command
+has stopped it.
 
 Linux and macOS. All methods block for at most the given time; call them from a thread, not from an event loop.
 """
@@ -37,7 +39,8 @@ PID_FILE_S: Final = 5.0
 _POLL_S: Final = 0.02
 
 _spawning = threading.RLock()
-"""Held while a process is created and its pid is written. A fork and the exit of the program wait for it in other threads.
+"""Held while a process is created and its pid is written. A fork and the exit of the program wait for it in
+other threads.
 
 A forked child would inherit the pipe on which Popen waits, and an exit would leave a process without a pid file.
 """
@@ -60,7 +63,9 @@ atexit.register(_wait_for_spawning)
 
 
 class ProcessState(NamedTuple):
-    """A process as the operating system shows it: its start time as a text to compare, and whether SIGSTOP has paused it."""
+    """A process as the operating system shows it: its start time as a text to compare, and whether SIGSTOP
+    has paused it.
+    """
 
     started: str
     paused: bool
@@ -123,20 +128,29 @@ class LocalProcess:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether it was started from an older release than the installed one. Releases up to 0.2.0 did not record theirs."""
+        """Whether it was started from an older release than the installed one.
+
+        Releases up to 0.2.0 did not record theirs.
+        """
         with self._reading() as file:
             recorded = None if file is None else _record(file).get("release")
         is_known = isinstance(recorded, list) and all(type(part) is int for part in recorded)
         return not is_known or list(recorded or ()) < _release()
 
     def keep_stopped(self) -> None:
-        """Record that programs must not restart it. Call this before you stop it; the next ``start`` clears the record."""
+        """Record that programs must not restart it.
+
+        Call this before you stop it; the next ``start`` clears the record.
+        """
         # A disk that fails must not prevent the stop.
         with suppress(OSError), _locked(self.pid_path, "r+", fcntl.LOCK_EX) as file:
             _write(file, _record(file) | {"stopped": True})
 
     def start(self) -> None:
-        """Start it without waiting; see ``wait_ready``. Raises ConfigError if it runs already or its files cannot be written."""
+        """Start it without waiting; see ``wait_ready``.
+
+        Raises ConfigError if it runs already or its files cannot be written.
+        """
         self._start(only_if_died=False)
 
     def restart(self) -> bool:
@@ -349,8 +363,8 @@ def _locked(path: Path, mode: str, lock: int) -> Iterator[IO[str]]:
     with path.open(mode) as file:
         if not wait(lambda: _flock(file, lock), PID_FILE_S):
             raise ConfigError(
-                f"{path} is locked by another program, and raftcoord holds it for milliseconds only: `fuser {path}` names it; "
-                "end that one"
+                f"{path} is locked by another program, and raftcoord holds it for milliseconds only: `fuser {path}` "
+                "names it; end that one"
             )
         try:
             yield file
@@ -393,7 +407,8 @@ def _look_in_proc(pid: int) -> ProcessState | None:
         return None
     fields = stat[stat.rindex(")") + 2 :].split()
     state, threads, start_ticks = fields[0], int(fields[17]), fields[19]
-    # While other threads still end, the first one is already a zombie, but ports and locks are held and there is no exit code.
+    # While other threads still end, the first one is already a zombie, but ports and locks are held and there is
+    # no exit code.
     ended = state == "X" or (state == "Z" and threads <= 1)
     return None if ended else ProcessState(f"{boot} {start_ticks}", state in "Tt")
 

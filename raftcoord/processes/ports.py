@@ -10,7 +10,10 @@ from typing import Final
 from raftcoord.errors import ConfigError
 
 _PORTS: Final = range(10_000, 32_000)
-"""Below every ephemeral range. The system could give an ephemeral port to an outgoing connection while a node is down."""
+"""Below every ephemeral range.
+
+The system could give an ephemeral port to an outgoing connection while a node is down.
+"""
 
 
 def free_ports(count: int) -> list[int]:

@@ -1,7 +1,7 @@
 """The start of a process: a node logs its progress, and the program that started it waits as long as there is some.
 
-A node that reads its stored data can take minutes, and logs a line for each second with progress. SQLite checks the structure
-of a file in one call without any report, so CPU time and disk reads count as progress as well.
+A node that reads its stored data can take minutes, and logs a line for each second with progress. SQLite checks the
+structure of a file in one call without any report, so CPU time and disk reads count as progress as well.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ _WORK_S: Final = 0.02
 class Progress:
     """A thread that watches ``reading`` until ``stop`` or the end of the ``with`` block.
 
-    ``on_progress``: called in that thread with the text of the log, such as ``reading decisions: 1,200,000 of 4,700,000``.
+    ``on_progress``: called in that thread with the text of the log, such as
+    ``reading decisions: 1,200,000 of 4,700,000``.
     """
 
     def __init__(self, on_progress: Callable[[str], None] = lambda _: None) -> None:
@@ -146,8 +147,8 @@ def wait_ready(
 ) -> None:
     """Wait until all of them have logged that they are ready.
 
-    Raises RaftcoordError with the last line of a process that ends, or that makes no progress for ``timeout_s``; ConfigError if
-    its exit code means a wrong configuration.
+    Raises RaftcoordError with the last line of a process that ends, or that makes no progress for ``timeout_s``;
+    ConfigError if its exit code means a wrong configuration.
     """
     waiting = [(process, process.starting) for process in processes if process.starting is not None]
     try:
@@ -166,7 +167,8 @@ def wait_ready(
                 starting.finish()
                 said = f"its last line: {starting.last_line}" if starting.last_line else "it wrote nothing"
                 raise RaftcoordError(
-                    f"{process.what} is not ready after {timeout_s:g} s without progress ({said}); look at {process.log_path}"
+                    f"{process.what} is not ready after {timeout_s:g} s without progress ({said}); look at "
+                    f"{process.log_path}"
                 )
     finally:
         for process, starting in waiting:

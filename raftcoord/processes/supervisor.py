@@ -1,10 +1,11 @@
 """Restarts the nodes and the resolver of ``Client.local`` after they have died.
 
-Each local client has a thread that reads the pid files, so transactions do no extra work. The programs of one directory need no
-agreement about who restarts a process: the first one locks the directory, and the others then find the process running.
+Each local client has a thread that reads the pid files, so transactions do no extra work. The programs of one directory
+need no agreement about who restarts a process: the first one locks the directory, and the others then find the
+process running.
 
-A process stays down if a command has stopped it, which its pid file records. A process that runs is never touched, even if it
-does not respond: it may be reading its data, or an operator may have paused it.
+A process stays down if a command has stopped it, which its pid file records. A process that runs is never touched, even
+if it does not respond: it may be reading its data, or an operator may have paused it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """``python -m raftcoord.resolver CLUSTER_YAML...``: the resolver's process.
 
-For each cluster it prints ``raftcoord resolver CLUSTER ready: ...`` on stdout. It logs to stderr, and runs until SIGTERM or
-SIGINT. If it cannot start, it prints one sentence on stderr. Exit codes: 0 stopped by a signal, 2 wrong arguments or
-cluster.yaml, 1 any other failure.
+For each cluster it prints ``raftcoord resolver CLUSTER ready: ...`` on stdout. It logs to stderr, and runs until
+SIGTERM or SIGINT. If it cannot start, it prints one sentence on stderr. Exit codes: 0 stopped by a signal, 2 wrong
+arguments or cluster.yaml, 1 any other failure.
 """
 
 from __future__ import annotations

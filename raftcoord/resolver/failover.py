@@ -1,7 +1,7 @@
 """Detects that the resolver is connected to an old primary, which still answers after a standby was promoted.
 
-The resolver moves only to a primary with a later timeline. That another host has a branch is not enough: an old primary may have
-one that the failover has lost, and finishing it there would hide the damage.
+The resolver moves only to a primary with a later timeline. That another host has a branch is not enough: an old primary
+may have one that the failover has lost, and finishing it there would hide the damage.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ from raftcoord.errors import RaftcoordError
 
 
 class OtherHosts:
-    """The hosts of ``url`` other than that of ``session``. ``every_s``: how often ``watch`` asks them; ``now``: a clock (s)."""
+    """The hosts of ``url`` other than that of ``session``.
+
+    ``every_s``: how often ``watch`` asks them; ``now``: a clock (s).
+    """
 
     def __init__(self, url: str, session: DriverSession, every_s: float, now: Callable[[], float]) -> None:
         self._url = url
@@ -47,7 +50,8 @@ class OtherHosts:
         if self._successor:
             self._host.failed()
             raise ConnectionLost(
-                f"{self._host.name} still accepts writes, but {self._successor} was promoted after it; stop the old primary"
+                f"{self._host.name} still accepts writes, but {self._successor} was promoted after it; stop "
+                "the old primary"
             )
 
     def _ask(self) -> None:

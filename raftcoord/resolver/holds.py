@@ -1,14 +1,16 @@
-"""When the resolver may end a branch that is bound to the session that prepared it, as in MariaDB. No I/O, clock or randomness.
+"""When the resolver may end a branch that is bound to the session that prepared it, as in MariaDB. No I/O, clock
+or randomness.
 
-If another session ends such a branch while its own session is closing or was reset, the server reports success but keeps the
-transaction, unlisted and with its locks, until it restarts. So the resolver waits for three things, in this order:
+If another session ends such a branch while its own session is closing or was reset, the server reports success but
+keeps the transaction, unlisted and with its locks, until it restarts. So the resolver waits for three things,
+in this order:
 
 1. The branch's lock is free (``Holders.locking``).
 2. The session that had the lock has left the server's list of sessions.
 3. ``settle_ms`` have passed. The server removes a session from the list just before it detaches the transaction.
 
-A branch of an older release has no lock, so only an attempt shows that its session exists. That session is one of those that were
-listed at the time, and the next attempt waits until one of them has ended.
+A branch of an older release has no lock, so only an attempt shows that its session exists. That session is one of those
+that were listed at the time, and the next attempt waits until one of them has ended.
 """
 
 from __future__ import annotations
@@ -58,17 +60,21 @@ class Hold:
         return max(0.0, self._changed_at + self._bounds.settle_ms / 1000 - now)
 
     def is_overdue(self, now: float) -> bool:
-        """Whether a session has held the branch for ``held_ms`` since the first call. Call it only for a decided branch.
+        """Whether a session has held the branch for ``held_ms`` since the first call. Call it only for a
+        decided branch.
 
-        The time starts again when the lock is released: a program that has just ended its branch looks the same as a session
-        that was reset, until the branch is no longer listed.
+        The time starts again when the lock is released: a program that has just ended its branch looks the same as a
+        session that was reset, until the branch is no longer listed.
         """
         self._decided_at = min(self._decided_at, now)
         since = self._decided_at if self.session is None else max(self._decided_at, self._changed_at)
         return (self.session is not None or bool(self._suspects)) and now >= since + self._bounds.held_ms / 1000
 
     def refused(self, holders: Holders, now: float) -> bool:
-        """Record that the branch stayed prepared after an attempt. Returns whether one of ``holders`` is assumed to hold it."""
+        """Record that the branch stayed prepared after an attempt.
+
+        Returns whether one of ``holders`` is assumed to hold it.
+        """
         if not self._had_lock:
             self._suspects, self._tried_at = self._suspects or holders.sessions, now
         return bool(self._suspects)

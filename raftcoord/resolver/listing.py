@@ -85,7 +85,10 @@ def cluster_of(config: Config) -> str:
 
 
 def listing(config: Config) -> list[ListedResource]:
-    """All resources of ``config`` with their prepared branches. Raises ConfigError for a resource whose url cannot be used."""
+    """All resources of ``config`` with their prepared branches.
+
+    Raises ConfigError for a resource whose url cannot be used.
+    """
     named(config)
     with Client.from_config(config, name="resource") as client:
         try:
@@ -117,8 +120,8 @@ def listing(config: Config) -> list[ListedResource]:
 def make_marks(config: Config, resource: ResourceConfig, cluster: str) -> SetupResult:
     """Create the table of markers unless it exists, write the resource's name into it, and check the database.
 
-    ``cluster``: the cluster's id, or "" if it is not known; then the resolver writes the name later. Raises Unavailable if the
-    database cannot be reached, and ConfigError if it refuses or belongs to another resource.
+    ``cluster``: the cluster's id, or "" if it is not known; then the resolver writes the name later. Raises Unavailable
+    if the database cannot be reached, and ConfigError if it refuses or belongs to another resource.
     """
     with _session(resource, "; run this with a url whose user may create tables there, once") as session:
         session.run(session.dialect.create_marks())
@@ -128,10 +131,11 @@ def make_marks(config: Config, resource: ResourceConfig, cluster: str) -> SetupR
 
 
 def of_others(resource: ResourceConfig, cluster: str) -> list[PreparedHere]:
-    """The branches of clusters other than ``cluster`` that are prepared in the resource's database, which must be a copy.
+    """The branches of clusters other than ``cluster`` that are prepared in the resource's database, which
+    must be a copy.
 
-    Raises LocalProtocolError if one of those clusters still commits there, because rolling back would undo a part of its
-    transactions. That is judged by the time when the resource's name was written, so a missing name raises it too.
+    Raises LocalProtocolError if one of those clusters still commits there, because rolling back would undo a part of
+    its transactions. That is judged by the time when the resource's name was written, so a missing name raises it too.
     """
     owner = Owner(cluster, resource.name)
     with _session(resource) as session:
@@ -139,15 +143,17 @@ def of_others(resource: ResourceConfig, cluster: str) -> list[PreparedHere]:
         found = [each for each in prepared if each.here and each.gid.cluster != cluster]
         if found and owner not in (session.run(session.dialect.owners()) or ()):
             raise LocalProtocolError(
-                f"resource {resource.name} ({resource.shown()}) is not set up for this cluster, and may be the original "
-                f"database of another one. Nothing was changed. If it is a copy, run: raftcoord resource init {resource.name}"
+                f"resource {resource.name} ({resource.shown()}) is not set up for this cluster, and may be the "
+                "original database of another one. Nothing was changed. If it is a copy, run: raftcoord resource init "
+                f"{resource.name}"
             )
         for other in sorted({each.gid.cluster for each in found}):
             newest_ms = max(each.gid.txid.ms for each in found if each.gid.cluster == other)
             if session.run(session.dialect.is_shared_with(other, owner, newest_ms)):
                 raise LocalProtocolError(
-                    f"resource {resource.name} ({resource.shown()}) is no copy: cluster {other} commits there too, and ends "
-                    "its own branches. Nothing was changed; if some wait for long, look at that cluster: raftcoord doctor -c FILE"
+                    f"resource {resource.name} ({resource.shown()}) is no copy: cluster {other} commits there too, and "
+                    "ends its own branches. Nothing was changed; if some wait for long, look at that cluster: "
+                    "raftcoord doctor -c FILE"
                 )
     return found
 
@@ -173,13 +179,16 @@ def _not_held(session: DriverSession, gids: list[Gid]) -> list[Gid]:
 
 
 def connected(resource: ResourceConfig) -> DriverSession:
-    """A new session on the resource's database. Raises ConfigError or Unavailable, without the password in the message."""
+    """A new session on the resource's database.
+
+    Raises ConfigError or Unavailable, without the password in the message.
+    """
     try:
         return connect(resource.url())
     except LoginRefused as error:
         raise ConfigError(
-            f"resource {resource.name} ({resource.shown()}): {resource.scrub(str(error))}; correct user, password and database "
-            "of its url, or the variable that it names"
+            f"resource {resource.name} ({resource.shown()}): {resource.scrub(str(error))}; correct user, password and "
+            "database of its url, or the variable that it names"
         ) from None
     except ConnectionLost as error:
         raise _unreachable(resource, error) from None

@@ -1,7 +1,8 @@
 """One resource over time: the resolver connects to it, sweeps it, and reconnects after a failure.
 
-A database that cannot be reached is tried again every half second at most. Each change between reachable and unreachable is one
-line in the log. No error ends the loop: a bug is logged, and the resolver reconnects. The log never shows a password.
+A database that cannot be reached is tried again every half second at most. Each change between reachable and
+unreachable is one line in the log. No error ends the loop: a bug is logged, and the resolver reconnects. The log never
+shows a password.
 """
 
 from __future__ import annotations
@@ -55,10 +56,10 @@ class _Trouble(Enum):
 class Resource:
     """The resource of ``config``. Use it from one thread at a time; ``report`` can be called from any thread.
 
-    ``resources``: the names of all resources; ``elsewhere``: those whose url leads to another database; ``ledger``: may be
-    shared. ``safety_s``: how long an undecided branch is left to its program. The others replace the network, clocks and
-    randomness: ``connect`` takes a url, ``now`` returns seconds, ``wall_ms`` Unix time, and ``chance`` a number from 0 to 1.
-    ``label``: its name in logs and metrics; the default is the name in cluster.yaml.
+    ``resources``: the names of all resources; ``elsewhere``: those whose url leads to another database; ``ledger``: may
+    be shared. ``safety_s``: how long an undecided branch is left to its program. The others replace the network, clocks
+    and randomness: ``connect`` takes a url, ``now`` returns seconds, ``wall_ms`` Unix time, and ``chance`` a number
+    from 0 to 1. ``label``: its name in logs and metrics; the default is the name in cluster.yaml.
 
     Raises ConfigError if the url cannot be used.
     """
@@ -119,7 +120,10 @@ class Resource:
         self.close()
 
     def once(self, deadline: float) -> SweepReport | None:
-        """Sweep until no branch that the first sweep found is waiting, or until ``deadline``. None if it cannot be swept."""
+        """Sweep until no branch that the first sweep found is waiting, or until ``deadline``.
+
+        None if it cannot be swept.
+        """
         total = SweepReport()
         waiting: set[Any] | None = None
         while True:
@@ -167,7 +171,10 @@ class Resource:
         return None
 
     def report(self, reporter: str) -> ReportRequest | None:
-        """The state to report to the nodes, or None before the first sweep has ended. ``reporter``: see ReportRequest."""
+        """The state to report to the nodes, or None before the first sweep has ended.
+
+        ``reporter``: see ReportRequest.
+        """
         trouble, latest = self.trouble, self._latest
         if latest is None and not trouble:
             return None
@@ -213,7 +220,10 @@ class Resource:
         return self._sweep
 
     def _claim_markers(self) -> None:
-        """Write the resource's name into the table of markers. A user without the right to do so leaves the table unnamed."""
+        """Write the resource's name into the table of markers.
+
+        A user without the right to do so leaves the table unnamed.
+        """
         assert self._session is not None
         assert self._owner is not None
         try:
@@ -245,8 +255,8 @@ class Resource:
     def _finished(self) -> FinishedSpan:
         """The transactions that no node can be asked about any more.
 
-        A horizon later than the shortest retention allows was moved by a wrong clock. An operator may lower it, and then the
-        transactions before it can be decided again. So their markers stay.
+        A horizon later than the shortest retention allows was moved by a wrong clock. An operator may lower it, and
+        then the transactions before it can be decided again. So their markers stay.
         """
         since_ms, before_ms = self._ledger.ask(operations.FINISHED)
         wall_ms = min(self._ledger.node_info()["wall_ms"], self._wall_ms())

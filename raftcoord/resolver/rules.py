@@ -4,17 +4,18 @@ No I/O, clock or randomness.
 
 The resolver finds a branch in one of two ways, and each ends in a table:
 
-- The database lists the branch as prepared. The resolver asks the ledger for the outcome of this branch (``resolve``, which
-  aborts an undecided transaction) and carries it out. ``ON_EFFECT`` then checks the result against what the database shows.
-- The ledger lists a decision that the branch has not acknowledged, and the branch is not prepared. ``ON_OPEN`` tells from the
-  marker whether it was committed.
+- The database lists the branch as prepared. The resolver asks the ledger for the outcome of this branch (``resolve``,
+  which aborts an undecided transaction) and carries it out. ``ON_EFFECT`` then checks the result against what the
+  database shows.
+- The ledger lists a decision that the branch has not acknowledged, and the branch is not prepared. ``ON_OPEN`` tells
+  from the marker whether it was committed.
 
-The outcome of a branch is never derived from its age or from other branches. Its age only decides when to ask: the program that
-prepared a branch normally finishes it within milliseconds.
+The outcome of a branch is never derived from its age or from other branches. Its age only decides when to ask: the
+program that prepared a branch normally finishes it within milliseconds.
 
-A branch of a FORGOTTEN transaction may be rolled back. The node decides that (core/asking.for_branch) and then answers ABORTED:
-the ledger forgets a COMMIT only after every branch has acknowledged it, and such a branch is not prepared any more. That does
-not hold after damage, so the node then answers FORGOTTEN and the resolver leaves the branch prepared.
+A branch of a FORGOTTEN transaction may be rolled back. The node decides that (core/asking.for_branch) and then answers
+ABORTED: the ledger forgets a COMMIT only after every branch has acknowledged it, and such a branch is not prepared any
+more. That does not hold after damage, so the node then answers FORGOTTEN and the resolver leaves the branch prepared.
 """
 
 from __future__ import annotations
@@ -66,7 +67,10 @@ ON_EFFECT: Final = {
     (Act.ROLL_BACK, BranchStatus.PREPARED): Act.AGAIN,
     (Act.ROLL_BACK, BranchStatus.COMMITTED): Act.DAMAGE,
 }
-"""After an attempt to finish a branch, by what the database then shows. A statement that succeeds proves nothing by itself."""
+"""After an attempt to finish a branch, by what the database then shows.
+
+A statement that succeeds proves nothing by itself.
+"""
 
 ON_OPEN: Final = {
     (State.COMMITTED, BranchStatus.COMMITTED): Act.COMPLETE,
@@ -121,9 +125,11 @@ class TrackedBranch:
         self.next_at = now + min(doubled, self.bounds.retry_ms_max) / 1000 * (0.5 + jitter / 2)
 
     def ask_again(self, now: float, waiting: int) -> None:
-        """Ask the ledger again soon, without backoff: the branch holds locks, and an operator may record its outcome at any time.
+        """Ask the ledger again soon, without backoff: the branch holds locks, and an operator may record its outcome
+        at any time.
 
-        ``waiting``: how many other branches wait for an operator. The more there are, the less often each is asked about.
+        ``waiting``: how many other branches wait for an operator. The more there are, the less often each is
+        asked about.
         """
         self.next_at = now + self.bounds.every_ms / 1000 * (1 + waiting // limits.RESOLVER_ASKS_MAX)
 

@@ -1,8 +1,9 @@
 """The resolver's process: for each resource one thread that sweeps it, and one that reports its state to the nodes.
 
-A resource that hangs does not delay the others, and the process keeps running while databases or nodes cannot be reached. It
-can resolve the resources of several clusters. Each cluster has its own clients, so one that is down does not stop the others.
-SIGTERM and SIGINT end it cleanly. So does kill -9, because the process holds no state that must survive.
+A resource that hangs does not delay the others, and the process keeps running while databases or nodes cannot be
+reached. It can resolve the resources of several clusters. Each cluster has its own clients, so one that is down does
+not stop the others. SIGTERM and SIGINT end it cleanly. So does kill -9, because the process holds no state that
+must survive.
 """
 
 from __future__ import annotations
@@ -106,7 +107,8 @@ class OnceResult(NamedTuple):
 
 
 def once(config: Config | Iterable[Config], *, safety_s: float | None = None) -> list[OnceResult]:
-    """Finish all branches that can be finished now, and return the results. Takes up to about ten seconds, and logs nothing.
+    """Finish all branches that can be finished now, and return the results. Takes up to about ten seconds, and
+    logs nothing.
 
     Raises ConfigError if a cluster has no resources, or if one cannot be used.
     """
@@ -184,7 +186,10 @@ def _keep_reporting(resource: Resource, client: Client, stop: threading.Event) -
 
 
 def _report(resource: Resource, client: Client, reporter: str) -> None:
-    """Send the resource's state to every node, so that operators see it whichever node they ask. Failures are ignored."""
+    """Send the resource's state to every node, so that operators see it whichever node they ask.
+
+    Failures are ignored.
+    """
     found = resource.report(reporter)
     if found is not None:
         with suppress(RaftcoordError):

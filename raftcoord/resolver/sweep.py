@@ -1,13 +1,15 @@
-"""One sweep of one resource: finish the branches that programs left prepared, and check the decisions that wait for the resource.
+"""One sweep of one resource: finish the branches that programs left prepared, and check the decisions that wait for
+the resource.
 
-A branch is committed or rolled back only by the ledger's answer about this branch, and it counts as finished only when the
-database shows that. Branches of other clusters are counted and never touched. A branch that fails does not stop the others.
+A branch is committed or rolled back only by the ledger's answer about this branch, and it counts as finished only when
+the database shows that. Branches of other clusters are counted and never touched. A branch that fails does not
+stop the others.
 
-All state that must survive is in the ledger and the database. A resolver that is killed, or two that run at once, only repeat
-work.
+All state that must survive is in the ledger and the database. A resolver that is killed, or two that run at once, only
+repeat work.
 
-The order of a sweep matters: it reads the open decisions before it lists the prepared branches. A decision names a branch only
-after the branch was prepared. So if an open decision's branch is then not listed, it has been finished.
+The order of a sweep matters: it reads the open decisions before it lists the prepared branches. A decision names a
+branch only after the branch was prepared. So if an open decision's branch is then not listed, it has been finished.
 """
 
 from __future__ import annotations
@@ -51,8 +53,8 @@ _STUCK: Final = (
 )
 _HELD: Final = "decided, but connection {0} still holds it, and {1}; end it with: KILL CONNECTION {0}"
 _CLOSE: Final = (
-    "whether it was committed or lost. Compare it with the other branches of the transaction, correct the data if necessary, and "
-    "close the case with: raftcoord txn close {0} --all --as NAME --why TEXT"
+    "whether it was committed or lost. Compare it with the other branches of the transaction, correct the data if "
+    "necessary, and close the case with: raftcoord txn close {0} --all --as NAME --why TEXT"
 )
 _NO_MARKERS: Final = (
     "committed in the ledger and not prepared here. The table of markers is missing, so the database cannot show "
@@ -61,8 +63,8 @@ _NO_MARKERS: Final = (
     "raftcoord resource init {0} creates the table for later transactions"
 )
 _YOUNG_MARKERS: Final = (
-    "committed in the ledger and not prepared here. The table of markers is younger than the transaction, or was emptied, so it "
-    "cannot show " + _CLOSE
+    "committed in the ledger and not prepared here. The table of markers is younger than the transaction, or was "
+    "emptied, so it cannot show " + _CLOSE
 )
 
 
@@ -157,9 +159,9 @@ class SweepReport:
 class Sweep:
     """Sweeps the resource ``name`` over one ``session``.
 
-    ``resources``: the names of all resources in cluster.yaml; ``where``: the database, for messages; ``tracker`` outlives the
-    session. ``safety_s``: how long an undecided branch is left to its program; ``now``: a clock (s); ``jitter``: random numbers
-    from 0 to 1; ``other_hosts``: those of the resource's URL.
+    ``resources``: the names of all resources in cluster.yaml; ``where``: the database, for messages; ``tracker``
+    outlives the session. ``safety_s``: how long an undecided branch is left to its program; ``now``: a clock (s);
+    ``jitter``: random numbers from 0 to 1; ``other_hosts``: those of the resource's URL.
     """
 
     def __init__(
@@ -208,7 +210,8 @@ class Sweep:
     def run(self, *, thorough: bool = False) -> SweepReport:
         """Sweep once. ``thorough``: read the open and the aborted transactions even if that is not due yet.
 
-        Raises ConnectionLost or SqlError if the database cannot be read, and another RaftcoordError if the nodes do not answer.
+        Raises ConnectionLost or SqlError if the database cannot be read, and another RaftcoordError if the nodes
+        do not answer.
         """
         report = self._report = SweepReport(next_s=self._bounds.every_ms / 1000)
         self._finished_span, self._has_asked_hosts = None, False
@@ -259,7 +262,10 @@ class Sweep:
     # -- prepared branches ----------------------------------------------------------------------------------------
 
     def _list(self) -> list[PreparedHere]:
-        """The first statement of a sweep. Its time limit is short, so that the resolver soon leaves a primary that hangs."""
+        """The first statement of a sweep.
+
+        Its time limit is short, so that the resolver soon leaves a primary that hangs.
+        """
         session, started = self._session, self._now()
         usual_s = session.answer_s
         session.answer_s = usual_s and min(usual_s, self._listing_s)
@@ -271,7 +277,10 @@ class Sweep:
         return listed
 
     def _is_mine(self, each: PreparedHere) -> bool:
-        """Whether this resource must finish the branch. Others are counted, and reported if no resource would finish them."""
+        """Whether this resource must finish the branch.
+
+        Others are counted, and reported if no resource would finish them.
+        """
         gid = each.gid
         if gid.cluster != self._cluster:
             self._report.foreign += 1
@@ -282,7 +291,8 @@ class Sweep:
         if gid.branch == self._name:
             self._leave(
                 gid,
-                f"it is prepared in database {each.database!r}, but the resource's url names another one; correct the url",
+                f"it is prepared in database {each.database!r}, but the resource's url names another one; "
+                "correct the url",
             )
         elif gid.branch not in self._resources:
             self._leave(gid, "cluster.yaml has no resource with that name; add it, and restart the resolver")
@@ -292,8 +302,8 @@ class Sweep:
         ):
             self._leave(
                 gid,
-                f"it has been prepared here for a long time, but belongs to resource {gid.branch!r}: check that the url of that "
-                "resource names this database",
+                f"it has been prepared here for a long time, but belongs to resource {gid.branch!r}: check that the "
+                "url of that resource names this database",
             )
         return False
 
@@ -320,7 +330,10 @@ class Sweep:
                 self._finish(gid, act, branch)
 
     def _ask(self, gid: Gid, *, final: bool) -> Answer:
-        """The ledger's outcome for the branch. If ``final``, an undecided transaction is aborted, unless its program is alive."""
+        """The ledger's outcome for the branch.
+
+        If ``final``, an undecided transaction is aborted, unless its program is alive.
+        """
         answer = self._ledger.status(gid.txid)
         if answer.state is State.UNDECIDED and (answer.reason or not final):  # see asking.running
             return answer
@@ -338,7 +351,8 @@ class Sweep:
             case Act.NOTHING:
                 self._report.rolled_back += 1
             case Act.DAMAGE if self._ledger.status(gid.txid).state is not State.ABORTED:
-                # This process was suspended between the answer and the rollback. The branch was committed, and then forgotten.
+                # This process was suspended between the answer and the rollback. The branch was committed, and
+                # then forgotten.
                 self._report.rolled_back += 1
             case Act.DAMAGE:
                 self._record_damage(gid, branch, _COMMITTED_AGAINST_ABORT)
@@ -440,8 +454,8 @@ class Sweep:
     def _would_have_marker(self, gid: Gid) -> bool:
         """Whether a missing marker proves that the branch was not committed.
 
-        It does not for transactions from before ``since_ms``: a restored backup of the cluster brings back decisions that had
-        been completed and forgotten, and their markers were deleted then.
+        It does not for transactions from before ``since_ms``: a restored backup of the cluster brings back decisions
+        that had been completed and forgotten, and their markers were deleted then.
         """
         if not self._session.run(self._dialect.covers(gid)):
             return False
@@ -456,10 +470,11 @@ class Sweep:
     # -- branches committed against an abort ----------------------------------------------------------------------
 
     def _check_aborted(self) -> None:
-        """Find markers of aborted transactions. Their branches were committed by hand, and no open decision would show that.
+        """Find markers of aborted transactions. Their branches were committed by hand, and no open decision
+        would show that.
 
-        Each time this checks the newest aborted transactions and one page of the older ones: a branch that stayed prepared while
-        no resolver was running may be committed long after its transaction was aborted.
+        Each time this checks the newest aborted transactions and one page of the older ones: a branch that stayed
+        prepared while no resolver was running may be committed long after its transaction was aborted.
         """
         newest = self._ledger.transactions("aborted", limit=limits.ROWS_MAX)
         self._check_markers(newest)

@@ -1,1 +1,3 @@
-"""Frames over TCP: the accepting side (server), the dialing side (dial), and what both share (connection, hello, codes)."""
+"""Frames over TCP: the accepting side (server), the dialing side (dial), and what both share (connection,
+hello, codes).
+"""

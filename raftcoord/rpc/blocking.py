@@ -1,8 +1,9 @@
 """One connection that many threads share, at the dialing end. It has no event loop and no thread.
 
-``put`` adds a request to the output, and ``wait`` sends the output, so requests of several threads can share a packet. One of the
-waiting threads reads for all and delivers the replies. When it has its own reply, it wakes another thread, which continues to
-read. While no thread waits, nothing is read: ``notice`` reads what has arrived since, before the next request.
+``put`` adds a request to the output, and ``wait`` sends the output, so requests of several threads can share a packet.
+One of the waiting threads reads for all and delivers the replies. When it has its own reply, it wakes another thread,
+which continues to read. While no thread waits, nothing is read: ``notice`` reads what has arrived since, before the
+next request.
 
 Ctrl-C can interrupt a thread between any two bytecode instructions. The other threads must still get their replies:
 
@@ -11,10 +12,11 @@ Ctrl-C can interrupt a thread between any two bytecode instructions. The other t
     received bytes   are kept until all their messages are delivered; the next reader may deliver some of them again
     waiting threads  check every _LOOK_S whether they should read, in case they were not woken
     locks            are taken with ``holding``, which always releases them
-    loops            are ``while True``: CPython 3.12 and 3.13 do not run a ``finally`` if Ctrl-C comes as another loop turns back
+    loops            are ``while True``: CPython 3.12 and 3.13 do not run a ``finally`` if Ctrl-C comes as another
+                     loop turns back
 
-Each request gets one reply: from the other end; ``connection_lost``, if it may have been carried out; or ``unavailable`` or
-``overloaded``, if it was not sent completely. A malformed frame ends the connection, and is logged.
+Each request gets one reply: from the other end; ``connection_lost``, if it may have been carried out; or
+``unavailable`` or ``overloaded``, if it was not sent completely. A malformed frame ends the connection, and is logged.
 """
 
 from __future__ import annotations
@@ -64,7 +66,10 @@ class PendingCall:
         self.reply: Any = _NOTHING
         self.is_over = False
         self.woken: threading.Lock | None = None
-        """A lock that the thread waits for. It is released to wake the thread. None: the thread reads, or does not wait yet."""
+        """A lock that the thread waits for.
+
+        It is released to wake the thread. None: the thread reads, or does not wait yet.
+        """
 
     @property
     def is_answered(self) -> bool:
@@ -93,9 +98,9 @@ def knows_no_notification(_conn: SharedConnection, method: str, _params: list[An
 class SharedConnection:
     """``put`` a request and ``wait`` for it, in any thread. ``dial`` makes one.
 
-    ``on_end(conn, reason)``: called once when it closes, in the thread that notices. ``on_notify(conn, method, params)``: called
-    in the thread that reads, and after Ctrl-C perhaps twice for one notification. A RemoteProtocolError in it ends the
-    connection.
+    ``on_end(conn, reason)``: called once when it closes, in the thread that notices.
+    ``on_notify(conn, method, params)``: called in the thread that reads, and after Ctrl-C perhaps twice for one
+    notification. A RemoteProtocolError in it ends the connection.
     """
 
     def __init__(
@@ -164,7 +169,8 @@ class SharedConnection:
     def wait(self, mine: PendingCall, until: float, mute_s: float = math.inf) -> Any:
         """The result of the request, or an RpcError. Call it once for each request.
 
-        Returns SILENT at ``until`` (time.monotonic()), or earlier if the other end answers no ping for ``mute_s`` (keepalive.py).
+        Returns SILENT at ``until`` (time.monotonic()), or earlier if the other end answers no ping for ``mute_s``
+        (keepalive.py).
         """
         began = now = monotonic()
         self._ping_at = now + self._bounds.ping_ms / 1000
@@ -192,7 +198,10 @@ class SharedConnection:
             self.listen(0)
 
     def listen(self, seconds: float) -> None:
-        """Deliver what arrives within ``seconds``. If another thread reads, wait until it has finished, or for a moment."""
+        """Deliver what arrives within ``seconds``.
+
+        If another thread reads, wait until it has finished, or for a moment.
+        """
         mine = PendingCall()
         try:
             self._wait_a_while(mine, min(seconds, _LOOK_S))
@@ -214,7 +223,10 @@ class SharedConnection:
             self.on_end(self, reason)
 
     def _is_mute(self, began: float, mute_s: float) -> bool:
-        """Whether the other end answers no pings. Checks the socket too, because the reader may not have had time to read it."""
+        """Whether the other end answers no pings.
+
+        Checks the socket too, because the reader may not have had time to read it.
+        """
         if mute_s == math.inf:  # during the hello
             return False
         now, heard_at = monotonic(), self._heard_at

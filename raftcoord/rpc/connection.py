@@ -1,11 +1,11 @@
 """A connection: requests, replies and notifications over frames. Both ends use this class.
 
-- Every ``call`` gets exactly one answer, later and never from inside ``call``: from the other end, or ``connection_lost``
-  (it may have been executed), or ``unavailable`` or ``overloaded`` (it was not sent).
+- Every ``call`` gets exactly one answer, later and never from inside ``call``: from the other end, or
+  ``connection_lost`` (it may have been executed), or ``unavailable`` or ``overloaded`` (it was not sent).
 - Every request reaches the handler once.
 - All data written in one iteration of the event loop is sent in order, with one write.
-- A frame that is malformed, or not allowed in the present state, is not processed. It closes the connection, with one line
-  in the log.
+- A frame that is malformed, or not allowed in the present state, is not processed. It closes the connection, with one
+  line in the log.
 
 There is no task, timer or coroutine per frame, and no retry. This module knows one method, "ping".
 
@@ -207,8 +207,8 @@ class Connection(asyncio.Protocol):
         return session
 
     def take_together(self, method: str, on_requests: Callable[[Connection, list[frames.Message]], None]) -> None:
-        """Pass requests of ``method`` to ``on_requests`` if they arrive with other messages. ``Handler.on_request`` gets the
-        others.
+        """Pass requests of ``method`` to ``on_requests`` if they arrive with other messages. ``Handler.on_request``
+        gets the others.
 
         ``on_requests`` must answer each request once, now or later. It may raise only RemoteProtocolError.
         """

@@ -1,11 +1,11 @@
 """Limits for all connections of a port together: their number, their memory, and how long they may take.
 
-    number    If the port is full, it closes the connection that has waited longest to send its hello, otherwise the one that
-              has been idle longest, of those that may be closed.
-    memory    If incomplete frames or unread answers take too much memory, the port closes the connection that has held its
-              part for the longest time.
-    time      The port closes connections with an incomplete frame, an unread answer or silence that lasts too long. Our own
-              clients send pings.
+    number    If the port is full, it closes the connection that has waited longest to send its hello, otherwise the one
+              that has been idle longest, of those that may be closed.
+    memory    If incomplete frames or unread answers take too much memory, the port closes the connection that has held
+              its part for the longest time.
+    time      The port closes connections with an incomplete frame, an unread answer or silence that lasts too long. Our
+              own clients send pings.
 
 A client that follows the protocol is not affected: its frames take milliseconds to arrive, and it dials again with its
 next request if its idle connection was closed.
@@ -152,7 +152,8 @@ class ConnectionLimits:
             self._since[conn] = (conn.intake.frames_read, now)
         elif since < late:
             conn.fault(
-                f"a frame has been incomplete for {self._bounds.frame_ms_max} ms, after {conn.intake.half_bytes} bytes of it"
+                f"a frame has been incomplete for {self._bounds.frame_ms_max} ms, after "
+                f"{conn.intake.half_bytes} bytes of it"
             )
 
 

@@ -1,11 +1,12 @@
 """Finds the addresses of a host, and opens a TCP connection to the first of them that accepts one.
 
-A name is looked up first, with a separate time limit: glibc waits 5 s for a name server that is down before it asks the next one
-(resolv.conf(5)), which is longer than a node may take to accept a connection. The lookup runs in a thread. If it takes too long,
-an attempt fails, or uses the address that worked last. The lookup continues, and the next attempt uses its result.
+A name is looked up first, with a separate time limit: glibc waits 5 s for a name server that is down before it asks the
+next one (resolv.conf(5)), which is longer than a node may take to accept a connection. The lookup runs in a thread. If
+it takes too long, an attempt fails, or uses the address that worked last. The lookup continues, and the next attempt
+uses its result.
 
-A host can have several addresses, and the first may lead nowhere: an IPv6 address whose route is broken, for example. So the
-attempts start 250 ms apart, as RFC 8305 recommends, and earlier if one fails.
+A host can have several addresses, and the first may lead nowhere: an IPv6 address whose route is broken, for example.
+So the attempts start 250 ms apart, as RFC 8305 recommends, and earlier if one fails.
 """
 
 from __future__ import annotations
@@ -78,7 +79,10 @@ class Destination:
         return self._numeric() if lookup is None else self._found(lookup)
 
     async def look_up(self) -> Future[list[Address]] | None:
-        """Wait for the lookup that the next attempt uses, as long as an attempt would. None: there is nothing to look up."""
+        """Wait for the lookup that the next attempt uses, as long as an attempt would.
+
+        None: there is nothing to look up.
+        """
         if self._numeric():
             return None
         lookup, wait_s = self._look_up()
@@ -161,7 +165,10 @@ def _starts(addresses: Sequence[Address], timeout: float) -> list[tuple[Address,
 
 
 def open_socket(addresses: Sequence[Address], timeout: float) -> OpenConnection[socket.socket]:
-    """A socket that is connected to one of ``addresses``. Each gets ``timeout`` s or more. Raises OSError if none accepts."""
+    """A socket that is connected to one of ``addresses``.
+
+    Each gets ``timeout`` s or more. Raises OSError if none accepts.
+    """
     attempts: dict[socket.socket, tuple[Address, float]] = {}
     failure: OSError = TimeoutError()
     try:

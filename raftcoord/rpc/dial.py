@@ -117,8 +117,8 @@ def refusal(host: str, port: int, timeout: float, error: OSError | RpcError) -> 
         return Unavailable(f"cannot reach {host}:{port}: {_why(error)}; is that node running?")
     if error.code == codes.CONNECTION_LOST:
         return Unavailable(
-            f"{host}:{port} hung up before it answered the hello: {error.message}; is that a raftcoord node, and the right "
-            "one of its two ports?"
+            f"{host}:{port} hung up before it answered the hello: {error.message}; is that a raftcoord node, and the "
+            "right one of its two ports?"
         )
     return codes.to_error(error)
 
@@ -184,7 +184,10 @@ class Dialer:
         self._task: asyncio.Task[None] | None = None
         self._ended: asyncio.Future[str] | None = None
         self._logged = ""
-        """The reason that was logged last. The end of a connection is not logged here, even if it has the same reason."""
+        """The reason that was logged last.
+
+        The end of a connection is not logged here, even if it has the same reason.
+        """
 
     def start(self) -> None:
         """Start dialing."""

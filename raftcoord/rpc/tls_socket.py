@@ -3,8 +3,8 @@
 An SSLSocket cannot be used by two threads at a time, and one of them might wait in it. Here no call waits.
 
 ``send`` returns the number of plain-text bytes whose records the kernel has accepted completely. Until then it raises
-BlockingIOError, and must be called again with the same bytes first. Some of them may have arrived anyway: ``begun_bytes`` is the
-upper limit.
+BlockingIOError, and must be called again with the same bytes first. Some of them may have arrived anyway:
+``begun_bytes`` is the upper limit.
 
 If Ctrl-C interrupts the processing of a record, the connection is closed. Requests of other threads then end as lost.
 """

@@ -22,8 +22,9 @@ NETWORK: Final = {
     *("afs", "beegfs", "ceph", "cifs", "fuse.ceph", "fuse.glusterfs", "fuse.s3fs", "fuse.sshfs", "gfs2", "glusterfs"),
     *("lustre", "ncpfs", "nfs", "nfs4", "ocfs2", "smb3", "smbfs"),
 }
-"""File systems that several machines can mount at the same time. A directory lock may exclude only processes on the same machine
-there: on NFS, flock(2) on a directory is local to each client."""
+"""File systems that several machines can mount at the same time. A directory lock may exclude only processes on the
+same machine there: on NFS, flock(2) on a directory is local to each client.
+"""
 
 OF_THE_HOST: Final = {"9p", "virtiofs"}
 """File systems through which a virtual machine or a sandbox uses a directory of its host."""
@@ -32,8 +33,8 @@ OF_THE_HOST: Final = {"9p", "virtiofs"}
 class DirectoryLock:
     """An exclusive lock on a data directory, held until ``release``.
 
-    It is flock(2) on the directory itself. The kernel releases it when the process ends, so there are no stale locks and no lock
-    file that somebody could delete. The file LOCK only shows which process holds the lock.
+    It is flock(2) on the directory itself. The kernel releases it when the process ends, so there are no stale locks
+    and no lock file that somebody could delete. The file LOCK only shows which process holds the lock.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -47,8 +48,8 @@ class DirectoryLock:
             if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
                 raise
             raise ConfigError(
-                f"the data directory {directory} is in use by {self._named_holder()}: stop that node first, or give this one "
-                "its own directory"
+                f"the data directory {directory} is in use by {self._named_holder()}: stop that node first, or give "
+                "this one its own directory"
             ) from None
 
     def sign(self) -> None:
@@ -90,13 +91,15 @@ def check_room(directory: Path, bytes_needed: int, what: str) -> None:
         ) from None
     if free < bytes_needed + limits.COPY_SPARE_BYTES:
         raise StorageError(
-            f"{what} needs {bytes_needed:,} bytes in {directory}, and the log needs a reserve of {limits.COPY_SPARE_BYTES:,}, "
-            f"but only {free:,} are free; free some. The node continues without it"
+            f"{what} needs {bytes_needed:,} bytes in {directory}, and the log needs a reserve of "
+            f"{limits.COPY_SPARE_BYTES:,}, but only {free:,} are free; free some. The node continues without it"
         )
 
 
 def kind_of(directory: Path, mounts: Path = Path("/proc/self/mountinfo")) -> str:
-    """The type of the file system that holds ``directory``, as mount(8) names it; "" if unknown (only Linux reports it)."""
+    """The type of the file system that holds ``directory``, as mount(8) names it; "" if unknown (only Linux
+    reports it).
+    """
     try:
         lines = mounts.read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:

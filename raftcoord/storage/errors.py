@@ -1,7 +1,7 @@
 """Errors of SQLite and the operating system, converted to errors that say what to do.
 
-Each message names the file, the cause and the next step. The code looks at error codes, not at texts: SQLite's texts change
-between versions, and "disk I/O error" stands for thirty codes.
+Each message names the file, the cause and the next step. The code looks at error codes, not at texts: SQLite's texts
+change between versions, and "disk I/O error" stands for thirty codes.
 """
 
 from __future__ import annotations
@@ -32,7 +32,9 @@ _NOT_OUR_BYTES: Final = {
 
 
 def primary_code(error: sqlite3.Error) -> int:
-    """SQLite's primary result code (https://sqlite.org/rescode.html); 0 if the error does not come from SQLite itself."""
+    """SQLite's primary result code (https://sqlite.org/rescode.html); 0 if the error does not come from
+    SQLite itself.
+    """
     code: int = getattr(error, "sqlite_errorcode", 0)
     return code & 0xFF
 
@@ -41,8 +43,8 @@ def corrupt(path: Path, what: str) -> CorruptionError:
     """The error for a file whose content is damaged, so that the node must not use it."""
     return CorruptionError(
         f"{path} is damaged: {what}. Nothing was changed. Move {path.parent} away, start the node again and run "
-        f"`raftcoord node replace {path.parent.name}`: it then copies the ledger from the others. If no majority is left, do "
-        "not start it again: `raftcoord recover` continues with the remaining data"
+        f"`raftcoord node replace {path.parent.name}`: it then copies the ledger from the others. If no majority is "
+        "left, do not start it again: `raftcoord recover` continues with the remaining data"
     )
 
 
@@ -64,7 +66,10 @@ def refused_write(error: sqlite3.Error | OSError, path: Path) -> RaftcoordError:
 
 
 def refused_read(error: sqlite3.Error | UnicodeDecodeError, path: Path) -> RaftcoordError:
-    """The error for a failed read. UnicodeDecodeError: the sqlite3 module cannot decode messages that quote damaged bytes."""
+    """The error for a failed read.
+
+    UnicodeDecodeError: the sqlite3 module cannot decode messages that quote damaged bytes.
+    """
     if isinstance(error, UnicodeDecodeError) or primary_code(error) in _NOT_OUR_BYTES:
         return corrupt(path, f"SQLite cannot read it ({error})")
     return StorageError(f"cannot read {path}: {_cause(error)}; {_remedy(error)} and start the node again")
@@ -77,8 +82,8 @@ def refused_copy(error: sqlite3.Error | OSError, node_db: Path, target: Path) ->
     # To read node.db, SQLite creates a file next to it.
     place = node_db if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_SHMSIZE else target
     return StorageError(
-        f"the ledger cannot be copied to {target}. {place}: {_cause(error)}; {_free(place.parent)}. The node continues without "
-        f"it. To get one, {_remedy(error)}"
+        f"the ledger cannot be copied to {target}. {place}: {_cause(error)}; {_free(place.parent)}. The node continues "
+        f"without it. To get one, {_remedy(error)}"
     )
 
 
@@ -97,8 +102,8 @@ def opening(path: Path) -> Iterator[None]:
             raise _no_access(path, str(error)) from error
         if code in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}:
             raise ConfigError(
-                f"{path} is locked by another program, perhaps a sqlite3 shell: close that (`fuser {path}` names it) and "
-                "start the node again"
+                f"{path} is locked by another program, perhaps a sqlite3 shell: close that (`fuser {path}` names it) "
+                "and start the node again"
             ) from error
         raise _refused_open(error, path) from error
     except OSError as error:
@@ -109,14 +114,15 @@ def opening(path: Path) -> Iterator[None]:
 
 def _refused_open(error: sqlite3.Error | OSError, path: Path) -> StorageError:
     return StorageError(
-        f"cannot open {path}: {_cause(error)}; {_free(path.parent)}. Nothing is lost; {_remedy(error)} and start the node again"
+        f"cannot open {path}: {_cause(error)}; {_free(path.parent)}. Nothing is lost; {_remedy(error)} and start "
+        "the node again"
     )
 
 
 def _no_access(path: Path, why: str) -> ConfigError:
     return ConfigError(
-        f"the data directory {path.parent} cannot be used: {why}. It must be a directory on a local disk that this user may "
-        "write; change its permissions, or data_dir in cluster.yaml"
+        f"the data directory {path.parent} cannot be used: {why}. It must be a directory on a local disk that this "
+        "user may write; change its permissions, or data_dir in cluster.yaml"
     )
 
 

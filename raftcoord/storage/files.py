@@ -8,8 +8,8 @@
     past.db      recent events for ``txn why``, if the node is to keep them (trace_store.py). This module ignores it
     copy-*.tmp   copies of the ledger in progress. The next start deletes leftovers
 
-``node.db`` gets its name only when it is complete and synced, so a crash while it is created leaves nothing that looks like
-a node. At a start nothing is written until every file has passed its checks.
+``node.db`` gets its name only when it is complete and synced, so a crash while it is created leaves nothing that looks
+like a node. At a start nothing is written until every file has passed its checks.
 """
 
 from __future__ import annotations
@@ -161,9 +161,9 @@ def check_owner(directory: Path, found: Identity, *, cluster_name: str, node: st
     """Raise ConfigError unless the directory belongs to ``node`` in ``cluster_name``."""
     if (found.cluster_name, found.node) != (cluster_name, node):
         raise ConfigError(
-            f"the data directory {directory} belongs to node {found.node!r} of cluster {found.cluster_name!r}, and this is "
-            f"node {node!r} of cluster {cluster_name!r}. Nothing was changed; give this node its own directory (data_dir in "
-            "cluster.yaml)"
+            f"the data directory {directory} belongs to node {found.node!r} of cluster {found.cluster_name!r}, and "
+            f"this is node {node!r} of cluster {cluster_name!r}. Nothing was changed; give this node its own directory "
+            "(data_dir in cluster.yaml)"
         )
 
 
@@ -176,8 +176,8 @@ class EarlierFormat(NamedTuple):
 
 
 class CheckedData(NamedTuple):
-    """The content of a data directory, except for the tables. ``fields``: those of OWN_ROWS; ``joined``: the row JOINED, or
-    None.
+    """The content of a data directory, except for the tables. ``fields``: those of OWN_ROWS; ``joined``: the row
+    JOINED, or None.
     """
 
     state: NodeState
@@ -193,8 +193,8 @@ def check_data(
     """Read and check all files. ``reading``: receives the progress. Raises CorruptionError. The caller has locked the
     directory.
 
-    ``pages``: if the page checksums match, the structure and the rows of node.db are not examined. ``read_only``: SQLite
-    creates no file in the directory, which may be on a read-only disk.
+    ``pages``: if the page checksums match, the structure and the rows of node.db are not examined. ``read_only``:
+    SQLite creates no file in the directory, which may be on a read-only disk.
     """
     db = directory / DB_FILE
     with closing(_open_checked(directory, read_only=read_only)) as examination:
@@ -225,8 +225,9 @@ def check_data(
         if is_short:
             raise corrupt(
                 db,
-                f"it ends at write {reach.writes}, and {ends} {reach.last}, but write {mark.writes} and {mark.last} were "
-                f"acknowledged: {DB_FILE}-wal or the journal was cut, damaged or removed, or an old copy was put back",
+                f"it ends at write {reach.writes}, and {ends} {reach.last}, but write {mark.writes} and {mark.last} "
+                f"were acknowledged: {DB_FILE}-wal or the journal was cut, damaged or removed, or an old "
+                "copy was put back",
             )
         first, last = log[0].index, log[-1].index
         if not first <= state.applied_index <= last:
@@ -240,9 +241,11 @@ def check_data(
 
 
 def _belong_together(db: Path, state: NodeState, pages: Pages) -> bool:
-    """Whether node.db-wal, which holds ``state``, belongs to this node.db. Raises CorruptionError if it certainly does not.
+    """Whether node.db-wal, which holds ``state``, belongs to this node.db. Raises CorruptionError if it
+    certainly does not.
 
-    If the process died during a checkpoint, node.db without node.db-wal has pages of different ages, and proves nothing.
+    If the process died during a checkpoint, node.db without node.db-wal has pages of different ages, and
+    proves nothing.
     """
     try:
         with closing(_open_checked(db.parent, alone=True)) as examination:
@@ -255,8 +258,8 @@ def _belong_together(db: Path, state: NodeState, pages: Pages) -> bool:
         return False
     raise corrupt(
         db,
-        f"it ends at write {alone.writes}, but {DB_FILE}-wal has writes {state.moved + 1} to {state.writes}: an old copy was put "
-        "back, or one that was made while the node was running",
+        f"it ends at write {alone.writes}, but {DB_FILE}-wal has writes {state.moved + 1} to {state.writes}: an old "
+        "copy was put back, or one that was made while the node was running",
     )
 
 
@@ -280,9 +283,9 @@ def upgrade(
 ) -> tuple[CheckedData, RecoveredJournal]:
     """The checked data and the journal. If node.db predates the journal, this creates one from the log in node.db.
 
-    The journal is complete before one synced transaction makes node.db refer to it. After a crash in between, node.db still
-    has the old format and its log, and the next start repeats the conversion. The checkpoint writes the new format to the
-    header of the file, where older releases look first.
+    The journal is complete before one synced transaction makes node.db refer to it. After a crash in between, node.db
+    still has the old format and its log, and the next start repeats the conversion. The checkpoint writes the new
+    format to the header of the file, where older releases look first.
     """
     earlier = checked.journal
     if not isinstance(earlier, EarlierFormat):
@@ -340,8 +343,8 @@ def _mark_of(directory: Path) -> Reach | None:
 def founded_in(directories: Iterable[Path]) -> tuple[str, Path]:
     """The first of these data directories that belongs to a cluster, with the cluster's id; ("", Path()) if none does.
 
-    This is for warnings: it never raises, and it does not disturb a node that is running. It reads node.db without a lock and
-    without node.db-wal, so it may miss a cluster that was founded a moment ago.
+    This is for warnings: it never raises, and it does not disturb a node that is running. It reads node.db without a
+    lock and without node.db-wal, so it may miss a cluster that was founded a moment ago.
     """
     for directory in directories:
         cluster = _cluster_in(directory / DB_FILE)

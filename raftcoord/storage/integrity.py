@@ -1,8 +1,8 @@
 """Checking a database file before it is trusted.
 
-The checks read everything: the header, the schema, the structure and order (PRAGMA integrity_check), and every checksum.
-They write nothing and do not let SQLite write, so a damaged file stays unchanged for an investigation. They cannot detect a
-data directory that was replaced completely by an older copy.
+The checks read everything: the header, the schema, the structure and order (PRAGMA integrity_check), and every
+checksum. They write nothing and do not let SQLite write, so a damaged file stays unchanged for an investigation. They
+cannot detect a data directory that was replaced completely by an older copy.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ T = TypeVar("T")
 def check_header(path: Path, application_id: int, refuse: Refuse) -> None:
     """Compare the file's header with its constant parts (https://sqlite.org/fileformat2.html, section 1.3).
 
-    Raises ConfigError for a newer format. Without this check SQLite would treat a changed version byte as "read-only", a
-    changed encoding as other text, and a short file as an empty database.
+    Raises ConfigError for a newer format. Without this check SQLite would treat a changed version byte as "read-only",
+    a changed encoding as other text, and a short file as an empty database.
     """
     with path.open("rb") as file:
         raw = file.read(_HEADER_BYTES)
@@ -52,8 +52,8 @@ def check_header(path: Path, application_id: int, refuse: Refuse) -> None:
 
 def _newer(path: Path, found_format: int, known: int) -> ConfigError:
     return ConfigError(
-        f"{path} has format {found_format}, and this release of raftcoord reads format {known}: a newer release wrote it; "
-        "start the node with that release"
+        f"{path} has format {found_format}, and this release of raftcoord reads format {known}: a newer release wrote "
+        "it; start the node with that release"
     )
 
 
@@ -147,8 +147,8 @@ class Examination:
                     raise self._refuse(f"{rows.called(*row)} has a wrong checksum")
 
     def _keys(self, table: str, key: str) -> None:
-        """Check that the keys of ``table`` are of type BLOB. Text keys look the same here but sort lower, so look-ups would
-        miss them.
+        """Check that the keys of ``table`` are of type BLOB. Text keys look the same here but sort lower, so look-ups
+        would miss them.
 
         The order was checked before, so it is enough to look at the first key.
         """

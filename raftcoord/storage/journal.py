@@ -2,7 +2,8 @@
 
 A commit in SQLite takes a dozen system calls. The log needs little of that: it is appended to, and read when the node
 starts. So it has its own files. Each has its full length from the beginning, so a write changes no metadata of the file
-system, and a sync is one write to the disk. The ledger, which follows from the log, is in node.db and may be stored later.
+system, and a sync is one write to the disk. The ledger, which follows from the log, is in node.db and may be
+stored later.
 
     journal-N    a segment (segment.py), N from 1. Its first batch holds the term and the vote at that time
     a batch      [truncate from, [term, vote], [[index, term, data], ...]]; nil where nothing changed
@@ -83,7 +84,10 @@ class Change(NamedTuple):
 
 
 class StoredSegment(NamedTuple):
-    """A segment on disk. ``last``: the number of its last batch; ``top``: the highest log index that was written to it."""
+    """A segment on disk.
+
+    ``last``: the number of its last batch; ``top``: the highest log index that was written to it.
+    """
 
     number: int
     last: int
@@ -91,7 +95,10 @@ class StoredSegment(NamedTuple):
 
 
 class RecoveredJournal(NamedTuple):
-    """The content of a journal. ``link``: its last batch; ``end``: the end of that batch in the newest segment (bytes)."""
+    """The content of a journal.
+
+    ``link``: its last batch; ``end``: the end of that batch in the newest segment (bytes).
+    """
 
     hard_state: HardState
     changes: list[Change]
@@ -172,8 +179,8 @@ def _change(number: int, body: bytes) -> Change:
 def log_after(changes: Iterable[Change], base: Entry, since: int, first: int) -> list[Entry]:
     """The log from index ``first`` on, as the batches ``changes`` produce it.
 
-    ``base``: the entry with which the log began; ``since``: the number of the last batch before that. Raises BrokenJournal
-    if entries are missing.
+    ``base``: the entry with which the log began; ``since``: the number of the last batch before that. Raises
+    BrokenJournal if entries are missing.
     """
     log = [base]
     for change in changes:
@@ -279,7 +286,9 @@ class RaftJournal:
         return self._link.number
 
     def append(self, truncate_from: int | None, hard_state: HardState | None, rows: Sequence[Entry]) -> None:
-        """Store one batch: truncate the log from ``truncate_from`` on, then append ``rows``; (term, vote) unless None."""
+        """Store one batch: truncate the log from ``truncate_from`` on, then append ``rows``; (term, vote)
+        unless None.
+        """
         if self._end >= self._length:
             self._begin_next()
         body = self._pack(_batch(truncate_from, hard_state, rows))

@@ -1,25 +1,26 @@
 """The storage of one node: the Raft log, term and vote in a journal, and the ledger in node.db.
 
-Raft and two-phase commit both require that acknowledged data survives a crash. ``write`` guarantees that. Log entries, term
-and vote go to the journal (journal.py) and are on disk when it returns: one write and one sync. Changes of the ledger go to
-node.db in one SQLite transaction, together with the applied index. That needs no sync: after a power failure node.db may be
-older, and the journal has the entries from there on. A segment of the journal is deleted only after a synced commit of
-node.db that no longer needs it.
+Raft and two-phase commit both require that acknowledged data survives a crash. ``write`` guarantees that. Log entries,
+term and vote go to the journal (journal.py) and are on disk when it returns: one write and one sync. Changes of the
+ledger go to node.db in one SQLite transaction, together with the applied index. That needs no sync: after a power
+failure node.db may be older, and the journal has the entries from there on. A segment of the journal is deleted only
+after a synced commit of node.db that no longer needs it.
 
     write(), install()       from one thread at a time, which is not the event loop's
-    decision(), decisions()  from the event loop's thread, on their own connection; they include every write that has returned
+    decision(), decisions()  from the event loop's thread, on their own connection; they include every write that
+                             has returned
     load(), snapshot_to()    from any thread, on their own connections
 
 After a failed write the object cannot be used, and the process must end. The kernel may have dropped the pages that it
-could not write, and a second fsync would report success (the "fsyncgate" of PostgreSQL, 2018). Acknowledged data is safe.
-The failed write may or may not turn out to be stored; it was not acknowledged.
+could not write, and a second fsync would report success (the "fsyncgate" of PostgreSQL, 2018). Acknowledged data is
+safe. The failed write may or may not turn out to be stored; it was not acknowledged.
 
-At a start everything is checked before anything is written (files.py): node.db by its page checksums (page_sums.py) or, if
-those do not match, row by row (integrity.py). The mark (watermark.py) detects losses that SQLite would ignore, such as
-a truncated node.db-wal.
+At a start everything is checked before anything is written (files.py): node.db by its page checksums (page_sums.py) or,
+if those do not match, row by row (integrity.py). The mark (watermark.py) detects losses that SQLite would ignore, such
+as a truncated node.db-wal.
 
-This module does not repair damaged files, does not wait for other processes, and does not write to the directory of another
-node.
+This module does not repair damaged files, does not wait for other processes, and does not write to the directory of
+another node.
 """
 
 from __future__ import annotations
@@ -254,8 +255,8 @@ class NodeDb:
     def decisions(self, state: str | None, limit: int, before: bytes | None) -> list[Decision]:
         """The newest ``limit`` decisions whose txid is below ``before``, newest first.
 
-        ``state``: "committed", "aborted", "open" (a branch is outstanding), or None for all. Raises LocalProtocolError for
-        another state or a limit below 1; otherwise as ``decision``. Reads at most about twice ``limit`` rows.
+        ``state``: "committed", "aborted", "open" (a branch is outstanding), or None for all. Raises LocalProtocolError
+        for another state or a limit below 1; otherwise as ``decision``. Reads at most about twice ``limit`` rows.
         """
         return self._reader.newest(state, limit, before)
 
@@ -278,8 +279,8 @@ class NodeDb:
     def write(self, w: Write) -> None:
         """Store ``w``. The log, term and vote are on disk when this returns; changes of node.db only if ``w.synced``.
 
-        Raises StorageError if the disk fails. Nothing of ``w`` counts as stored then, and later writes are refused. Raises
-        Halt, before anything is written, if ``w`` breaks a rule of Raft.
+        Raises StorageError if the disk fails. Nothing of ``w`` counts as stored then, and later writes are refused.
+        Raises Halt, before anything is written, if ``w`` breaks a rule of Raft.
         """
         self._check_writable()
         extent = extent_after(w, self._extent, self._state.applied_index)
@@ -308,11 +309,12 @@ class NodeDb:
             self._journal.forget(self._state.segment)
 
     def install(self, path: Path, info: SnapshotInfo) -> None:
-        """Replace the ledger by the snapshot in ``path``, and the log by the entry (info.index, info.term), in one commit.
+        """Replace the ledger by the snapshot in ``path``, and the log by the entry (info.index, info.term),
+        in one commit.
 
         Term, vote and all identities stay. ``load`` returns the new state. Raises CorruptionError if ``path`` does not
-        match ``info`` or belongs to another cluster, and ConfigError if a newer release made it; nothing is changed then.
-        Raises StorageError as ``write`` does.
+        match ``info`` or belongs to another cluster, and ConfigError if a newer release made it; nothing is changed
+        then. Raises StorageError as ``write`` does.
         """
         self._check_writable()
         head = check_snapshot(path, info, cluster_name=self.identity.cluster_name, cluster=self._state.cluster)
@@ -422,8 +424,8 @@ class NodeDb:
         self._state, self._is_counted = state, synced
 
     def _sync_commits(self, synced: bool) -> None:
-        """Switch syncing of commits on or off. Skipped if unchanged, because each statement may wait for the interpreter
-        lock.
+        """Switch syncing of commits on or off. Skipped if unchanged, because each statement may wait for the
+        interpreter lock.
         """
         if self._are_synced is not synced:
             self._writer.execute(f"PRAGMA synchronous={'FULL' if synced else 'NORMAL'}")
@@ -445,8 +447,8 @@ class NodeDb:
     def _checkpoint(self, mode: Literal["PASSIVE", "TRUNCATE"]) -> None:
         """Move node.db-wal into node.db, and update the checksums of the moved pages. TRUNCATE empties node.db-wal.
 
-        The mark must cover all moved commits first. Otherwise, if the end of node.db-wal was damaged later, that would not
-        be detected, and SQLite would overwrite newer pages with older ones.
+        The mark must cover all moved commits first. Otherwise, if the end of node.db-wal was damaged later, that would
+        not be detected, and SQLite would overwrite newer pages with older ones.
         """
         if not self._wal.stat().st_size:
             self._state = self._state._replace(moved=self._state.writes)

@@ -2,20 +2,21 @@
 
 node.db changes only during a checkpoint, when SQLite moves the write-ahead log into it. After that the checksums of the
 moved pages are written to node.sums. If all pages of node.db match, the file is exactly what this node has written, and
-needs no examination (integrity.py). The comparison takes a second for ten million decisions, and the examination a minute.
+needs no examination (integrity.py). The comparison takes a second for ten million decisions, and the
+examination a minute.
 
-A mismatch does not prove damage. The power may have failed, or another program or an older release may have written to the
-file. Then the file is examined, and the checksums are created again. So node.sums only saves time: it is never a reason to
-refuse node.db, and errors while writing it are logged and ignored.
+A mismatch does not prove damage. The power may have failed, or another program or an older release may have written to
+the file. Then the file is examined, and the checksums are created again. So node.sums only saves time: it is never a
+reason to refuse node.db, and errors while writing it are logged and ignored.
 
 Special cases:
 
 - The node is killed during a checkpoint. Then some pages are in node.db, and all of them are still in node.db-wal.
-- A page is damaged while the node runs. SQLite may have read it, changed a row, and written it back with the damage. So the
-  pages that a checkpoint will replace are compared first. If one is damaged, node.sums is deleted, and the next start
-  examines the file.
-- node.db-wal is damaged after it was moved. Replaying it would overwrite newer pages with older ones. The mark counts all
-  commits before they are moved (node_db.py), so a shorter node.db-wal is detected.
+- A page is damaged while the node runs. SQLite may have read it, changed a row, and written it back with the damage. So
+  the pages that a checkpoint will replace are compared first. If one is damaged, node.sums is deleted, and the next
+  start examines the file.
+- node.db-wal is damaged after it was moved. Replaying it would overwrite newer pages with older ones. The mark counts
+  all commits before they are moved (node_db.py), so a shorter node.db-wal is detected.
 - An old node.db and its node.sums are restored next to a newer node.db-wal, or the reverse. The row 'state' records the
   last write that node.db has without node.db-wal, and files.py compares that.
 """

@@ -31,7 +31,10 @@ _FROM_ON: Final = "SELECT txid FROM decisions WHERE txid >= ? ORDER BY txid LIMI
 
 
 class Reader:
-    """A read-only connection to the node.db at ``path``. Methods raise CorruptionError, or StorageError if the disk fails."""
+    """A read-only connection to the node.db at ``path``.
+
+    Methods raise CorruptionError, or StorageError if the disk fails.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -74,7 +77,8 @@ class Reader:
             return self._merged(heapq.merge(*rows, key=itemgetter(0), reverse=True), around, limit, below)
 
     def _merged(self, rows: Iterable[Any], around: Iterable[Decision], limit: int, below: bytes) -> list[Decision]:
-        """The newest ``limit`` decisions below ``below``, from ``rows`` in descending order and the groups ``around`` it.
+        """The newest ``limit`` decisions below ``below``, from ``rows`` in descending order and the groups
+        ``around`` it.
 
         A key starts with the newest txid of its row. So every decision that is newer than the next key has been read.
         """

@@ -1,7 +1,7 @@
 """The rows of meta and their checksums. Each table of the ledger defines its own rows.
 
-One CRC-32 covers everything that matters in a row, so a change is detected, and so is a row that was moved to another key.
-This detects accidents, not attacks: a program that can write the file can also compute a checksum.
+One CRC-32 covers everything that matters in a row, so a change is detected, and so is a row that was moved to another
+key. This detects accidents, not attacks: a program that can write the file can also compute a checksum.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ class Identity(NamedTuple):
 
 
 class LogBase(NamedTuple):
-    """The entry (``index``, ``term``) with which the log began after a snapshot. Batches of the journal up to ``since`` are
-    older.
+    """The entry (``index``, ``term``) with which the log began after a snapshot. Batches of the journal up to
+    ``since`` are older.
     """
 
     since: int
@@ -60,12 +60,12 @@ class NodeState(NamedTuple):
     """The row 'state' of meta, which may change with every commit.
 
     ``writes``: the number of synced commits; ``moved``: the commit up to which everything was moved from node.db-wal to
-    node.db; ``base``: see LogBase; ``first``: the first index of the log; ``segment``: the oldest segment of the journal
-    that is needed; ``batch``: the journal's last batch at that time.
+    node.db; ``base``: see LogBase; ``first``: the first index of the log; ``segment``: the oldest segment of the
+    journal that is needed; ``batch``: the journal's last batch at that time.
 
-    ``peers``: the identity (hex) of each peer, by name, as this node knows it; ``fields``: those of the ledger's tables.
-    ``epochs``: the epoch of each value that has its own row (OWN_ROWS, JOINED); 0: there is no such row. Without these
-    numbers, a lost row would look like data from a release that had no such rows.
+    ``peers``: the identity (hex) of each peer, by name, as this node knows it; ``fields``: those of the ledger's
+    tables. ``epochs``: the epoch of each value that has its own row (OWN_ROWS, JOINED); 0: there is no such row.
+    Without these numbers, a lost row would look like data from a release that had no such rows.
     """
 
     writes: int

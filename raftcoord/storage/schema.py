@@ -48,8 +48,8 @@ def format_of(application_id: int, version: int = NEWEST) -> int:
     """The format of a file of this kind in a cluster of ``version``. A higher one than that of NEWEST is from a newer
     release.
 
-    It is stored as SQLite's user_version. It equals the version, except for snapshots of version JOURNALED, whose format
-    did not change.
+    It is stored as SQLite's user_version. It equals the version, except for snapshots of version JOURNALED, whose
+    format did not change.
     """
     return JOURNALED - 1 if version == JOURNALED and application_id == SNAPSHOT_ID else version
 
@@ -86,7 +86,10 @@ def connect(path: Path, query: str, *, wait_s: float = 5.0) -> sqlite3.Connectio
 
 
 def create_tables(connection: sqlite3.Connection, application_id: int, version: int) -> None:
-    """Create the tables in an empty file, for a cluster of ``version``. The caller has set page size and journal mode."""
+    """Create the tables in an empty file, for a cluster of ``version``.
+
+    The caller has set page size and journal mode.
+    """
     form = format_of(application_id, version)
     connection.execute(f"PRAGMA application_id={application_id}")
     connection.execute(f"PRAGMA user_version={form}")
@@ -117,13 +120,14 @@ def sync_file(path: Path) -> None:
 class BulkInsert:
     """An INSERT of many rows with as few calls into SQLite as possible.
 
-    The sqlite3 module releases the interpreter lock in every call, and a busy event loop takes up to 5 ms to hand it back. With
-    executemany, 200 rows take most of a second; one statement waits only a few times.
+    The sqlite3 module releases the interpreter lock in every call, and a busy event loop takes up to 5 ms to hand it
+    back. With executemany, 200 rows take most of a second; one statement waits only a few times.
 
-    Each number of rows needs its own compiled statement, so the numbers are powers of two. NULL rows fill up the last statement,
-    which skips them.
+    Each number of rows needs its own compiled statement, so the numbers are powers of two. NULL rows fill up the last
+    statement, which skips them.
 
-    ``verb``: such as "INSERT INTO log"; ``columns``: values in a row; ``rows_max``: rows in one statement, a power of two.
+    ``verb``: such as "INSERT INTO log"; ``columns``: values in a row; ``rows_max``: rows in one statement, a
+    power of two.
     """
 
     def __init__(self, verb: str, *, columns: int, rows_max: int) -> None:
@@ -147,6 +151,9 @@ class BulkInsert:
             done += size
 
     def _next_size(self, left: int) -> int:
-        """How many rows the next statement has when ``left`` rows remain. A NULL row costs half as much as a full one."""
+        """How many rows the next statement has when ``left`` rows remain.
+
+        A NULL row costs half as much as a full one.
+        """
         size = min(1 << (left - 1).bit_length(), self._rows_max)
         return size if (size - left) * 8 <= size or size <= _SMALL_INSERT else size // 2

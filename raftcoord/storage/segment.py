@@ -7,13 +7,13 @@
 A disk writes a sector completely or not at all (see https://sqlite.org/psow.html). So there are two kinds of incomplete
 batches:
 
-    torn      a sector lacks its marker, so it was never written. The power failed during the write, and the batch was not
-              acknowledged
-    damaged   all sectors were written, but their content has changed; or a later batch exists, which is written only after this
-              one is on disk
+    torn      a sector lacks its marker, so it was never written. The power failed during the write, and the batch was
+              not acknowledged
+    damaged   all sectors were written, but their content has changed; or a later batch exists, which is written only
+              after this one is on disk
 
-The marker is needed because the content of a written sector may be zeros. Every checksum starts with the identity of the
-segment, so a batch from another segment, another node or an earlier journal is not accepted.
+The marker is needed because the content of a written sector may be zeros. Every checksum starts with the identity of
+the segment, so a batch from another segment, another node or an earlier journal is not accepted.
 
 This module does no I/O.
 """
@@ -32,7 +32,10 @@ _SEALED: Final = struct.Struct(">IQIII")
 
 
 class BrokenJournal(ValueError):
-    """The journal does not hold what was written to it. ``file``: the name of the file, or a pattern for all of them."""
+    """The journal does not hold what was written to it.
+
+    ``file``: the name of the file, or a pattern for all of them.
+    """
 
     def __init__(self, what: str, file: str = "journal-*") -> None:
         super().__init__(what)

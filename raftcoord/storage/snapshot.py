@@ -3,8 +3,9 @@
 ``write_snapshot`` creates one file with the ledger exactly as it was after one log entry, while writes continue.
 ``check_snapshot`` accepts only such a file, complete and of this cluster.
 
-The rows are copied inside one read transaction. SQLite's backup API would also copy the indexes and the free pages. Until
-the copy is finished node.db-wal only grows, because SQLite cannot move commits that are newer than an active reader.
+The rows are copied inside one read transaction. SQLite's backup API would also copy the indexes and the free pages.
+Until the copy is finished node.db-wal only grows, because SQLite cannot move commits that are newer than an
+active reader.
 """
 
 from __future__ import annotations
@@ -37,7 +38,9 @@ from raftcoord.storage.schema import PAGE_BYTES, SNAPSHOT_ID, connect, create_ta
 
 _READ_BYTES: Final = 1 << 20
 _LOOK_STEPS: Final = 1 << 18
-"""Instructions of SQLite's virtual machine (for about 20,000 rows) between two checks whether the copy is still wanted."""
+"""Instructions of SQLite's virtual machine (for about 20,000 rows) between two checks whether the copy is
+still wanted.
+"""
 _META_KEYS: Final = ("snapshot",)
 
 T = TypeVar("T")
@@ -106,9 +109,9 @@ def _meta_of(copy: sqlite3.Connection, node_db: Path, key: str, read: Callable[[
 def check_snapshot(path: Path, info: SnapshotInfo, *, cluster_name: str, cluster: str) -> SnapshotHead:
     """Check all of the snapshot in ``path``, and return its head.
 
-    ``cluster``: the id of the cluster that it must belong to, or "" if unknown. Raises CorruptionError if the file does not
-    match ``info`` or belongs to another cluster, and ConfigError if a newer release wrote it. Older formats are accepted:
-    they lack only data that no log entry before the snapshot can have created.
+    ``cluster``: the id of the cluster that it must belong to, or "" if unknown. Raises CorruptionError if the file does
+    not match ``info`` or belongs to another cluster, and ConfigError if a newer release wrote it. Older formats are
+    accepted: they lack only data that no log entry before the snapshot can have created.
     """
 
     def refuse(what: str) -> CorruptionError:
@@ -118,7 +121,8 @@ def check_snapshot(path: Path, info: SnapshotInfo, *, cluster_name: str, cluster
         size, checksum = _size_and_crc(path)
         if (size, checksum) != (info.bytes, info.crc32):
             raise refuse(
-                f"it has {size} bytes and the checksum {checksum:08x} instead of {info.bytes} bytes and {info.crc32:08x}"
+                f"it has {size} bytes and the checksum {checksum:08x} instead of {info.bytes} bytes and "
+                f"{info.crc32:08x}"
             )
         check_header(path, SNAPSHOT_ID, refuse)
         with closing(Examination(path, connect(path, "mode=ro&immutable=1"), SNAPSHOT_ID, refuse)) as examination:
@@ -140,8 +144,8 @@ def check_snapshot(path: Path, info: SnapshotInfo, *, cluster_name: str, cluster
 
 
 def edited(path: Path, change: Callable[[SnapshotHead], SnapshotHead]) -> tuple[SnapshotHead, SnapshotInfo]:
-    """Change the head of a valid snapshot before a cluster is founded from it. Returns the new head and what identifies the
-    file.
+    """Change the head of a valid snapshot before a cluster is founded from it. Returns the new head and what
+    identifies the file.
 
     Raises StorageError if the disk fails.
     """

@@ -1,13 +1,13 @@
 """Recent events of a node on disk, so that ``txn why`` can use them after a restart. No decision depends on them.
 
-past.db is a SQLite database in the data directory, which one thread of one process uses. Each row holds all events of one
-period. If a row does not start where the previous one ended, the events in between are missing, because the node was killed
-or the disk was full. The oldest rows are deleted to make room. Nothing is synced: the data survives the process, but
-perhaps not a power failure.
+past.db is a SQLite database in the data directory, which one thread of one process uses. Each row holds all events of
+one period. If a row does not start where the previous one ended, the events in between are missing, because the node
+was killed or the disk was full. The oldest rows are deleted to make room. Nothing is synced: the data survives the
+process, but perhaps not a power failure.
 
-A write is a single statement, and the table has no index on the keys, because a thread that often waits for the interpreter
-lock would slow down the event loop more than the write itself. A search therefore scans the whole table inside SQLite,
-which needs no interpreter lock.
+A write is a single statement, and the table has no index on the keys, because a thread that often waits for the
+interpreter lock would slow down the event loop more than the write itself. A search therefore scans the whole table
+inside SQLite, which needs no interpreter lock.
 
 The file uses at most ``bytes_max``, and leaves room on the disk for the log. Every row that is returned has passed its
 checksum. A damaged file is replaced by an empty one, with a line in the log. Callers get no errors.
@@ -52,8 +52,8 @@ _FORGETS_MAX: Final = 4
 """How often one write deletes old rows. If that is not enough, the disk itself is full."""
 
 _SCHEMA: Final = (
-    "CREATE TABLE seen(id INTEGER PRIMARY KEY, before_ms INTEGER NOT NULL, from_ms INTEGER NOT NULL, until_ms INTEGER NOT NULL, "
-    "crc INTEGER NOT NULL, keys BLOB NOT NULL, steps BLOB NOT NULL)",
+    "CREATE TABLE seen(id INTEGER PRIMARY KEY, before_ms INTEGER NOT NULL, from_ms INTEGER NOT NULL, until_ms INTEGER "
+    "NOT NULL, crc INTEGER NOT NULL, keys BLOB NOT NULL, steps BLOB NOT NULL)",
     "CREATE INDEX unseen ON seen(id) WHERE before_ms < from_ms",
     f"PRAGMA user_version={_FORMAT}",
 )
@@ -86,7 +86,10 @@ class SeenSteps(NamedTuple):
 
 
 class TraceStore:
-    """The past.db in ``directory``. ``now_ms``: when the process started (Unix time, ms). Each call may wait for the disk."""
+    """The past.db in ``directory``.
+
+    ``now_ms``: when the process started (Unix time, ms). Each call may wait for the disk.
+    """
 
     def __init__(self, directory: Path, bytes_max: int, now_ms: int) -> None:
         self._path = directory / PAST_FILE
@@ -100,7 +103,10 @@ class TraceStore:
         self._paused_until = 0.0
 
     def write(self, steps: Mapping[bytes, Sequence[Any]], until_ms: int) -> None:
-        """Store ``steps``, all events since the last write. Keys have KEY_BYTES; values are any that msgpack can encode."""
+        """Store ``steps``, all events since the last write.
+
+        Keys have KEY_BYTES; values are any that msgpack can encode.
+        """
         packed = msgpack.packb(steps)
         self._do(lambda connection: self._store(connection, until_ms, crc32(packed), b"".join(steps), packed))
         self.lose(until_ms)
@@ -110,7 +116,9 @@ class TraceStore:
         self._from_ms = until_ms
 
     def find(self, key: bytes) -> SeenSteps | None:
-        """The events under ``key``, from the newest limits.PAST_ROWS_MAX rows that have it; None: the file cannot be read."""
+        """The events under ``key``, from the newest limits.PAST_ROWS_MAX rows that have it; None: the file
+        cannot be read.
+        """
         found: list[SeenSteps] = []
         self._do(lambda connection: found.append(_read(connection, key, self._before_ms)))
         return found[0] if found else None

@@ -1,10 +1,10 @@
 """The mark: a small file that records how much node.db and the journal must contain.
 
 After a crash, SQLite replays its write-ahead log up to the first frame with a wrong checksum, and ignores the rest. It
-cannot tell a commit that the crash interrupted from a flipped byte, a truncated or deleted node.db-wal, or an old copy of
-node.db. In the same way, a truncated journal looks like a shorter one. Each of these would make a node lose a vote or a
-decision that it has acknowledged. So after each sync the mark records the number of synced commits of node.db, and the
-number of the journal's last batch. At a start both files may be ahead of the mark, but not behind it.
+cannot tell a commit that the crash interrupted from a flipped byte, a truncated or deleted node.db-wal, or an old copy
+of node.db. In the same way, a truncated journal looks like a shorter one. Each of these would make a node lose a vote
+or a decision that it has acknowledged. So after each sync the mark records the number of synced commits of node.db, and
+the number of the journal's last batch. At a start both files may be ahead of the mark, but not behind it.
 
 The mark itself is not synced with every write, which would double the cost. It survives the end of the process. After a
 power failure it may be about 30 seconds old, because that is when the kernel writes it. Damage that hides only writes

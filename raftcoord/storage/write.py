@@ -1,7 +1,7 @@
 """One write to the data directory, and the rules of Raft that it must keep.
 
-A Write that would lose an applied entry, a vote or a term is refused before anything is written, because the code that made
-it has a bug. This module touches no file.
+A Write that would lose an applied entry, a vote or a term is refused before anything is written, because the code that
+made it has a bug. This module touches no file.
 """
 
 from __future__ import annotations
@@ -18,15 +18,16 @@ from raftcoord.storage.records import INDEX_MAX, JOINED, OWN_ROWS, Entry, NodeSt
 
 
 class Write(NamedTuple):
-    """Changes to store, in this order: the log, term and vote in the journal, then the rest in node.db. None: unchanged.
+    """Changes to store, in this order: the log, term and vote in the journal, then the rest in node.db.
+    None: unchanged.
 
     ``synced`` False: changes of node.db need not be on disk when the write returns. That is allowed for changes of the
     ledger, which the stored log can reproduce.
 
-    ``truncate_from``: delete the log from this index on (above the applied index); ``append``: entries after the last one;
-    ``hard_state``: (term, vote); ``changes``: of the ledger, up to ``applied`` (index, term); ``drop_log_before``: delete
-    the log below this index (at most the applied index); ``peers``: identities by name; ``joined``: the members as another
-    node reported them.
+    ``truncate_from``: delete the log from this index on (above the applied index); ``append``: entries after the last
+    one; ``hard_state``: (term, vote); ``changes``: of the ledger, up to ``applied`` (index, term); ``drop_log_before``:
+    delete the log below this index (at most the applied index); ``peers``: identities by name; ``joined``: the members
+    as another node reported them.
     """
 
     truncate_from: int | None = None

@@ -12,13 +12,14 @@ from raftcoord.types import TxId, Verdict, VoteKind
 
 
 class BranchTally:
-    """``branch``: the name of the participant or resource. ``prepared``: returns the transactions that are prepared there.
+    """``branch``: the name of the participant or resource. ``prepared``: returns the transactions that are
+    prepared there.
 
     ``votes`` and ``outcomes`` count branches by vote and by outcome. ``retries`` counts failed attempts to carry out an
     outcome. ``failed_at`` has the time of the last failure of each kind (Unix time, ms).
 
-    Only participants have ``nodes``, the number of connected nodes. Only resources have ``reachable`` (whether the last check
-    reached the database) and ``left_alone`` (prepared branches that the resolver cannot match to a transaction).
+    Only participants have ``nodes``, the number of connected nodes. Only resources have ``reachable`` (whether the last
+    check reached the database) and ``left_alone`` (prepared branches that the resolver cannot match to a transaction).
     """
 
     def __init__(self, branch: str, prepared: Callable[[], Collection[TxId]], wall_ms: Callable[[], int]) -> None:

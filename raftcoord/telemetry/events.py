@@ -5,9 +5,9 @@
 
 An event whose name ends in -ing is sent just before the action, every other just after it.
 
-Observers do not influence what they observe: return values are ignored, an exception is logged once, and a slow observer
-misses events for a while. Only a BaseException passes through, because it ends the process. Without an observer no event is
-created.
+Observers do not influence what they observe: return values are ignored, an exception is logged once, and a slow
+observer misses events for a while. Only a BaseException passes through, because it ends the process. Without an
+observer no event is created.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ log: Final = logging.getLogger("raftcoord.events")
 
 _ADVICE: Final = "write it with `def`, and start a task in it if necessary"
 
-# -- transactions, at the node or program that coordinates them ----------------------------------------------------------
+# -- transactions, at the node or program that coordinates them --------------------------------------------------------
 
 
 class Received(NamedTuple):
@@ -80,7 +80,10 @@ class Decided(NamedTuple):
 
 
 class AbortReported(NamedTuple):
-    """This node has reported an abort to the program that submitted or decided the transaction. ``branch``: its cause, or ""."""
+    """This node has reported an abort to the program that submitted or decided the transaction.
+
+    ``branch``: its cause, or "".
+    """
 
     txid: TxId
     cause: AbortCause
@@ -208,7 +211,10 @@ class Observers:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.wanted = False
-        """Whether an observer needs consensus events, of which there are hundreds a second. Check this before creating one."""
+        """Whether an observer needs consensus events, of which there are hundreds a second.
+
+        Check this before creating one.
+        """
         self.transactions_wanted = False
         """The same for the events of transactions."""
         self.decisions_wanted = False
@@ -221,8 +227,8 @@ class Observers:
     ) -> None:
         """Send every event to ``observer`` from now on. ``holds``: it misses none, however slow it is.
 
-        ``decisions``: it needs the events that ``decisions_wanted`` describes. ``consensus``: those of ``wanted``. It may
-        receive them even if it does not need them.
+        ``decisions``: it needs the events that ``decisions_wanted`` describes. ``consensus``: those of ``wanted``. It
+        may receive them even if it does not need them.
         """
         check_signature(observer, ["event"])
         if iscoroutinefunction(observer):

@@ -3,8 +3,8 @@
     with served("127.0.0.1:9464", [worker.tally]): ...      a port that answers every path
     registry.register(BranchMetrics([worker.tally]))        for a program that already exports metrics
 
-One thread answers one request at a time, within two seconds, so slow scrapers do not disturb the process. No label has a value
-that a transaction chooses.
+One thread answers one request at a time, within two seconds, so slow scrapers do not disturb the process. No label has
+a value that a transaction chooses.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """OpenTelemetry traces of transactions, in processes that have set up OpenTelemetry.
 
-The id of a trace has 16 bytes, like a txid. So the txid is the id of the transaction's trace, and everyone who takes part
-knows it: the node that runs the transaction, the leader that delivers its outcome after a crash, and participants in any
-language. The protocol carries nothing else for tracing.
+The id of a trace has 16 bytes, like a txid. So the txid is the id of the transaction's trace, and everyone who takes
+part knows it: the node that runs the transaction, the leader that delivers its outcome after a crash, and participants
+in any language. The protocol carries nothing else for tracing.
 
     in the program    submit, decide        in the program's own trace, with a link to the transaction's trace
     at a node         submit > prepare (one for each branch), decide
@@ -31,7 +31,8 @@ _NO_MORE: Final[Mapping[str, Any]] = {}
 
 
 def context_of(txid: TxId) -> Any:
-    """The trace of a transaction as an OpenTelemetry context, for participants that create spans: pass it to ``start_span``.
+    """The trace of a transaction as an OpenTelemetry context, for participants that create spans: pass it to
+    ``start_span``.
 
     ConfigError if OpenTelemetry is not installed.
     """

@@ -4,7 +4,8 @@
         cluster.fail_next("after-decision")
         ...  # the outcome of the next transaction is in doubt
 
-It is the real node with a real ledger, and real clients over TCP. For pytest there are fixtures: ``raftcoord.testing.plugin``.
+It is the real node with a real ledger, and real clients over TCP. For pytest there are fixtures:
+``raftcoord.testing.plugin``.
 """
 
 from __future__ import annotations
@@ -31,8 +32,9 @@ _NONE: Final[Mapping[str, str]] = MappingProxyType({})
 def cluster(resources: Mapping[str, str] = _NONE) -> Iterator[OneNodeCluster]:
     """A running cluster. It stops at the end of the block, and its data is deleted.
 
-    ``resources``: the URLs of databases, by the names of their branches. The tables for their markers are created, and a
-    resolver finishes branches that programs leave prepared. Raises ConfigError or Unavailable if a database cannot take part.
+    ``resources``: the URLs of databases, by the names of their branches. The tables for their markers are created, and
+    a resolver finishes branches that programs leave prepared. Raises ConfigError or Unavailable if a database
+    cannot take part.
     """
     from raftcoord.testing.one_node import OneNodeCluster
 

@@ -1,7 +1,7 @@
 """A proxy between the clients and the node, which makes decisions fail for tests.
 
-It forwards every frame unchanged, except those of a transaction that is to fail. Its errors are true: a refused decision was
-never proposed, and a decision with a lost response is in the ledger.
+It forwards every frame unchanged, except those of a transaction that is to fail. Its errors are true: a refused
+decision was never proposed, and a decision with a lost response is in the ledger.
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ def fault_of(name: str) -> DecisionFault:
 
 
 class Relay:
-    """A proxy for the client port ``upstream``. ``planned``: the faults of the next decisions. Any thread may add to it.
+    """A proxy for the client port ``upstream``. ``planned``: the faults of the next decisions. Any thread
+    may add to it.
 
     ``is_away``: close every new connection.
     """
@@ -132,7 +133,10 @@ def _decides(method: str, second: Any) -> bool:
 
 
 def _without(body: bytes, lost: set[int]) -> bytes | None:
-    """The replacement for a response that must be lost, or None. Errors are forwarded, because they are not decisions."""
+    """The replacement for a response that must be lost, or None.
+
+    Errors are forwarded, because they are not decisions.
+    """
     if lost:
         match frames.decode(body):
             case [frames.RESPONSE, number, None, _] if number in lost:

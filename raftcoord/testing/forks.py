@@ -1,7 +1,7 @@
 """Pauses the threads of test clusters while the process forks.
 
-SQLite has locks that all its connections in a process share. If a thread holds one at a fork, nothing releases it in the child,
-and the child's first use of SQLite waits forever. ``Client.from_config`` is such a use.
+SQLite has locks that all its connections in a process share. If a thread holds one at a fork, nothing releases it in
+the child, and the child's first use of SQLite waits forever. ``Client.from_config`` is such a use.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ Pause = Callable[[ExitStack], None]
 """Pauses threads until the stack is closed."""
 
 _WAIT_S: Final = 1.0
-"""The longest wait for one thread (s). A thread that takes longer probably waits for a disk or a server, without such a lock."""
+"""The longest wait for one thread (s).
+
+A thread that takes longer probably waits for a disk or a server, without such a lock.
+"""
 
 _pauses: list[Pause] = []
 _forking = threading.local()

@@ -1,7 +1,7 @@
 """The cluster behind ``raftcoord.testing.cluster()``: one node, in a thread with its own event loop.
 
-``__enter__`` returns when the node serves clients. After ``__exit__`` there is no thread, port or file left. The node does not
-change signals, limits or the garbage collector of the process.
+``__enter__`` returns when the node serves clients. After ``__exit__`` there is no thread, port or file left. The node
+does not change signals, limits or the garbage collector of the process.
 """
 
 from __future__ import annotations
@@ -52,7 +52,8 @@ _T = TypeVar("_T")
 class OneNodeCluster:
     """The cluster that ``raftcoord.testing.cluster()`` returns.
 
-    ``config``: for programs that create their own client with ``from_config``. ``config.path``: the same as a cluster.yaml.
+    ``config``: for programs that create their own client with ``from_config``. ``config.path``: the same as a
+    cluster.yaml.
     """
 
     config: Config
@@ -88,10 +89,11 @@ class OneNodeCluster:
         return AsyncClient.from_config(self.config, name="test")
 
     def serve(self, participant: Participant | str, name: str) -> None:
-        """Serve ``participant`` as ``name`` until the cluster is closed, or until you serve another one under this name.
+        """Serve ``participant`` as ``name`` until the cluster is closed, or until you serve another one
+        under this name.
 
-        It is connected when this returns, so each test can use a participant with its own state. A string is the URL of a
-        service on this machine, as for ``raftcoord participant http``.
+        It is connected when this returns, so each test can use a participant with its own state. A string is the URL of
+        a service on this machine, as for ``raftcoord participant http``.
         """
         self._check_here()
         if isinstance(participant, str):
@@ -102,8 +104,8 @@ class OneNodeCluster:
     def fail_next(self, when: str) -> None:
         """Make the next transaction fail when it asks for its decision. Later ones work as usual.
 
-        "before-decision": the node refuses the decision until the timeout of the transaction. ``submit`` raises Unavailable,
-        and a transaction over databases raises Aborted. Nothing was changed.
+        "before-decision": the node refuses the decision until the timeout of the transaction. ``submit`` raises
+        Unavailable, and a transaction over databases raises Aborted. Nothing was changed.
 
         "after-decision": the decision is recorded, and the response is lost. The client raises InDoubt at once, and
         ``resolve`` returns the outcome.

@@ -11,9 +11,9 @@ Its files are in the directory that cluster.yaml names after ``tls:``, on the ma
     ROLE.NAME.pem        the credentials of one principal, which is all that it needs (keyring.py)
     ROLE.NAME.token      the same with a token
 
-An authority is replaced in three steps. After each one, every machine must get its files, and every node must read them. First
-all trust both authorities, then the new one issues all certificates, then the old one is no longer trusted. The files show
-which step is next, and an interrupted step can be repeated.
+An authority is replaced in three steps. After each one, every machine must get its files, and every node must read
+them. First all trust both authorities, then the new one issues all certificates, then the old one is no longer trusted.
+The files show which step is next, and an interrupted step can be repeated.
 
 Every file is replaced as a whole, and only its owner can access it. No other module imports ``cryptography``.
 """
@@ -97,8 +97,8 @@ class Authority:
             trusted = x509.load_pem_x509_certificates(_read_pem(directory / _TRUSTED))
         except FileNotFoundError:
             raise ConfigError(
-                f"{directory} has no authority, which issues certificates; create one: raftcoord certs init. Or run this on the "
-                "machine that has it"
+                f"{directory} has no authority, which issues certificates; create one: raftcoord certs init. Or run "
+                "this on the machine that has it"
             ) from None
         except (OSError, ValueError) as error:
             raise ConfigError(f"the authority in {directory} cannot be read: {error}") from None
@@ -115,7 +115,10 @@ class Authority:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """Lock the lists in the directory. A certificate that another process removed from them could not be revoked."""
+        """Lock the lists in the directory.
+
+        A certificate that another process removed from them could not be revoked.
+        """
         directory = os.open(self._directory, os.O_RDONLY)
         try:
             fcntl.flock(directory, fcntl.LOCK_EX)
@@ -124,7 +127,10 @@ class Authority:
             os.close(directory)
 
     def issue_token(self, principal: Principal, *, days: int = DAYS) -> Path:
-        """Issue a token. Returns the file. The nodes accept the token after they have read the file ``tokens`` again."""
+        """Issue a token.
+
+        Returns the file. The nodes accept the token after they have read the file ``tokens`` again.
+        """
         expires = _now() + datetime.timedelta(days=days)
         token, made = issued.new_token(principal, self._cluster, int(expires.timestamp()))
         with self._locked():
@@ -135,8 +141,8 @@ class Authority:
     def revoke(self, principal: Principal, *, older: bool = False) -> int:
         """Revoke all certificates and the token of ``principal``. Returns their number.
 
-        ``older``: keep the newest certificate and the token. Nodes refuse the others after they have read ``revoked`` and
-        ``tokens`` again. Raises ConfigError.
+        ``older``: keep the newest certificate and the token. Nodes refuse the others after they have read ``revoked``
+        and ``tokens`` again. Raises ConfigError.
         """
         with self._locked():
             theirs = [each for each in self._issued() if each.principal == principal]  # the newest last
@@ -151,7 +157,9 @@ class Authority:
         return len(new) + len(tokens) - len(left)
 
     def is_due(self, principal: Principal) -> bool:
-        """Whether ``principal`` needs a new certificate: it has none here, or it was revoked, has expired or expires soon."""
+        """Whether ``principal`` needs a new certificate: it has none here, or it was revoked, has expired or
+        expires soon.
+        """
         try:
             held = _own_certificate(self._directory / (_stem(principal) + ".pem"))
         except FileNotFoundError:

@@ -1,11 +1,11 @@
 """Tokens, and the files that list issued tokens and certificates.
 
-A token is ``CLUSTER.ROLE.NAME.SECRET``, for programs that cannot hold a certificate. The secret is 32 random bytes. The nodes
-store only the SHA-256 of a token; a slow hash is not necessary for 256 random bits. Tokens never appear in
-a log or an error.
+A token is ``CLUSTER.ROLE.NAME.SECRET``, for programs that cannot hold a certificate. The secret is 32 random bytes. The
+nodes store only the SHA-256 of a token; a slow hash is not necessary for 256 random bits. Tokens never appear in a log
+or an error.
 
-A line in one of the files is ``ROLE:NAME``, the expiry (Unix time in s), and the id in hex: the SHA-256 of a token, or the serial
-number of a certificate. Such a line cannot be used to connect.
+A line in one of the files is ``ROLE:NAME``, the expiry (Unix time in s), and the id in hex: the SHA-256 of a token, or
+the serial number of a certificate. Such a line cannot be used to connect.
 
     tokens     the tokens that the nodes accept
     issued     all issued certificates, so that they can be revoked. It stays with the authority
@@ -80,8 +80,8 @@ def _parse(line: str, digits: int, place: str) -> IssuedCredential:
     except (ValueError, LocalProtocolError):
         pass
     raise ConfigError(
-        f"{place}: this line is not ROLE:NAME, a time and {digits} hex digits: copy the file again from the directory with "
-        "authority.pem"
+        f"{place}: this line is not ROLE:NAME, a time and {digits} hex digits: copy the file again from the directory "
+        "with authority.pem"
     )
 
 

@@ -1,11 +1,12 @@
 """The credentials of one process: its identity, and the authorities that it trusts.
 
-They are in one file, which is always replaced as a whole: the private key, the certificate and the trusted authorities, or a
-token and the authorities. Only the owner of the file may read it. The file ``revoked`` next to it lists certificates that are
-refused although they have not expired.
+They are in one file, which is always replaced as a whole: the private key, the certificate and the trusted authorities,
+or a token and the authorities. Only the owner of the file may read it. The file ``revoked`` next to it lists
+certificates that are refused although they have not expired.
 
-New credentials are tested before they are used: if other processes would refuse them, they are refused here, with the reason. If
-``reload`` raises an error, the earlier credentials stay in use. Open connections end when ``check`` refuses their certificate.
+New credentials are tested before they are used: if other processes would refuse them, they are refused here, with the
+reason. If ``reload`` raises an error, the earlier credentials stay in use. Open connections end when ``check`` refuses
+their certificate.
 """
 
 from __future__ import annotations
@@ -39,10 +40,12 @@ _RENEW: Final = "issue a new one: raftcoord certs issue"
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """The contents of a file. ``authorities``: the names of the trusted ones. ``issuer``: the one that issued the certificate.
+    """The contents of a file. ``authorities``: the names of the trusted ones. ``issuer``: the one that issued the
+    certificate.
 
-    ``expires_s``: Unix time. ``dialing``, ``nodes`` and ``clients``: for outgoing connections, for ports that only accept nodes,
-    and for ports that accept all. A process with a ``token`` has no ports, and no ``issuer`` and ``serial``.
+    ``expires_s``: Unix time. ``dialing``, ``nodes`` and ``clients``: for outgoing connections, for ports that only
+    accept nodes, and for ports that accept all. A process with a ``token`` has no ports, and no ``issuer``
+    and ``serial``.
     """
 
     principal: Principal
@@ -82,8 +85,8 @@ class Keyring:
         revoked, made = self._read_revoked(), _read(self.path)
         if (made.principal, made.cluster) != (self.held.principal, self.held.cluster):
             raise ConfigError(
-                f"{self.path} is for {made.principal} in cluster {made.cluster} now, and was for {self.held.principal} in "
-                f"{self.held.cluster}: put the earlier file back"
+                f"{self.path} is for {made.principal} in cluster {made.cluster} now, and was for {self.held.principal} "
+                f"in {self.held.cluster}: put the earlier file back"
             )
         self.held, self._revoked, self._seen = made, revoked, seen
 
@@ -154,8 +157,8 @@ class Keyring:
         principal, cluster = named_in(certificate)
         if cluster != self.held.cluster:
             raise NotTrusted(
-                f"the certificate is for {principal} in cluster {cluster!r}, and this node is in {self.held.cluster!r}; issue "
-                "one for this cluster: raftcoord certs issue"
+                f"the certificate is for {principal} in cluster {cluster!r}, and this node is in "
+                f"{self.held.cluster!r}; issue one for this cluster: raftcoord certs issue"
             )
         return self._proof(principal, certificate)
 
@@ -207,7 +210,8 @@ def _read(path: Path) -> Credentials:
         raise _unreadable(path, error) from None
     if mode:
         raise ConfigError(
-            f"{path} contains a secret, and other users than its owner can access it ({mode}): {permissions.chmod_command(path)}"
+            f"{path} contains a secret, and other users than its owner can access it ({mode}): "
+            f"{permissions.chmod_command(path)}"
         )
     text = plain_lines(raw, path) if len(raw) <= limits.CREDENTIALS_BYTES_MAX else ""
     if not text:
@@ -234,7 +238,9 @@ def _is_reformatted(raw: bytes) -> bool:
 
 
 def _add_principal(advice: str, path: Path) -> str:
-    """Complete the command `raftcoord certs issue` at the end of ``advice`` if the file's name contains the principal."""
+    """Complete the command `raftcoord certs issue` at the end of ``advice`` if the file's name contains
+    the principal.
+    """
     role, _, name = path.stem.partition(".")
     is_known = name and role in {each.value for each in Role}
     return f"{advice} {role}:{name}" if is_known and advice.endswith("raftcoord certs issue") else advice
@@ -334,7 +340,8 @@ def found_credentials(directory: Path) -> Path:
             return mine[0]
         if paths:
             raise ConfigError(
-                f"there are several in {directory}: {', '.join(path.name for path in paths)}; choose one with {VARIABLE}=FILE"
+                f"there are several in {directory}: {', '.join(path.name for path in paths)}; choose one with "
+                f"{VARIABLE}=FILE"
             )
     raise ConfigError(
         f"this cluster requires a certificate or a token, and {directory} has none for a program; issue one: "
@@ -345,8 +352,8 @@ def found_credentials(directory: Path) -> Path:
 def credentials_for(directory: Path | None, principal: Principal | None = None) -> Path | None:
     """The file with the credentials of a process that does not name any, or None if its cluster does not use TLS.
 
-    ``directory``: Config.tls. The file is that in the environment variable, or else that of ``principal`` in ``directory``. For a
-    program, ``principal`` is None.
+    ``directory``: Config.tls. The file is that in the environment variable, or else that of ``principal`` in
+    ``directory``. For a program, ``principal`` is None.
     """
     if directory is None:
         return None

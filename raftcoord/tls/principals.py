@@ -1,7 +1,7 @@
 """Principals: a role and a name, such as ``operator:ann``, that a certificate or a token proves.
 
-In a certificate, the principal is a URI among the alternative names: ``raftcoord://CLUSTER/ROLE/NAME``. It contains the cluster,
-so that one authority can serve several clusters.
+In a certificate, the principal is a URI among the alternative names: ``raftcoord://CLUSTER/ROLE/NAME``. It contains the
+cluster, so that one authority can serve several clusters.
 """
 
 from __future__ import annotations
@@ -84,6 +84,6 @@ def named_in(certificate: Mapping[str, Any]) -> tuple[Principal, str]:
             except LocalProtocolError:
                 pass
     raise NotTrusted(
-        f"its certificate does not name a principal: it needs one URI, such as {_SCHEME}CLUSTER/client/NAME; issue it with "
-        "`raftcoord certs issue`"
+        f"its certificate does not name a principal: it needs one URI, such as {_SCHEME}CLUSTER/client/NAME; issue it "
+        "with `raftcoord certs issue`"
     )

@@ -1,7 +1,7 @@
 """One end of a TLS connection without a socket: bytes from and to the network, plain text from and to the program.
 
-No plain text is accepted or sent before the handshake has proven who the other end is. Only TLS 1.3 is accepted: it has no
-renegotiation, and early data and resumed sessions are not used.
+No plain text is accepted or sent before the handshake has proven who the other end is. Only TLS 1.3 is accepted: it has
+no renegotiation, and early data and resumed sessions are not used.
 
 OpenSSL gets received data in small portions, because its buffers never shrink.
 """
@@ -25,8 +25,9 @@ _RECORD_EXTRA_BYTES: Final = 22
 """The header, type and tag of a record (sections 5.1 and 5.2)."""
 
 _EMPTY_BYTES_MAX: Final = _RECORD_BYTES * 5 // 4
-"""The most bytes without plain text: an incomplete record, and a new key now and then. Without this limit, an attacker could keep
-this process busy with new keys: 256 KiB of them take 300 ms."""
+"""The most bytes without plain text: an incomplete record, and a new key now and then. Without this limit, an attacker
+could keep this process busy with new keys: 256 KiB of them take 300 ms.
+"""
 
 _HANDSHAKE: Final = 0x16
 """The first byte that a client sends (RFC 8446 section 5.1)."""
@@ -43,10 +44,11 @@ class PlainText(NotTrusted):
 
 
 class TlsSession:
-    """One end of a connection. ``is_open``: the handshake is complete. ``is_over``: the other end has closed the connection.
+    """One end of a connection. ``is_open``: the handshake is complete. ``is_over``: the other end has closed
+    the connection.
 
-    The dialing end sends no plain text to a node with a wrong certificate. The accepting end first accepts the hello of a client
-    whose certificate names no valid principal, so that it can return the reason as plain text.
+    The dialing end sends no plain text to a node with a wrong certificate. The accepting end first accepts the hello of
+    a client whose certificate names no valid principal, so that it can return the reason as plain text.
     """
 
     __slots__ = (
@@ -100,7 +102,10 @@ class TlsSession:
         return self._outgoing.pending > 0
 
     def take(self) -> bytes:
-        """The bytes that TLS itself sends. Send them after each call of another method, even if that raised an error."""
+        """The bytes that TLS itself sends.
+
+        Send them after each call of another method, even if that raised an error.
+        """
         return self._outgoing.read()
 
     def begin(self) -> None:
@@ -194,14 +199,14 @@ class TlsSession:
 # -- errors -------------------------------------------------------------------------------------------------------
 
 CLOSED_IN_HANDSHAKE: Final = (
-    "it closed the connection during the TLS handshake; does it speak TLS? Use the same cluster.yaml, with 'tls:', on both "
-    "ends"
+    "it closed the connection during the TLS handshake; does it speak TLS? Use the same cluster.yaml, with "
+    "'tls:', on both ends"
 )
 
 _ISSUE: Final = "issue a new one: raftcoord certs issue"
 _UNKNOWN_AUTHORITY: Final = (
-    "was issued by another authority than those that {0} trusts; {1}, or, while authorities are rotated, give {0} the new "
-    "ones first"
+    "was issued by another authority than those that {0} trusts; {1}, or, while authorities are rotated, give {0} the "
+    "new ones first"
 )
 _NO_TLS: Final = "it does not use TLS; use the same cluster.yaml, with 'tls:', on both ends"
 

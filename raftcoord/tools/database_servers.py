@@ -1,6 +1,7 @@
 """Real database servers for drills, demos, benchmarks and tests, each with its own directory and port.
 
-``ServerNotInstalled`` is raised for a server that is not installed, and says how to install it. ``missing()`` lists all of them.
+``ServerNotInstalled`` is raised for a server that is not installed, and says how to install it. ``missing()`` lists
+all of them.
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ from raftcoord.processes.ports import free_ports
 START_S = 40.0
 PR_SET_PDEATHSIG = 1
 ROOM_IN_MEMORY = 8 << 30
-"""Free bytes that are required for databases in memory: a test run has three servers, and other programs need memory as well."""
+"""Free bytes that are required for databases in memory: a test run has three servers, and other programs need
+memory as well.
+"""
 
 
 def missing() -> dict[str, str]:
@@ -72,7 +75,8 @@ def children_of(parent: int) -> list[int]:
 
 
 class DatabaseServer:
-    """One server of the kind ``name``. ``durable``: with fsync, for tests that kill it; without it the server is faster.
+    """One server of the kind ``name``. ``durable``: with fsync, for tests that kill it; without it the
+    server is faster.
 
     ``settings``: of the server, such as max_connections. Raises ServerNotInstalled.
     """
@@ -133,7 +137,10 @@ class DatabaseServer:
         self._wait(self.recipe.answers)
 
     def kill(self) -> None:
-        """kill -9 of the server and its child processes. PostgreSQL does not start again while one of its children still runs."""
+        """kill -9 of the server and its child processes.
+
+        PostgreSQL does not start again while one of its children still runs.
+        """
         assert self._process is not None
         self._process.send_signal(signal.SIGSTOP)  # so that it does not fork
         forked = children_of(self._process.pid)

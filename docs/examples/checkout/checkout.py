@@ -1,4 +1,5 @@
-"""A checkout over two databases and a service: the customer pays, the order is stored and a parcel leaves, or nothing happens.
+"""A checkout over two databases and a service: the customer pays, the order is stored and a parcel leaves, or
+nothing happens.
 
 LEDGER_URL=postgresql+psycopg://... SHOP_URL=mysql+pymysql://... uvicorn --factory checkout:app_of_the_environment
 

@@ -1,4 +1,6 @@
-"""The page that a customer of the checkout sees after a purchase, after an abort, and while the outcome is not known yet."""
+"""The page that a customer of the checkout sees after a purchase, after an abort, and while the outcome is
+not known yet.
+"""
 
 import json
 import socket

@@ -3,8 +3,8 @@
     backup.json   the Manifest: cluster, log entry, time
     ledger.db     the copy, in the format that a node sends to a node that is far behind (storage/snapshot.py)
 
-A backup gets its name only when it is complete and synced. ``opened`` checks everything and refuses files that ``write`` did
-not make.
+A backup gets its name only when it is complete and synced. ``opened`` checks everything and refuses files that
+``write`` did not make.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ _MANIFEST_BYTES_MAX: Final = 64 << 10
 class Manifest(NamedTuple):
     """The description of a backup.
 
-    ``cluster``: its id. ``node``: whose ledger was copied. ``index``, ``term``: the last log entry. ``bytes``, ``crc32``: of
-    the copy.
+    ``cluster``: its id. ``node``: whose ledger was copied. ``index``, ``term``: the last log entry. ``bytes``,
+    ``crc32``: of the copy.
     """
 
     form: int
@@ -73,8 +73,8 @@ def write(directory: Path, target: Path) -> tuple[Manifest, int]:
     must_have_node(directory)
     if files.is_of_earlier_release(directory):
         raise ConfigError(
-            f"the data in {directory} was written by an earlier release and must be converted before a backup: stop all nodes, "
-            "copy their data directories, start them with this release, and then make the backup"
+            f"the data in {directory} was written by an earlier release and must be converted before a backup: stop "
+            "all nodes, copy their data directories, start them with this release, and then make the backup"
         )
     owner = files.owner(directory)
     try:
@@ -101,14 +101,17 @@ def write(directory: Path, target: Path) -> tuple[Manifest, int]:
         raise ConfigError(f"{target} exists, and a backup replaces nothing: give another name") from None
     except OSError as error:
         raise StorageError(
-            f"the backup {target} cannot be written: {error.strerror}; no file was made. Name one in a directory that you can "
-            "write to"
+            f"the backup {target} cannot be written: {error.strerror}; no file was made. Name one in a directory that "
+            "you can write to"
         ) from None
     return manifest, known_ms
 
 
 def _name(whole: Path, target: Path) -> None:
-    """Give the file its final name. Raises FileExistsError if the name is taken: unlike a rename, a link replaces nothing."""
+    """Give the file its final name.
+
+    Raises FileExistsError if the name is taken: unlike a rename, a link replaces nothing.
+    """
     try:
         os.link(whole, target)
     except FileExistsError:
@@ -148,8 +151,8 @@ def opened(path: Path) -> Iterator[tuple[Manifest, Path]]:
         except (zipfile.BadZipFile, zlib.error, EOFError, KeyError, RuntimeError, ValueError) as error:
             what = str(error).strip("'\"") or "it ends too early"
             raise CorruptionError(
-                f"{path} is not a backup, or it is damaged ({what}); nothing was changed. Give a file that `raftcoord backup` "
-                "has made"
+                f"{path} is not a backup, or it is damaged ({what}); nothing was changed. Give a file that "
+                "`raftcoord backup` has made"
             ) from None
         except OSError as error:
             where = f" in {name}, and TMPDIR can name another directory" if error.errno in NO_SPACE else ""
@@ -195,7 +198,10 @@ def must_have_node(directory: Path) -> None:
 
 
 def inspect_node(directory: Path) -> Source:
-    """The state of the node in ``directory``, which may be running. Raises ConfigError, CorruptionError or StorageError."""
+    """The state of the node in ``directory``, which may be running.
+
+    Raises ConfigError, CorruptionError or StorageError.
+    """
     must_have_node(directory)
     with opening(directory / files.DB_FILE):
         node, last = files.owner(directory).node, LastEntry(*files.applied(directory))

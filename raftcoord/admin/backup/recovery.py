@@ -1,11 +1,11 @@
 """Recreates a cluster with one node from a copy of its ledger. `raftcoord node add` then adds the others.
 
-The copy becomes the start of a new log. Its entry number and term are higher than those of any earlier node. The only member
-is a node with a new id and a new identity, so messages from earlier nodes never count (hazard H16). After that, the cluster
-works as usual: the one node leads, and new nodes get the ledger from it.
+The copy becomes the start of a new log. Its entry number and term are higher than those of any earlier node. The only
+member is a node with a new id and a new identity, so messages from earlier nodes never count (hazard H16). After that,
+the cluster works as usual: the one node leads, and new nodes get the ledger from it.
 
-The cluster keeps its id, so participants and databases find their decisions again. Decisions that may have been made after the
-copy are marked as lost (core/tables/lost_range.py), and the cluster never reports an outcome for them.
+The cluster keeps its id, so participants and databases find their decisions again. Decisions that may have been made
+after the copy are marked as lost (core/tables/lost_range.py), and the cluster never reports an outcome for them.
 
 Existing data is never changed or deleted. A data directory gets its name only when it is complete.
 """
@@ -41,8 +41,9 @@ from raftcoord.storage.write import Write
 from raftcoord.types import NodeName
 
 _ENTRIES_PER_MS: Final = 64
-"""Faster than any log grows. The new log starts beyond every entry that any node has ever written, including the lost nodes.
-Otherwise programs that have seen those entries (`txn watch --after`) would miss new ones."""
+"""Faster than any log grows. The new log starts beyond every entry that any node has ever written, including the lost
+nodes. Otherwise programs that have seen those entries (`txn watch --after`) would miss new ones.
+"""
 
 _NEWEST: Final = 100
 """Decisions whose times are read."""
@@ -57,15 +58,16 @@ CONNECT_S: Final = 2.0
 """How long a machine may take to accept a connection (s)."""
 
 HELD_S: Final = 0.5
-"""A node waits longer than this for the first message (s). A proxy or tunnel without a node behind it accepts and disconnects
-sooner."""
+"""A node waits longer than this for the first message (s). A proxy or tunnel without a node behind it accepts and
+disconnects sooner.
+"""
 
 
 class RecoveredCluster(NamedTuple):
     """The result of a recovery.
 
-    ``node``: the only member. ``gap``: the transactions whose decisions may be lost. ``moved``: where the previous data is, or
-    None.
+    ``node``: the only member. ``gap``: the transactions whose decisions may be lost. ``moved``: where the previous data
+    is, or None.
     """
 
     node: str
@@ -80,9 +82,10 @@ def recover_cluster(
 ) -> RecoveredCluster:
     """Create the data of node ``name`` from a copy of the ledger, which is consumed.
 
-    ``until_ms``: decisions of transactions that began before this time may be lost (``latest_lost_ms``). ``moved``: where to
-    move existing data; None: the data directory must be empty. ConfigError if it is not, or is in use. ``now_ms``: the time of
-    the recovery. It ensures that the log of a later recovery starts later, even if its ``until_ms`` is earlier.
+    ``until_ms``: decisions of transactions that began before this time may be lost (``latest_lost_ms``). ``moved``:
+    where to move existing data; None: the data directory must be empty. ConfigError if it is not, or is in use.
+    ``now_ms``: the time of the recovery. It ensures that the log of a later recovery starts later, even if its
+    ``until_ms`` is earlier.
     """
     node = config.node(name)
     target = node.data_dir
@@ -90,8 +93,8 @@ def recover_cluster(
     try:
         if moved is None and target.exists() and any(target.iterdir()):
             raise ConfigError(
-                f"there is data in {target}, and nothing was changed; if it is no longer needed, move it away and run this "
-                "again"
+                f"there is data in {target}, and nothing was changed; if it is no longer needed, move it away and "
+                "run this again"
             )
         _clear(unfinished)
         unfinished.parent.mkdir(parents=True, exist_ok=True)
@@ -165,15 +168,17 @@ def _newest_times_ms(ledger: Path) -> list[int]:
 def checked_now_ms(now_ms: int, copy: Path) -> int:
     """``now_ms`` of this machine's clock, or the time of the newest decisions if that is later.
 
-    Raises ConfigError if the clock is clearly behind them. Decisions made after that time would count as undecided, and would
-    be aborted. The median of the newest decisions is used, because the clock of a single node may have been wrong.
+    Raises ConfigError if the clock is clearly behind them. Decisions made after that time would count as undecided, and
+    would be aborted. The median of the newest decisions is used, because the clock of a single node may
+    have been wrong.
     """
     times_ms = _newest_times_ms(copy)
     known_ms = statistics.median_low(times_ms) if times_ms else 0
     if now_ms + ClockBounds().spread_ms_max < known_ms:
         raise ConfigError(
-            f"the clock of this machine shows {clock_text(now_ms)}, but the ledger has decisions of {clock_text(known_ms)}; "
-            "nothing was changed: set the clock first, or decisions made until now could be lost"
+            f"the clock of this machine shows {clock_text(now_ms)}, but the ledger has decisions of "
+            f"{clock_text(known_ms)}; nothing was changed: set the clock first, or decisions made until "
+            "now could be lost"
         )
     return max(now_ms, known_ms)
 
@@ -204,8 +209,8 @@ def _beginning(
 def _since_ms(horizon_ms: int, until_ms: int) -> int:
     """The time from which on decisions may be lost. Transactions that are older than the horizon cannot be decided.
 
-    A horizon that is later than any retention allows was moved by a wrong clock. It may have been lowered after the copy was
-    made, and older transactions decided after that.
+    A horizon that is later than any retention allows was moved by a wrong clock. It may have been lowered after the
+    copy was made, and older transactions decided after that.
     """
     return horizon_ms if horizon_ms <= until_ms - limits.RETENTION_MS_MIN else 0
 
@@ -213,9 +218,9 @@ def _since_ms(horizon_ms: int, until_ms: int) -> int:
 def running_nodes(config: Config) -> list[str]:
     """The names of the nodes that are running. Blocks.
 
-    Recreating a cluster while old nodes run would give two clusters with one id, and two outcomes. A node counts as running if
-    one of its ports keeps a connection open. No answer is needed, because a node gives none without valid certificates or
-    while it is stopped by SIGSTOP.
+    Recreating a cluster while old nodes run would give two clusters with one id, and two outcomes. A node counts as
+    running if one of its ports keeps a connection open. No answer is needed, because a node gives none without valid
+    certificates or while it is stopped by SIGSTOP.
     """
     return asyncio.run(_running(config))
 

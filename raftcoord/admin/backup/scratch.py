@@ -1,10 +1,10 @@
 """Temporary directories on the disk where the result will be stored.
 
-Large files are made there and then renamed. The disk may be that of a node, so directories that killed commands have left are
-deleted by the next one.
+Large files are made there and then renamed. The disk may be that of a node, so directories that killed commands have
+left are deleted by the next one.
 
-A lock on the directory shows whether another command still uses it, but only to commands on the same machine: NFS and SMB in
-Linux lock files and not directories. So machines that share a place must use different prefixes.
+A lock on the directory shows whether another command still uses it, but only to commands on the same machine: NFS and
+SMB in Linux lock files and not directories. So machines that share a place must use different prefixes.
 """
 
 from __future__ import annotations
@@ -36,7 +36,10 @@ def scratch_directory(place: Path, prefix: str) -> Iterator[Path]:
 
 
 def _locked(directory: Path) -> DirectoryLock | None:
-    """The lock on ``directory``. None if it is in use, or if the file system has no such locks; then it is not deleted."""
+    """The lock on ``directory``.
+
+    None if it is in use, or if the file system has no such locks; then it is not deleted.
+    """
     try:
         return DirectoryLock(directory)
     except (ConfigError, OSError):

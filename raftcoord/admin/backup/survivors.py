@@ -1,8 +1,8 @@
 """Reads the remaining disks of a cluster that has lost the majority of its nodes.
 
-The disks are only read. Every entry that one of them has applied was committed, so the new cluster needs a log with all of these.
-The latest log may lack some: a leader that was cut off may have appended entries of a later term, while the lost nodes committed
-earlier ones (Raft, figure 8). Among the logs that have them all, the latest one is used.
+The disks are only read. Every entry that one of them has applied was committed, so the new cluster needs a log with all
+of these. The latest log may lack some: a leader that was cut off may have appended entries of a later term, while the
+lost nodes committed earlier ones (Raft, figure 8). Among the logs that have them all, the latest one is used.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ class LastEntry(NamedTuple):
 class Survivor(NamedTuple):
     """The contents of a data directory.
 
-    ``cluster``: the id, or "" if it is not applied here. ``applied``: the last applied entry. ``terms``: the first entry of each
-    term in the log.
+    ``cluster``: the id, or "" if it is not applied here. ``applied``: the last applied entry. ``terms``: the first
+    entry of each term in the log.
 
-    ``nodes``: the names of the members. ``identity``: that of the data. ``voters``: the identities that count for a majority.
-    ``proposed``: the cluster's id if only the log has it, not the ledger.
+    ``nodes``: the names of the members. ``identity``: that of the data. ``voters``: the identities that count for a
+    majority. ``proposed``: the cluster's id if only the log has it, not the ledger.
     """
 
     directory: Path
@@ -69,8 +69,8 @@ class Survivor(NamedTuple):
 def survey(directory: Path) -> Survivor:
     """Read a data directory, which may be on a read-only disk.
 
-    Raises ConfigError (no node, in use, or written by a newer release), CorruptionError, or StorageError if the disk cannot be
-    read.
+    Raises ConfigError (no node, in use, or written by a newer release), CorruptionError, or StorageError if the disk
+    cannot be read.
     """
     if not files.has_node(directory):
         raise ConfigError(f"no node has its data in {directory}")
@@ -110,14 +110,18 @@ def survey(directory: Path) -> Survivor:
 
 
 def latest(survivors: list[Survivor]) -> Survivor:
-    """The survivor with the latest log that has every applied entry. ConfigError if they belong to different clusters."""
+    """The survivor with the latest log that has every applied entry.
+
+    ConfigError if they belong to different clusters.
+    """
     founded = [each for each in survivors if each.cluster]
     known = founded + [each for each in survivors if each.proposed]
     if not known:
         raise ConfigError(
-            "none of these disks shows that the cluster was ever created; nothing was changed. If a majority of the nodes still "
-            "has its data, start them. If not, restore a backup: raftcoord restore FILE. If there is none, move the data "
-            "directories away and start all nodes. They create a new cluster, which never changes branches of the old one"
+            "none of these disks shows that the cluster was ever created; nothing was changed. If a majority of the "
+            "nodes still has its data, start them. If not, restore a backup: raftcoord restore FILE. If there is none, "
+            "move the data directories away and start all nodes. They create a new cluster, which never changes "
+            "branches of the old one"
         )
     ahead = max(known, key=lambda each: each.applied)
     term = ahead.term_at(ahead.applied)
@@ -132,10 +136,11 @@ def latest(survivors: list[Survivor]) -> Survivor:
 
 
 def majority(found: list[Survivor], best: Survivor) -> list[str]:
-    """The nodes that could continue the cluster, if their data is unchanged since they stopped. Empty if they are too few.
+    """The nodes that could continue the cluster, if their data is unchanged since they stopped. Empty if they
+    are too few.
 
-    ``best`` is included even if it is not a voter. It may have removed itself as the leader, and be the only node with that
-    entry. Then no other node can be elected.
+    ``best`` is included even if it is not a voter. It may have removed itself as the leader, and be the only node with
+    that entry. Then no other node can be elected.
     """
     here = {each.identity: each.node for each in found if each.identity in best.voters}
     return sorted({*here.values(), best.node}) if 2 * len(here) > len(best.voters) else []
@@ -165,9 +170,10 @@ class LedgerCopy(NamedTuple):
 def copy_ledger(survivor: Survivor, found: list[Survivor], place: Path) -> LedgerCopy:
     """Copy the ledger of one of the ``found`` disks into the directory ``place``. The disk itself is only read.
 
-    An entry was committed if any of them has applied it. The end of the log may contain others. They may have been committed
-    and acknowledged, or this node may have been cut off while the lost nodes decided differently. So they are not applied,
-    except for the cluster's id. If the lost nodes had agreed on a different id, their participants refuse this cluster.
+    An entry was committed if any of them has applied it. The end of the log may contain others. They may have been
+    committed and acknowledged, or this node may have been cut off while the lost nodes decided differently. So they are
+    not applied, except for the cluster's id. If the lost nodes had agreed on a different id, their participants refuse
+    this cluster.
     """
     disk = place / survivor.node
     lock = DirectoryLock(survivor.directory)

@@ -1,11 +1,11 @@
 """The audit: compares the branches in databases and participants with the ledger.
 
-Both sides are read in pages, from the newest txid to the oldest, while the cluster keeps running. A difference may only mean
-that something changed between the two reads. So it is read again, in the order in which it proves an error:
+Both sides are read in pages, from the newest txid to the oldest, while the cluster keeps running. A difference may only
+mean that something changed between the two reads. So it is read again, in the order in which it proves an error:
 
     committed here, not in the ledger        first here, then in the ledger: a branch commits only after the decision
-    committed in the ledger, and not here    first in the ledger, then here: a decision names only prepared branches, and
-                                             acknowledged branches are committed
+    committed in the ledger, and not here    first in the ledger, then here: a decision names only prepared branches,
+                                             and acknowledged branches are committed
 
 Transactions whose decision may be lost (core/tables/lost_range.py) have no outcome to compare with. If a branch of one
 is prepared, an operator must record an outcome, and gets the state of the other branches.
@@ -37,7 +37,10 @@ from raftcoord.types import State, TxId
 _FIRST: Final = bytes(16)
 _END: Final = b"\xff" * 16
 _AGAIN_S: Final = 1.0
-"""The pause before a branch is read again that was neither prepared nor committed (s). A commit in progress looks the same."""
+"""The pause before a branch is read again that was neither prepared nor committed (s).
+
+A commit in progress looks the same.
+"""
 
 _UNDO: Final = "the ledger is right: undo the work of this branch by hand"
 _DECIDE: Final = (
@@ -87,7 +90,8 @@ class AuditReport:
 def audit(config: Config, files: Mapping[str, Path], tell: Callable[[AuditFinding], None]) -> AuditReport:
     """Compare every resource of ``config`` and the ``files`` of SQLite participants with the ledger. Blocks.
 
-    ``files``: by the name of the participant. ``tell``: receives each finding. Raises Unavailable if the nodes do not answer.
+    ``files``: by the name of the participant. ``tell``: receives each finding. Raises Unavailable if the nodes
+    do not answer.
     """
     with Client.from_config(config, name="audit") as client, ExitStack() as stack:
         cluster, report = client.cluster_id(), AuditReport()
@@ -222,8 +226,8 @@ class Audit:
             is_open = name in row["outstanding"]
             match effects[txid]:
                 case BranchStatus.ABSENT if txid.ms < past_ms:
-                    # The transaction was finished and its marker deleted. A restored backup of the ledger contains it again, or
-                    # a node is behind and still lists it as open.
+                    # The transaction was finished and its marker deleted. A restored backup of the ledger contains it
+                    # again, or a node is behind and still lists it as open.
                     self._report.unknown += 1
                 case BranchStatus.PREPARED if not is_open:
                     shown, fix = "prepared", f"{_FINISH} while the ledger remembers it"
@@ -274,7 +278,10 @@ class Audit:
 
         self._each(look)
         outcome = "committed" if committed else "aborted"
-        fix = f"raftcoord txn record {txid} {outcome}{''.join(f' --branch {name}' for name in names)} --as NAME --why TEXT"
+        fix = (
+            f"raftcoord txn record {txid} {outcome}{''.join(f' --branch {name}' for name in names)} --as "
+            "NAME --why TEXT"
+        )
         if not committed:
             fix = f"if no other branch of it is committed anywhere: {fix}"
         if txid.ms < horizon_ms:

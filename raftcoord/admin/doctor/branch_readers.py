@@ -27,7 +27,10 @@ class Unreadable(RaftcoordError):
 
 
 class BranchReader(Protocol):
-    """The branches of one resource or participant, called ``name``. Every method raises Unreadable if they cannot be read."""
+    """The branches of one resource or participant, called ``name``.
+
+    Every method raises Unreadable if they cannot be read.
+    """
 
     @property
     def name(self) -> str:
@@ -47,7 +50,10 @@ class BranchReader(Protocol):
 
 
 class ResourceReader:
-    """The database of ``resource``. Raises RaftcoordError if it cannot be reached, or is the database of another resource."""
+    """The database of ``resource``.
+
+    Raises RaftcoordError if it cannot be reached, or is the database of another resource.
+    """
 
     def __init__(self, resource: ResourceConfig, cluster: str) -> None:
         self.name = str(resource.name)
@@ -76,7 +82,10 @@ class ResourceReader:
         return frozenset(each.gid.txid for each in listed if each.here and each.gid.branch == self.name)
 
     def effects(self, txids: Collection[TxId]) -> Mapping[TxId, BranchStatus]:
-        """See BranchReader. The prepared branches are read first, so a branch that commits in between is found by its marker."""
+        """See BranchReader.
+
+        The prepared branches are read first, so a branch that commits in between is found by its marker.
+        """
         prepared = self.prepared()
         marked = self._run(self._dialect.marked([self._gid(txid) for txid in txids])) if txids else frozenset()
         found = {txid: BranchStatus.PREPARED if txid in prepared else BranchStatus.ABSENT for txid in txids}
@@ -144,7 +153,10 @@ class AccountsReader:
             raise
 
     def committed(self, since: bytes, before: bytes, limit: int) -> list[TxId]:
-        sql = f"SELECT txid FROM finished WHERE {_PART} AND verdict = ? AND txid >= ? AND txid < ? ORDER BY txid DESC LIMIT ?"
+        sql = (
+            f"SELECT txid FROM finished WHERE {_PART} AND verdict = ? AND txid >= ? AND txid < ? ORDER BY "
+            "txid DESC LIMIT ?"
+        )
         rows = self._read(sql, self._suffix, int(Verdict.COMMIT), since, before, limit)
         return [TxId(raw[:_TXID_BYTES]) for (raw,) in rows]
 

@@ -17,7 +17,10 @@ from raftcoord.errors import RaftcoordError
 from raftcoord.types import State, TxId
 
 ORPHAN_S: Final = 60.0
-"""How long a branch may stay prepared (s). A resolver finishes the branches of a crashed program in about two seconds."""
+"""How long a branch may stay prepared (s).
+
+A resolver finishes the branches of a crashed program in about two seconds.
+"""
 
 SHOWN_MAX: Final = 20
 """Branches of one resource that get their own row."""
@@ -36,8 +39,8 @@ class PreparedFound(NamedTuple):
 
     ``ours``: those of raftcoord, of any cluster, with their age (s). ``others``: of other programs.
 
-    ``user``: the user of the resource if it can finish only its own branches, otherwise "". ``owners``: the user who prepared
-    each branch.
+    ``user``: the user of the resource if it can finish only its own branches, otherwise "". ``owners``: the user who
+    prepared each branch.
     """
 
     ours: list[tuple[PreparedHere, float]]
@@ -70,7 +73,10 @@ def judge_prepared(
     clusters = Counter(each.gid.cluster for each, _ in found.ours)
     if not cluster:
         if clusters:
-            what = f"{clusters.total()} prepared, of cluster {', '.join(clusters)}; no node could tell which is this cluster"
+            what = (
+                f"{clusters.total()} prepared, of cluster {', '.join(clusters)}; no node could tell which "
+                "is this cluster"
+            )
             rows.append(Row(subject, "prepared", Severity.NOTE, what))
     else:
         mine = [(each, age_s) for each, age_s in found.ours if each.gid.cluster == cluster]
@@ -180,8 +186,8 @@ def judge_damages(found: DamagePage | RaftcoordError) -> list[Row]:
             DAMAGE,
             Severity.ERROR,
             f"transaction {each.txid}, branch {each.branch}: {each.what}",
-            f"compare its branches and correct them by the ledger; then: raftcoord txn acknowledge {each.txid} {each.branch} "
-            "--as NAME",
+            f"compare its branches and correct them by the ledger; then: raftcoord txn acknowledge {each.txid} "
+            f"{each.branch} --as NAME",
         )
         for each in pending
     ]

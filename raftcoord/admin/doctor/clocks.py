@@ -1,7 +1,7 @@
 """Checks of clocks, of the horizon and of the retention.
 
-A clock counts as wrong only by the part of the difference that the duration of the request cannot explain. The horizon is
-compared with the median clock of the nodes, because a single clock may be wrong.
+A clock counts as wrong only by the part of the difference that the duration of the request cannot explain. The horizon
+is compared with the median clock of the nodes, because a single clock may be wrong.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ from raftcoord.admin.doctor.findings import CLUSTER, Row, Severity
 from raftcoord.api.answers import NodeStatus
 
 APART_MS: Final = 1_000
-"""The difference between clocks from which on there is a warning (ms). NTP keeps machines within tens of milliseconds."""
+"""The difference between clocks from which on there is a warning (ms).
+
+NTP keeps machines within tens of milliseconds.
+"""
 
 CHECK: Final = "clock"
 _NTP: Final = "let NTP keep that machine's clock: timedatectl set-ntp true, or chronyc tracking to see why it does not"
@@ -24,8 +27,8 @@ HORIZON: Final = "horizon"
 RETENTION: Final = "retention"
 _LOWER: Final = (
     "correct the clocks first (the rows of each node); then run: raftcoord horizon lower --as NAME. It explains the "
-    "consequences, and changes nothing until you confirm them. If it was already lowered with --after (see raftcoord acts), "
-    "wait instead"
+    "consequences, and changes nothing until you confirm them. If it was already lowered with --after (see raftcoord "
+    "acts), wait instead"
 )
 _WAIT: Final = "wait until the clocks have reached it; it is too close to them to be lowered"
 
@@ -118,7 +121,8 @@ def _horizon(ahead_ms: float, error_ms: float, retention_ms: int, horizon_ms: in
     if ahead_ms > error_ms:
         what = (
             f"it is {_long_span(ahead_ms)} ahead of the nodes' clocks: until then the nodes refuse every new txid, "
-            "and finished transactions are forgotten at once. A majority of the clocks was wrong, or an older release ran"
+            "and finished transactions are forgotten at once. A majority of the clocks was wrong, or an "
+            "older release ran"
         )
         lowest_ms = limits.ClockBounds().used_ahead_ms_max
         return Row(CLUSTER, HORIZON, Severity.ERROR, what, _LOWER if ahead_ms - error_ms > lowest_ms else _WAIT)

@@ -1,7 +1,7 @@
 """Checks of one resource, over its own database session.
 
-Every problem becomes a row; nothing is raised. The functions block for as long as the database does, so call them in a thread.
-They change nothing, and no row contains a password.
+Every problem becomes a row; nothing is raised. The functions block for as long as the database does, so call them in a
+thread. They change nothing, and no row contains a password.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ SECOND_LOOK_S: Final = 1.0
 
 
 class DatabaseLook(NamedTuple):
-    """The rows, and the prepared branches for a caller that can ask the ledger. ``found`` is None if they could not be listed."""
+    """The rows, and the prepared branches for a caller that can ask the ledger.
+
+    ``found`` is None if they could not be listed.
+    """
 
     rows: list[Row]
     found: PreparedFound | None

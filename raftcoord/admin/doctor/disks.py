@@ -1,7 +1,8 @@
-"""Checks of data directories: whether they exist, who can use them, their file system, free space and the speed of fsync.
+"""Checks of data directories: whether they exist, who can use them, their file system, free space and the
+speed of fsync.
 
-The probe that measures fsync has no name from the moment it is created, so it never remains. No check can prove that a disk
-keeps data in a power failure, and the rows say so.
+The probe that measures fsync has no name from the moment it is created, so it never remains. No check can prove that a
+disk keeps data in a power failure, and the rows say so.
 """
 
 from __future__ import annotations
@@ -25,14 +26,18 @@ from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.storage.directory import CONTAINER_LAYER, IN_MEMORY, NETWORK, OF_THE_HOST, kind_of
 
 FREE_BYTES_ERROR: Final = 128 << 20
-"""Free bytes below which a node may stop within minutes. Its log keeps up to 64 MiB, and the write-ahead log of node.db 15
-MiB."""
+"""Free bytes below which a node may stop within minutes. Its log keeps up to 64 MiB, and the write-ahead log of
+node.db 15 MiB.
+"""
 
 FREE_BYTES_WARNING: Final = 1 << 30
 """Free bytes below which there is a warning. A busy day, or a copy of the ledger for a slow node, can need as much."""
 
 HONEST_S: Final = 20e-6
-"""The shortest plausible fdatasync (s). The fastest NVMe disks with a protected cache need about this for one write and flush."""
+"""The shortest plausible fdatasync (s).
+
+The fastest NVMe disks with a protected cache need about this for one write and flush.
+"""
 
 SLOW_S: Final = 0.02
 """The median from which on an fdatasync is too slow (s). Each decision waits for one on a majority of the nodes."""
@@ -113,7 +118,10 @@ def judge_room(subject: str, free_bytes: int) -> Row:
 
 def judge_speed(subject: str, found: Speed) -> Row:
     """The row for the speed of fdatasync."""
-    figure = f"fdatasync of {_PROBE_BYTES} bytes: median {_ms(found.median_s)}, slowest {_ms(found.slowest_s)} of {found.times}"
+    figure = (
+        f"fdatasync of {_PROBE_BYTES} bytes: median {_ms(found.median_s)}, slowest {_ms(found.slowest_s)} of "
+        f"{found.times}"
+    )
     if found.median_s < HONEST_S:
         what = f"{figure}: no disk is that fast, so fdatasync does nothing, and a power failure can lose decisions"
         fix = "no tmpfs, no eatmydata, no barrier=0 or nobarrier mount, no cache=unsafe below a virtual machine"
@@ -126,7 +134,10 @@ def judge_speed(subject: str, found: Speed) -> Row:
 
 
 def speed(directory: Path, clock: Callable[[], float] = time.perf_counter) -> Speed:
-    """Append to an unnamed file in ``directory`` and sync it, PROBES times or until PROBE_S_MAX has passed. Raises OSError."""
+    """Append to an unnamed file in ``directory`` and sync it, PROBES times or until PROBE_S_MAX has passed.
+
+    Raises OSError.
+    """
     sync = getattr(os, "fdatasync", os.fsync)
     took: list[float] = []
     with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
@@ -140,7 +151,10 @@ def speed(directory: Path, clock: Callable[[], float] = time.perf_counter) -> Sp
 
 
 def judge_process(subject: str, pid: int) -> list[Row]:
-    """An error if a library that disables fsync is loaded into process ``pid``. No row if not, or if that cannot be checked."""
+    """An error if a library that disables fsync is loaded into process ``pid``.
+
+    No row if not, or if that cannot be checked.
+    """
     if sys.platform != "linux":
         return []
     try:
@@ -161,7 +175,10 @@ def _ms(seconds: float) -> str:
 
 
 def judge_files(subject: str, directory: Path, beside: Iterable[Path]) -> Row:
-    """Whether other users can access a node's ``directory``, the files in it, or the files ``beside`` it. Raises OSError."""
+    """Whether other users can access a node's ``directory``, the files in it, or the files ``beside`` it.
+
+    Raises OSError.
+    """
     here = [directory, *permissions.plain_files(directory)] if directory.is_dir() else []
     opened = [path for path in (*here, *beside) if path.exists() and permissions.mode_for_others(path)]
     if not opened:

@@ -1,6 +1,7 @@
 """Checks of the nodes, by what each one reports about itself.
 
-``judge`` and its helpers work on values and ask nothing. Each node in cluster.yaml gets a row that says whether it answers.
+``judge`` and its helpers work on values and ask nothing. Each node in cluster.yaml gets a row that says
+whether it answers.
 """
 
 from __future__ import annotations
@@ -123,7 +124,10 @@ def _waiting(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
             fix = f"start {', '.join(awaited)}"
             if name in refused:
                 what += "; other nodes refuse it, because its name is known and its data directory is new"
-                fix = f"give it its old data directory back, or, if that is lost permanently: raftcoord node replace {name}"
+                fix = (
+                    "give it its old data directory back, or, if that is lost permanently: raftcoord node "
+                    f"replace {name}"
+                )
             yield Row(f"node {name}", "takes part", Severity.ERROR, what, fix)
 
 
@@ -150,10 +154,13 @@ def _participants(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
         if missing and info["uptime_s"] >= SETTLED_S:
             more = f" and {len(missing) - SHOWN_MAX} more" if len(missing) > SHOWN_MAX else ""
             what = (
-                f"connected to other nodes and not to this one: {', '.join(missing[:SHOWN_MAX])}{more}; it aborts every "
-                "transaction with them that it coordinates"
+                f"connected to other nodes and not to this one: {', '.join(missing[:SHOWN_MAX])}{more}; it aborts "
+                "every transaction with them that it coordinates"
             )
-            fix = f"restart them with a cluster.yaml that names {name} as it is now; if it does, let them reach its client port"
+            fix = (
+                f"restart them with a cluster.yaml that names {name} as it is now; if it does, let them reach "
+                "its client port"
+            )
             yield Row(f"node {name}", "participants", Severity.WARNING, what, fix)
 
 

@@ -1,7 +1,7 @@
 """Runs all checks of the doctor at the same time.
 
-The examination takes at most about 20 s, even if name servers, nodes, databases or file systems hang. Problems become rows,
-not exceptions.
+The examination takes at most about 20 s, even if name servers, nodes, databases or file systems hang. Problems become
+rows, not exceptions.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ _T = TypeVar("_T")
 
 
 def examine(config: Config, tell: Callable[[str], None] = lambda _: None) -> DoctorReport:
-    """Check everything in ``config``, whose ``path`` must be a file. ``tell``: receives progress if it is slow. Blocks."""
+    """Check everything in ``config``, whose ``path`` must be a file.
+
+    ``tell``: receives progress if it is slow. Blocks.
+    """
     return asyncio.run(_Examination(config, tell).run())
 
 
@@ -177,8 +180,8 @@ def _read(config: Config) -> Row:
 async def in_thread(work: Callable[[], _T], timeout_s: float) -> _T:
     """The result of ``work()``, which runs in its own thread. Raises TimeoutError after ``timeout_s``.
 
-    A thread that hangs, because of a database or a network file system, blocks neither the event loop nor the end of the
-    process. With ``asyncio.to_thread`` the process would wait for it.
+    A thread that hangs, because of a database or a network file system, blocks neither the event loop nor the end of
+    the process. With ``asyncio.to_thread`` the process would wait for it.
     """
     loop = asyncio.get_running_loop()
     answered: asyncio.Future[_T] = loop.create_future()

@@ -165,7 +165,8 @@ class PatchedRaft(Raft):
     def _on_pre_vote(self, node: Any, message: Message) -> None:
         granted = message["term"] > self.term and self._is_up_to_date(message) and not self._has_leader()
         if granted and self._pre_voters and self._now < self._asked_at + self._timing.election_min / 2:
-            # Both ask at the same time. If both then stood for election, each could lose, and a whole timeout would pass.
+            # Both ask at the same time. If both then stood for election, each could lose, and a whole
+            # timeout would pass.
             if self._is_behind(message) or node.id < self._id:
                 self._pre_voters = set()
             else:
@@ -295,7 +296,10 @@ class PatchedRaft(Raft):
         )
 
     def _is_repetition(self, leader: int, following: int) -> bool:
-        """Whether this leader just got the same answer. A new commit index alone needs no answer, but a heartbeat does."""
+        """Whether this leader just got the same answer.
+
+        A new commit index alone needs no answer, but a heartbeat does.
+        """
         told, at = (leader, self.term, following), self._now
         if told == self._acknowledged and at < self._acknowledged_at + self._timing.heartbeat / 2:
             return True
@@ -308,7 +312,8 @@ class PatchedRaft(Raft):
         if message["term"] != self.term or not self.is_leader or node not in self._SyncObj__otherNodes:  # H3
             return
         following = self._SyncObj__raftNextIndex[node]
-        # Each message in flight is rejected separately. A later rejection may name a higher index, and must not undo the first.
+        # Each message in flight is rejected separately. A later rejection may name a higher index, and must not
+        # undo the first.
         most = following if message["reset"] else self.log.last_index + 1
         message = {**message, "next_node_idx": min(message["next_node_idx"], most)}
         self._SyncObj__onMessageReceived(node, message)

@@ -5,7 +5,8 @@ an entry only when it is synced.
 
 This module replaces these parts of PySyncObj:
 
-- the tick: everything that has gathered is sent at once, and a follower that waits for a commit index gets it immediately (H13)
+- the tick: everything that has gathered is sent at once, and a follower that waits for a commit index gets it
+  immediately (H13)
 - the commit rule: the leader counts what it has synced, and every majority is one of the voters that ``follow`` sets
 - the step-down of a leader without a majority: after one election timeout instead of 30 s (H11)
 - administrative commands: there are none (H15)
@@ -27,13 +28,13 @@ from raftcoord.limits import APPEND_BYTES_MAX, NodeBounds
 from raftcoord.storage.records import Entry
 
 _ROUND_TRIPS: Final = 6.0
-"""The shortest election timeout in round trips to a majority. A candidate needs two for its votes, and the first one should have
-them before the second one asks.
+"""The shortest election timeout in round trips to a majority. A candidate needs two for its votes, and the first one
+should have them before the second one asks.
 """
 
 _TIMES_MAX: Final = 10.0
-"""The longest that round trips can make the election timeouts, in times the configured ones. A cluster whose processes hang must
-not wait for minutes afterwards.
+"""The longest that round trips can make the election timeouts, in times the configured ones. A cluster whose processes
+hang must not wait for minutes afterwards.
 """
 
 _ROLES: Final = {STATE.FOLLOWER: "follower", STATE.CANDIDATE: "candidate", STATE.LEADER: "leader"}
@@ -286,8 +287,8 @@ class Raft(SyncObj):  # type: ignore[misc]
         The leader may send entries before its own sync, if its term is on disk.
         """
         if self.log.hard_state_dirty:
-            # All messages show the new term or vote, so all wait. Acknowledgements of the old term are dropped, because a new
-            # leader may have replaced the entries that they cover.
+            # All messages show the new term or vote, so all wait. Acknowledgements of the old term are dropped, because
+            # a new leader may have replaced the entries that they cover.
             return [], [each for each in messages if each[1]["type"] != "next_node_idx" or each[1]["term"] == self.term]
         at_once: list[tuple[int, Message]] = []
         after_sync: list[tuple[int, Message]] = []
@@ -363,8 +364,8 @@ class Raft(SyncObj):  # type: ignore[misc]
 
     def answering(self, now: float) -> frozenset[int]:
         """See Engine."""
-        # The followers wait at least an election timeout before they elect another leader. If this one stepped down earlier, for
-        # example because their disks are slow, the cluster would only be without a leader.
+        # The followers wait at least an election timeout before they elect another leader. If this one stepped down
+        # earlier, for example because their disks are slow, the cluster would only be without a leader.
         patience_s = max(self._configured.election_max, self._timing.election_min)
         since, heard = now - patience_s, self._SyncObj__lastResponseTime
         return frozenset(node.id for node in self._peers if heard[node] > since)

@@ -1,9 +1,11 @@
 """References in the payloads of a saga to the results of earlier steps.
 
-    {"order": {"$result": "orders.number"}}    becomes    {"order": 17}    if the step ``orders`` has returned {"number": 17}
+If the step ``orders`` has returned {"number": 17}:
 
-The text names an earlier step, then the path into its result: the key of an object or the position in a list. References
-that can never be resolved are refused before the saga begins.
+    {"order": {"$result": "orders.number"}}    becomes    {"order": 17}
+
+The text names an earlier step, then the path into its result: the key of an object or the position in a list.
+References that can never be resolved are refused before the saga begins.
 """
 
 from __future__ import annotations
@@ -35,8 +37,8 @@ def check_references(steps: Mapping[str, Payload]) -> None:
             if not isinstance(reference, str) or reference.partition(".")[0] not in earlier:
                 there = f"name one of {', '.join(earlier)}" if earlier else "the first step has none before it"
                 raise LocalProtocolError(
-                    f"the payload for {step!r} has {{{RESULT!r}: {str(reference)[:_QUOTED_MAX]!r}}}, which is not a result of an "
-                    f"earlier step: {there}"
+                    f"the payload for {step!r} has {{{RESULT!r}: {str(reference)[:_QUOTED_MAX]!r}}}, which is not a "
+                    f"result of an earlier step: {there}"
                 )
         earlier.append(step)
 

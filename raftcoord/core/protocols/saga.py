@@ -1,14 +1,14 @@
 """A saga: two-phase commit that runs its steps in order and undoes them in reverse order.
 
 A step does its work when it receives the prepare request, and the effects are visible immediately. It has nothing to do
-when the saga commits, and undoes its work when the saga aborts. The rules of two_phase.py hold here as well: one proposal,
-every answer is the recorded outcome, and an abort goes to every step that may have done something. There are two more
-rules:
+when the saga commits, and undoes its work when the saga aborts. The rules of two_phase.py hold here as well: one
+proposal, every answer is the recorded outcome, and an abort goes to every step that may have done something. There are
+two more rules:
 
 - A step gets its prepare request after all earlier ones have voted yes, and the first one when the participants of all
   steps are connected. So no work is done and undone because a participant is down.
-- An abort goes to the last step first, and to each other step after the next one has acknowledged. At the deadline it goes
-  to all remaining steps at once, because a participant that waits longer asks for the outcome itself.
+- An abort goes to the last step first, and to each other step after the next one has acknowledged. At the deadline it
+  goes to all remaining steps at once, because a participant that waits longer asks for the outcome itself.
 
 The reverse order is best effort: it ends if the node that runs the saga stops. Nothing may depend on it.
 """

@@ -1,14 +1,15 @@
 """The coordinator of one transaction with two-phase commit: events in, effects out. No I/O, clock or randomness.
 
-The coordinator asks every branch to prepare, counts the votes, and proposes one decision to the ledger. The ledger decides,
-not the coordinator: a participant in doubt may have asked another node for the outcome, which may have recorded ABORT. So
-there is one path: votes, one proposal, the recorded decision, reply and delivery. The caller gets exactly one reply.
-Branches receive nothing before a decision is recorded.
+The coordinator asks every branch to prepare, counts the votes, and proposes one decision to the ledger. The ledger
+decides, not the coordinator: a participant in doubt may have asked another node for the outcome, which may have
+recorded ABORT. So there is one path: votes, one proposal, the recorded decision, reply and delivery. The caller gets
+exactly one reply. Branches receive nothing before a decision is recorded.
 
-- If a vote is late, or the connection is lost, the coordinator proposes ABORT. Silence proves nothing, because the branch
-  may be prepared; but as long as the ledger has no decision, it is always safe to propose ABORT.
+- If a vote is late, or the connection is lost, the coordinator proposes ABORT. Silence proves nothing, because the
+  branch may be prepared; but as long as the ledger has no decision, it is always safe to propose ABORT.
 - A COMMIT names the branches that voted yes. A read-only branch keeps nothing, and its vote has released it.
-- An ABORT names all branches that may have prepared: those that voted yes, and those that were asked and have not answered.
+- An ABORT names all branches that may have prepared: those that voted yes, and those that were asked and have
+  not answered.
 - If every vote is read-only, the COMMIT is still recorded, without branches. Otherwise a later request for the outcome
   could record ABORT, although the caller got COMMITTED.
 - Branches receive the recorded decision. It may differ from the proposal.
@@ -16,14 +17,15 @@ Branches receive nothing before a decision is recorded.
   another transaction used the same txid. The caller gets an error that names it. Our branches that this COMMIT does not
   name receive ABORT. The coordinator that proposed it delivers it to the others.
 - FORGOTTEN: the txid is now older than the horizon. A branch that is still prepared cannot belong to a forgotten COMMIT
-  (see tables/decisions.py), so ours receive ABORT. But a node proposes again when a leader is lost, and the first proposal
-  may have been recorded, carried out and forgotten by then. So the reply is that the outcome is in doubt.
+  (see tables/decisions.py), so ours receive ABORT. But a node proposes again when a leader is lost, and the first
+  proposal may have been recorded, carried out and forgotten by then. So the reply is that the outcome is in doubt.
 - If the result of the proposal is unknown at the deadline, the reply is that the outcome is in doubt, and nothing is
-  delivered, because a guess would be a second decision. If the ledger has a decision, the leader delivers it; if not, the
-  branches ask for the outcome.
+  delivered, because a guess would be a second decision. If the ledger has a decision, the leader delivers it; if not,
+  the branches ask for the outcome.
 
-After ``Deliver`` other parts of the node repeat the outcome until each branch has acknowledged it, and report that to the
-ledger. The coordinator then remains only for a caller that waits for the acknowledgements, and ends at the deadline.
+After ``Deliver`` other parts of the node repeat the outcome until each branch has acknowledged it, and report that to
+the ledger. The coordinator then remains only for a caller that waits for the acknowledgements, and ends at
+the deadline.
 
 The three tables below define the whole behaviour. A missing key is a bug, which ``broken`` reports.
 """

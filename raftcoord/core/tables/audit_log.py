@@ -1,4 +1,7 @@
-"""The audit log: what operators did, who, when and why. The newest ACTS_MAX entries are kept, regardless of the horizon."""
+"""The audit log: what operators did, who, when and why.
+
+The newest ACTS_MAX entries are kept, regardless of the horizon.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Damage: branches that ended differently from the decision, and who has dealt with them. XA calls it a heuristic outcome."""
+"""Damage: branches that ended differently from the decision, and who has dealt with them.
+
+XA calls it a heuristic outcome.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +36,8 @@ class Damage(NamedTuple):
     """A branch that ended outside the protocol. ``acknowledged_by``: who has dealt with it; "": not yet.
 
     ``settled_ms``: when it was acknowledged by ``Settle``; 0: it was not, or an older release acknowledged it. Older
-    releases recorded the operator's word as the branch's acknowledgement. This record then is the only thing that keeps the
-    branch from getting ABORTED for a forgotten COMMIT, so it stays permanently.
+    releases recorded the operator's word as the branch's acknowledgement. This record then is the only thing that keeps
+    the branch from getting ABORTED for a forgotten COMMIT, so it stays permanently.
     """
 
     txid: TxId
@@ -99,8 +102,8 @@ class Acknowledge(NamedTuple):
 class Settle(NamedTuple):
     """``who`` has dealt with the damage of these branches.
 
-    ``damages``: (txid, branches) pairs; unknown ones are ignored. Outstanding branches of a COMMIT are closed. The horizon
-    deletes the records.
+    ``damages``: (txid, branches) pairs; unknown ones are ignored. Outstanding branches of a COMMIT are closed. The
+    horizon deletes the records.
     """
 
     damages: BranchesByTxid

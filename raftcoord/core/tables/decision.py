@@ -5,9 +5,9 @@ A decision that may still change has a row of its own, under its txid:
     flags     what SQL must see of the record: COMMIT_FLAG, OPEN_FLAG, CLOSED_FLAG
     record    the fields in MessagePack
 
-Most decisions are final by the time that the ledger is stored. From version GROUPED on, they are stored in groups: a row costs
-SQLite several times as much as the decision in it. A group holds decisions with the same verdict whose txids are of the same span
-of time (SPAN_MS), so a decision is found by looking at the groups of its span:
+Most decisions are final by the time that the ledger is stored. From version GROUPED on, they are stored in groups: a
+row costs SQLite several times as much as the decision in it. A group holds decisions with the same verdict whose txids
+are of the same span of time (SPAN_MS), so a decision is found by looking at the groups of its span:
 
     txid      the last txid of the group, then its first one
     flags     GROUP_FLAG and the verdict
@@ -33,8 +33,9 @@ GROUPED: Final = 5
 COMMIT_FLAG: Final = 1
 OPEN_FLAG: Final = 2
 CLOSED_FLAG: Final = 4
-"""The verdict is COMMIT; a branch is outstanding; it is a COMMIT and an operator closed a branch. The horizon deletes a decision
-unless its flags are 3, or 4 and more."""
+"""The verdict is COMMIT; a branch is outstanding; it is a COMMIT and an operator closed a branch. The horizon deletes a
+decision unless its flags are 3, or 4 and more.
+"""
 GROUP_FLAG: Final = 8
 
 SPAN_BITS: Final = 10
@@ -69,7 +70,8 @@ STATES: Final = (State.ABORTED, State.COMMITTED)
 class Decision(NamedTuple):
     """A recorded decision. ``outstanding``: the branches that have not acknowledged it; (term, index): its log entry.
 
-    ``closed``: branches that are not outstanding because an operator closed them. ``digest``, ``cause``, ``code``: see Decide.
+    ``closed``: branches that are not outstanding because an operator closed them. ``digest``, ``cause``,
+    ``code``: see Decide.
     """
 
     txid: TxId
@@ -142,8 +144,8 @@ def _decision(txid: bytes, flags: int, record: bytes, crc: int) -> Decision:
 def decision_rows(decisions: Iterable[Decision], stored_index: int) -> list[tuple[bytes, int, bytes, int]]:
     """The rows that store ``decisions``.
 
-    ``stored_index``: the log index up to which the ledger was stored before. A decision that was recorded after it has no row
-    yet, so it can go into a group if it is final.
+    ``stored_index``: the log index up to which the ledger was stored before. A decision that was recorded after it has
+    no row yet, so it can go into a group if it is final.
     """
     rows: list[tuple[bytes, int, bytes, int]] = []
     final: list[Decision] = []
@@ -201,7 +203,9 @@ def end_of_span(txid: bytes) -> bytes:
 
 
 def groups_around(txid: bytes) -> tuple[str, tuple[bytes, ...]]:
-    """The condition in SQL, from "INDEXED BY" on, for the groups that may hold the decision of ``txid``, and its parameters."""
+    """The condition in SQL, from "INDEXED BY" on, for the groups that may hold the decision of ``txid``, and
+    its parameters.
+    """
     condition = (
         "INDEXED BY decisions_by_flags WHERE flags IN (8, 9) AND txid > ? AND txid < ? AND substr(txid, 17) <= ?"
     )
@@ -216,8 +220,8 @@ def _called(key: object, *_: object) -> str:
 
 ROWS: Final = Rows(
     sql=(
-        "CREATE TABLE decisions(txid BLOB PRIMARY KEY, flags INTEGER NOT NULL, record BLOB NOT NULL, crc INTEGER NOT NULL) "
-        "WITHOUT ROWID"
+        "CREATE TABLE decisions(txid BLOB PRIMARY KEY, flags INTEGER NOT NULL, record BLOB NOT NULL, crc INTEGER NOT "
+        "NULL) WITHOUT ROWID"
     ),
     columns=("txid", "flags", "record", "crc"),
     keys=1,

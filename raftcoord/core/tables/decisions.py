@@ -1,16 +1,16 @@
 """The table of decisions. The first decision for a txid is the only one.
 
-Every node applies the same commands in the same order, and a result depends only on the commands before it: not on clocks,
-memory limits or files. So all nodes give the same result for a proposed decision:
+Every node applies the same commands in the same order, and a result depends only on the commands before it: not on
+clocks, memory limits or files. So all nodes give the same result for a proposed decision:
 
     the txid has a decision        that decision, whatever is proposed
     older than the horizon         FORGOTTEN: it was finished, or never committed; nothing is recorded
     in the gap (lost_range.py)            FORGOTTEN: its decision may be lost, so nothing is recorded
     otherwise                      the proposed decision is recorded
 
-A decision is forgotten when it is older than the horizon and also retirable: an ABORT, or a COMMIT that every branch has
-acknowledged. If an operator has closed a branch of a COMMIT, the decision is kept permanently, because that branch has not
-acknowledged it and must get COMMIT if it ever comes back.
+A decision is forgotten when it is older than the horizon and also retirable: an ABORT, or a COMMIT that every branch
+has acknowledged. If an operator has closed a branch of a COMMIT, the decision is kept permanently, because that branch
+has not acknowledged it and must get COMMIT if it ever comes back.
 
 A branch in doubt may treat FORGOTTEN as ABORTED: a COMMIT is forgotten only after every branch that it names has
 acknowledged it, so a branch that is still prepared cannot belong to it. No other caller may do that, because it may ask
@@ -78,10 +78,10 @@ _OPTIONAL_FIELDS: Final = {(str,), (str, str), (str, str, str), (NoneType, str),
 class Decide(NamedTuple):
     """Propose a decision. The first for a txid is recorded; later ones get that one as their result.
 
-    ``branches``: those that must be told (for a COMMIT, the yes-voters); ``branch``: the one that caused an abort, or "";
-    ``at_ms``: the proposer's clock, for people only; ``digest``: of the payloads if the client chose the txid and may
-    submit the transaction again, else None; ``cause``: of an abort, the value of an AbortCause; ``code``: the participant's
-    code for it. Both are None in decisions from before version CAUSES.
+    ``branches``: those that must be told (for a COMMIT, the yes-voters); ``branch``: the one that caused an abort, or
+    ""; ``at_ms``: the proposer's clock, for people only; ``digest``: of the payloads if the client chose the txid and
+    may submit the transaction again, else None; ``cause``: of an abort, the value of an AbortCause; ``code``: the
+    participant's code for it. Both are None in decisions from before version CAUSES.
     """
 
     txid: TxId
@@ -137,10 +137,11 @@ make_decide: Final = maker(Decide)
 
 
 def plain_decides(rows: Sequence[Any]) -> list[Decide] | None:
-    """The commands in ``rows`` if all of them are valid decisions without optional fields and within their bounds; else None.
+    """The commands in ``rows`` if all of them are valid decisions without optional fields and within their
+    bounds; else None.
 
-    Most entries are like that, and every node reads them. Checking column by column takes a fifth of the time of ``read``
-    and ``bounds_error``.
+    Most entries are like that, and every node reads them. Checking column by column takes a fifth of the time of
+    ``read`` and ``bounds_error``.
     """
     try:
         kinds, txids, verdicts, branches, reasons, branch, at_ms = zip(*rows, strict=True)
@@ -179,11 +180,11 @@ class Complete(NamedTuple):
 
 
 class Close(NamedTuple):
-    """Operator ``who`` closes branches of COMMITs that will never come back: the cluster no longer waits for them. ``why``:
-    the reason.
+    """Operator ``who`` closes branches of COMMITs that will never come back: the cluster no longer waits for them.
+    ``why``: the reason.
 
-    ``branches``: (txid, branches) pairs. Branches that are not outstanding, or not of a COMMIT, are ignored. The decision
-    is kept permanently, so a branch that comes back after all gets COMMIT.
+    ``branches``: (txid, branches) pairs. Branches that are not outstanding, or not of a COMMIT, are ignored. The
+    decision is kept permanently, so a branch that comes back after all gets COMMIT.
     """
 
     branches: BranchesByTxid
@@ -229,7 +230,8 @@ class Decisions(Table):
             tuple[bytes, bytes], ...
         ] = ()  # (new, old) horizon of each lowering that is not stored yet
         self._older = stored.older
-        # An open decision below the floor is only in _open. A second copy here would stay open after the first was completed.
+        # An open decision below the floor is only in _open. A second copy here would stay open after the first
+        # was completed.
         self._decisions: dict[TxId, Decision] = {d.txid: d for d in stored.rows if d.txid >= stored.floor}
         still_open = sorted((d for d in stored.rows if d.outstanding), key=lambda d: d.index)  # rows come in any order
         self._open: dict[TxId, Decision] = {d.txid: d for d in still_open}
@@ -253,8 +255,8 @@ class Decisions(Table):
         return found
 
     def _on_disk(self, txid: TxId) -> Decision | None:
-        """The stored decision, unless it was forgotten before the horizon was lowered. The disk has such rows until that is
-        stored.
+        """The stored decision, unless it was forgotten before the horizon was lowered. The disk has such rows until
+        that is stored.
         """
         found: Decision | None = self._older(txid)
         if found is not None and found.retirable and any(low <= txid < high for low, high in self._lowered):
@@ -439,7 +441,10 @@ class Decisions(Table):
                 del table[txid]
 
     def lower(self, bound: bytes) -> bool:
-        """Lower the horizon. Returns False, and changes nothing, if a decision between the old and the new one is open."""
+        """Lower the horizon.
+
+        Returns False, and changes nothing, if a decision between the old and the new one is open.
+        """
         high = self.bound
         if any(bound <= txid < high for txid in self._open):
             return False

@@ -1,7 +1,8 @@
 """The horizon: finished transactions before it are forgotten.
 
-It moves forwards. Only an operator can lower it (Lower), after wrong clocks have moved it into the future. The new horizon
-is still above every txid that was made, so everything that was forgotten or answered with FORGOTTEN stays forgotten.
+It moves forwards. Only an operator can lower it (Lower), after wrong clocks have moved it into the future. The new
+horizon is still above every txid that was made, so everything that was forgotten or answered with FORGOTTEN
+stays forgotten.
 """
 
 from __future__ import annotations
@@ -51,8 +52,9 @@ class AdvanceHorizon(NamedTuple):
 class LowerHorizon(NamedTuple):
     """Move a horizon that wrong clocks have set into the future from ``was_ms`` back to ``horizon_ms``.
 
-    This does nothing if the horizon is no longer at ``was_ms``, or if a decision between the two is open. ``horizon_ms``
-    must be later than every txid that was made; ``repairs.lower_horizon`` chooses it. ``at_ms``: the proposer's clock.
+    This does nothing if the horizon is no longer at ``was_ms``, or if a decision between the two is open.
+    ``horizon_ms`` must be later than every txid that was made; ``repairs.lower_horizon`` chooses it. ``at_ms``: the
+    proposer's clock.
     """
 
     was_ms: int

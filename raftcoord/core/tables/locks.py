@@ -1,28 +1,30 @@
 """Locks: who holds them, who waits for them, and for how long.
 
-A program that locks has a lease, which it renews while it runs. To lock one or more names, exclusive or shared, it takes a
-ticket. All tickets have one order, which is that of the log:
+A program that locks has a lease, which it renews while it runs. To lock one or more names, exclusive or shared, it
+takes a ticket. All tickets have one order, which is that of the log:
 
-    held      a ticket gets all its locks at the same time, as soon as no earlier ticket conflicts with it. Nobody is overtaken
-    token     the fencing token: the number of the moment at which the ticket got its locks. Numbers are log indices, or larger
-              where one entry needs several, so the next holder of a lock always has a larger token
-    deadlock  a flow (one thread or task of a program) waits for the flows whose tickets are before its own. If they also wait
-              for it, the flow that began last loses its place, and the others continue
-    lost      when a lease ends, all its tickets end. The leader proposes that (Expire) if the lease was not renewed in time
-              (node/leases.py). The command names the last renewal that the leader has applied, so a later renewal wins
+    held      a ticket gets all its locks at the same time, as soon as no earlier ticket conflicts with it. Nobody
+              is overtaken
+    token     the fencing token: the number of the moment at which the ticket got its locks. Numbers are log indices, or
+              larger where one entry needs several, so the next holder of a lock always has a larger token
+    deadlock  a flow (one thread or task of a program) waits for the flows whose tickets are before its own. If they
+              also wait for it, the flow that began last loses its place, and the others continue
+    lost      when a lease ends, all its tickets end. The leader proposes that (Expire) if the lease was not renewed in
+              time (node/leases.py). The command names the last renewal that the leader has applied, so a later
+              renewal wins
 
-A transaction that names locks also has a lease, whose id is its txid, with one ticket. It does not expire, and no program
-can end it: it lasts until the transaction is decided and no branch is outstanding. ``apply_and_release`` checks that after every
-command. For the same reason an ABORT must reach every participant that may have been asked to prepare, even if the proposer
-of the ABORT does not know them. So another program gets the lock only when no participant has work left, and none can start
-any. A decided transaction cannot take locks, however late the request arrives. If its decision may be lost (lost_range.py), it
-keeps its locks until an operator has recorded an outcome, because one participant may have committed and another may still
-do so.
+A transaction that names locks also has a lease, whose id is its txid, with one ticket. It does not expire, and no
+program can end it: it lasts until the transaction is decided and no branch is outstanding. ``apply_and_release`` checks
+that after every command. For the same reason an ABORT must reach every participant that may have been asked to prepare,
+even if the proposer of the ABORT does not know them. So another program gets the lock only when no participant has work
+left, and none can start any. A decided transaction cannot take locks, however late the request arrives. If its decision
+may be lost (lost_range.py), it keeps its locks until an operator has recorded an outcome, because one participant may
+have committed and another may still do so.
 
-A ticket that was lost to an operator or a deadlock remains without a place, and holds the reason. A release does not delete
-it, because the answer may be lost, and a repeated release must report the same. A renewal names the tickets that the
-program still has, and deletes the others. That removes reported losses, and tickets that were left behind by a lost release
-or a repeated command.
+A ticket that was lost to an operator or a deadlock remains without a place, and holds the reason. A release does not
+delete it, because the answer may be lost, and a repeated release must report the same. A renewal names the tickets that
+the program still has, and deletes the others. That removes reported losses, and tickets that were left behind by a lost
+release or a repeated command.
 """
 
 from __future__ import annotations
@@ -58,10 +60,11 @@ from raftcoord.types import State, TicketState, TxId, Verdict, is_identity
 
 
 class Lease(NamedTuple):
-    """The lease of a program or a transaction. ``who``: the program's name; ``renewed``: the number of its last renewal.
+    """The lease of a program or a transaction. ``who``: the program's name; ``renewed``: the number of its
+    last renewal.
 
-    ``branches``: None for a program. For a transaction ``id`` is the txid, and these are the participants that may be asked
-    to prepare. A transaction over databases has none, because its uncommitted changes are invisible.
+    ``branches``: None for a program. For a transaction ``id`` is the txid, and these are the participants that may be
+    asked to prepare. A transaction over databases has none, because its uncommitted changes are invisible.
     """
 
     id: str
@@ -100,9 +103,9 @@ class Ticket(NamedTuple):
 class Acquire(NamedTuple):
     """Take ticket ``number`` under ``lease``. The first ticket creates the lease. ``names``: without duplicates.
 
-    ``wounds``: take the locks from tickets that began later, if those have this flag, too. ``branches``: see Lease. For a
-    transaction, ``number`` identifies the coordinator: a second coordinator of the same txid has another number and gets
-    nothing.
+    ``wounds``: take the locks from tickets that began later, if those have this flag, too. ``branches``: see Lease. For
+    a transaction, ``number`` identifies the coordinator: a second coordinator of the same txid has another number and
+    gets nothing.
     """
 
     lease: str
@@ -234,8 +237,8 @@ class Expire(NamedTuple):
 
 
 class Break(NamedTuple):
-    """An operator takes the lock ``name`` away from holders with a token up to ``newest``. ``why``: the reason, which they
-    get.
+    """An operator takes the lock ``name`` away from holders with a token up to ``newest``. ``why``: the reason,
+    which they get.
 
     Later holders keep it. So does a transaction that may still commit, because it relies on the lock.
     """
@@ -487,7 +490,10 @@ class LockTable(Table):
         return Done(bool(held))
 
     def undecided(self, name: str) -> dict[str, TxId]:
-        """The undecided transactions that hold the lock ``name``, by lease. Without those whose decision may be lost."""
+        """The undecided transactions that hold the lock ``name``, by lease.
+
+        Without those whose decision may be lost.
+        """
         open_decision = self.ledger[Decisions].open_decision
         held = (
             (ticket.lease, TxId.parse(ticket.lease))
@@ -633,7 +639,10 @@ class LockTable(Table):
         return Done(bool(gone))
 
     def _delete_tickets(self, lease: str, numbers: list[int]) -> list[Ticket]:
-        """Delete these tickets, and the lease after its last one. The tickets are still in their queues; see ``_dequeue``."""
+        """Delete these tickets, and the lease after its last one.
+
+        The tickets are still in their queues; see ``_dequeue``.
+        """
         mine = self._of_lease.get(lease, {})
         gone = [self._tickets.pop(mine.pop(number)) for number in numbers]
         for ticket in gone:
@@ -692,7 +701,9 @@ class LockTable(Table):
         return [ticket for ticket in tickets if not ticket.token]
 
     def _end_deadlock(self, flows: set[int], index: int) -> None:
-        """End the deadlock: the flow that began last loses its place, because the others have waited or worked longer."""
+        """End the deadlock: the flow that began last loses its place, because the others have waited or
+        worked longer.
+        """
         by_age = sorted(flows, key=lambda flow: self._of_flow[flow][0])
         waiting = [ticket for flow in by_age for ticket in self._waiting(flow)]
         itself = ", and holds it" if len(by_age) == 1 else ""

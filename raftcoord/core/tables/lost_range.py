@@ -1,13 +1,13 @@
 """The gap: the range of txids whose decisions may have been lost with the disks that held them.
 
-A cluster that has lost a majority of its nodes, or was restored from a backup, lacks the latest decisions. A transaction
-without a decision may have been committed, and to abort it now could contradict a database. So the ledger decides nothing
-for a txid in the gap. A branch that asks gets no outcome, and stays prepared until an operator has found out the outcome
-and recorded it (Fill).
+A cluster that has lost a majority of its nodes, or was restored from a backup, lacks the latest decisions. A
+transaction without a decision may have been committed, and to abort it now could contradict a database. So the ledger
+decides nothing for a txid in the gap. A branch that asks gets no outcome, and stays prepared until an operator has
+found out the outcome and recorded it (Fill).
 
-The gap begins at the horizon of the lost cluster and ends at the time of the recovery. It is written into the copy of the
-ledger from which the new cluster is founded (raftcoord/admin/backup). No command changes it, and further recoveries only extend
-it.
+The gap begins at the horizon of the lost cluster and ends at the time of the recovery. It is written into the copy of
+the ledger from which the new cluster is founded (raftcoord/admin/backup). No command changes it, and further recoveries
+only extend it.
 """
 
 from __future__ import annotations
@@ -83,8 +83,8 @@ class LostSpan(NamedTuple):
 def widened(gap: LostSpan | None, since_ms: int, until_ms: int, now_ms: int = 0) -> LostSpan:
     """The gap after another recovery, at ``now_ms``.
 
-    Nodes of the lost cluster are recognised by the number (consensus/peers.py). It is the time, because the same backup may
-    be restored twice. Earlier releases compare the ends of the gap, so these grow as well.
+    Nodes of the lost cluster are recognised by the number (consensus/peers.py). It is the time, because the same backup
+    may be restored twice. Earlier releases compare the ends of the gap, so these grow as well.
     """
     if gap is None:
         return LostSpan(max(1, now_ms), since_ms, until_ms)

@@ -1,13 +1,15 @@
 """The members of the cluster, and the single steps by which they change.
 
-A majority is counted over a set of voters, and two nodes that count over different sets can elect two leaders. So the set
-is in the replicated log, not in a file. An entry that holds a new set takes effect when it is appended (Ongaro, "Consensus:
-Bridging Theory and Practice", 2014, section 4.1). One step adds or removes at most one voter, so any majority of the old
-voters and any majority of the new ones overlap.
+A majority is counted over a set of voters, and two nodes that count over different sets can elect two leaders. So the
+set is in the replicated log, not in a file. An entry that holds a new set takes effect when it is appended (Ongaro,
+"Consensus: Bridging Theory and Practice", 2014, section 4.1). One step adds or removes at most one voter, so any
+majority of the old voters and any majority of the new ones overlap.
 
-    epoch 1    the founding set, which every node makes from its cluster.yaml after it has met all others (consensus/identity.py)
+    epoch 1    the founding set, which every node makes from its cluster.yaml after it has met all others
+               (consensus/identity.py)
     epoch n+1  one step after epoch n:
-               confirmed   the same members, proposed by the first leader, so that their identities are the same on all nodes
+               confirmed   the same members, proposed by the first leader, so that their identities are the same
+                           on all nodes
                added       a new learner, which receives the log and does not vote
                promoted    a learner becomes a voter
                removed     a voter or a learner leaves
@@ -47,7 +49,10 @@ class Member(NamedTuple):
 
 
 class Members(NamedTuple):
-    """A set of members. ``next_id``: the id for the next new member; ``past``: the names in earlier sets, newest last."""
+    """A set of members.
+
+    ``next_id``: the id for the next new member; ``past``: the names in earlier sets, newest last.
+    """
 
     epoch: int
     next_id: int
@@ -88,7 +93,10 @@ class Members(NamedTuple):
         return self._replace(epoch=self.epoch + 1)
 
     def added(self, name: NodeName, identity: str, peer: str, client: str) -> Members:
-        """With a new learner. Raises LocalProtocolError if the name or the identity is taken, or if there is no room."""
+        """With a new learner.
+
+        Raises LocalProtocolError if the name or the identity is taken, or if there is no room.
+        """
         if self.named(name) is not None:
             raise LocalProtocolError(f"node {name} is a member already")
         self._must_have_room(identity)
@@ -101,7 +109,10 @@ class Members(NamedTuple):
         return self._next(tuple(member._replace(voter=True) for member in self.members))
 
     def removed(self, name: NodeName) -> Members:
-        """Without the member ``name``. Raises LocalProtocolError if there is no such member, or if it is the last voter."""
+        """Without the member ``name``.
+
+        Raises LocalProtocolError if there is no such member, or if it is the last voter.
+        """
         gone = self._the(name)
         left = tuple(member for member in self.members if member is not gone)
         if not any(member.voter for member in left):
@@ -109,7 +120,10 @@ class Members(NamedTuple):
         return self._next(left)
 
     def replaced(self, name: NodeName, identity: str, peer: str, client: str) -> Members:
-        """With a new learner instead of the member ``name``. Raises LocalProtocolError as ``removed`` and ``added`` do."""
+        """With a new learner instead of the member ``name``.
+
+        Raises LocalProtocolError as ``removed`` and ``added`` do.
+        """
         without = self.removed(name)._replace(epoch=self.epoch, past=self.past)
         return without.added(name, identity, peer, client)._replace(past=self.past)
 
@@ -133,8 +147,8 @@ class Members(NamedTuple):
             )
         if self.learner is not None:
             raise LocalProtocolError(
-                f"node {self.learner.name} is still catching up; one member is changed at a time: wait until it votes, or "
-                f"take it out with `raftcoord node remove {self.learner.name}`"
+                f"node {self.learner.name} is still catching up; one member is changed at a time: wait until it votes, "
+                f"or take it out with `raftcoord node remove {self.learner.name}`"
             )
         if len(self.members) >= limits.MEMBERS_MAX:
             raise LocalProtocolError(
@@ -143,13 +157,13 @@ class Members(NamedTuple):
 
 
 def founded(names: Mapping[NodeName, tuple[int, str, str, str]]) -> Members:
-    """The first set. ``names``: each node's id, identity, peer and client address. Raises ConfigError for a bad number of
-    nodes.
+    """The first set. ``names``: each node's id, identity, peer and client address. Raises ConfigError for a bad
+    number of nodes.
     """
     if len(names) not in limits.NODES_ALLOWED:
         raise ConfigError(
-            f"a cluster cannot be created with {len(names)} nodes: configure 1, 3, 5 or 7 in cluster.yaml; an even number "
-            "tolerates no more failures than one node fewer"
+            f"a cluster cannot be created with {len(names)} nodes: configure 1, 3, 5 or 7 in cluster.yaml; an even "
+            "number tolerates no more failures than one node fewer"
         )
     members = [Member(number, name, identity, True, p, c) for name, (number, identity, p, c) in names.items()]
     return Members(1, max(member.id for member in members) + 1, tuple(sorted(members)))
@@ -185,7 +199,9 @@ def described(members: Members) -> str:
 
 
 def encode(members: Members) -> bytes:
-    """The set as MessagePack: [FORMAT, epoch, next id, [[id, name, identity, voter, peer, client], ...], [[name, ...], ...]]."""
+    """The set as MessagePack: [FORMAT, epoch, next id, [[id, name, identity, voter, peer, client], ...], [[name,
+    ...], ...]].
+    """
     return msgpack.packb(to_list(members))  # type: ignore[no-any-return]
 
 

@@ -2,15 +2,16 @@
 
 A table is a module in this package and an entry in TABLES. It defines
 
-    commands   number in the log -> ``CommandKind``: a NamedTuple with its decoder and bounds, and the rule that applies it
+    commands   number in the log -> ``CommandKind``: a NamedTuple with its decoder and bounds, and the rule
+               that applies it
     rows       the part that is stored in an SQL table of the same name, and how a row is written, read and checked
     fields     the part that is stored as JSON
 
 The simulator compares it with a model of the same name in tools/sim/models.py, which shares no code with it.
 
-A rule must be total (hazard H9), depend only on the commands before it, and be idempotent, because a node proposes a batch
-again when it does not know whether the first attempt was committed. A rule notes every change in ``pending``, which is
-stored in one commit with the applied index.
+A rule must be total (hazard H9), depend only on the commands before it, and be idempotent, because a node proposes a
+batch again when it does not know whether the first attempt was committed. A rule notes every change in ``pending``,
+which is stored in one commit with the applied index.
 """
 
 from __future__ import annotations
@@ -49,22 +50,25 @@ class Command(Protocol):
         """The fields in order."""
 
     def bounds_error(self, horizon_ms_max: int) -> str:
-        """A message if a field is out of bounds, else "". Checked before a command is proposed, because a log entry cannot
-        be undone.
+        """A message if a field is out of bounds, else "". Checked before a command is proposed, because a log entry
+        cannot be undone.
 
         ``horizon_ms_max``: the latest time to which the horizon may move.
         """
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
-        """Decode a row of the log, whose first value is the number of the command. None: no release writes such a row."""
+        """Decode a row of the log, whose first value is the number of the command.
+
+        None: no release writes such a row.
+        """
 
 
 class CommandKind(NamedTuple):
     """A kind of command. ``rule(table, command, term, index)`` applies the one in the log entry at (term, index).
 
-    ``since``: the first version of the cluster in which it may be proposed (version.py). If the table has rows, the larger
-    ``since`` of the two counts.
+    ``since``: the first version of the cluster in which it may be proposed (version.py). If the table has rows, the
+    larger ``since`` of the two counts.
     """
 
     type: type[Any]
@@ -128,8 +132,8 @@ def _pair(row: Any) -> tuple[TxId, tuple[str, ...]]:
 class Many(NamedTuple):
     """For a table that is only partly in memory: the newest rows by key, and the ``pinned`` ones.
 
-    ``pinned``: selects these, as SQL that begins with "WHERE" or "INDEXED BY"; ``forgettable``: an SQL condition for the
-    rows that ``TableChange.forget_below`` may delete.
+    ``pinned``: selects these, as SQL that begins with "WHERE" or "INDEXED BY"; ``forgettable``: an SQL condition for
+    the rows that ``TableChange.forget_below`` may delete.
     """
 
     pinned: str
@@ -139,12 +143,12 @@ class Many(NamedTuple):
 class Rows(NamedTuple):
     """How items are stored as rows of an SQL table, in node.db and in copies of the ledger.
 
-    ``sql``: the exact text that creates the table; ``indexes``: name -> SQL, only in node.db; ``since``: as in CommandKind.
-    ``columns``: the first ``keys`` of them are the key, and the last is a checksum.
+    ``sql``: the exact text that creates the table; ``indexes``: name -> SQL, only in node.db; ``since``: as in
+    CommandKind. ``columns``: the first ``keys`` of them are the key, and the last is a checksum.
 
     ``pack(item)``: the row; ``is_right(*row)``: whether its checksum matches; ``unpack(*row)``: the item of such a row,
-    which may raise what msgpack raises; ``key``: the key columns for an item's key; ``called(*row)``: a name for the row in
-    error messages.
+    which may raise what msgpack raises; ``key``: the key columns for an item's key; ``called(*row)``: a name for the
+    row in error messages.
     """
 
     sql: str
@@ -215,10 +219,10 @@ def _as_it_is(value: Any) -> Any:
 class TableField(NamedTuple):
     """A value that is stored outside the rows. ``default``: its value before any command, the same in every release.
 
-    ``write``, ``read``: convert to JSON and back; ``read`` raises ValueError for an invalid value. ``epoch``: for a long
-    value that seldom changes. It then has its own row in node.db, while the others are written with every commit. ``epoch``
-    gives each version of the value a number, from 1. Every commit stores that number, so a lost or outdated row is
-    detected.
+    ``write``, ``read``: convert to JSON and back; ``read`` raises ValueError for an invalid value. ``epoch``: for a
+    long value that seldom changes. It then has its own row in node.db, while the others are written with every commit.
+    ``epoch`` gives each version of the value a number, from 1. Every commit stores that number, so a lost or outdated
+    row is detected.
     """
 
     default: Any
@@ -235,8 +239,8 @@ def _nothing_older(key: Any) -> Any:
 class Part:
     """The stored part of one table. If it has ``Many``: the rows from ``floor`` on, and the pinned ones.
 
-    ``older``: reads any stored item by its key; None if there is none. It must include every change that was reported with
-    ``stored``.
+    ``older``: reads any stored item by its key; None if there is none. It must include every change that was reported
+    with ``stored``.
     """
 
     fields: Mapping[str, Any] = field(default_factory=dict)
@@ -252,8 +256,8 @@ EMPTY: Final = Part()
 class TableChange:
     """Changes of one table, stored in one commit in this order: ``before``, deletes, puts, forget_below.
 
-    ``puts``: items by key; ``deletes``: keys; ``forget_below``: delete the forgettable rows below this key; ``fields``: new
-    values.
+    ``puts``: items by key; ``deletes``: keys; ``forget_below``: delete the forgettable rows below this key;
+    ``fields``: new values.
     """
 
     puts: dict[Any, Any] = field(default_factory=dict)
@@ -320,4 +324,7 @@ class Table:
 
     @classmethod
     def check_change(cls, before: Mapping[str, Any], change: TableChange) -> None:
-        """Raise Halt if ``change`` must not follow a state with the fields ``before``. That would be a bug in a rule."""
+        """Raise Halt if ``change`` must not follow a state with the fields ``before``.
+
+        That would be a bug in a rule.
+        """

@@ -1,15 +1,16 @@
 """The cluster's version, which says what all members can read.
 
-Releases differ in the commands that they write to the log, and in the tables of node.db and of ledger copies. One number
-covers all of that. Each command and each table names the version that introduced it, and a release can read the versions
-from OLDEST to NEWEST. While nodes of two releases run in one cluster, they write nothing that the older one cannot read. So
-any node can go back to the previous release and keep its data.
+Releases differ in the commands that they write to the log, and in the tables of node.db and of ledger copies. One
+number covers all of that. Each command and each table names the version that introduced it, and a release can read the
+versions from OLDEST to NEWEST. While nodes of two releases run in one cluster, they write nothing that the older one
+cannot read. So any node can go back to the previous release and keep its data.
 
-    the first leader   raises a new cluster to the version that every member can read: there is no earlier release to go back to
+    the first leader   raises a new cluster to the version that every member can read: there is no earlier release
+                       to go back to
     an operator        raises the version when all nodes run a newer release and are to stay with it
-    after that         nodes that have applied the change propose the new commands, which therefore follow it in every log;
-                       node.db gets the new tables; nodes of the previous release are refused by the others, and by the format
-                       of their own node.db
+    after that         nodes that have applied the change propose the new commands, which therefore follow it in every
+                       log; node.db gets the new tables; nodes of the previous release are refused by the others, and by
+                       the format of their own node.db
 
 Nodes of two releases apply the same log. So the effect of a command may change only with the version: its rule checks
 ``number``. New kinds of messages are not part of the log. They are sent to peers whose release can read them
@@ -43,8 +44,9 @@ DIGESTS: Final = 4
 """From this version on, decisions and submits may have a digest. Before, it is omitted."""
 
 CAUSES: Final = 6
-"""From this version on, an ABORT may have a cause and a code. Before, they are omitted. Nodes, clients and participants that
-report this version in their hello also exchange these fields, whatever the version of the cluster is."""
+"""From this version on, an ABORT may have a cause and a code. Before, they are omitted. Nodes, clients and participants
+that report this version in their hello also exchange these fields, whatever the version of the cluster is.
+"""
 
 _FIRST: Final = 3
 """The version of a cluster that was never raised, and of a ledger that names none. Never change it."""

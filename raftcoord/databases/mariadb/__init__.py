@@ -125,8 +125,10 @@ DATABASE: Final = Database(
         "1095": "let the resolver log in as the same user as the program, or grant its user CONNECTION ADMIN",
         "1044": "grant the resource's user that database, or correct the url",
     },
-    gone="rolled back by hand, or lost with a backup. Or the server holds it without listing it: restart the server before "
-    "you repair anything by hand",
+    gone=(
+        "rolled back by hand, or lost with a backup. Or the server holds it without listing it: restart the server "
+        "before you repair anything by hand"
+    ),
     instead={
         "mysql": "connect with PyMySQL, mysqlclient or mariadb",
         "aiomysql.pool": _ACQUIRED,

@@ -95,20 +95,26 @@ def _marks() -> Steps[list[Finding]]:
                 what = f"a right on raftcoord_marks is missing: {error}"
                 found.append(Finding(what, (yield from _granted()), sql.startswith("INSERT")))
     shown = yield Statement(
-        "SELECT ENGINE FROM information_schema.TABLES WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = 'raftcoord_marks'",
+        "SELECT ENGINE FROM information_schema.TABLES WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = "
+        "'raftcoord_marks'",
         reads=True,
         outside=True,
     )
     if shown.rows and str(shown.rows[0][0]).lower() != "innodb":
-        what = f"raftcoord_marks uses the engine {shown.rows[0][0]}: its rows survive a rollback, so that markers prove nothing"
+        what = (
+            f"raftcoord_marks uses the engine {shown.rows[0][0]}: its rows survive a rollback, so that "
+            "markers prove nothing"
+        )
         found.append(Finding(what, "ALTER TABLE raftcoord_marks ENGINE = InnoDB", True))
     return found
 
 
 def _hidden() -> Steps[list[Finding]]:
-    """Find transactions that InnoDB keeps without a session and without a row in XA RECOVER. This needs the right PROCESS.
+    """Find transactions that InnoDB keeps without a session and without a row in XA RECOVER. This needs the
+    right PROCESS.
 
-    InnoDB does not show XA names, so the numbers are compared. It caches its list for 0.1 s, so a suspicion is checked again.
+    InnoDB does not show XA names, so the numbers are compared. It caches its list for 0.1 s, so a suspicion is
+    checked again.
     """
     try:
         first = yield Statement(_SESSIONLESS, reads=True, outside=True)
@@ -182,8 +188,8 @@ def _durability(settings: dict[str, str]) -> Iterator[Finding]:
 def _filters() -> Steps[list[Finding]]:
     """Find filters of the binary log, if this user may see them.
 
-    They must not be used with XA (MySQL reference manual, Restrictions on XA Transactions): a replica gets a branch that is
-    filtered out as an empty XA transaction.
+    They must not be used with XA (MySQL reference manual, Restrictions on XA Transactions): a replica gets a branch
+    that is filtered out as an empty XA transaction.
     """
     for sql in ("SHOW MASTER STATUS", "SHOW BINARY LOG STATUS"):
         try:
@@ -205,17 +211,19 @@ def _by_version(version: str, binlog: bool) -> Iterator[Finding]:
     """Known problems of a version. ``binlog``: the binary log is on.
 
     MariaDB
-    - before 10.5: a prepared branch is rolled back when its session ends (MDEV-742, commit c8ae357341 of MariaDB/server)
+    - before 10.5: a prepared branch is rolled back when its session ends (MDEV-742, commit c8ae357341 of
+      MariaDB/server)
     - the binary log is not crash-safe for XA (MDEV-21469)
 
     MySQL
-    - before 5.7.7: a prepared branch is rolled back when its session ends (WL#6860, bug 12161, and MySQL 5.7 reference manual,
-      Restrictions on XA Transactions)
+    - before 5.7.7: a prepared branch is rolled back when its session ends (WL#6860, bug 12161, and MySQL 5.7 reference
+      manual, Restrictions on XA Transactions)
     - before 8.0: the metadata locks of a prepared branch end with its session (WL#9335)
-    - before 8.0.30: after a crash during XA PREPARE or XA COMMIT, the binary log may differ from InnoDB (WL#11300, commit
-      c1401ad of mysql/mysql-server, and MySQL 8.0 reference manual, Restrictions on XA Transactions)
-    - 9.7.4 with its binary log on did not list all prepared branches after kill -9 and a restart: usually one was missing, once
-      49 of 81. Their XA PREPARE was in the binary log, and nothing had rolled them back. Other versions were not tried.
+    - before 8.0.30: after a crash during XA PREPARE or XA COMMIT, the binary log may differ from InnoDB (WL#11300,
+      commit c1401ad of mysql/mysql-server, and MySQL 8.0 reference manual, Restrictions on XA Transactions)
+    - 9.7.4 with its binary log on did not list all prepared branches after kill -9 and a restart: usually one was
+      missing, once 49 of 81. Their XA PREPARE was in the binary log, and nothing had rolled them back. Other versions
+      were not tried.
     """
     read = re.match(r"(\d+)\.(\d+)(?:\.(\d+))?", version)
     if read is None:

@@ -2,22 +2,22 @@
 
 Some answers of the server prove nothing:
 
-- Success of XA COMMIT or XA ROLLBACK from another session than the one that prepared the branch. While that session is closing,
-  or after it was reset, InnoDB keeps the transaction open and unlisted until the server restarts. So the session holds a named
-  lock (GET_LOCK) on the gid from the prepare to the end of the branch, and the resolver waits for it (resolver/holds.py). The
-  marker is read afterwards.
-- 1397 (XAER_NOTA, no such branch): the preparing session is still connected, or the branch is committed, or rolled back. So the
-  list and the marker are read.
+- Success of XA COMMIT or XA ROLLBACK from another session than the one that prepared the branch. While that session is
+  closing, or after it was reset, InnoDB keeps the transaction open and unlisted until the server restarts. So the
+  session holds a named lock (GET_LOCK) on the gid from the prepare to the end of the branch, and the resolver waits for
+  it (resolver/holds.py). The marker is read afterwards.
+- 1397 (XAER_NOTA, no such branch): the preparing session is still connected, or the branch is committed, or rolled
+  back. So the list and the marker are read.
 - 1402 at XA COMMIT: the branch is marked for rollback, or wrote nothing. The marker shows which.
-- Success of XA COMMIT ... ONE PHASE with the binary log on. InnoDB writes this commit to its own log up to a second later. If
-  the server is killed before that, it lists the branch as prepared after the restart. So every branch is prepared, even a
-  single one.
+- Success of XA COMMIT ... ONE PHASE with the binary log on. InnoDB writes this commit to its own log up to a second
+  later. If the server is killed before that, it lists the branch as prepared after the restart. So every branch is
+  prepared, even a single one.
 
-The victim of a deadlock is already rolled back. XA END and XA PREPARE then fail with a code of the XA_RB family or with 1399,
-and only XA ROLLBACK is possible.
+The victim of a deadlock is already rolled back. XA END and XA PREPARE then fail with a code of the XA_RB family or with
+1399, and only XA ROLLBACK is possible.
 
-XA does not know databases, so the table of markers is in the database that the connection uses. Sources: MariaDB knowledge
-base, XA Transactions and Error Codes 1397 to 1402, 1613, 1614; X/Open XA specification, section 3.3.
+XA does not know databases, so the table of markers is in the database that the connection uses. Sources: MariaDB
+knowledge base, XA Transactions and Error Codes 1397 to 1402, 1613, 1614; X/Open XA specification, section 3.3.
 """
 
 from __future__ import annotations
@@ -66,18 +66,21 @@ PARSE_ERROR: Final = "1064"
 IS_NULL: Final = "1048"
 """ER_BAD_NULL_ERROR. ``prepare`` causes it if the connection uses another database."""
 _COMPOUND: Final = "NOT ATOMIC"
-"""MySQL does not have this syntax, and quotes it in its error. A syntax error without it is an error of the program that the
-driver had not read yet."""
+"""MySQL does not have this syntax, and quotes it in its error. A syntax error without it is an error of the program
+that the driver had not read yet.
+"""
 TABLE_IS_MISSING: Final = ("1146", "1046")
 """No such table; no database selected."""
 
 _CAUSES: Final = {
     **TRANSIENT,
-    # ER_DISK_FULL, ER_OUTOFMEMORY, ER_OUT_OF_RESOURCES, ER_RECORD_FILE_FULL, ER_LOCK_TABLE_FULL, ER_TOO_MANY_CONCURRENT_TRXS
+    # ER_DISK_FULL, ER_OUTOFMEMORY, ER_OUT_OF_RESOURCES, ER_RECORD_FILE_FULL, ER_LOCK_TABLE_FULL,
+    # ER_TOO_MANY_CONCURRENT_TRXS
     **dict.fromkeys(("1021", "1037", "1041", "1114", "1206", "1637"), AbortCause.EXHAUSTED),
     "1290": AbortCause.UNAVAILABLE,  # ER_OPTION_PREVENTS_STATEMENT: read_only, as during a switchover
     "1969": AbortCause.TIMEOUT,  # ER_STATEMENT_TIMEOUT
-    # Missing rights, tables and columns, a duplicate key, ER_TRANS_CACHE_FULL, SIGNAL in a trigger, a READ ONLY transaction
+    # Missing rights, tables and columns, a duplicate key, ER_TRANS_CACHE_FULL, SIGNAL in a trigger, a READ
+    # ONLY transaction
     **dict.fromkeys(
         ("1044", "1142", "1143", *TABLE_IS_MISSING, "1054", "1062", "1197", "1644", "1792"), AbortCause.REFUSED
     ),
@@ -90,12 +93,12 @@ _ENDED: Final = (
     "connection to its pool after it, and switch the driver's automatic reconnect off"
 )
 NO_MARKS: Final = (
-    "there is no table raftcoord_marks in the database of this connection; create it with: raftcoord resource init (and name "
-    "the database when you connect)"
+    "there is no table raftcoord_marks in the database of this connection; create it with: raftcoord resource init "
+    "(and name the database when you connect)"
 )
 _CREATE: Final = (
-    "CREATE TABLE IF NOT EXISTS raftcoord_marks (gid VARCHAR(128) CHARACTER SET ascii COLLATE ascii_bin NOT NULL PRIMARY KEY, "
-    "at TIMESTAMP(3) NOT NULL DEFAULT CURRENT_TIMESTAMP(3)) ENGINE=InnoDB"
+    "CREATE TABLE IF NOT EXISTS raftcoord_marks (gid VARCHAR(128) CHARACTER SET ascii COLLATE ascii_bin NOT NULL "
+    "PRIMARY KEY, at TIMESTAMP(3) NOT NULL DEFAULT CURRENT_TIMESTAMP(3)) ENGINE=InnoDB"
 )
 
 
@@ -151,8 +154,8 @@ class MariaDb(Dialect):
     def _is_named(self, gid: Gid) -> Steps[bool]:
         """Whether the table of markers has the name of the branch's resource.
 
-        The query locks the row, because a plain one would take the snapshot of a REPEATABLE READ transaction. Then the branch
-        would miss changes that are committed before it passes a fence.
+        The query locks the row, because a plain one would take the snapshot of a REPEATABLE READ transaction. Then the
+        branch would miss changes that are committed before it passes a fence.
         """
         name = Owner(gid.cluster, gid.branch)
         try:
@@ -170,9 +173,10 @@ class MariaDb(Dialect):
 
         Each fails if the server has rolled the branch back, and then the next is not run.
 
-        They are one compound statement, to save round trips. MySQL refuses its syntax without running any of it, and gets them
-        one by one, without the lock. If the connection uses another database than ``place``, the program may have worked in the
-        wrong one, for example because a pool gave it such a connection. The marker is then NULL, which the table refuses.
+        They are one compound statement, to save round trips. MySQL refuses its syntax without running any of it, and
+        gets them one by one, without the lock. If the connection uses another database than ``place``, the program may
+        have worked in the wrong one, for example because a pool gave it such a connection. The marker is then NULL,
+        which the table refuses.
         """
         marker, xid = f"'{gid}'", gid.xid
         if place:
@@ -235,7 +239,9 @@ class MariaDb(Dialect):
         return Holders(locking, frozenset(int(session) for session, _ in listed.rows), busy)
 
     def end_holder(self, gid: Gid, session: int, *, is_locked: bool) -> Steps[None]:
-        """KILL looks the lock up itself, so that it spares a session that has just ended the branch and started other work."""
+        """KILL looks the lock up itself, so that it spares a session that has just ended the branch and
+        started other work.
+        """
         which = f"IS_USED_LOCK('{gid}')" if is_locked else str(session)
         try:
             yield Statement(f"KILL CONNECTION {which}", outside=True)
@@ -252,8 +258,8 @@ class MariaDb(Dialect):
     def _end_prepared(self, sql: str, gid: Gid) -> Steps[BranchStatus]:
         """Run ``sql``, and read the state of the branch.
 
-        After success only the marker is read. XA RECOVER takes longer the more branches are prepared, so that it would take
-        hours to end 20,000 of them.
+        After success only the marker is read. XA RECOVER takes longer the more branches are prepared, so that it would
+        take hours to end 20,000 of them.
         """
         try:
             yield Statement(sql, outside=True)
@@ -301,8 +307,8 @@ def _branch_error(error: SqlError) -> CannotPrepare | BranchEnded:
         return BranchEnded(_ENDED)
     if error.code == IS_NULL:
         return CannotPrepare(
-            "the connection uses another database than its resource, and the program may have worked there: USE the right one "
-            "before the block and at its end, or write the database before the names of tables"
+            "the connection uses another database than its resource, and the program may have worked there: USE the "
+            "right one before the block and at its end, or write the database before the names of tables"
         )
     if error.code in TABLE_IS_MISSING and "raftcoord_marks" in error.text:
         return NotSetUp(NO_MARKS)

@@ -1,7 +1,7 @@
 """MariaDB and MySQL through PyMySQL, mysqlclient, mariadb, asyncmy and aiomysql.
 
-XA statements are allowed at any point, so the drivers need no special handling. When autocommit is off, a query outside of a
-branch starts a transaction, and ``clean`` ends it.
+XA statements are allowed at any point, so the drivers need no special handling. When autocommit is off, a query outside
+of a branch starts a transaction, and ``clean`` ends it.
 """
 
 from __future__ import annotations
@@ -34,8 +34,9 @@ _IN_TRANSACTION: Final = 1
 _ALONE_S: Final = 2.0
 """How long the check of ``AsyncmySession.check_alone`` may take (s)."""
 _COMMITTED_ONLY: Final = "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ"
-"""For the resolver's connections. With READ UNCOMMITTED as the server's default, they would see markers of branches that are only
-prepared."""
+"""For the resolver's connections. With READ UNCOMMITTED as the server's default, they would see markers of branches
+that are only prepared.
+"""
 _LOST: Final = (1040, 1053, 1152, 1153, 1158, 1159, 1160, 1161, 1184, 1203, 1226, 1927, 3169, 4031)
 """The server closed the connection: too many connections, shutdown, aborted, packet errors, killed, timed out."""
 
@@ -242,7 +243,10 @@ class MariaDbSession(_MariaDbSyncSession):
         return int(self.connection._get_socket())
 
     def close(self) -> None:
-        """End the session. For a connection of the driver's pool, close() only resets it, and it keeps a prepared branch."""
+        """End the session.
+
+        For a connection of the driver's pool, close() only resets it, and it keeps a prepared branch.
+        """
         with contextlib.suppress(Exception):
             shut_down(self.fileno())
         super().close()
@@ -283,7 +287,8 @@ class _AsyncSession(_MariaDbBase, AsyncDriverSession):
 class AsyncmySession(_AsyncSession):
     """asyncmy. It does not prevent two tasks from using one connection, and then each may get the answer for the other.
 
-    So after the program has used the connection, a query with a random result must return that result before a protocol runs.
+    So after the program has used the connection, a query with a random result must return that result before a
+    protocol runs.
     """
 
     _is_taken_back = False

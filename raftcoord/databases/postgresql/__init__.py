@@ -107,12 +107,18 @@ DATABASE: Final = Database(
     package="psycopg[binary]",
     transient=TRANSIENT,
     advice={
-        "42501": "only the user that prepared a branch, or a superuser, may end it: write that user into the resource's url",
-        "0A000": "a branch must be ended in the database where it was prepared: write that database into the resource's url",
+        "42501": (
+            "only the user that prepared a branch, or a superuser, may end it: write that user into the resource's url"
+        ),
+        "0A000": (
+            "a branch must be ended in the database where it was prepared: write that database into the resource's url"
+        ),
         "55000": "another session is ending it at this moment",
     },
-    gone="rolled back by hand, or lost with a backup or a failover; or committed before raftcoord.marks was made. Compare it "
-    "with the other branches",
+    gone=(
+        "rolled back by hand, or lost with a backup or a failover; or committed before raftcoord.marks was made. "
+        "Compare it with the other branches"
+    ),
     instead={
         "pg8000.native": "connect with pg8000.dbapi.connect()",
         "psycopg_pool": "enlist a connection of the pool, inside pool.connection()",

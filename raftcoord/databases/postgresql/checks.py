@@ -25,7 +25,10 @@ _BUGS: Final = (
         {12: 21, 13: 17, 14: 14, 15: 9, 16: 5, 17: 1},
     ),
     (
-        "after a crash during a checkpoint it may not start, or may have a transaction prepared again that was rolled back",
+        (
+            "after a crash during a checkpoint it may not start, or may have a transaction prepared again that "
+            "was rolled back"
+        ),
         {15: 20, 16: 16, 17: 12, 18: 7},
     ),
 )

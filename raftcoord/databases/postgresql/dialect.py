@@ -2,15 +2,15 @@
 
 Four answers of the server can mislead:
 
-- In a failed transaction, PREPARE TRANSACTION and COMMIT return ROLLBACK and no error. So a statement that fails in such a
-  transaction goes first, and the command tag is checked: the server sends it only after it has prepared (exec_simple_query in
-  postgres.c). If the driver hides the tag, pg_prepared_xacts is read instead.
-- The open transaction may not be the branch: the program may have committed inside the block, or a pool may have given the
-  connection to another task. So the branch has its gid in a setting that ends with the transaction (SET LOCAL), and the first
-  statement fails if the setting is missing.
+- In a failed transaction, PREPARE TRANSACTION and COMMIT return ROLLBACK and no error. So a statement that fails in
+  such a transaction goes first, and the command tag is checked: the server sends it only after it has prepared
+  (exec_simple_query in postgres.c). If the driver hides the tag, pg_prepared_xacts is read instead.
+- The open transaction may not be the branch: the program may have committed inside the block, or a pool may have given
+  the connection to another task. So the branch has its gid in a setting that ends with the transaction (SET LOCAL), and
+  the first statement fails if the setting is missing.
 - 42704 (no such gid) at COMMIT PREPARED can mean committed or rolled back. The marker shows which.
-- If the wait for a synchronous standby is cancelled, PREPARE TRANSACTION and COMMIT PREPARED succeed with a warning. The sessions
-  raise NotReplicated for it.
+- If the wait for a synchronous standby is cancelled, PREPARE TRANSACTION and COMMIT PREPARED succeed with a warning.
+  The sessions raise NotReplicated for it.
 
 The table of markers is optional in PostgreSQL. Without it, the state of a branch that is no longer prepared is
 BranchStatus.UNKNOWN. Sources: PostgreSQL 15 documentation, PREPARE TRANSACTION, COMMIT PREPARED, and Appendix A
@@ -78,13 +78,14 @@ _ENDED: Final = (
     "connection back too early; leave the commit to the block, and return the connection after it"
 )
 _SWALLOWED: Final = (
-    "one of its statements failed, and PostgreSQL then rolls back the whole transaction; let the error leave the block, or use "
-    "a savepoint around a statement that may fail"
+    "one of its statements failed, and PostgreSQL then rolls back the whole transaction; let the error leave the "
+    "block, or use a savepoint around a statement that may fail"
 )
 MAX_PREPARED: Final = (
-    "set max_prepared_transactions to at least max_connections and restart the server: first on every standby, because a standby "
-    "with a lower value than its primary stops, and then on the primary. ALTER SYSTEM SET max_prepared_transactions = 100 sets "
-    "it; with Patroni use `patronictl edit-config`, and for a managed database its parameter group or flags"
+    "set max_prepared_transactions to at least max_connections and restart the server: first on every standby, because "
+    "a standby with a lower value than its primary stops, and then on the primary. ALTER SYSTEM SET "
+    "max_prepared_transactions = 100 sets it; with Patroni use `patronictl edit-config`, and for a managed database "
+    "its parameter group or flags"
 )
 MARKS: Final = """pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
     WHERE n.nspname = 'raftcoord' AND c.relname = 'marks'"""
@@ -94,16 +95,19 @@ _SET_UP: Final = "current_setting('max_prepared_transactions')::int, to_regclass
 _NOTHING_HERE: Final = (
     "txid_current_if_assigned() IS NULL AND current_setting('transaction_isolation') <> 'serializable'"
 )
-"""True if the transaction wrote nothing to tables of this server. A serializable one must commit even if it only read, because
-its reads can conflict with writes of others."""
+"""True if the transaction wrote nothing to tables of this server. A serializable one must commit even if it only read,
+because its reads can conflict with writes of others.
+"""
 _NOTHING_ELSEWHERE: Final = """SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_locks l WHERE pid = pg_backend_pid()
     AND locktype = 'relation' AND (mode NOT IN ('AccessShareLock', 'RowShareLock')
     OR EXISTS (SELECT FROM pg_foreign_table f WHERE f.ftrelid = l.relation)))
     AND NOT EXISTS (SELECT FROM pg_cursors WHERE is_holdable)"""
-"""Returns a row if the transaction wrote nothing through foreign tables and has no cursor WITH HOLD, which runs at COMMIT.
+"""Returns a row if the transaction wrote nothing through foreign tables and has no cursor WITH HOLD, which
+runs at COMMIT.
 
-Writing to a foreign table assigns no transaction id here. Even reading one may write on the other server, if a view there calls a
-function."""
+Writing to a foreign table assigns no transaction id here. Even reading one may write on the other server, if a view
+there calls a function.
+"""
 _CHANGED: Final = """SELECT l.relation::regclass::text FROM pg_locks l LEFT JOIN pg_class c ON c.oid = l.relation
     WHERE l.pid = pg_backend_pid() AND l.locktype = 'relation' AND l.database <> 0 AND CASE
         WHEN c.oid IS NULL THEN pg_relation_filenode(l.relation) IS NOT NULL
@@ -113,7 +117,8 @@ _CHANGED: Final = """SELECT l.relation::regclass::text FROM pg_locks l LEFT JOIN
             OR EXISTS (SELECT FROM pg_inherits i JOIN pg_class child ON child.oid = i.inhrelid
                 WHERE i.inhparent = c.oid AND child.relkind = 'r' AND pg_relation_filenode(child.oid) IS NULL)) END
     ORDER BY l.relation LIMIT 1"""
-"""Returns a table that this transaction has read and that was replaced, emptied, rewritten or repartitioned after its snapshot.
+"""Returns a table that this transaction has read and that was replaced, emptied, rewritten or repartitioned after
+its snapshot.
 
 Queries on the catalogs show the time of the snapshot, while functions such as pg_relation_filenode show the present."""
 _PLACES: Final = """SELECT quote_ident(n.nspname) || '.' FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
@@ -121,14 +126,16 @@ _PLACES: Final = """SELECT quote_ident(n.nspname) || '.' FROM pg_class c JOIN pg
     ORDER BY n.nspname <> 'raftcoord', {}
     NOT (has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'INSERT')), c.oid"""
 _DEFERRED: Final = ("SET LOCAL lock_timeout = '2s'", "SET CONSTRAINTS ALL IMMEDIATE")
-"""Run deferred triggers and constraints before the role changes. Before PostgreSQL 18, PREPARE TRANSACTION would run them as
-the new role.
+"""Run deferred triggers and constraints before the role changes. Before PostgreSQL 18, PREPARE TRANSACTION would run
+them as the new role.
 
-They wait for a lock for 2 s at most, to prevent a deadlock between databases that no server can detect: other branches of the
-transaction may already be prepared and hold locks."""
+They wait for a lock for 2 s at most, to prevent a deadlock between databases that no server can detect: other branches
+of the transaction may already be prepared and hold locks.
+"""
 _DEFAULT_ROLE: Final = "set_config('role', NULL, true) <> ''"
-"""Prepare as the login's default role, whatever role the program has set. Only the role that prepared a branch and superusers
-may end it, and the resolver has the same default role."""
+"""Prepare as the login's default role, whatever role the program has set. Only the role that prepared a branch and
+superusers may end it, and the resolver has the same default role.
+"""
 _DURABLE: Final = (
     "set_config('client_min_messages', 'warning', true) <> '' AND (current_setting('synchronous_commit') NOT IN "
     "('off', 'local') OR set_config('synchronous_commit', 'on', true) <> '')"
@@ -138,7 +145,8 @@ _WAIT_FOR_STANDBY: Final = f"""DO $$ BEGIN IF current_setting('synchronous_stand
     BEGIN INSERT INTO raftcoord.marks (gid) VALUES (pg_backend_pid()::text); RAISE SQLSTATE 'RC000';
     EXCEPTION WHEN SQLSTATE 'RC000' OR undefined_table OR insufficient_privilege THEN NULL; END; END IF; END $$"""
 """A commit waits only if its transaction has written to the log. A row that is inserted and rolled back is enough."""
-_TAKE_ROLE: Final = """SELECT set_config('raftcoord.role', current_setting('role'), false), set_config('role', owner::text, false)
+_TAKE_ROLE: Final = """SELECT set_config('raftcoord.role', current_setting('role'), false),
+    set_config('role', owner::text, false)
     FROM pg_prepared_xacts WHERE gid = '{}' AND owner <> current_user AND pg_has_role(session_user, owner, 'MEMBER')"""
 _LATEST: Final = 0.8
 """The statement timeout before a COMMIT, as a part of the time for which the client waits."""
@@ -163,7 +171,8 @@ class PostgreSql(Dialect):
         return _cause_of(error)
 
     def begin(self, gid: Gid, *, checked: bool) -> Steps[Marks]:
-        """Put the gid into a setting of the program's transaction. The first time on a connection, also check the database.
+        """Put the gid into a setting of the program's transaction. The first time on a connection, also check
+        the database.
 
         SET LOCAL is not a query, so the program can still set the isolation level after it.
         """
@@ -185,8 +194,8 @@ class PostgreSql(Dialect):
     def still_seen(self) -> Steps[None]:
         """Also raise Occupied after changes that show through older snapshots.
 
-        These are TRUNCATE, an ALTER TABLE that rewrites the table, a new table with the same name (PostgreSQL 15 documentation,
-        section 13.6, Caveats), and partitions that were dropped, detached or attached.
+        These are TRUNCATE, an ALTER TABLE that rewrites the table, a new table with the same name (PostgreSQL 15
+        documentation, section 13.6, Caveats), and partitions that were dropped, detached or attached.
         """
         changed: Result | None = None
         with contextlib.suppress(SqlError):  # a statement of the program has failed
@@ -195,8 +204,8 @@ class PostgreSql(Dialect):
         if changed is not None and changed.rows:
             name = text_of(changed.rows[0][0])
             raise Occupied(
-                f"another transaction replaced, emptied or rewrote table {name} during the block, or changed its partitions. The "
-                "rows read from it may be wrong: read everything again",
+                f"another transaction replaced, emptied or rewrote table {name} during the block, or changed its "
+                "partitions. The rows read from it may be wrong: read everything again",
                 AbortCause.SERIALIZATION,
             )
 
@@ -275,7 +284,10 @@ class PostgreSql(Dialect):
         yield Statement(_WAIT_FOR_STANDBY, outside=True, replicated=True)
 
     def timeline(self) -> Steps[PrimaryTimeline]:
-        """A WAL file's name begins with it. The control file has it only after the first checkpoint since the promotion."""
+        """A WAL file's name begins with it.
+
+        The control file has it only after the first checkpoint since the promotion.
+        """
         sql = "SELECT system_identifier::text, left(pg_walfile_name(pg_current_wal_lsn()), 8) FROM pg_control_system()"
         ((system, number),) = (yield Statement(sql, reads=True, outside=True)).rows
         return PrimaryTimeline(text_of(system), int(text_of(number), 16))
@@ -311,7 +323,8 @@ class PostgreSql(Dialect):
             yield Statement("GRANT USAGE ON SCHEMA raftcoord TO PUBLIC", outside=True)
 
     def create_marks(self) -> Steps[None]:
-        """The table has its own schema, so that no search_path can hide it. Every user may write markers: gids cannot be guessed.
+        """The table has its own schema, so that no search_path can hide it. Every user may write markers: gids
+        cannot be guessed.
 
         If the table exists and belongs to another user, the statements may be refused, and are not needed.
         """
@@ -360,8 +373,8 @@ def _end_prepared(words: str, gid: Gid, *, replicated: bool = False) -> Steps[No
 def _in_branch(gid: str, applied: str = "true") -> str:
     """An expression that returns the gid, and only in the branch's transaction. There it also evaluates ``applied``.
 
-    A statement with it fails with 25P02 if the transaction has failed, and with 22011 (negative substring length) if it is not
-    the branch's.
+    A statement with it fails with 25P02 if the transaction has failed, and with 22011 (negative substring length) if it
+    is not the branch's.
     """
     is_branch = f"current_setting('raftcoord.branch', true) = '{gid}'"
     return f"substr('{gid}', 1, CASE WHEN {is_branch} AND {applied} THEN {POSTGRESQL_BYTES_MAX} ELSE -1 END)"

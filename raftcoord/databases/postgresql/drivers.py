@@ -1,8 +1,9 @@
 """PostgreSQL through psycopg 3 (synchronous and asynchronous), psycopg2, pg8000 and asyncpg.
 
-All but asyncpg start a transaction before the first statement, unless the connection is in autocommit mode. So a statement that
-must not run in a transaction needs autocommit for that moment. asyncpg never starts one. There a branch begins with asyncpg's
-own transaction object, so that ``async with connection.transaction()`` inside the block is a savepoint, as usual.
+All but asyncpg start a transaction before the first statement, unless the connection is in autocommit mode. So a
+statement that must not run in a transaction needs autocommit for that moment. asyncpg never starts one. There a branch
+begins with asyncpg's own transaction object, so that ``async with connection.transaction()`` inside the block is a
+savepoint, as usual.
 """
 
 from __future__ import annotations
@@ -50,7 +51,10 @@ _FATAL_ERROR: Final = 7
 _ENDS: Final = re.compile(r"(COMMIT|ROLLBACK)$|PREPARE TRANSACTION ")
 """Statements after which no transaction is open."""
 _WAITING_FUNCTION: Final = "SyncRepWaitForLSN"
-"""The source of the warning about a cancelled wait for a standby. It has no SQLSTATE of its own, and its text is translated."""
+"""The source of the warning about a cancelled wait for a standby.
+
+It has no SQLSTATE of its own, and its text is translated.
+"""
 _MILD: Final = ("DEBUG", "LOG", "INFO", "NOTICE")
 """Severities below WARNING."""
 
@@ -62,7 +66,10 @@ def _not_replicated() -> NotReplicated:
 
 
 class _StandbyWarning:
-    """A context manager around a statement that is ``replicated``. ``add`` and ``remove`` register a handler for notices."""
+    """A context manager around a statement that is ``replicated``.
+
+    ``add`` and ``remove`` register a handler for notices.
+    """
 
     __slots__ = ("_add", "_is_seen", "_remove")
 
@@ -330,7 +337,10 @@ class AsyncPsycopgSession(_Psycopg, AsyncDriverSession):
 
 
 class Psycopg2Session(_PostgreSqlSyncSession):
-    """psycopg2. It does not notice that PREPARE TRANSACTION ends the transaction, so it starts no other before ``clean``."""
+    """psycopg2.
+
+    It does not notice that PREPARE TRANSACTION ends the transaction, so it starts no other before ``clean``.
+    """
 
     @classmethod
     def takes_option(cls, name: str, value: str) -> bool:
@@ -401,8 +411,9 @@ class Psycopg2Session(_PostgreSqlSyncSession):
 class Pg8000Session(_PostgreSqlSyncSession):
     """The DB-API connection of pg8000, which does not show command tags.
 
-    If an exception interrupts it while it waits for an answer (Ctrl-C, or a signal handler), it reads that answer as the one to
-    the next statement, and so on. ``execute`` detects that at the end of the transaction, which then still seems to be open.
+    If an exception interrupts it while it waits for an answer (Ctrl-C, or a signal handler), it reads that answer as
+    the one to the next statement, and so on. ``execute`` detects that at the end of the transaction, which then still
+    seems to be open.
     """
 
     @classmethod

@@ -57,7 +57,9 @@ def pg8000_arguments(url: Url) -> dict[str, Any]:
 
 
 def _tls_of(options: Options) -> Tls:
-    """As libpq reads the options, except that a certificate makes TLS mandatory: pg8000 cannot fall back to plain text then."""
+    """As libpq reads the options, except that a certificate makes TLS mandatory: pg8000 cannot fall back to
+    plain text then.
+    """
     mode = options.choice("sslmode", _MODES) or TlsMode.PREFERRED
     if mode is TlsMode.DISABLED:
         return Tls(mode)

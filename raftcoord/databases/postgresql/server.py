@@ -79,7 +79,10 @@ class PostgreSqlRecipe:
         )  # fmt: skip
 
     def _version(self, run: Callable[..., str]) -> int:
-        """The major version. If the server's user cannot read the binaries, as with a Python package below /root, copy them."""
+        """The major version.
+
+        If the server's user cannot read the binaries, as with a Python package below /root, copy them.
+        """
         try:
             printed = run(str(self.bin / "postgres"), "--version")
         except PermissionError:

@@ -2,17 +2,18 @@
 
 SQLite cannot prepare a transaction, so raftcoord does it in four steps:
 
-1. The branch works after BEGIN IMMEDIATE and a savepoint. Triggers record the keys of the rows that it touches. 2. Prepare
-reads those rows, rolls back to the savepoint, and commits one row that contains the differences (``Work``). It keeps the
-   write lock in between.
+1. The branch works after BEGIN IMMEDIATE and a savepoint. Triggers record the keys of the rows that it touches.
+2. Prepare reads those rows, rolls back to the savepoint, and commits one row that contains the differences (``Work``).
+   It keeps the write lock in between.
 3. While that row exists, triggers on every table reject all other writers. Readers are not affected.
 4. Commit is one transaction that deletes the row, applies the differences (rows.py) and writes the marker.
 
-Before prepare succeeds, a separate connection runs the whole commit and rolls it back. So a branch is refused if only the program
-could write its rows, because they need its collations or SQL functions. Each commit compares the rows before and after, and is
-rolled back if they differ from the prepared ones.
+Before prepare succeeds, a separate connection runs the whole commit and rolls it back. So a branch is refused if only
+the program could write its rows, because they need its collations or SQL functions. Each commit compares the rows
+before and after, and is rolled back if they differ from the prepared ones.
 
-The program's statements are never repeated: random(), the time, settings and functions of the program could give other values.
+The program's statements are never repeated: random(), the time, settings and functions of the program could give
+other values.
 
 The schema is not frozen. If another program drops a table that the branch changed, the commit fails and reports it.
 """
@@ -75,7 +76,8 @@ class Sqlite(Dialect):
     def begin(self, gid: Gid, *, checked: bool) -> Steps[Marks]:
         """Take the write lock, create missing tables and triggers, and set the savepoint.
 
-        It does not wait for the lock: the client repeats it, so that it can keep to its own timeout (ClientCoordinator._begin).
+        It does not wait for the lock: the client repeats it, so that it can keep to its own timeout
+        (ClientCoordinator._begin).
         """
         ((wait_ms,),) = (yield Statement("PRAGMA busy_timeout", reads=True)).rows
         wait_again = Statement(f"PRAGMA busy_timeout = {wait_ms}")
@@ -94,8 +96,8 @@ class Sqlite(Dialect):
             prepared = yield Statement("SELECT gid FROM raftcoord_prepared", reads=True)
             if prepared.rows:
                 raise Occupied(
-                    f"transaction {prepared.rows[0][0]} is prepared in this file, and a file can hold only one; its program ends "
-                    "it, or: raftcoord resolver run"
+                    f"transaction {prepared.rows[0][0]} is prepared in this file, and a file can hold only one; its "
+                    "program ends it, or: raftcoord resolver run"
                 )
             named = yield Statement(f"SELECT gid FROM {self.marks} WHERE {NAMING}", reads=True)
             marks = owners.check(owners.read(named.rows), gid)

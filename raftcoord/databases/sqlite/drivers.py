@@ -2,8 +2,8 @@
 
 The program works on a Recorder, which refuses statements that a branch cannot hold.
 
-The sqlite3 module must not commit while a branch is open, so the session sets ``isolation_level`` to None until the branch has
-ended.
+The sqlite3 module must not commit while a branch is open, so the session sets ``isolation_level`` to None until the
+branch has ended.
 """
 
 from __future__ import annotations
@@ -25,8 +25,9 @@ _T = TypeVar("_T")
 _EXTRA: Final = 3
 """The value of PRAGMA synchronous that makes a prepared branch survive a power failure.
 
-In journal mode DELETE, the default, SQLite commits by deleting the journal, and with FULL it does not sync the directory after
-that. So a power failure can bring the journal back, and SQLite then rolls the prepared branch back."""
+In journal mode DELETE, the default, SQLite commits by deleting the journal, and with FULL it does not sync the
+directory after that. So a power failure can bring the journal back, and SQLite then rolls the prepared branch back.
+"""
 _MODES: Final = {mode: mode for mode in ("ro", "rw", "rwc")}
 _BUSY_S: Final = 5.0
 """sqlite3's default for how long a statement waits for the file lock (s)."""
@@ -80,7 +81,10 @@ class SqliteSession(DriverSession):
         return session
 
     def run(self, steps: Steps[_T]) -> _T:
-        """Also raise ConnectionLost if the file was replaced, for example by a backup. SQLite would use the deleted one."""
+        """Also raise ConnectionLost if the file was replaced, for example by a backup.
+
+        SQLite would use the deleted one.
+        """
         if self._opened is not None and _file_at(self._opened[0]) != self._opened[1]:
             steps.close()
             raise ConnectionLost(f"the SQLite file {self._opened[0]} was replaced or deleted after it was opened")
@@ -195,7 +199,10 @@ class SqliteSession(DriverSession):
         return self._second
 
     def _check_links(self) -> None:
-        """Refuse a file with several names. After a crash SQLite looks for the journal by the name that it was opened with."""
+        """Refuse a file with several names.
+
+        After a crash SQLite looks for the journal by the name that it was opened with.
+        """
         path = self._path()
         try:
             names = Path(path).stat().st_nlink if path else 1
@@ -203,8 +210,8 @@ class SqliteSession(DriverSession):
             raise CannotPrepare(f"the file {path} does not exist any more: {error}") from None
         if names > 1:
             raise CannotPrepare(
-                f"the file {path} has {names} names (hard links), and after a crash SQLite finds the journal by only one of "
-                "them; keep that one"
+                f"the file {path} has {names} names (hard links), and after a crash SQLite finds the journal by only "
+                "one of them; keep that one"
             )
 
 

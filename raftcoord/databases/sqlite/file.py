@@ -8,9 +8,9 @@
     raftcoord_freeze_*    trigger BEFORE each change: rejects it while a branch is prepared
     raftcoord_seen_*      trigger AFTER each change: records the key while a branch is open
 
-Each change that a branch makes is either recorded, or the branch is refused when it begins or prepares. SQLite does not run
-triggers for rows that REPLACE deletes, unless PRAGMA recursive_triggers is on. So raftcoord switches it on, except in a file
-with triggers of the program: those would then behave differently.
+Each change that a branch makes is either recorded, or the branch is refused when it begins or prepares. SQLite does not
+run triggers for rows that REPLACE deletes, unless PRAGMA recursive_triggers is on. So raftcoord switches it on, except
+in a file with triggers of the program: those would then behave differently.
 """
 
 from __future__ import annotations
@@ -60,8 +60,8 @@ def check_usable() -> Steps[None]:
     journal = yield Statement("PRAGMA main.journal_mode", reads=True)
     if journal.rows[0][0] in _NOT_ON_DISK:
         raise CannotPrepare(
-            "PRAGMA journal_mode keeps no journal on the disk, and SQLite needs one to undo changes after a crash; set it to "
-            "DELETE or WAL"
+            "PRAGMA journal_mode keeps no journal on the disk, and SQLite needs one to undo changes after a crash; set "
+            "it to DELETE or WAL"
         )
     if (yield Statement("SELECT 1 FROM sqlite_temp_master LIMIT 1", reads=True)).rows:
         raise CannotPrepare("the connection has temporary tables, which no other program can finish; drop them")
@@ -99,8 +99,8 @@ def create_tables() -> Steps[None]:
 def _keep_rowids() -> Steps[None]:
     """Keep VACUUM from changing rowids, by which a prepared branch finds its rows.
 
-    It changes them in tables without a primary key and without an index. So those get an index, which contains no rows and needs
-    no column.
+    It changes them in tables without a primary key and without an index. So those get an index, which contains no rows
+    and needs no column.
     """
     found = yield Statement(
         "SELECT t.name, 'raftcoord_rowids_' || hex(randomblob(8)) FROM main.sqlite_master AS t WHERE t.type = 'table' "
@@ -114,7 +114,10 @@ def _keep_rowids() -> Steps[None]:
 
 
 def show_all_changes() -> Steps[None]:
-    """Make SQLite run triggers for every change, or raise CannotPrepare. In the branch's transaction, before its savepoint."""
+    """Make SQLite run triggers for every change, or raise CannotPrepare.
+
+    In the branch's transaction, before its savepoint.
+    """
     recursive = (yield Statement("PRAGMA recursive_triggers", reads=True)).rows == [(1,)]
     found = yield Statement(
         "SELECT type, name, sql FROM main.sqlite_master WHERE sql IS NOT NULL AND substr(name, 1, 10) <> 'raftcoord_' "
@@ -128,15 +131,16 @@ def show_all_changes() -> Steps[None]:
         for name, sql in triggers:
             if _IGNORES.search(sql):
                 raise CannotPrepare(
-                    f"trigger {name!r} uses RAISE(IGNORE), which hides deleted rows while PRAGMA recursive_triggers is on; "
-                    "switch that off on this connection"
+                    f"trigger {name!r} uses RAISE(IGNORE), which hides deleted rows while PRAGMA recursive_triggers is "
+                    "on; switch that off on this connection"
                 )
     else:
         for kind, name, sql in found.rows:
             if REPLACES.search(sql):
                 raise CannotPrepare(
                     f"{kind} {name!r} can delete rows by REPLACE, and SQLite hides that from triggers if the file has "
-                    "triggers of the program; set PRAGMA recursive_triggers = ON on the connection before it is enlisted"
+                    "triggers of the program; set PRAGMA recursive_triggers = ON on the connection before "
+                    "it is enlisted"
                 )
 
 
@@ -176,8 +180,8 @@ class SqliteChecks(Checks):
         mode = str((yield Statement("PRAGMA main.journal_mode", reads=True)).rows[0][0])
         if mode.lower() == "wal" and may_lose_a_commit(version):
             what = (
-                f"SQLite {version} can lose a commit in WAL mode when two connections write and checkpoint at the same moment "
-                "(rare; sqlite.org calls it the WAL-reset bug)"
+                f"SQLite {version} can lose a commit in WAL mode when two connections write and checkpoint at the same "
+                "moment (rare; sqlite.org calls it the WAL-reset bug)"
             )
             return [Finding(what, "use a Python with SQLite 3.51.3, 3.50.7 or 3.44.6, or a later one", False)]
         return []

@@ -1,8 +1,8 @@
 """Deferred foreign keys of a SQLite branch, which SQLite would check at COMMIT.
 
-SQLite counts the violations while the program works, but does not show the count before COMMIT. raftcoord rolls the branch back
-before that, and writes its rows with foreign keys off. So when prepare tries the commit, it looks for new violations itself: in
-the rows that the branch writes, and in rows that refer to the rows that it deletes.
+SQLite counts the violations while the program works, but does not show the count before COMMIT. raftcoord rolls the
+branch back before that, and writes its rows with foreign keys off. So when prepare tries the commit, it looks for new
+violations itself: in the rows that the branch writes, and in rows that refer to the rows that it deletes.
 
 A branch whose COMMIT would have failed is refused. A violation that existed before the branch does not count.
 """
@@ -34,7 +34,9 @@ _INTEGER: Final = re.compile("INT", re.IGNORECASE)
 
 
 class ForeignKey(NamedTuple):
-    """``columns`` of table ``child`` refer to ``keys`` of table ``parent``, or to its primary key if ``keys`` is empty."""
+    """``columns`` of table ``child`` refer to ``keys`` of table ``parent``, or to its primary key if
+    ``keys`` is empty.
+    """
 
     child: str
     columns: tuple[str, ...]
@@ -43,7 +45,9 @@ class ForeignKey(NamedTuple):
 
 
 class ViolationCheck(NamedTuple):
-    """A query for violations of ``foreign_key``, and the ``before`` rows that it found before the branch was committed."""
+    """A query for violations of ``foreign_key``, and the ``before`` rows that it found before the branch
+    was committed.
+    """
 
     foreign_key: ForeignKey
     query: Statement
@@ -93,13 +97,16 @@ def check_after(checks: Sequence[ViolationCheck]) -> Steps[None]:
     for foreign_key, query, before in checks:
         if (yield from _violations(query)) - before:
             raise CannotPrepare(
-                f"FOREIGN KEY constraint failed: rows of table {foreign_key.child!r} refer to rows that do not exist in "
-                f"{foreign_key.parent!r}"
+                f"FOREIGN KEY constraint failed: rows of table {foreign_key.child!r} refer to rows that do not exist "
+                f"in {foreign_key.parent!r}"
             )
 
 
 def _check(foreign_key: ForeignKey, child: SqlTable, where: str, params: tuple[object, ...]) -> Steps[ViolationCheck]:
-    """For the rows of ``child`` that match ``where``. Unary plus: SQLite compares by the parent's affinity and collation."""
+    """For the rows of ``child`` that match ``where``.
+
+    Unary plus: SQLite compares by the parent's affinity and collation.
+    """
     named = yield from _with_keys_named(foreign_key)
     pairs = zip(named.keys, named.columns, strict=True)
     refers = " AND ".join(f"p.{quoted(parent)} = +c.{quoted(column)}" for parent, column in pairs)

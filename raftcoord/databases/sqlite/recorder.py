@@ -1,12 +1,12 @@
-"""The connection and cursors that a program uses in a SQLite branch: those of sqlite3, without operations that a branch cannot
-hold.
+"""The connection and cursors that a program uses in a SQLite branch: those of sqlite3, without operations that a branch
+cannot hold.
 
-Triggers record the changes of a branch (file.py). They insert one row into raftcoord_touched for each changed row. SQLite
-counts both in ``total_changes``, so this count must not grow by more than twice the number of recorded rows. If it does, there
-was a change that no trigger saw.
+Triggers record the changes of a branch (file.py). They insert one row into raftcoord_touched for each changed row.
+SQLite counts both in ``total_changes``, so this count must not grow by more than twice the number of recorded rows. If
+it does, there was a change that no trigger saw.
 
-A statement that triggers cannot record is refused with LocalProtocolError before it is executed, or found by this count before
-the branch is prepared.
+A statement that triggers cannot record is refused with LocalProtocolError before it is executed, or found by this count
+before the branch is prepared.
 """
 
 from __future__ import annotations
@@ -43,7 +43,9 @@ class Recorder:
         self._changes = 0
         """Growth of ``total_changes`` by statements that were executed here."""
         self._counted, self._recorded = 0, 0
-        """The same growth, and the rows in raftcoord_touched, since a rollback may last have removed rows from there."""
+        """The same growth, and the rows in raftcoord_touched, since a rollback may last have removed
+        rows from there.
+        """
         self._unseen = False
         """There was a change that no trigger saw."""
         self.row_factory = connection.row_factory
@@ -117,12 +119,15 @@ class Recorder:
         return self._connection
 
     def _execute(self, real: sqlite3.Cursor, sql: str, parameters: Any) -> list[Any] | None:
-        """Execute the statement. For a change this returns its rows: SQLite completes it only when all rows were fetched."""
+        """Execute the statement.
+
+        For a change this returns its rows: SQLite completes it only when all rows were fetched.
+        """
         conn = self._open()
         if not conn.in_transaction:  # SQLite would commit the statement at once
             raise LocalProtocolError(
-                "the branch was rolled back by a statement that failed: a trigger with RAISE(ROLLBACK), OR ROLLBACK, or an "
-                "interrupt. Leave the block with that error. Nothing was changed by this statement"
+                "the branch was rolled back by a statement that failed: a trigger with RAISE(ROLLBACK), OR ROLLBACK, "
+                "or an interrupt. Leave the block with that error. Nothing was changed by this statement"
             )
         if not _is_change(sql):
             real.execute(sql, parameters)

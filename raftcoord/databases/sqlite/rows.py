@@ -1,15 +1,16 @@
 """The rows that a SQLite branch changed: read before it is rolled back, and written again when it is committed.
 
-While a branch is open, triggers (file.py) record the key of each row that it touches. Prepare reads the rows with these keys
-twice: as the branch left them, and, after the rollback, as they were before. The differences are the work: keys to delete and
-rows to insert.
+While a branch is open, triggers (file.py) record the key of each row that it touches. Prepare reads the rows with these
+keys twice: as the branch left them, and, after the rollback, as they were before. The differences are the work: keys to
+delete and rows to insert.
 
-Each change of a table has two digests of the rows with these keys. ``before`` shows at commit whether another program has changed
-them; then nothing is written. ``after`` shows whether the result is exactly what the branch left; if not, it is rolled back.
+Each change of a table has two digests of the rows with these keys. ``before`` shows at commit whether another program
+has changed them; then nothing is written. ``after`` shows whether the result is exactly what the branch left; if not,
+it is rolled back.
 
-Values are copied as they are stored. A text is read and written as bytes, so that no encoding and no ``text_factory`` changes
-it. The program's own triggers are dropped while the rows are written, and created again in the same transaction: the rows
-already contain their effects.
+Values are copied as they are stored. A text is read and written as bytes, so that no encoding and no ``text_factory``
+changes it. The program's own triggers are dropped while the rows are written, and created again in the same
+transaction: the rows already contain their effects.
 """
 
 from __future__ import annotations
@@ -79,7 +80,10 @@ class RowsChange(NamedTuple):
 
 
 class Work(NamedTuple):
-    """All changes of a branch. ``sequence``: the new values in sqlite_sequence for tables with AUTOINCREMENT, none or one."""
+    """All changes of a branch.
+
+    ``sequence``: the new values in sqlite_sequence for tables with AUTOINCREMENT, none or one.
+    """
 
     changes: list[RowsChange]
     sequence: list[tuple[str, list[Any]]]
@@ -121,7 +125,10 @@ class Touched(NamedTuple):
 
 
 def touched() -> Steps[Touched]:
-    """Read the touched rows, in the branch's transaction. Raises CannotPrepare for a table that cannot be written again."""
+    """Read the touched rows, in the branch's transaction.
+
+    Raises CannotPrepare for a table that cannot be written again.
+    """
     names = yield Statement(
         "SELECT tbl, sum(o0 IS NULL) - sum(n0 IS NULL) FROM main.raftcoord_touched GROUP BY tbl ORDER BY tbl",
         reads=True,
@@ -132,7 +139,8 @@ def touched() -> Steps[Touched]:
         keys = yield from _touched_keys(table)
         rows = yield from rows_with_keys(table, keys)
         counted = yield Statement(
-            f"SELECT count(*) FROM {table.in_sql()} WHERE ({', '.join(table.key_in_sql())}) IN ({_recorded_keys(table)})",
+            f"SELECT count(*) FROM {table.in_sql()} WHERE ({', '.join(table.key_in_sql())}) IN "
+            f"({_recorded_keys(table)})",
             (name,),
             reads=True,
         )
@@ -171,7 +179,8 @@ def work_of(end: Touched) -> Steps[Work]:
 def apply(work: Work) -> Steps[None]:
     """Write the rows as the branch left them, or raise SqlError; the caller then rolls back.
 
-    It runs in a transaction, with foreign keys and CHECK constraints off: they were checked when the branch was prepared.
+    It runs in a transaction, with foreign keys and CHECK constraints off: they were checked when the branch
+    was prepared.
     """
     for change in work.changes:
         try:
@@ -220,12 +229,15 @@ def _apply(change: RowsChange) -> Steps[None]:
 def _failed(change: RowsChange, what: str) -> SqlError:
     return SqlError(
         REPLAY_FAILED,
-        f"rows of table {change.table.name!r} {what}; nothing of the prepared branch is committed yet, and the file stays frozen",
+        f"rows of table {change.table.name!r} {what}; nothing of the prepared branch is committed yet, and the "
+        "file stays frozen",
     )
 
 
 def rows_with_keys(table: SqlTable, keys: Iterable[tuple[Value, ...]]) -> Steps[set[bytes]]:
-    """The existing rows with these keys, each packed as one value: first the key, then the columns, then the derived ones."""
+    """The existing rows with these keys, each packed as one value: first the key, then the columns, then the
+    derived ones.
+    """
     columns = table.columns + table.derived
     found: set[bytes] = set()
     selected = ", ".join([*map(stored, table.key_in_sql()), *(stored(quoted(column)) for column in columns)])
@@ -262,8 +274,8 @@ def table_of(name: str) -> Steps[SqlTable]:
     except SqlError:
         if len(key) > KEY_COLUMNS_MAX:
             raise CannotPrepare(
-                f"table {name!r} is WITHOUT ROWID, and its primary key has {len(key)} columns; at most {KEY_COLUMNS_MAX} are "
-                "supported"
+                f"table {name!r} is WITHOUT ROWID, and its primary key has {len(key)} columns; at most "
+                f"{KEY_COLUMNS_MAX} are supported"
             ) from None
         return SqlTable(name, key, False, columns, derived)
     return SqlTable(name, (free,), True, columns, derived)

@@ -2,7 +2,8 @@
 
     GET  /                   the dashboard
     GET  /livez              200 while the node's event loop responds
-    GET  /readyz             200 while the node can return the latest outcomes: it has a leader and a majority, and is up to date
+    GET  /readyz             200 while the node can return the latest outcomes: it has a leader and a majority,
+                             and is up to date
     GET  /metrics            for Prometheus
     GET  /openapi.json       a description of the operations
     GET  /v1/OPERATION       operations that only read; parameters in the query
@@ -10,8 +11,8 @@
     GET  /v1/watch               with "Accept: text/event-stream": outcomes as they are recorded (stream.py)
     GET  /v1/cluster and others  information from all nodes (cluster.py)
 
-As on the client port, the status and code of an error tell whether anything was attempted. Web pages of other origins get no
-answers (guard.py).
+As on the client port, the status and code of an error tell whether anything was attempted. Web pages of other origins
+get no answers (guard.py).
 """
 
 from __future__ import annotations
@@ -94,8 +95,8 @@ class NodeGate:
     async def ask(self, question: Callable[[OnAnswer], None], patience_s: float) -> Any:
         """Call ``question(answer)`` in the node's event loop, and return or raise the answer.
 
-        Raises Unanswered if there is no answer within ``patience_s``, or Unavailable if the node had not started. Then it never
-        will.
+        Raises Unanswered if there is no answer within ``patience_s``, or Unavailable if the node had not started. Then
+        it never will.
         """
         here = asyncio.get_running_loop()
         came: asyncio.Future[Any] = here.create_future()
@@ -170,7 +171,9 @@ def made_app(
 
 
 class NoStoreByDefault:
-    """Adds ``Cache-Control: no-store`` to responses without that header, because an outcome can change from undecided."""
+    """Adds ``Cache-Control: no-store`` to responses without that header, because an outcome can change
+    from undecided.
+    """
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -280,7 +283,10 @@ class _HttpHandlers:
         return JSONResponse(of_answer(operation, asked, answer))
 
     async def _stream(self, request: Request, given: dict[str, Any]) -> Response:
-        """Stream outcomes from now on, or after the last event id that the client received. Ends if its credentials expire."""
+        """Stream outcomes from now on, or after the last event id that the client received.
+
+        Ends if its credentials expire.
+        """
         last_id = request.headers.get("last-event-id", "")
         cluster = (await self._ask(operations.NODE, operations.EmptyRequest(), _READY_S))["cluster"]
         if not cluster:
@@ -327,7 +333,10 @@ class _HttpHandlers:
 
 
 async def _awaited(request: Request, answering: Coroutine[Any, Any, Response]) -> Response:
-    """The result of ``answering``. Raises ClientDisconnect if the client disconnects; the node still finishes its part."""
+    """The result of ``answering``.
+
+    Raises ClientDisconnect if the client disconnects; the node still finishes its part.
+    """
 
     async def hung_up() -> None:
         while (await request.receive())["type"] != "http.disconnect":

@@ -59,7 +59,10 @@ def read_object(body: bytes) -> dict[str, Any]:
 
 
 def _has_too_many_items(body: bytes) -> bool:
-    """Whether ``body`` has more values than a frame may have. Parsing them would block the whole process, even decisions."""
+    """Whether ``body`` has more values than a frame may have.
+
+    Parsing them would block the whole process, even decisions.
+    """
     if _marks(body) <= limits.FRAME_ITEMS_MAX:
         return False
     bare = body.replace(rb"\\", b"").replace(rb"\"", b"")
@@ -201,7 +204,7 @@ def described(served: Iterable[Operation[Any, Any]]) -> dict[str, Any]:
 
 
 def _path(operation: Operation[Any, Any]) -> dict[str, Any]:
-    about = (operation.request.__doc__ or "").strip()
+    about = " ".join((operation.request.__doc__ or "").split())
     given = _parameters(operation)
     needed = [name for name in given if name not in left_out(operation)]
     answers = {"200": _DONE, "default": _ERROR}

@@ -1,8 +1,8 @@
 """Questions about the whole cluster over HTTP, such as those of the dashboard.
 
-The HTTP server asks all nodes through their client ports, like any other client, so the event loop of this node is not blocked.
-A node that does not answer delays the result only for a moment, and is listed with the reason. Searches are limited, and the
-answer says how far they went.
+The HTTP server asks all nodes through their client ports, like any other client, so the event loop of this node is not
+blocked. A node that does not answer delays the result only for a moment, and is listed with the reason. Searches are
+limited, and the answer says how far they went.
 """
 
 from __future__ import annotations

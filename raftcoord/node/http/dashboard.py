@@ -1,4 +1,7 @@
-"""Serves the files of the dashboard. The page can load files only from this node, and cannot be embedded in another page."""
+"""Serves the files of the dashboard.
+
+The page can load files only from this node, and cannot be embedded in another page.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +19,10 @@ _FILES: Final = Path(__file__).with_name("page")
 _START: Final = "dashboard.html"
 _KINDS: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 _HEADERS: Final = {
-    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; "
-    "frame-ancestors 'none'; base-uri 'none'; form-action 'none'",
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; frame-ancestors "
+        "'none'; base-uri 'none'; form-action 'none'"
+    ),
     "Cache-Control": "no-cache",
     "X-Content-Type-Options": "nosniff",
 }

@@ -4,7 +4,8 @@ Browsers let any web page send requests to this machine. Three headers tell them
 
     Content-Type      a POST must have application/json, which browsers do not let other pages send
     Host              must be this machine. It is not if a page has bound its own name to this address
-    Sec-Fetch-Site    is set by the browser. Other pages cannot read the answers, but they could send thousands of requests
+    Sec-Fetch-Site    is set by the browser. Other pages cannot read the answers, but they could send
+                      thousands of requests
 
 In a cluster with TLS, a caller needs a certificate or a token:
 

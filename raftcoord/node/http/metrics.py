@@ -1,8 +1,8 @@
 """The metrics of a node, for Prometheus.
 
-They must not slow down a node that makes tens of thousands of decisions per second. Values that the node already has are read
-on request. Durations are measured from the events of batches, and of transactions that this node runs. Every label has a
-limited number of values.
+They must not slow down a node that makes tens of thousands of decisions per second. Values that the node already has
+are read on request. Durations are measured from the events of batches, and of transactions that this node runs. Every
+label has a limited number of values.
 """
 
 from __future__ import annotations
@@ -75,8 +75,9 @@ class StartTimes:
 class Facts(NamedTuple):
     """The state of a node at one moment.
 
-    ``recorded``: the number of aborts and commits. ``clocks``: how far each peer's clock is ahead (ms), or None. ``ages_s``:
-    how long ago the oldest METRICS_OPEN_MAX open transactions were decided. ``queues``: the length and the limit of each queue.
+    ``recorded``: the number of aborts and commits. ``clocks``: how far each peer's clock is ahead (ms), or None.
+    ``ages_s``: how long ago the oldest METRICS_OPEN_MAX open transactions were decided. ``queues``: the length and the
+    limit of each queue.
     """
 
     status: NodeStatus
@@ -175,7 +176,10 @@ class Metrics(Collector):
         agreement.events.attach(self._observe, holds=True, decisions=False)
 
     def facts(self, status: NodeStatus) -> Facts:
-        """Collect the state of the node. Must be called in the node's event loop. ``status``: the node's current status."""
+        """Collect the state of the node.
+
+        Must be called in the node's event loop. ``status``: the node's current status.
+        """
         ledger = self._agreement.ledger
         looked = islice(ledger.open_decisions(), limits.METRICS_OPEN_MAX)
         ages_s = [(status["wall_ms"] - each.at_ms) / 1000 for each in looked]
@@ -316,7 +320,10 @@ class Metrics(Collector):
         yield self._of_branches()
 
     def _of_branches(self) -> Metric:
-        """The problems of databases and participants. Each series exists from the start, so that alerts see it change."""
+        """The problems of databases and participants.
+
+        Each series exists from the start, so that alerts see it change.
+        """
         status = self._facts.status
         found = {(name, each.kind) for each in problems_of({status["node"]: status}) for name in each.branches}
         participants = islice(sorted({*status["participants"], *status["absent"]}), limits.METRICS_PARTICIPANTS_MAX)

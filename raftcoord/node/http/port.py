@@ -1,7 +1,7 @@
 """The HTTP port, for health checks, Prometheus, the dashboard and programs in any language.
 
-The server has its own thread and event loop, so slow, large or invalid requests do not delay decisions. The node's event loop
-gets only requests that were read and checked. Without TLS, the port serves only requests from this machine.
+The server has its own thread and event loop, so slow, large or invalid requests do not delay decisions. The node's
+event loop gets only requests that were read and checked. Without TLS, the port serves only requests from this machine.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ _limited_log: Final = RateLimitedLogger(log, lambda: asyncio.get_running_loop().
 class BoundedProtocol(H11Protocol):
     """A connection that is closed if the client sends no request or does not read the answer.
 
-    If there are more than limits.HTTP_CONNECTIONS_MAX, the oldest idle one is closed. So health checks get through, however
-    many silent clients connect.
+    If there are more than limits.HTTP_CONNECTIONS_MAX, the oldest idle one is closed. So health checks get through,
+    however many silent clients connect.
     """
 
     _born = 0.0
@@ -139,7 +139,10 @@ def bounded_server(app: Starlette, *, lifespan: Literal["auto", "off"], trust: T
 
 
 class HttpPort:
-    """The HTTP port of a node. Must be created in the node's event loop. Listens from then on, and serves after ``start``."""
+    """The HTTP port of a node.
+
+    Must be created in the node's event loop. Listens from then on, and serves after ``start``.
+    """
 
     def __init__(self, address: Address, node: Node, cluster: ClusterNodes, trust: Trust | None = None) -> None:
         self._socket = _listening(address)

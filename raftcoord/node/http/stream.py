@@ -4,9 +4,9 @@
     event: outcome                                  or "missed", or "failed", which ends the stream
     data: {"txid": ..., "state": "COMMITTED", ...}
 
-A browser that reconnects sends the last id as Last-Event-ID. An id of another cluster is refused, because its index means
-nothing here. Several outcomes can have the same index. Only the last of them has the id, so a client that is interrupted
-between them gets all of them again and misses none.
+A browser that reconnects sends the last id as Last-Event-ID. An id of another cluster is refused, because its index
+means nothing here. Several outcomes can have the same index. Only the last of them has the id, so a client that is
+interrupted between them gets all of them again and misses none.
 
 The node is asked for more outcomes only after the client has read the previous ones, so a slow client needs no memory.
 """

@@ -1,7 +1,8 @@
 """The rules for a service over HTTP, each with a check that reports what is broken and how to fix it.
 
-They are the obligations of ``raftcoord.participants.interface``. The conformance suite tests them for participants in Python.
-Here the service is another program in any language, and may have other clients. So a check only looks at its own txids.
+They are the obligations of ``raftcoord.participants.interface``. The conformance suite tests them for participants in
+Python. Here the service is another program in any language, and may have other clients. So a check only looks at
+its own txids.
 """
 
 from __future__ import annotations
@@ -155,7 +156,8 @@ def _check_repeated_prepare(service: ServiceUnderCheck) -> None:
     votes.append(service.prepare(txid, payload))
     must(
         all(vote.kind is VoteKind.YES for vote in votes),
-        f"the same prepare was sent {_THREADS} times at once, and once more: {', '.join(vote.kind.name for vote in votes)}",
+        f"the same prepare was sent {_THREADS} times at once, and once more: "
+        f"{', '.join(vote.kind.name for vote in votes)}",
     )
     must(
         all(vote.result == votes[0].result for vote in votes),
@@ -296,18 +298,20 @@ OBLIGATIONS: Final = (
     ),
     Obligation(
         "a yes is a promise",
-        "before you answer yes, write the branch to disk and sync it (COMMIT in a database, fsync of a file); read it at each "
-        "start",
+        "before you answer yes, write the branch to disk and sync it (COMMIT in a database, fsync of a file); read "
+        "it at each start",
         _check_yes,
     ),
     Obligation(
         "a commit lasts, and takes effect once",
-        "change your data and mark the txid as committed in one local transaction; if it is already marked, answer committed",
+        "change your data and mark the txid as committed in one local transaction; if it is already marked, "
+        "answer committed",
         _check_commit,
     ),
     Obligation(
         "an abort leaves no trace",
-        "undo the reservation and store the txid as aborted in one local transaction; if it is already stored, answer aborted",
+        "undo the reservation and store the txid as aborted in one local transaction; if it is already stored, "
+        "answer aborted",
         _check_abort,
     ),
     Obligation(
@@ -332,8 +336,8 @@ OBLIGATIONS: Final = (
     ),
     Obligation(
         "a repeated prepare gets the same yes",
-        "store the payload with the txid; vote yes to the same payload and no to another. Use a unique key or a lock, because "
-        "both requests can arrive at once",
+        "store the payload with the txid; vote yes to the same payload and no to another. Use a unique key or a lock, "
+        "because both requests can arrive at once",
         _check_repeated_prepare,
     ),
     Obligation(
@@ -353,7 +357,8 @@ OBLIGATIONS: Final = (
     ),
     Obligation(
         "it refuses requests without a valid signature",
-        "compare the header Raftcoord-Signature with the HMAC-SHA256 of method, path, time and body; answer 401 if it differs",
+        "compare the header Raftcoord-Signature with the HMAC-SHA256 of method, path, time and body; answer "
+        "401 if it differs",
         _check_signatures,
     ),
 )

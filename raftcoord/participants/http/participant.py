@@ -1,7 +1,8 @@
 """A service in any language as a participant: each request of the worker becomes one HTTP request to the service.
 
-The service works on several transactions at a time, but gets the requests of one txid one at a time. All durable state is in the
-service. This process keeps no files, so it can be restarted at any time, and several of them can run for one service.
+The service works on several transactions at a time, but gets the requests of one txid one at a time. All durable state
+is in the service. This process keeps no files, so it can be restarted at any time, and several of them can run for
+one service.
 """
 
 from __future__ import annotations
@@ -60,7 +61,10 @@ class AnotherState(ConfigError):
 
 
 class HttpParticipant(Participant):
-    """The participant behind ``service``. ``calls``: the executor that makes the calls; by default CALLS_MAX threads."""
+    """The participant behind ``service``.
+
+    ``calls``: the executor that makes the calls; by default CALLS_MAX threads.
+    """
 
     look_s: ClassVar = 0.003
     """How long ``run`` waits for a response (s) if its caller polls, as the conformance suite and the simulator do."""
@@ -124,8 +128,8 @@ class HttpParticipant(Participant):
                 raise AlreadyCommitted(table.already_committed(txid))
             case ServiceState.PREPARED | ServiceState.UNKNOWN:
                 raise ServiceFailed(
-                    f"transaction {txid} is {state} after POST abort: the service must store it as aborted, even if it was "
-                    "unknown, and then answer"
+                    f"transaction {txid} is {state} after POST abort: the service must store it as aborted, even if it "
+                    "was unknown, and then answer"
                 )
         self._known.discard(txid)
 
@@ -136,8 +140,9 @@ class HttpParticipant(Participant):
             found = list_prepared(self._service, CALL_S)
             if self._identity and found.identity != self._identity:
                 raise AnotherState(
-                    f"the state of {self._service.url} has the identity {found.identity[:8]}, and had {self._identity[:8]} when "
-                    "this process started: give the service its state back, or see `raftcoord participant replace`"
+                    f"the state of {self._service.url} has the identity {found.identity[:8]}, and had "
+                    f"{self._identity[:8]} when this process started: give the service its state back, or see "
+                    "`raftcoord participant replace`"
                 )
             return found.txids
 
@@ -204,7 +209,10 @@ class HttpParticipant(Participant):
         return vote
 
     def _join(self, given: dict[str, str], wait_s: float = _RESTART_S) -> JoinReply:
-        """Send POST join until the service answers. It always offers a new identity; the service keeps the first one."""
+        """Send POST join until the service answers.
+
+        It always offers a new identity; the service keeps the first one.
+        """
         until, last = time.monotonic() + wait_s, ""
         while True:
             try:

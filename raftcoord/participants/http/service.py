@@ -1,11 +1,12 @@
 """HTTP calls to a service, with signed requests.
 
-A call returns a JSON object that came with status 200, or raises ServiceFailed, which says what happened and what to do. It ends
-by its deadline even if the service sends one byte at a time, and reads at most ANSWER_BYTES_MAX. It follows no redirects and
-ignores proxy settings. If the service has closed an idle connection, the call is sent again on a new one.
+A call returns a JSON object that came with status 200, or raises ServiceFailed, which says what happened and what to
+do. It ends by its deadline even if the service sends one byte at a time, and reads at most ANSWER_BYTES_MAX. It follows
+no redirects and ignores proxy settings. If the service has closed an idle connection, the call is sent again
+on a new one.
 
-The signature is the HMAC-SHA256 of method, path, time and body. The secret comes from a file or the environment, so that ``ps``
-does not show it. No error or log message contains it.
+The signature is the HMAC-SHA256 of method, path, time and body. The secret comes from a file or the environment, so
+that ``ps`` does not show it. No error or log message contains it.
 """
 
 from __future__ import annotations
@@ -86,7 +87,8 @@ def read_secret(file: Path | None) -> bytes:
             raise ConfigError(f"the secret in {file} cannot be read ({error.strerror}): {_MAKE_SECRET}") from None
     if len(secret) < _SECRET_LENGTH_MIN and (secret or file is not None):
         raise ConfigError(
-            f"the secret in {where} has {len(secret)} characters, at least {_SECRET_LENGTH_MIN} are needed: {_MAKE_SECRET}"
+            f"the secret in {where} has {len(secret)} characters, at least {_SECRET_LENGTH_MIN} are needed: "
+            f"{_MAKE_SECRET}"
         )
     return secret
 
@@ -107,8 +109,8 @@ class ServiceLate(ServiceFailed):
 class Service:
     """The service at ``url``. Any number of threads can use it; each has its own connection.
 
-    ``secret`` signs every request, unless it is b"". ``has_query``: the URL can have a query, and only ``post`` can be called.
-    Raises ConfigError for an invalid URL. ``trusted`` also checks that the connection is safe.
+    ``secret`` signs every request, unless it is b"". ``has_query``: the URL can have a query, and only ``post`` can be
+    called. Raises ConfigError for an invalid URL. ``trusted`` also checks that the connection is safe.
     """
 
     def __init__(self, url: str, secret: bytes, *, has_query: bool = False) -> None:
@@ -237,13 +239,14 @@ def trusted(url: str, secret: bytes, *, allow_remote: bool = False, has_query: b
     if not service.address.loopback:
         if not secret:
             raise ConfigError(
-                f"{service.origin} is on another machine, and there is no secret to sign requests with: make one with `openssl "
-                f"rand -hex 32`, and give it to the service and, as {VARIABLE} or with --secret-file, to raftcoord"
+                f"{service.origin} is on another machine, and there is no secret to sign requests with: make one with "
+                "`openssl rand -hex "
+                f"32`, and give it to the service and, as {VARIABLE} or with --secret-file, to raftcoord"
             )
         if not service.is_tls and not allow_remote:
             raise ConfigError(
-                f"{service.origin} is on another machine and has no TLS, so others could answer for it: use https, or set "
-                "allow_remote: true in cluster.yaml if you trust the network"
+                f"{service.origin} is on another machine and has no TLS, so others could answer for it: use https, or "
+                "set allow_remote: true in cluster.yaml if you trust the network"
             )
     return service
 
@@ -272,7 +275,9 @@ class _ServiceConnection:
         return response.status, response.headers, answer, response.isclosed() and not response.will_close
 
     def has_unread_data(self) -> bool:
-        """Whether the service has closed the connection or sent a second answer, which the next call would take for its own."""
+        """Whether the service has closed the connection or sent a second answer, which the next call would take
+        for its own.
+        """
         return is_ready(self._socket.connected, 0)
 
     def shut_down(self) -> None:

@@ -54,8 +54,8 @@ def must(condition: bool, what: str) -> None:
 class ServiceUnderCheck:
     """``payload``: JSON that the service votes yes to; each "{n}" in it becomes a new number each time.
 
-    ``command`` starts the service. If it is "", the service is already running, and is never killed. ``watch``: the URL of a page
-    that shows only committed data, or "". Raises ConfigError.
+    ``command`` starts the service. If it is "", the service is already running, and is never killed. ``watch``: the URL
+    of a page that shows only committed data, or "". Raises ConfigError.
     """
 
     def __init__(self, service: Service, payload: str, command: str = "", watch: str = "") -> None:
@@ -74,7 +74,8 @@ class ServiceUnderCheck:
             self.payload()
         except ValueError as error:
             raise ConfigError(
-                f"--payload is not JSON ({error}): put it in single quotes, with double quotes inside, such as '{{\"seat\": 7}}'"
+                f"--payload is not JSON ({error}): put it in single quotes, with double quotes inside, such as "
+                "'{\"seat\": 7}'"
             ) from None
 
     def __enter__(self) -> Self:
@@ -127,11 +128,15 @@ class ServiceUnderCheck:
                 time.sleep(_POLL_S)
         if reply.cluster not in ("", CLUSTER):
             raise ConfigError(
-                f"the service takes part in cluster {sanitize(reply.cluster)}, and is left alone: start it with a new state"
+                f"the service takes part in cluster {sanitize(reply.cluster)}, and is left alone: start it "
+                "with a new state"
             )
 
     def restart(self) -> str:
-        """Kill the service and start it again. Returns " (after kill -9)" for messages, or "" if there is no command."""
+        """Kill the service and start it again.
+
+        Returns " (after kill -9)" for messages, or "" if there is no command.
+        """
         if not self._command:
             return ""
         self.kill()
@@ -167,8 +172,8 @@ class ServiceUnderCheck:
         vote = self.prepare(txid, self.payload())
         if vote.kind is not VoteKind.YES:
             raise ConfigError(
-                f"the service answers --payload with {vote.kind.name} ({vote.reason or 'without a reason'}): give one that it "
-                "says yes to, with {n} for each value that must be new"
+                f"the service answers --payload with {vote.kind.name} ({vote.reason or 'without a reason'}): give one "
+                "that it says yes to, with {n} for each value that must be new"
             )
         self.abort(txid)
 
@@ -178,8 +183,8 @@ class ServiceUnderCheck:
         vote = self.prepare(txid, self.payload())
         must(
             vote.kind is VoteKind.YES,
-            f"--payload got a yes before, and now {vote.kind.name} ({vote.reason or 'without a reason'}): undo aborted branches, "
-            "and let there be enough for a few hundred",
+            f"--payload got a yes before, and now {vote.kind.name} ({vote.reason or 'without a reason'}): undo aborted "
+            "branches, and let there be enough for a few hundred",
         )
         return txid
 

@@ -1,7 +1,7 @@
 """Decisions, transfers, locks and failovers, measured from a client process over loopback.
 
-Decisions and transfers use bare connections of the wire protocol, so that the result is the speed of the cluster and not of a
-client library. Locks use the asynchronous client, as programs do.
+Decisions and transfers use bare connections of the wire protocol, so that the result is the speed of the cluster and
+not of a client library. Locks use the asynchronous client, as programs do.
 """
 
 from __future__ import annotations
@@ -136,10 +136,12 @@ def decide(
 def clusters(options: BenchOptions, on_result: OnResult = lambda measured: None) -> BenchReport:
     """Transactions on 1, 2 and 4 throwaway clusters side by side; blocks.
 
-    Each cluster gets ``options.rate_per_s`` transactions. If that is 0, the number in flight in total is the same in each case.
+    Each cluster gets ``options.rate_per_s`` transactions. If that is 0, the number in flight in total is the same
+    in each case.
 
-    Each transaction is the part of the clusters in one over two databases: its decision, and the report that both branches are
-    complete. All clusters run all the time, and the cases alternate, so that other programs disturb all of them alike.
+    Each transaction is the part of the clusters in one over two databases: its decision, and the report that both
+    branches are complete. All clusters run all the time, and the cases alternate, so that other programs disturb all
+    of them alike.
     """
     plan = ClusterPlan(options.nodes, options.seed, clients=1, prefer=LEADER, tls=options.tls)
 
@@ -209,7 +211,8 @@ def _together(turns: Sequence[Measured]) -> Measured:
 def transfer(options: BenchOptions, on_result: OnResult = lambda measured: None) -> BenchReport:
     """Transactions over two SQLite participants on a throwaway cluster; blocks.
 
-    They go through the leader, like those of clients that follow it; if ``options.prefer`` is "any", through all nodes in turn.
+    They go through the leader, like those of clients that follow it; if ``options.prefer`` is "any", through all
+    nodes in turn.
     """
     source = Generated(options.seed, banks=1, accounts=_ACCOUNTS)
     opening, orders = source.opening(), source.orders()

@@ -1,12 +1,12 @@
 """The cost of the coordinator: transfers between two real databases with it and without it, in one run.
 
-Both kinds use the same processes, threads, connections and statements (transfer_process.py). They alternate (plain, coordinated,
-coordinated, plain), so that changes of the machine's speed affect both. Afterwards the balances, payments and prepared
-transactions must agree with the number of transfers. Each database has its own server with durable writes, and the nodes are
-processes of a throwaway cluster. The warm-up does not count.
+Both kinds use the same processes, threads, connections and statements (transfer_process.py). They alternate (plain,
+coordinated, coordinated, plain), so that changes of the machine's speed affect both. Afterwards the balances, payments
+and prepared transactions must agree with the number of transfers. Each database has its own server with durable writes,
+and the nodes are processes of a throwaway cluster. The warm-up does not count.
 
-All processes share the cores of this machine, including the nodes. So there are two ratios: of the rates, and of the CPU time
-of clients and databases.
+All processes share the cores of this machine, including the nodes. So there are two ratios: of the rates, and of the
+CPU time of clients and databases.
 """
 
 from __future__ import annotations
@@ -72,8 +72,8 @@ class Compared:
 
     ``ratio``: coordinated to plain transfers per second; ``ratio_min``, ``ratio_max``: of single turns.
 
-    ``ratio_without_nodes``: plain to coordinated CPU time of clients and databases for a transfer. With the nodes on other
-    machines and enough workers, ``ratio`` would be about the same. NaN if it is not known.
+    ``ratio_without_nodes``: plain to coordinated CPU time of clients and databases for a transfer. With the nodes on
+    other machines and enough workers, ``ratio`` would be about the same. NaN if it is not known.
     """
 
     pair: str
@@ -141,8 +141,8 @@ class Bank:
         gained, prepared = self.banks.cents() - ACCOUNTS * _CENTS, self.banks.prepared()
         if moved != gained or prepared:
             raise RaftcoordError(
-                f"the payments moved {moved} cents, the accounts {gained}, and {len(prepared)} branches are prepared: a bug in "
-                "raftcoord; please report it"
+                f"the payments moved {moved} cents, the accounts {gained}, and {len(prepared)} branches are prepared: "
+                "a bug in raftcoord; please report it"
             )
         return int(payments), int(moved)
 
@@ -258,8 +258,8 @@ def _counted(banks: Sequence[Bank]) -> int:
     (paid, moved), (received, gained) = (bank.count() for bank in banks)
     if paid != received or moved + gained:
         raise RaftcoordError(
-            f"one database has {paid} payments of {moved} cents in all, the other {received} of {gained}: that is a bug in "
-            "raftcoord; please report it"
+            f"one database has {paid} payments of {moved} cents in all, the other {received} of {gained}: that is a "
+            "bug in raftcoord; please report it"
         )
     return paid
 

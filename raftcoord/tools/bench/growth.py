@@ -1,9 +1,9 @@
-"""How a ledger grows: the rate of decisions, and the memory and disk space of each node, while a throwaway cluster is filled.
-Then a node is restarted, with its data and without it.
+"""How a ledger grows: the rate of decisions, and the memory and disk space of each node, while a throwaway cluster is
+filled. Then a node is restarted, with its data and without it.
 
-A decision counts if it was answered with COMMITTED. Decisions have no branches, so that nothing else grows. A restarted node is
-back when it votes and has applied everything that was decided before, not when its process runs; a client looks for pauses in
-the meantime.
+A decision counts if it was answered with COMMITTED. Decisions have no branches, so that nothing else grows. A restarted
+node is back when it votes and has applied everything that was decided before, not when its process runs; a client looks
+for pauses in the meantime.
 """
 
 from __future__ import annotations
@@ -52,7 +52,9 @@ _AGAIN_S: Final = 0.05
 
 _PROGRESS_S: Final = 0.5
 _DECIDE_EVERY_S: Final = 0.01
-"""The pause between two decisions of the client that looks for pauses (seconds), so that it does not slow the others down."""
+"""The pause between two decisions of the client that looks for pauses (seconds), so that it does not slow the
+others down.
+"""
 
 _DECIDE_TIMEOUT_S: Final = 5.0
 _KILL_AGAIN_S: Final = 0.1
@@ -61,7 +63,9 @@ _MILLION: Final = 1_000_000
 
 @dataclass(frozen=True, slots=True)
 class GrowthOptions:
-    """``decisions``: DECISIONS_MIN to DECISIONS_MAX; ``nodes``: 3, 5 or 7. Raises ConfigError for a value out of range."""
+    """``decisions``: DECISIONS_MIN to DECISIONS_MAX; ``nodes``: 3, 5 or 7. Raises ConfigError for a value
+    out of range.
+    """
 
     decisions: int = _MILLION
     nodes: int = 3
@@ -85,8 +89,8 @@ class GrowthOptions:
 class GrowthStep:
     """The state when the ledger had ``decisions``. ``seconds``, ``rate_per_s``: of the decisions since the step before.
 
-    ``resident_bytes``: the memory of each node, {} if it is not known; ``disk_bytes``: of its files. ``..._per_million``: the
-    growth since the ledger was empty, for each million decisions.
+    ``resident_bytes``: the memory of each node, {} if it is not known; ``disk_bytes``: of its files.
+    ``..._per_million``: the growth since the ledger was empty, for each million decisions.
     """
 
     decisions: int
@@ -140,8 +144,9 @@ def check_disk(options: GrowthOptions, directory: Path) -> None:
     free = shutil.disk_usage(directory).free
     if free < options.disk_bytes:
         raise ConfigError(
-            f"{options.decisions:,} decisions on {options.nodes} nodes need {options.disk_bytes / 1e9:,.1f} GB in {directory}, "
-            f"and {free / 1e9:,.1f} GB are free: ask for fewer, or name a directory on another disk in TMPDIR"
+            f"{options.decisions:,} decisions on {options.nodes} nodes need {options.disk_bytes / 1e9:,.1f} GB in "
+            f"{directory}, and {free / 1e9:,.1f} GB are free: ask for fewer, or name a directory on another "
+            "disk in TMPDIR"
         )
 
 
@@ -189,8 +194,8 @@ class Filling:
     # -- filling ----------------------------------------------------------------------------------------------------
 
     async def decide(self, made: int, goal: int) -> None:
-        """Make decisions until there are ``goal``, of which there are ``made``. If the leader is lost, the next one gets the
-        rest.
+        """Make decisions until there are ``goal``, of which there are ``made``. If the leader is lost, the next one
+        gets the rest.
 
         Decisions without an answer do not count, so the ledger may have a few more.
         """
@@ -244,7 +249,8 @@ class Filling:
     # -- a node returns ---------------------------------------------------------------------------------------------
 
     async def _comeback(self, name: str, *, emptied: bool) -> Comeback:
-        """Kill node ``name``, a follower, and start it again. ``emptied``: without its data, so that it must be replaced.
+        """Kill node ``name``, a follower, and start it again. ``emptied``: without its data, so that it must
+        be replaced.
 
         The time counts from the start, or from the replacement.
         """

@@ -1,7 +1,7 @@
 """Where the time of one decision goes: from the client to the leader, to a follower and back, hop by hop.
 
-The nodes note the times while decisions are made one at a time. All processes of a machine share the clock. The notes cost some
-microseconds for each decision, so the sum is slightly higher than the latency that ``bench decide`` measures.
+The nodes note the times while decisions are made one at a time. All processes of a machine share the clock. The notes
+cost some microseconds for each decision, so the sum is slightly higher than the latency that ``bench decide`` measures.
 """
 
 from __future__ import annotations
@@ -88,7 +88,10 @@ def hops(seconds: float = 5.0, nodes: int = 3) -> BenchReport:
 
 
 def followed(calls: Iterable[tuple[float, float]], leader: Notes, followers: Sequence[Notes]) -> Iterable[Hop]:
-    """The time that the decisions made in ``calls`` (from, until) spent on each hop. Unavailable if none can be followed."""
+    """The time that the decisions made in ``calls`` (from, until) spent on each hop.
+
+    Unavailable if none can be followed.
+    """
     at_leader, at_followers = _by_event(leader), [_by_event(notes) for notes in followers]
     ways = []
     for called, answered in calls:
@@ -127,7 +130,7 @@ def _spans(way: Sequence[float]) -> list[float]:
     return [(until - since) * 1e6 for since, until in pairwise(way)]
 
 
-# -- the nodes: ``python -m raftcoord.tools.bench.hops CLUSTER_YAML NAME`` ---------------------------------------------------
+# -- the nodes: ``python -m raftcoord.tools.bench.hops CLUSTER_YAML NAME`` ---------------------------------------------
 
 
 NOTED: Final[dict[type, str]] = {
@@ -147,7 +150,9 @@ def notes_of(directory: Path, name: str) -> Path:
 
 
 def run(arguments: list[str]) -> int:
-    """Run a node that notes the time of each event of a decision, and writes its notes next to its log when it stops."""
+    """Run a node that notes the time of each event of a decision, and writes its notes next to its log
+    when it stops.
+    """
     notes: deque[tuple[float, str]] = deque(maxlen=_NOTES_MAX)
 
     def note(event: object) -> None:

@@ -1,8 +1,8 @@
 """The loops that the benchmarks measure with, their options and their report.
 
-In a closed loop the next operation begins as soon as one has ended. The warm-up does not count, neither its operations nor its
-CPU time. Every operation must succeed: a rate of refused requests is an error. Time is perf_counter, because the clock of the
-event loop may be as coarse as a decision is long.
+In a closed loop the next operation begins as soon as one has ended. The warm-up does not count, neither its operations
+nor its CPU time. Every operation must succeed: a rate of refused requests is an error. Time is perf_counter, because
+the clock of the event loop may be as coarse as a decision is long.
 """
 
 from __future__ import annotations
@@ -48,12 +48,12 @@ class BenchOptions:
     """The options of all benchmarks. Raises ConfigError for a value out of range.
 
     ``seconds``: of each measurement; 0.1 to SECONDS_MAX. ``in_flight``: operations at a time, one measurement for each
-    number, 1 to IN_FLIGHT_MAX. ``prefer``: see Client. ``tls``: encrypted connections. ``delay_ms``: how long a message between
-    two nodes takes, in addition; 0 to DELAY_MS_MAX. ``rate_per_s``: of each of several clusters, up to RATE_MAX; 0: as many as
-    possible.
+    number, 1 to IN_FLIGHT_MAX. ``prefer``: see Client. ``tls``: encrypted connections. ``delay_ms``: how long a message
+    between two nodes takes, in addition; 0 to DELAY_MS_MAX. ``rate_per_s``: of each of several clusters, up to
+    RATE_MAX; 0: as many as possible.
 
-    Of databases: ``pairs``: of PAIRS; ``workers``: threads that transfer, one measurement for each number, 1 to WORKERS_MAX;
-    ``processes``: how many processes share the threads; 0: one for each core.
+    Of databases: ``pairs``: of PAIRS; ``workers``: threads that transfer, one measurement for each number, 1 to
+    WORKERS_MAX; ``processes``: how many processes share the threads; 0: one for each core.
     """
 
     in_flight: tuple[int, ...] = (1, 64, 512)
@@ -164,8 +164,8 @@ Operation = Callable[[Done], None]
 class ClosedLoop:
     """Begins an operation whenever one has ended, until ``stopped`` or the first error.
 
-    It needs no futures or tasks, whose cost would be a part of the result. ``calls``: if it is a list, it gets the time when
-    each operation began and ended (perf_counter). ``answered``: how many have succeeded.
+    It needs no futures or tasks, whose cost would be a part of the result. ``calls``: if it is a list, it gets the time
+    when each operation began and ended (perf_counter). ``answered``: how many have succeeded.
     """
 
     def __init__(self, operation: Operation) -> None:

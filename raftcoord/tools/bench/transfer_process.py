@@ -1,10 +1,12 @@
-"""A process of ``bench databases``: threads that transfer money between two databases, with the coordinator or without it.
+"""A process of ``bench databases``: threads that transfer money between two databases, with the coordinator
+or without it.
 
 Each thread has a connection to each database and makes one transfer at a time:
 
-    plain         the statements of the transfer, prepare in both, commit in both, as raw SQL on open cursors. No decision is
-                  recorded, so after a crash the outcome is unknown
-    coordinated   the same statements inside ``client.transaction()``, with its marks, its proofs and a replicated decision
+    plain         the statements of the transfer, prepare in both, commit in both, as raw SQL on open cursors. No
+                  decision is recorded, so after a crash the outcome is unknown
+    coordinated   the same statements inside ``client.transaction()``, with its marks, its proofs and a
+                  replicated decision
 
 ``python -m raftcoord.tools.bench.transfer_process CONFIG THREADS SEED URL URL`` reads lines ``KIND SECONDS`` from
 stdin. It answers each with a line of JSON: how long each transfer took (ms). A transfer counts if both databases have

@@ -1,7 +1,7 @@
 """The CPU time, memory and disk space of processes, measured from outside.
 
-CPU time is the sum of all processes that took part, or unknown: a sum without one of them would look like a better result. Only
-Linux shows it for other processes.
+CPU time is the sum of all processes that took part, or unknown: a sum without one of them would look like a better
+result. Only Linux shows it for other processes.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ _LOOKS_MAX: Final = 10
 class CpuMeter:
     """The CPU time of processes, by role. ``pids``: of each role; None: an unknown process.
 
-    ``forking``: roles whose processes have child processes that do the work, like PostgreSQL with one for each connection.
+    ``forking``: roles whose processes have child processes that do the work, like PostgreSQL with one for
+    each connection.
     """
 
     def __init__(self, pids: Mapping[str, Collection[int | None]], forking: Collection[str] = ()) -> None:
@@ -109,7 +110,10 @@ def _sizes(paths: Iterable[Path]) -> Iterable[int]:
 
 
 def _own_s(pid: int) -> float:
-    """The CPU time of the process ``pid`` with all its threads. OSError if it has ended, or if the system does not show it."""
+    """The CPU time of the process ``pid`` with all its threads.
+
+    OSError if it has ended, or if the system does not show it.
+    """
     if not (_PROC / "self" / "stat").exists():
         raise ProcessLookupError(pid)
     return time.clock_gettime(~pid << 3 | _CPU_CLOCK)
@@ -118,8 +122,8 @@ def _own_s(pid: int) -> float:
 def _family_s(pid: int) -> float:
     """The same with its child processes, including those that have ended.
 
-    When a child ends, its time is added to the parent. If one ended between the readings, it would count twice or not at all,
-    so they are repeated until none has.
+    When a child ends, its time is added to the parent. If one ended between the readings, it would count twice or not
+    at all, so they are repeated until none has.
     """
     for _ in range(_LOOKS_MAX):
         ended_s = _ended_children_s(pid)

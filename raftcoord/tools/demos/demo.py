@@ -1,8 +1,8 @@
 """The demo: payment orders flow through a throwaway cluster while its leader and a bank are killed; then the audit.
 
-In the demo on databases, orders flow from PostgreSQL to MariaDB while everything that takes part is killed once: the leader, a
-program between its decision and its commits, the resolver together with another such program, and a database server. No lock may
-be left.
+In the demo on databases, orders flow from PostgreSQL to MariaDB while everything that takes part is killed once: the
+leader, a program between its decision and its commits, the resolver together with another such program, and a database
+server. No lock may be left.
 """
 
 from __future__ import annotations
@@ -57,9 +57,9 @@ _OTHER_PROCESSES: Final = 2
 class DemoOptions:
     """``orders``: a file of payment orders; without one, ``count`` orders are generated from ``seed``.
 
-    ``nodes``: one of NODES_ALLOWED. ``in_flight``: orders at a time, 1 to 1024; with ``databases`` the number of programs, 2 to
-    16. ``keep``: keep the files. ``tls``: encrypted connections, with a certificate for each process. None: the default of the
-    demo. Raises ConfigError for anything else.
+    ``nodes``: one of NODES_ALLOWED. ``in_flight``: orders at a time, 1 to 1024; with ``databases`` the number of
+    programs, 2 to 16. ``keep``: keep the files. ``tls``: encrypted connections, with a certificate for each process.
+    None: the default of the demo. Raises ConfigError for anything else.
     """
 
     orders: Path | None = None
@@ -150,7 +150,10 @@ async def finished(
     did: Callable[[Mapping[str, int | float]], Sequence[str]],
     next_steps: Sequence[str],
 ) -> DrillReport:
-    """The end of a demo, as soon as nothing more is paid. ``did``: a line for each thing that was done, if every promise held."""
+    """The end of a demo, as soon as nothing more is paid.
+
+    ``did``: a line for each thing that was done, if every promise held.
+    """
     paid_in_s = trial.now_s()
     if unpaid:
         what = f"{len(unpaid)} orders were not paid in {paid_in_s:.0f} s, the first is order {unpaid[0].order_id}"
@@ -177,8 +180,8 @@ def faults_of(trial: Trial) -> list[str]:
 def audited(options: DemoOptions, figures: Mapping[str, int | float]) -> str:
     """What the audit compared."""
     return (
-        f"asked each of the {options.nodes} nodes for every outcome, compared both banks of every order with it, and counted the "
-        f"money: {text_of(int(figures.get('opening_cents', 0)))} before and after"
+        f"asked each of the {options.nodes} nodes for every outcome, compared both banks of every order with it, and "
+        f"counted the money: {text_of(int(figures.get('opening_cents', 0)))} before and after"
     )
 
 
@@ -189,7 +192,10 @@ def paid(figures: Mapping[str, int | float]) -> str:
     kinds = {"aborted": "aborted", "never_attempted": "refused before anything was attempted"}
     named = ", ".join(f"{figures[name]} {words}" for name, words in kinds.items() if figures[name])
     repeated = f"; attempts that came to nothing and were repeated: {again} ({named})" if again else ""
-    return f"paid {figures['orders_paid']:,} orders, {text_of(int(figures['moved_cents']))} in all, each exactly once{repeated}"
+    return (
+        f"paid {figures['orders_paid']:,} orders, {text_of(int(figures['moved_cents']))} in all, each exactly "
+        f"once{repeated}"
+    )
 
 
 # -- the demo on databases ---------------------------------------------------------------------------------------------
@@ -231,8 +237,8 @@ def strikes(programs: Sequence[PayingProgram], seed: int) -> tuple[tuple[float, 
 def run_databases_demo(options: DemoOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
     """Run the demo; blocks. ``on_event`` is called while it runs.
 
-    Raises ConfigError for a file of orders that cannot be read, or if a server or a driver is missing. All processes are
-    stopped and their files removed, even on KeyboardInterrupt.
+    Raises ConfigError for a file of orders that cannot be read, or if a server or a driver is missing. All processes
+    are stopped and their files removed, even on KeyboardInterrupt.
     """
     orders = orders_for(options, DATABASE_COUNT)
     check_possible()
@@ -263,8 +269,8 @@ def run_databases_demo(options: DemoOptions, on_event: OnEvent = lambda event: N
                 f"{figures['accounts']:,} accounts",
                 f"{count} programs {paid(figures)}",
                 *faults_of(trial),
-                f"the longest pause without a commit was {figures['longest_pause_s']:.2f} s; the longest time that a lock was "
-                "held after the process that could free it was running again was "
+                f"the longest pause without a commit was {figures['longest_pause_s']:.2f} s; the longest time that a "
+                "lock was held after the process that could free it was running again was "
                 f"{max(trial.cluster.locks_held_s, default=math.nan):.2f} s",
                 f"{audited(options, figures)}; nothing is prepared in either database",
             )

@@ -1,7 +1,7 @@
 """The demo that keeps running: a throwaway cluster with little load, which a user breaks on its dashboard until Ctrl-C.
 
-The audit at the end and the clean-up are those of the other demos. The length of a pause is never a violation here, because the
-user may have killed every node and left.
+The audit at the end and the clean-up are those of the other demos. The length of a pause is never a violation here,
+because the user may have killed every node and left.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ OnReady = Callable[[InteractiveDemo], None]
 
 
 def hold_demo(options: DemoOptions, on_ready: OnReady, on_event: OnEvent = lambda event: None) -> DrillReport:
-    """Run it until Ctrl-C; blocks. ``on_ready`` is called when the dashboard is served. Of ``options``: nodes, seed, keep, tls.
+    """Run it until Ctrl-C; blocks. ``on_ready`` is called when the dashboard is served. Of ``options``: nodes,
+    seed, keep, tls.
 
     Raises ConfigError if the packages for the dashboard are not installed.
     """
@@ -98,7 +99,10 @@ _REPAIRS: Final = {"restart": "kill", "resume": "pause", "reconnect": "cut off"}
 
 
 class Controls:
-    """The actions that the dashboard offers for the nodes and banks, one at a time. Use it in the event loop of the trial."""
+    """The actions that the dashboard offers for the nodes and banks, one at a time.
+
+    Use it in the event loop of the trial.
+    """
 
     def __init__(self, trial: Trial) -> None:
         self._trial = trial

@@ -1,8 +1,8 @@
 """The dashboard of ``demo --hold``, with buttons that break the cluster.
 
-The process of the demo serves it, on loopback only, so it works even when every node is down. It has the same guard against
-requests from other web pages as a node's port (node/http/guard.py). No node serves ``act``, so a node's own dashboard has no
-such buttons.
+The process of the demo serves it, on loopback only, so it works even when every node is down. It has the same guard
+against requests from other web pages as a node's port (node/http/guard.py). No node serves ``act``, so a node's own
+dashboard has no such buttons.
 """
 
 from __future__ import annotations

@@ -12,7 +12,8 @@ It has no I/O. These rules must hold for every transaction that a client has beg
     submitted    a bank has applied only transactions that were submitted to it
     as ordered   a payment in a bank's books has the account and the amount of the order
     once         at most one transaction of an order is COMMITTED
-    money        each account has its opening balance plus its committed orders, to the cent; the sum of all banks is unchanged
+    money        each account has its opening balance plus its committed orders, to the cent; the sum of all banks
+                 is unchanged
 
 The time is linear in the transactions, the nodes and the accounts.
 """
@@ -68,8 +69,9 @@ class Books:
 
 
 class AuditViolation(NamedTuple):
-    """A broken promise. ``txid``: None if it concerns an account. ``why``: the history of the transaction, if the nodes were
-    asked."""
+    """A broken promise. ``txid``: None if it concerns an account. ``why``: the history of the transaction, if the nodes
+    were asked.
+    """
 
     kind: str
     txid: TxId | None
@@ -108,8 +110,8 @@ def audit(
 ) -> AuditResult:
     """Check all rules.
 
-    ``attempts``: the order of each transaction that was begun; ``told``: the answers to the clients; ``ledgers``: node -> txid
-    -> row (a missing txid counts as UNDECIDED); ``opening``, ``books``: the banks before and after.
+    ``attempts``: the order of each transaction that was begun; ``told``: the answers to the clients; ``ledgers``: node
+    -> txid -> row (a missing txid counts as UNDECIDED); ``opening``, ``books``: the banks before and after.
     """
     case = _Case(attempts, list(told), ledgers, opening, books)
     case.settle_outcomes()
@@ -202,8 +204,8 @@ class _Case:
                 row = rows.get(told.txid, UNDECIDED)
                 if row.state is told.state and (row.term, row.index) != (told.term, told.index):
                     what = (
-                        f"client {told.client} was told {told.state} at term {told.term} index {told.index}; node {node} has "
-                        f"it at term {row.term} index {row.index}"
+                        f"client {told.client} was told {told.state} at term {told.term} index {told.index}; node "
+                        f"{node} has it at term {row.term} index {row.index}"
                     )
                     yield AuditViolation("moved", told.txid, what)
                     break
@@ -275,7 +277,10 @@ class _Case:
                 held = balances.get(account)
                 if held != expected:
                     holds = "is gone" if held is None else f"holds {text_of(held)}"
-                    what = f"account {account} of {bank} {holds}; with its committed orders it should hold {text_of(expected)}"
+                    what = (
+                        f"account {account} of {bank} {holds}; with its committed orders it should hold "
+                        f"{text_of(expected)}"
+                    )
                     yield AuditViolation("balance", touched.get((bank, account)), what)
             for account in sorted(balances.keys() - accounts.keys()):
                 yield AuditViolation("balance", None, f"account {account} of {bank} was never opened, but exists")

@@ -3,9 +3,9 @@
     python -m raftcoord.tools.drills.banks --config cluster.yaml --name banks-1 bank-aa=aa.db bank-bb=bb.db
 
 A process for each of many banks would keep a small machine busy with switching between them. Each bank is a separate
-participant, with its own worker, thread and database; kill -9 of the process kills them all. The process prints ``raftcoord
-participant NAME ready`` when a node has admitted every bank, and ends on SIGTERM or SIGINT. Exit codes: 0 stopped, 1 failed
-with one sentence on stderr, 2 usage.
+participant, with its own worker, thread and database; kill -9 of the process kills them all. The process prints
+``raftcoord participant NAME ready`` when a node has admitted every bank, and ends on SIGTERM or SIGINT. Exit codes: 0
+stopped, 1 failed with one sentence on stderr, 2 usage.
 
 The audit reads the books with its own SQL, and not through the participant under audit.
 """

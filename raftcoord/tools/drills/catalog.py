@@ -113,7 +113,8 @@ _ALL: Final = (
     Drill(
         "kill-client",
         "kill -9 of a client in the middle of its transactions",
-        "If a program crashes, each of its transactions is committed or aborted as a whole, and no other program has to wait.",
+        "If a program crashes, each of its transactions is committed or aborted as a whole, and no other "
+        "program has to wait.",
         ("busy-client",),
     ),
     Drill(

@@ -1,7 +1,8 @@
 """The answers that the clients got, and when.
 
 The history has every call of every client, with the time before the call and the time after its return, on one clock
-(``loop.time()``, seconds). Only these answers count as promises of the cluster. Nothing in it comes from a node directly.
+(``loop.time()``, seconds). Only these answers count as promises of the cluster. Nothing in it comes from a
+node directly.
 """
 
 from __future__ import annotations
@@ -34,8 +35,8 @@ _ENDINGS: Final[dict[Certainty, Ending]] = {
 class Told(NamedTuple):
     """One answer to one client. ``state``: COMMITTED or ABORTED if ``certainty`` is "known", else None.
 
-    "unknown": the call ended in doubt. "not attempted": the error promises that nothing was done. ``reason``: of the abort, or
-    the error. ``term``, ``index``: the place of the decision in the log; 0 if not known.
+    "unknown": the call ended in doubt. "not attempted": the error promises that nothing was done. ``reason``: of the
+    abort, or the error. ``term``, ``index``: the place of the decision in the log; 0 if not known.
     """
 
     txid: TxId
@@ -75,7 +76,10 @@ class Told(NamedTuple):
 
 
 def operations(attempts: Iterable[TxId], told: Iterable[Told]) -> list[RecordedCall]:
-    """Every submit and resolve of the clients. A submit that never returned is open, and counts as called before all others."""
+    """Every submit and resolve of the clients.
+
+    A submit that never returned is open, and counts as called before all others.
+    """
     recorded = [answer.operation() for answer in told]
     returned = {operation.txid for operation in recorded if operation.kind is CallKind.SUBMIT}
     recorded += [RecordedCall("?", CallKind.SUBMIT, txid, -math.inf) for txid in attempts if txid not in returned]
@@ -188,8 +192,8 @@ class PhaseLatency(NamedTuple):
 class Timeline:
     """One value for each step of ``step_s``. ``in_flight``, ``in_doubt``: the maximum in the step.
 
-    ``in_doubt``: branches that voted yes and have no outcome yet; NaN if they were not counted in the step. ``leaders``: when
-    the first commit under each new leader returned.
+    ``in_doubt``: branches that voted yes and have no outcome yet; NaN if they were not counted in the step.
+    ``leaders``: when the first commit under each new leader returned.
     """
 
     step_s: float

@@ -1,9 +1,9 @@
 """The cluster of a drill, a demo or a benchmark: nodes, banks, databases with a resolver, and clients.
 
-It is a throwaway cluster of processes on this machine, or the running cluster of a user (user_nodes.py). A fault breaks it by
-name: ``kill``, ``start``, ``pause`` and ``resume`` take the name of a node, of a participant's process, of a program, of a kind
-of database server, or RESOLVER. Processes and directories that it did not create are never touched, except by the commands that
-the user gave.
+It is a throwaway cluster of processes on this machine, or the running cluster of a user (user_nodes.py). A fault breaks
+it by name: ``kill``, ``start``, ``pause`` and ``resume`` take the name of a node, of a participant's process, of a
+program, of a kind of database server, or RESOLVER. Processes and directories that it did not create are never touched,
+except by the commands that the user gave.
 """
 
 from __future__ import annotations
@@ -49,27 +49,33 @@ READY_TIMEOUT_S: Final = 30.0
 """How long the cluster may take until it has a leader and every bank is connected to every node (seconds)."""
 
 DECIDE_TIMEOUT_S: Final = 0.4
-"""How long a node has to acknowledge a decision when a fault checks whether it can (seconds): much longer than one takes."""
+"""How long a node has to acknowledge a decision when a fault checks whether it can (seconds): much longer
+than one takes.
+"""
 
 REFUSED_TIMEOUT_S: Final = 10.0
-"""How long it may take until a node that lost its data is refused (seconds): the others dial it at least every second."""
+"""How long it may take until a node that lost its data is refused (seconds): the others dial it at least
+every second.
+"""
 
 LEDGER_TIMEOUT_S: Final = 60.0
 """How long all nodes together may take to return their ledgers (seconds)."""
 
 LOCKS_TIMEOUT_S: Final = 30.0
-"""How long a branch may stay prepared after the process that can finish it is running again (seconds); longer is a violation."""
+"""How long a branch may stay prepared after the process that can finish it is running again (seconds); longer is
+a violation.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterPlan:
     """``opening``: the accounts of the SQLite participants; ``participants``: process name -> the banks that run in it.
 
-    ``databases``: by the name of the resource; with any of them there is a resolver as well. ``clients``: enough for each node
-    to have some. ``prefer``: "any" spreads the clients over the nodes, so that all of them coordinate; "leader" as clients do
-    by default. ``node_module``: the module that a node process runs. ``breakable_links``: the nodes are connected through
-    network.py. ``delay_s``: how long a message between two nodes takes, in addition. ``user_nodes``: use these running nodes
-    instead of starting some.
+    ``databases``: by the name of the resource; with any of them there is a resolver as well. ``clients``: enough for
+    each node to have some. ``prefer``: "any" spreads the clients over the nodes, so that all of them coordinate;
+    "leader" as clients do by default. ``node_module``: the module that a node process runs. ``breakable_links``: the
+    nodes are connected through network.py. ``delay_s``: how long a message between two nodes takes, in addition.
+    ``user_nodes``: use these running nodes instead of starting some.
     """
 
     nodes: int
@@ -315,7 +321,10 @@ class DrillCluster:
             await asyncio.to_thread(self._other(name).resume)
 
     async def refuses_to_start(self, name: str, because: str) -> bool:
-        """Start a killed node. True if it refuses with a message that contains ``because``; another refusal is raised."""
+        """Start a killed node.
+
+        True if it refuses with a message that contains ``because``; another refusal is raised.
+        """
         try:
             await self.start(name)
         except RaftcoordError as error:
@@ -402,7 +411,9 @@ class DrillCluster:
         return await wait_until(is_member, READY_TIMEOUT_S)
 
     async def refused_by(self, name: str) -> str:
-        """A node that refuses node ``name`` as wiped or replaced; "" if ``name`` takes part, or after REFUSED_TIMEOUT_S."""
+        """A node that refuses node ``name`` as wiped or replaced; "" if ``name`` takes part, or after
+        REFUSED_TIMEOUT_S.
+        """
 
         async def refusing() -> list[str]:
             shown = await self.shown()
@@ -469,7 +480,10 @@ class DrillCluster:
         return held_s
 
     async def settled(self, seconds: float) -> str:
-        """Wait until nothing is running, outstanding or prepared. Returns what is left after ``seconds``; "" if nothing is."""
+        """Wait until nothing is running, outstanding or prepared.
+
+        Returns what is left after ``seconds``; "" if nothing is.
+        """
         left = ["the nodes were not asked"]
 
         async def is_settled() -> bool:

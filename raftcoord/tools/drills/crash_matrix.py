@@ -1,13 +1,14 @@
 """kill -9 of a program, or of a database server, at every point of a transaction over two databases.
 
-For each pair of drivers, each point and each victim, a program pays through ``client.transaction()`` until it reaches the
-point. Then the victim is killed, and the resolver finishes the transaction. These must hold:
+For each pair of drivers, each point and each victim, a program pays through ``client.transaction()`` until it reaches
+the point. Then the victim is killed, and the resolver finishes the transaction. These must hold:
 
 - Both databases have applied the outcome in the ledger: both paid, or neither did.
 - A program that survived got the outcome in the ledger.
 - After a kill behind the decision the outcome is COMMITTED; after an earlier kill it is not.
-- Nothing is prepared, and another connection can update the same rows. The time until then is measured, from the kill of the
-  program, or from when the killed server answers again. It is a figure, and only a violation after FREE_TIMEOUT_S.
+- Nothing is prepared, and another connection can update the same rows. The time until then is measured, from the kill
+  of the program, or from when the killed server answers again. It is a figure, and only a violation after
+  FREE_TIMEOUT_S.
 - At the end no decision is open, and no damage was recorded.
 
 A matrix in which nothing was run is broken.
@@ -85,7 +86,9 @@ class CrashCase(NamedTuple):
 
 
 class CaseResult(NamedTuple):
-    """``outcome``: in the ledger; ``told``: to the program; ``free_s``: until both rows were free; ``wrong``: violations."""
+    """``outcome``: in the ledger; ``told``: to the program; ``free_s``: until both rows were free;
+    ``wrong``: violations.
+    """
 
     case: CrashCase
     outcome: str

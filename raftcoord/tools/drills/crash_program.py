@@ -1,7 +1,7 @@
 """A program that pays from one database to another, and waits at one point of the transaction to be killed.
 
-It writes an entry to its journal when it has reached the point. SIGHUP lets it continue, and then the journal gets the result of
-the transaction.
+It writes an entry to its journal when it has reached the point. SIGHUP lets it continue, and then the journal gets the
+result of the transaction.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ ACCOUNT: Final = "1"
 
 
 class CrashJob(NamedTuple):
-    """``drivers``, ``urls``, ``branches``: of the paying branch, and of the other. ``bank``: in both. ``stop``: a Point."""
+    """``drivers``, ``urls``, ``branches``: of the paying branch, and of the other. ``bank``: in both.
+    ``stop``: a Point.
+    """
 
     name: str
     directory: str

@@ -6,8 +6,8 @@
         pay(order, tx.txid, tx.enlist(home_connection, home.name), tx.enlist(other_connection, other.name))
     home.books(), home.prepared()
 
-``books`` and ``prepared`` read the databases through connections of their own, and not through the code under audit. Only the
-paying program commits orders.
+``books`` and ``prepared`` read the databases through connections of their own, and not through the code under audit.
+Only the paying program commits orders.
 """
 
 from __future__ import annotations
@@ -135,7 +135,9 @@ class DatabaseBanks:
 
 
 def make_banks(server: DatabaseServer | None, name: str, directory: Path | None = None) -> DatabaseBanks:
-    """An empty database for the resource ``name`` on the running ``server``; without one, an SQLite file in ``directory``."""
+    """An empty database for the resource ``name`` on the running ``server``; without one, an SQLite file in
+    ``directory``.
+    """
     if server is None:
         assert directory is not None
         path = directory / f"{name}.db"
@@ -153,7 +155,10 @@ class PlannedDatabase(NamedTuple):
 
 
 class DrillDatabases:
-    """The databases of a drill, and a server of each kind. All methods block. There are no databases before ``start``."""
+    """The databases of a drill, and a server of each kind.
+
+    All methods block. There are no databases before ``start``.
+    """
 
     def __init__(self, planned: Mapping[Branch, PlannedDatabase], directory: Path) -> None:
         self.banks: dict[str, DatabaseBanks] = {}
@@ -268,8 +273,8 @@ class AccountWatch:
 def pay(order: Order, txid: TxId, home: Any, other: Any) -> None:
     """Pay ``order`` on two enlisted connections: to the home bank's database, and to the others'. Raises OrderRefused.
 
-    The home bank's side always comes first, even when the other bank pays. All programs take locks in the same order, so there
-    is no deadlock across databases.
+    The home bank's side always comes first, even when the other bank pays. All programs take locks in the same order,
+    so there is no deadlock across databases.
     """
     for bank, account, cents in sorted(order.sides, key=lambda side: side[0] != HOME_BANK):
         pay_side(home if bank == HOME_BANK else other, order.order_id, txid, bank, account, cents)

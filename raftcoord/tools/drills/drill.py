@@ -39,7 +39,9 @@ EXPECTATIONS: Final = {
 
 
 class DrillStep(NamedTuple):
-    """``place``: file and line. ``name``: of the fault or of the expectation; ``number``: orders per second, or seconds."""
+    """``place``: file and line. ``name``: of the fault or of the expectation; ``number``: orders per
+    second, or seconds.
+    """
 
     place: str
     kind: StepKind
@@ -66,15 +68,16 @@ class Drill:
 
     ``claim``: that promise, in one sentence.
 
-    ``faults``: names in FAULTS. They are injected in turn, each healed before the next: ``rest_s`` (shortest and longest time,
-    chosen by the seed) before each, which lasts ``hold_s``. ``rounds``: how many faults; None: as many as fit into the
-    duration. ``prefer``: see ClusterPlan. ``only_by_name``: why `drill run all` leaves it out; "": it does not.
+    ``faults``: names in FAULTS. They are injected in turn, each healed before the next: ``rest_s`` (shortest and
+    longest time, chosen by the seed) before each, which lasts ``hold_s``. ``rounds``: how many faults; None: as many as
+    fit into the duration. ``prefer``: see ClusterPlan. ``only_by_name``: why `drill run all` leaves it out; "":
+    it does not.
 
     ``steps``, ``nodes``, ``file``: of a drill file, whose steps run once, in their order.
 
     ``run``: for a drill that is not a series of faults under load. It must stop every process that it started, even on
-    KeyboardInterrupt, and remove its files unless a promise was broken or ``options.keep``. ``lacks``: returns what is not
-    installed for it, or "". ``takes``: the options that it uses.
+    KeyboardInterrupt, and remove its files unless a promise was broken or ``options.keep``. ``lacks``: returns what is
+    not installed for it, or "". ``takes``: the options that it uses.
     """
 
     name: str

@@ -1,8 +1,8 @@
 """A node that carries out the wishes of a drill (failpoints.py): ``python -m raftcoord.tools.drills.failpoint_node
 CLUSTER_YAML NAME``.
 
-It is an ordinary node otherwise, with the same main program. It observes the events of the node, and sends SIGKILL to itself
-inside the call that reports the event, so that the node sends nothing after that point.
+It is an ordinary node otherwise, with the same main program. It observes the events of the node, and sends SIGKILL to
+itself inside the call that reports the event, so that the node sends nothing after that point.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Wishes to a rigged node (failpoint_node.py): kill itself at a point of a transaction, or have a wrong clock or a slow disk.
+"""Wishes to a rigged node (failpoint_node.py): kill itself at a point of a transaction, or have a wrong clock or
+a slow disk.
 
-A wish is a file next to the node's directory, and SIGUSR1 tells the node to read it. Several nodes can get the wish to die at
-the same point. The first one there creates a file that only one can create, and the others drop the wish.
+A wish is a file next to the node's directory, and SIGUSR1 tells the node to read it. Several nodes can get the wish to
+die at the same point. The first one there creates a file that only one can create, and the others drop the wish.
 """
 
 from __future__ import annotations

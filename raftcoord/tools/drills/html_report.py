@@ -1,7 +1,7 @@
 """The report of drills as one HTML file, which needs no network, script or other file.
 
-It begins with a summary of one page for readers who were not there, and ends with the figures. A policy in its head forbids the
-browser to load or run anything.
+It begins with a summary of one page for readers who were not there, and ends with the figures. A policy in its head
+forbids the browser to load or run anything.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The load of a trial: clients submit orders, and their answers go into the history.
 
-No order is paid twice: a new transaction for an order begins only when the one before is known to be aborted, or was certainly
-not attempted. A transaction in doubt is resolved first. The load does not judge the answers; the audit does.
+No order is paid twice: a new transaction for an order begins only when the one before is known to be aborted, or was
+certainly not attempted. A transaction in doubt is resolved first. The load does not judge the answers; the audit does.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ class LoadClient(Protocol):
 
 
 class Load:
-    """Submits orders through ``clients`` in turn. ``in_flight``: their open transactions. ``held_back``: orders that were
-    skipped because of the limit.
+    """Submits orders through ``clients`` in turn. ``in_flight``: their open transactions. ``held_back``: orders that
+    were skipped because of the limit.
 
     ``paid``, ``exhausted``: how many orders ``pay_all`` has paid, and whether it has ended.
     """
@@ -62,9 +62,11 @@ class Load:
     # -- two kinds of load ------------------------------------------------------------------------------------------
 
     async def at_rate(self, orders: Iterator[Order], rate_per_s: float, in_flight_max: int) -> None:
-        """Submit ``rate_per_s`` orders per second until ``stop``, each once, whatever its outcome. The rate can be changed.
+        """Submit ``rate_per_s`` orders per second until ``stop``, each once, whatever its outcome. The rate
+        can be changed.
 
-        It does not depend on the answers. An order that is due while ``in_flight_max`` transactions are open is skipped.
+        It does not depend on the answers. An order that is due while ``in_flight_max`` transactions are
+        open is skipped.
         """
         loop = asyncio.get_running_loop()
         self.rate_per_s = rate_per_s

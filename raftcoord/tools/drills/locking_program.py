@@ -34,10 +34,10 @@ class _HeldLock(NamedTuple):
 def count_under_locks(job: LockingJob) -> None:
     """The program: it counts under locks until it is killed.
 
-    Each lock guards two counters. The program takes a lock, reads its counters, waits a moment and writes them, each with a row
-    that says so. One of the two counters has a fence, which the program passes before it reads: from then on no earlier holder
-    can write. The program never checks whether it has lost its lock, and shows the fence the token with which it began, like a
-    program that was paused just after such a check.
+    Each lock guards two counters. The program takes a lock, reads its counters, waits a moment and writes them, each
+    with a row that says so. One of the two counters has a fence, which the program passes before it reads: from then on
+    no earlier holder can write. The program never checks whether it has lost its lock, and shows the fence the token
+    with which it began, like a program that was paused just after such a check.
     """
     with Client.from_config(job.config, name=job.name) as client:
         while True:

@@ -1,10 +1,11 @@
 """Builds HTML and SVG, and plots over time with a band for each fault.
 
-Only ``element`` creates markup; every other text is escaped. The result is also well-formed XML, so that a parser can check a
-page.
+Only ``element`` creates markup; every other text is escaped. The result is also well-formed XML, so that a parser can
+check a page.
 
-The SVG of a plot only has lines and areas, and is stretched to the width of the page. All texts are HTML elements placed in
-percent, so they keep their size on a phone. Each line has its name at its end. There are two or three grid lines.
+The SVG of a plot only has lines and areas, and is stretched to the width of the page. All texts are HTML elements
+placed in percent, so they keep their size on a phone. Each line has its name at its end. There are two or
+three grid lines.
 """
 
 from __future__ import annotations
@@ -27,7 +28,9 @@ class Markup(str):
 
 
 def element(name: str, /, *content: str, **attributes: str | float) -> Markup:
-    """``<name ...>content</name>``. An attribute is written ``class_`` for ``class`` and ``aria_label`` for ``aria-label``."""
+    """``<name ...>content</name>``. An attribute is written ``class_`` for ``class`` and ``aria_label`` for
+    ``aria-label``.
+    """
     written = "".join(f' {_named(key)}="{_escaped(str(value))}"' for key, value in attributes.items())
     if name in _EMPTY:
         return Markup(f"<{name}{written}/>")
@@ -159,7 +162,9 @@ def plot(
     label: str = "",
     name_gap: float = _NAME_GAP,
 ) -> Markup:
-    """``along``: the labels of the x axis, with their places from 0 to 1. ``label``: for readers who cannot see the plot."""
+    """``along``: the labels of the x axis, with their places from 0 to 1. ``label``: for readers who cannot
+    see the plot.
+    """
     drawn = element(
         "svg",
         *behind,

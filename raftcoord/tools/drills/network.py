@@ -4,9 +4,9 @@ unreliable, without root rights.
 Each node has its own cluster.yaml, in which the peer address of every other node is a port of this process. The process
 forwards the bytes to the real port. Clients and participants connect to the nodes directly, so they are never cut off.
 
-Bytes that cannot pass are kept, not dropped, as with TCP: a connection delivers every byte in order, or it ends. When a link is
-healed, they arrive late, unless the connection was closed in the meantime. While a link is cut in either direction, no new
-connection is established.
+Bytes that cannot pass are kept, not dropped, as with TCP: a connection delivers every byte in order, or it ends. When a
+link is healed, they arrive late, unless the connection was closed in the meantime. While a link is cut in either
+direction, no new connection is established.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ from raftcoord.config import Address, Config
 from raftcoord.processes.ports import free_ports
 
 HELD_BYTES_MAX: Final = 256 << 10
-"""How many bytes one direction of a connection keeps before its sender must wait: about as many as the buffers of a socket."""
+"""How many bytes one direction of a connection keeps before its sender must wait: about as many as the buffers
+of a socket.
+"""
 
 STALL_S: Final = 0.2
 """The delay after a lost packet: the shortest time after which Linux sends it again."""
@@ -65,7 +67,9 @@ class OneWayLine:
 
 
 class Flow:
-    """One direction of one connection: bytes from ``source`` go to ``target`` in order, when the link lets them pass."""
+    """One direction of one connection: bytes from ``source`` go to ``target`` in order, when the link
+    lets them pass.
+    """
 
     def __init__(self, line: OneWayLine, source: asyncio.Transport, target: asyncio.Transport) -> None:
         self.is_full = False

@@ -37,7 +37,10 @@ _LOOK_S: Final = 0.02
 
 
 class NodeLink:
-    """Keeps a client connection to ``node`` open between ``start`` and ``stop``. ``keyring``: the certificate, with TLS."""
+    """Keeps a client connection to ``node`` open between ``start`` and ``stop``.
+
+    ``keyring``: the certificate, with TLS.
+    """
 
     def __init__(self, node: NodeConfig, rng: random.Random, keyring: Keyring | None = None) -> None:
         self.name: str = node.name
@@ -66,7 +69,10 @@ class NodeLink:
         return self._dialer.conn
 
     async def ask(self, method: str, params: Iterable[Any] = (), *, timeout_s: float = ASK_TIMEOUT_S) -> Any:
-        """One request to this node. Unavailable if it is not connected, closes the connection or does not answer in time."""
+        """One request to this node.
+
+        Unavailable if it is not connected, closes the connection or does not answer in time.
+        """
         connection = self._dialer.conn
         if connection is None:
             raise Unavailable(f"node {self.name} cannot be reached: {self._dialer.last_error}; start it")

@@ -41,19 +41,20 @@ FLAGS: Final = {
 class DrillOptions:
     """None or empty: the default of the drill. Raises ConfigError for a value that no drill takes.
 
-    All drills: ``seed`` of orders, victims and times; ``nodes``: one of NODES; ``keep``: keep the files; ``node_module``: see
-    ClusterPlan.
+    All drills: ``seed`` of orders, victims and times; ``nodes``: one of NODES; ``keep``: keep the files;
+    ``node_module``: see ClusterPlan.
 
-    ``duration_s``: how long faults are injected, 1 to DURATION_S_MAX; ``rounds``: this many faults instead, 1 to ROUNDS_MAX;
-    ``rate``: orders per second, 0.1 to RATE_MAX.
+    ``duration_s``: how long faults are injected, 1 to DURATION_S_MAX; ``rounds``: this many faults instead, 1 to
+    ROUNDS_MAX; ``rate``: orders per second, 0.1 to RATE_MAX.
 
     ``cluster``: the cluster.yaml of a running cluster to use; ``hooks``: commands for its nodes (user_nodes.py).
 
-    ``transfers``: how many orders, 1 to ORDERS_MAX; ``workers``: programs that pay them, 1 to WORKERS_MAX; ``orders``: a file
-    of orders, repeated until there are enough.
+    ``transfers``: how many orders, 1 to ORDERS_MAX; ``workers``: programs that pay them, 1 to WORKERS_MAX; ``orders``:
+    a file of orders, repeated until there are enough.
 
-    ``pairs``, ``drivers``: only these; ``few``: a few pairs of drivers that include all kinds and all drivers, and servers are
-    killed only for the first; ``victims``: PROGRAM, SERVER or both; ``lanes``: programs at a time, 1 to LANES_MAX.
+    ``pairs``, ``drivers``: only these; ``few``: a few pairs of drivers that include all kinds and all drivers, and
+    servers are killed only for the first; ``victims``: PROGRAM, SERVER or both; ``lanes``: programs at a time, 1
+    to LANES_MAX.
     """
 
     seed: int = 1

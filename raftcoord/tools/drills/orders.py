@@ -1,10 +1,10 @@
 """Payment orders: the work of the demo and of the drills.
 
-An order moves money from an account of the home bank to an account of another bank, or back: one transaction with two branches.
-Amounts are whole cents, never floats.
+An order moves money from an account of the home bank to an account of another bank, or back: one transaction with two
+branches. Amounts are whole cents, never floats.
 
-A file of orders has a header and the six columns of payment_orders.tsv (PKDD'99). Tabs, commas, semicolons or bars separate
-the columns, and a title may stand above the header.
+A file of orders has a header and the six columns of payment_orders.tsv (PKDD'99). Tabs, commas, semicolons or bars
+separate the columns, and a title may stand above the header.
 """
 
 from __future__ import annotations
@@ -67,7 +67,9 @@ class Order:
 
     @property
     def sides(self) -> tuple[tuple[Branch, str, int], tuple[Branch, str, int]]:
-        """Bank, account, and the cents that a committed order adds: first for the paying account, then for the other."""
+        """Bank, account, and the cents that a committed order adds: first for the paying account, then
+        for the other.
+        """
         return (self.bank_from, self.account_from, -self.cents), (self.bank_to, self.account_to, self.cents)
 
     def payloads(self) -> dict[str, Any]:
@@ -79,7 +81,10 @@ class Order:
 
 
 def cents_of(text: str) -> int:
-    """The exact cents of an amount such as "245.20", "245,20", "1,488.20" or "33". Raises ValueError with the reason."""
+    """The exact cents of an amount such as "245.20", "245,20", "1,488.20" or "33".
+
+    Raises ValueError with the reason.
+    """
     if _AMBIGUOUS_AMOUNT.fullmatch(text):
         raise ValueError(
             f"amount {text!r} may have three decimals or a thousands separator; write it with two decimals"
@@ -209,8 +214,8 @@ def opening_for(orders: Iterable[Order], spare_cents: int = 100_00) -> Opening:
 class Generated:
     """Generated orders, the same for the same ``seed``.
 
-    ``banks``: how many other banks, 1 to 26. ``accounts``: how many at each bank. ``empty_every``: one of this many paying
-    accounts is empty, so that the home bank refuses its orders; 0: none is.
+    ``banks``: how many other banks, 1 to 26. ``accounts``: how many at each bank. ``empty_every``: one of this many
+    paying accounts is empty, so that the home bank refuses its orders; 0: none is.
     """
 
     seed: int

@@ -1,8 +1,8 @@
 """A program that pays orders from one database to another, and gets killed.
 
-Each attempt at an order is one ``client.transaction()`` over two connections. The program begins another attempt only when the
-one before is known to be aborted. After kill -9 it finds in its journal which outcomes it must ask for first; it never reads
-them from a database.
+Each attempt at an order is one ``client.transaction()`` over two connections. The program begins another attempt only
+when the one before is known to be aborted. After kill -9 it finds in its journal which outcomes it must ask for first;
+it never reads them from a database.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ RETRY_S_MAX: Final = 0.5
 class PayingJob(NamedTuple):
     """``resources``: of the home bank's database and of the others'. ``client``: the program's number in the history.
 
-    Order n of those that are left is due ``first_s`` + n * ``every_s`` after the program is ready. ``left``: the share of the
-    commits that the program leaves to the resolver.
+    Order n of those that are left is due ``first_s`` + n * ``every_s`` after the program is ready. ``left``: the share
+    of the commits that the program leaves to the resolver.
     """
 
     name: str
@@ -60,7 +60,9 @@ class PayingJob(NamedTuple):
     left: float
 
     def file(self, what: str) -> Path:
-        """``what``: journal, orders, or stop. If the last exists, the program stops in the middle of its next commit."""
+        """``what``: journal, orders, or stop. If the last exists, the program stops in the middle of its
+        next commit.
+        """
         return Path(self.directory) / f"{self.name}.{what}"
 
 

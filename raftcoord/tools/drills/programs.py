@@ -1,11 +1,13 @@
-"""Programs that a drill starts in order to kill them: their jobs, the points where they stop, and the journal that survives
-them.
+"""Programs that a drill starts in order to kill them: their jobs, the points where they stop, and the journal that
+survives them.
 
-    python -m raftcoord.tools.drills.programs raftcoord.tools.drills.paying_program pay_all PayingJob '{"name": "program-1", ...}'
+    python -m raftcoord.tools.drills.programs raftcoord.tools.drills.paying_program pay_all PayingJob JOB
 
-The journal is a file of JSON lines. A program writes a line before it does what the line announces, and after each answer
-before it acts on it. So after kill -9 the audit knows every transaction that was begun, and the program's successor knows which
-outcomes it must ask for. The file is not synced: in a drill only processes fail, not the machine.
+JOB is the job as JSON, such as '{"name": "program-1", ...}'.
+
+The journal is a file of JSON lines. A program writes a line before it does what the line announces, and after each
+answer before it acts on it. So after kill -9 the audit knows every transaction that was begun, and the program's
+successor knows which outcomes it must ask for. The file is not synced: in a drill only processes fail, not the machine.
 """
 
 from __future__ import annotations
@@ -31,7 +33,10 @@ from raftcoord.types import State, TxId, Verdict
 
 
 def command(work: Callable[[Any], object], job: Any) -> list[str]:
-    """The command line of a process that calls ``work(job)``. ``job``: a NamedTuple of JSON values, from the same module."""
+    """The command line of a process that calls ``work(job)``.
+
+    ``job``: a NamedTuple of JSON values, from the same module.
+    """
     return python(__name__, work.__module__, work.__name__, type(job).__name__, json.dumps(job._asdict()))
 
 
@@ -133,7 +138,10 @@ class Point(enum.StrEnum):
 
 
 class PointReporter:
-    """An observer of a client. It calls ``reached`` at each point of each transaction, before the transaction continues."""
+    """An observer of a client.
+
+    It calls ``reached`` at each point of each transaction, before the transaction continues.
+    """
 
     def __init__(self, reached: Callable[[Point, TxId], None]) -> None:
         self._reached = reached

@@ -21,7 +21,10 @@ EventKind = Literal["start", "progress", "fault", "heal", "settle", "audit", "ke
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """Something worth a line while it runs. ``at_s``: seconds since the beginning. ``figures``: the state of the work."""
+    """Something worth a line while it runs.
+
+    ``at_s``: seconds since the beginning. ``figures``: the state of the work.
+    """
 
     at_s: float
     kind: EventKind
@@ -34,7 +37,9 @@ OnEvent = Callable[[Event], None]
 
 @dataclass(frozen=True, slots=True)
 class RunDetails:
-    """``claim``: the promise that was tested. ``command``: repeats the run. ``machine``: version, cores, Python and system."""
+    """``claim``: the promise that was tested. ``command``: repeats the run. ``machine``: version, cores,
+    Python and system.
+    """
 
     claim: str = ""
     command: str = ""
@@ -85,8 +90,9 @@ class DrillReport:
     """The result of a drill or a demo.
 
     ``directory``: the files, if they were kept. ``if_held``: the text of the verdict HELD; "": what the audit compared.
-    ``more``: JSON values that only this drill has. ``interrupted``: it was ended early, and the verdict is about the time until
-    then. ``setting``: the cluster and its load, in words. ``cluster``: the name of the user's cluster; "": a temporary one.
+    ``more``: JSON values that only this drill has. ``interrupted``: it was ended early, and the verdict is about the
+    time until then. ``setting``: the cluster and its load, in words. ``cluster``: the name of the user's cluster; "": a
+    temporary one.
     """
 
     name: str

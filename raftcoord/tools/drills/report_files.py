@@ -19,8 +19,8 @@ from raftcoord.tools.drills.series import SeriesRow
 class ReportFile:
     """Opens ``path``. Raises ConfigError if it cannot be written. Use it in a ``with`` statement.
 
-    It is opened before the drill, so that a wrong path is refused at once and not after minutes of work. An older report stays
-    until the new one is written. No empty file is left.
+    It is opened before the drill, so that a wrong path is refused at once and not after minutes of work. An older
+    report stays until the new one is written. No empty file is left.
     """
 
     def __init__(self, path: Path) -> None:
@@ -107,9 +107,11 @@ BYTES_MAX: Final = 256 << 20
 
 
 def joined(paths: Iterable[Path]) -> dict[str, Any]:
-    """The results in all files, like SeriesReport.to_json; each has its ``file``. Raises ConfigError with the name of a file.
+    """The results in all files, like SeriesReport.to_json; each has its ``file``. Raises ConfigError with the
+    name of a file.
 
-    A file is the output of ``raftcoord drill run -o json``, or the HTML page of ``--report``, which contains the same JSON.
+    A file is the output of ``raftcoord drill run -o json``, or the HTML page of ``--report``, which contains
+    the same JSON.
     """
     found: dict[str, list[Any]] = {"drills": [], "left_out": [], "not_begun": []}
     for path in paths:
@@ -153,8 +155,8 @@ def _read(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
     except (ValueError, RecursionError, KeyError, TypeError, AttributeError):
         raise ConfigError(
-            f"{path} holds no result of a drill; make one with `raftcoord drill run NAME -o json > {path.stem}.json`, or with "
-            "--report"
+            f"{path} holds no result of a drill; make one with `raftcoord drill run NAME -o json > {path.stem}.json`, "
+            "or with --report"
         ) from None
 
 

@@ -1,4 +1,6 @@
-"""A report in words, for its text and its HTML form: what was done, what was found, and the figures with labels and units."""
+"""A report in words, for its text and its HTML form: what was done, what was found, and the figures with
+labels and units.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +28,8 @@ def summary(report: DrillReport) -> list[tuple[str, str]]:
     next_step = "Run the drill again without stopping it." if report.interrupted else "None."
     if report.violations:
         next_step = (
-            f"Read the broken promises below, and keep the files in {report.directory}. Then run the command in the appendix "
-            "again. If it breaks a promise again, report it with the files of both runs."
+            f"Read the broken promises below, and keep the files in {report.directory}. Then run the command in the "
+            "appendix again. If it breaks a promise again, report it with the files of both runs."
         )
     rows = [
         ("Cluster", report.cluster or _TEMPORARY),
@@ -197,7 +199,9 @@ def listed(figures: Mapping[str, int | float]) -> list[ShownFigure]:
 
 
 def shown(name: str, value: float) -> ShownFigure:
-    """The figure ``name``, which ends with its unit (``_s``, ``_ms``, ``_cents``, ``_per_s``) and perhaps its rank (``_p50``)."""
+    """The figure ``name``, which ends with its unit (``_s``, ``_ms``, ``_cents``, ``_per_s``) and perhaps its
+    rank (``_p50``).
+    """
     match = _NAME.fullmatch(name)
     stem, unit, rank = match.groups() if match else (name, None, None)
     label = _LABELS.get(stem, stem.replace("_", " "))

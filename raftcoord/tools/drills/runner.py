@@ -1,7 +1,7 @@
 """Runs a coroutine on a drill's cluster, and cleans up afterwards.
 
-Every process that was started ends, whether the coroutine returns, fails, or is interrupted by SIGINT, SIGTERM or SIGHUP. The
-directory is removed unless it has something to show.
+Every process that was started ends, whether the coroutine returns, fails, or is interrupted by SIGINT, SIGTERM or
+SIGHUP. The directory is removed unless it has something to show.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ def run_on_cluster(
 ) -> T:
     """Run ``work`` on a new cluster; blocks. A signal ends it as KeyboardInterrupt.
 
-    The directory is kept if ``work`` fails, and the error has a note with its path; or if ``keep`` of the result is true.
-    ``fast``: see ``run``.
+    The directory is kept if ``work`` fails, and the error has a note with its path; or if ``keep`` of the result is
+    true. ``fast``: see ``run``.
     """
 
     async def on_cluster() -> T:
@@ -61,8 +61,8 @@ def run_on_cluster(
 def run(work: Coroutine[Any, Any, T], *, fast: bool = False) -> T:
     """Like asyncio.run, but a signal ends it as KeyboardInterrupt.
 
-    ``fast``: with uvloop, if it is installed. Not for a history of clients: uvloop's time() is that of the beginning of a pass,
-    in whole milliseconds, so an answer would seem to have arrived too early.
+    ``fast``: with uvloop, if it is installed. Not for a history of clients: uvloop's time() is that of the beginning of
+    a pass, in whole milliseconds, so an answer would seem to have arrived too early.
     """
     with asyncio.Runner(loop_factory=loops.fast() if fast else None) as runner:
         return runner.run(_interruptible(work))
@@ -90,7 +90,10 @@ def first_interrupt(notice: Callable[[], None]) -> Iterator[None]:
 
 
 async def in_thread(work: Callable[[threading.Event], T]) -> T:
-    """Run ``work`` in a thread. If this is cancelled, it sets the event and waits, because the thread may own processes."""
+    """Run ``work`` in a thread.
+
+    If this is cancelled, it sets the event and waits, because the thread may own processes.
+    """
     stop = threading.Event()
     working = asyncio.ensure_future(asyncio.to_thread(work, stop))
     try:

@@ -1,7 +1,7 @@
 """Runs several drills, one at a time.
 
-A wrong name or option is refused before the first drill begins. A drill that is broken or cannot be run does not stop the next
-one; Ctrl-C does.
+A wrong name or option is refused before the first drill begins. A drill that is broken or cannot be run does not stop
+the next one; Ctrl-C does.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Orders between PostgreSQL and MariaDB, paid by several programs while programs, nodes and the resolver are killed.
 
-Half of the commits are left to the resolver, and orders with an even id are paid back. In the end every order must be paid
-exactly once, on both sides, to the cent, and no branch may be prepared. The seed chooses the victims; the timing depends on the
-machine.
+Half of the commits are left to the resolver, and orders with an even id are paid back. In the end every order must be
+paid exactly once, on both sides, to the cent, and no branch may be prepared. The seed chooses the victims; the timing
+depends on the machine.
 
-MariaDB sometimes answers OK to a commit from another session, and still keeps the branch, locked and not listed, until it is
-restarted. The resolver records that as damage, and says to restart the server. This drill does so, and counts it.
+MariaDB sometimes answers OK to a commit from another session, and still keeps the branch, locked and not listed, until
+it is restarted. The resolver records that as damage, and says to restart the server. This drill does so, and counts it.
 """
 
 from __future__ import annotations

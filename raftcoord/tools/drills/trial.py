@@ -1,7 +1,7 @@
 """A cluster under load, with faults, and then the verdict. Drills, demos and the failover benchmark are trials.
 
-``finish`` is their common end: settle what is open, audit, report. The verdict rests on the audit. A cluster that does not
-commit again after a fault is a violation, and so is a trial in which nothing was committed.
+``finish`` is their common end: settle what is open, audit, report. The verdict rests on the audit. A cluster that does
+not commit again after a fault is a violation, and so is a trial in which nothing was committed.
 """
 
 from __future__ import annotations
@@ -41,14 +41,20 @@ QUIET_TIMEOUT_S: Final = 40.0
 """How long everything may take to settle after the last order (seconds); the audit reports what is still open."""
 
 EXPLAINED_MAX: Final = 5
-"""How many transactions of broken promises are explained by the nodes. A lost ledger breaks one promise for each transaction."""
+"""How many transactions of broken promises are explained by the nodes.
+
+A lost ledger breaks one promise for each transaction.
+"""
 
 _PROGRESS_S: Final = 0.5
 _COUNT_S: Final = 0.2
 
 
 class ActiveFault(NamedTuple):
-    """A fault that is not healed yet. ``at_s``: on the loop's clock; ``answers_before``: how many the clients had by then."""
+    """A fault that is not healed yet.
+
+    ``at_s``: on the loop's clock; ``answers_before``: how many the clients had by then.
+    """
 
     steps: FaultSteps
     record: FaultRecord
@@ -119,7 +125,10 @@ class Trial:
 
     @contextlib.contextmanager
     def interruptible(self) -> Iterator[None]:
-        """Inside, the first Ctrl-C only sets ``interrupted``. The caller must then end its load, heal its faults, and finish."""
+        """Inside, the first Ctrl-C only sets ``interrupted``.
+
+        The caller must then end its load, heal its faults, and finish.
+        """
 
         def interrupt() -> None:
             self.interrupted = True
@@ -137,7 +146,8 @@ class Trial:
     # -- faults -----------------------------------------------------------------------------------------------------
 
     async def strike(self, act: Act, hold_s: float, until: Callable[[], bool] = lambda: False) -> None:
-        """Inject a fault, heal it after ``hold_s`` seconds, when ``until`` holds or on Ctrl-C, and wait for the next commit.
+        """Inject a fault, heal it after ``hold_s`` seconds, when ``until`` holds or on Ctrl-C, and wait for the
+        next commit.
 
         If the cluster does not recover, that is a violation and not an error: the audit must still follow.
         """
@@ -192,7 +202,10 @@ class Trial:
             self.violated("stalled", f"no commit for {self.back_s:g} s {when}")
 
     async def _failover_s(self, deposed: Leader, fault: ActiveFault) -> float | None:
-        """From the fault to the first commit of a later term. Decisions of the old leader may still arrive after the fault."""
+        """From the fault to the first commit of a later term.
+
+        Decisions of the old leader may still arrive after the fault.
+        """
 
         def first_s() -> float | None:
             return self.history.first_commit_after(fault.answers_before, deposed.term)
@@ -269,7 +282,10 @@ def run_trial(
 
 
 def report_on(plan: ClusterPlan, work: Callable[[DrillCluster], Coroutine[Any, Any, DrillReport]]) -> DrillReport:
-    """The report that ``work`` returns, with the time that everything took; blocks. Keeps the files that the report names."""
+    """The report that ``work`` returns, with the time that everything took; blocks.
+
+    Keeps the files that the report names.
+    """
     began_s = time.perf_counter()
     report = run_on_cluster(plan, work, keep=lambda report: report.directory is not None)
     report = report.adding({"wall_s": time.perf_counter() - began_s})

@@ -127,7 +127,9 @@ async def _run_steps(trial: Trial, steps: Sequence[DrillStep]) -> None:
 
 
 async def _is_met(trial: Trial, name: str, seconds: float) -> bool:
-    """Only transactions that begin now count: an earlier answer may have been on its way when the fault was injected."""
+    """Only transactions that begin now count: an earlier answer may have been on its way when the fault
+    was injected.
+    """
     since_s, answers = asyncio.get_running_loop().time(), len(trial.history.told)
 
     def commits() -> bool:

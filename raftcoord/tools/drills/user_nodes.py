@@ -1,8 +1,8 @@
 """A drill on the running cluster of a user, instead of a throwaway one.
 
-The drill uses its own participants, whose names must be free, and are free again afterwards. It touches the user's processes
-only through the commands that the user gave. However the drill ends, killed nodes are started and paused ones continue.
-Accounts and databases that existed before are never touched.
+The drill uses its own participants, whose names must be free, and are free again afterwards. It touches the user's
+processes only through the commands that the user gave. However the drill ends, killed nodes are started and paused ones
+continue. Accounts and databases that existed before are never touched.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ def hooks_of(given: Iterable[str]) -> dict[str, str]:
         if action not in HOOKS or not command.strip():
             known = ", ".join(HOOKS)
             raise ConfigError(
-                f"--hook {text!r}: write ACTION=COMMAND, such as 'kill=ssh {{host}} pkill -9 raftcoord'; the actions are "
-                f"{known}{did_you_mean(action, HOOKS)}"
+                f"--hook {text!r}: write ACTION=COMMAND, such as 'kill=ssh {{host}} pkill -9 raftcoord'; the actions "
+                f"are {known}{did_you_mean(action, HOOKS)}"
             )
         if action in hooks:
             raise ConfigError(f"--hook {action} is given twice; keep one of the two")
@@ -109,8 +109,8 @@ def _filled(config: Config, command: str, action: str, name: str) -> list[str]:
 class UserNodes:
     """The running nodes of the cluster that ``config`` describes, with the methods of LocalCluster that a drill needs.
 
-    ``hooks``: see ``hooks_of``. ``names``: of the drill's participants. All methods block. The creator must call ``give_back``
-    after the participants have ended.
+    ``hooks``: see ``hooks_of``. ``names``: of the drill's participants. All methods block. The creator must call
+    ``give_back`` after the participants have ended.
     """
 
     def __init__(self, config: Config, hooks: Mapping[str, str], names: Sequence[str]) -> None:
@@ -122,7 +122,10 @@ class UserNodes:
 
     @classmethod
     def of(cls, options: DrillOptions, names: Sequence[str]) -> UserNodes:
-        """The nodes of the cluster in ``options``. Raises ConfigError if it cannot be used, Unavailable if a node is down."""
+        """The nodes of the cluster in ``options``.
+
+        Raises ConfigError if it cannot be used, Unavailable if a node is down.
+        """
         assert options.cluster is not None
         nodes = cls(Config.load(options.cluster.absolute()), hooks_of(options.hooks), names)
         with Client.from_config(nodes.config, name="drill") as client:
@@ -133,8 +136,8 @@ class UserNodes:
         if taken:
             name = min(taken)
             raise ConfigError(
-                f"this cluster has a participant {name}, and the drill needs that name for its own; if an earlier drill "
-                f"was killed and left it: raftcoord participant forget {name} --as YOUR-NAME"
+                f"this cluster has a participant {name}, and the drill needs that name for its own; if an earlier "
+                f"drill was killed and left it: raftcoord participant forget {name} --as YOUR-NAME"
             )
         if clash := {node.name for node in nodes.config.nodes} & set(names):
             raise ConfigError(f"this cluster has a node {min(clash)}, and the drill needs that name for a participant")
@@ -190,7 +193,10 @@ class UserNodes:
         return True
 
     def give_back(self) -> None:
-        """Start and continue every node, and forget the participants of the drill. Raises RaftcoordError with what failed."""
+        """Start and continue every node, and forget the participants of the drill.
+
+        Raises RaftcoordError with what failed.
+        """
         left = []
         for again, names in ((self.resume, list(self._paused)), (self._start_ended, list(self._down))):
             for name in names:
@@ -242,12 +248,14 @@ class UserNodes:
 
 
 def _forget(config: Config, names: set[str]) -> list[str]:
-    """Free the names, and complete the transactions that wait for them: a drill that was ended at once leaves some open.
+    """Free the names, and complete the transactions that wait for them: a drill that was ended at once
+    leaves some open.
 
     Returns which names could not be freed, and why.
     """
     with Client.from_config(config, name="drill", prefer=ANY) as client:
-        # No node knows this txid, so the node that is asked first makes sure that it is up to date. The client stays with it.
+        # No node knows this txid, so the node that is asked first makes sure that it is up to date. The client
+        # stays with it.
         client.status(TxId.new())
         bound = {row.name for row in client.participants()} & names
         left = [f"{name}: {why}" for name in sorted(bound) if (why := _forgotten(client, name))]

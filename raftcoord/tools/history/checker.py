@@ -1,23 +1,24 @@
 """The checker: can a write-once ledger, replicated by one log, have given all the answers in a history?
 
-``judge`` finds a violation if and only if no order of events is possible in which the ledger and the log give these answers.
-Tests compare it with a general search. A record that contradicts itself also counts as a violation.
+``judge`` finds a violation if and only if no order of events is possible in which the ledger and the log give these
+answers. Tests compare it with a general search. A record that contradicts itself also counts as a violation.
 
-A general search is not necessary, because the only events of a transaction are one write and the passing of the horizon.
-``judge`` looks at each call once, and keeps the few calls of each transaction that rules.py needs. Then it compares the
-transactions with one log:
+A general search is not necessary, because the only events of a transaction are one write and the passing of the
+horizon. ``judge`` looks at each call once, and keeps the few calls of each transaction that rules.py needs. Then it
+compares the transactions with one log:
 
-    two terms        an index has one entry, and an entry one term falling terms    a later entry has the same or a higher term
-    (Raft figure 3, Log Matching) out of order     the log grows. When an answer with index i returns, entry i is committed. A
-    transaction that is undecided after
-                     that, or that no call had tried to decide before, has its decision at a later index
+    two terms        an index has one entry, and an entry one term
+    falling terms    a later entry has the same or a higher term (Raft figure 3, Log Matching)
+    out of order     the log grows. When an answer with index i returns, entry i is committed. A transaction that is
+                     undecided after that, or that no call had tried to decide before, has its decision at a later index
 
-Why "out of order" is sufficient. The committed index c(t) never falls, and every answer gives bounds for it. At a moment between
-call and return of an UNDECIDED with index u, c = u. The entry d of a decision is committed between two times: the first call that
-can have written it (and the last call that returned UNDECIDED), and the first return of the outcome. When FORGOTTEN with index f
-returns, c is at least f. Such a function c exists if and only if no upper bound at some time is less than a lower bound at an
-earlier time. One pass in the order of time compares each upper bound with the greatest lower bound before it. If an answer has no
-index, the least possible one is used: 1, or the one after the last entry at which the transaction was undecided.
+Why "out of order" is sufficient. The committed index c(t) never falls, and every answer gives bounds for it. At a
+moment between call and return of an UNDECIDED with index u, c = u. The entry d of a decision is committed between two
+times: the first call that can have written it (and the last call that returned UNDECIDED), and the first return of the
+outcome. When FORGOTTEN with index f returns, c is at least f. Such a function c exists if and only if no upper bound at
+some time is less than a lower bound at an earlier time. One pass in the order of time compares each upper bound with
+the greatest lower bound before it. If an answer has no index, the least possible one is used: 1, or the one after the
+last entry at which the transaction was undecided.
 
 The time is O(n log n), because the bounds are sorted; the memory is one Evidence for each transaction.
 """
@@ -36,7 +37,10 @@ from raftcoord.types import State, TxId
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """The violations, and how many operations and transactions were judged. An empty history is valid, but proves nothing."""
+    """The violations, and how many operations and transactions were judged.
+
+    An empty history is valid, but proves nothing.
+    """
 
     violations: tuple[HistoryViolation, ...]
     operations: int
@@ -51,8 +55,9 @@ class Judgement:
 def judge(operations: Iterable[RecordedCall], *, unseen_resolves: bool, horizon_ms: int) -> Judgement:
     """Judge a history, in any order. operations.py says which calls it must contain.
 
-    ``unseen_resolves``: resolves may be missing, such as those of participants. Then an ABORTED needs no writer in the history.
-    ``horizon_ms``: the highest horizon of any node at the end (``horizon_ms`` in its ``node`` answer), or 0 if there was none.
+    ``unseen_resolves``: resolves may be missing, such as those of participants. Then an ABORTED needs no writer in the
+    history. ``horizon_ms``: the highest horizon of any node at the end (``horizon_ms`` in its ``node`` answer), or 0 if
+    there was none.
     """
     premises = Premises(unseen_resolves, horizon_ms)
     evidences: dict[TxId, Evidence] = {}
@@ -107,8 +112,8 @@ def _falling_terms(evidences: Iterable[Evidence], p: Premises) -> Iterator[Histo
     for earlier, later in pairwise(by_index[index] for index in sorted(by_index)):
         if later.term < earlier.term:
             what = (
-                f"{later} returned {later.answer}, and {earlier} of transaction {earlier.txid} returned {earlier.answer}: "
-                "terms do not fall along the log"
+                f"{later} returned {later.answer}, and {earlier} of transaction {earlier.txid} returned "
+                f"{earlier.answer}: terms do not fall along the log"
             )
             yield HistoryViolation("falling terms", later.txid, (earlier, later), what)
 
@@ -122,8 +127,8 @@ _RETURN: Final = 1
 Bound = tuple[float, int, int, int, RecordedCall, RecordedCall, Evidence]
 """(time, _CALL or _RETURN, a number to sort by, index, call, the call that returned the index, evidence).
 
-The log reached ``index`` after that call, or before that return. Index 0 stands for an index that no call returned: it is
-inferred at a return. At a call, it marks the last one that returned UNDECIDED.
+The log reached ``index`` after that call, or before that return. Index 0 stands for an index that no call returned: it
+is inferred at a return. At a call, it marks the last one that returned UNDECIDED.
 """
 
 
@@ -180,7 +185,9 @@ def _out_of_order(evidences: Iterable[Evidence], p: Premises) -> Iterator[Histor
 
 
 def _disorder(proof: Bound, committed: int, late: RecordedCall, answered: RecordedCall) -> HistoryViolation:
-    """``late`` was called after the return in ``proof``, but the index that ``answered`` returned was committed before."""
+    """``late`` was called after the return in ``proof``, but the index that ``answered`` returned was
+    committed before.
+    """
     _, _, _, _, by, by_answered, e = proof
     of = "" if e.txid == late.txid else f" of transaction {e.txid}"
     shown = f"index {committed} was committed when {by}{of} had returned"
@@ -194,8 +201,8 @@ def _disorder(proof: Bound, committed: int, late: RecordedCall, answered: Record
         )
     else:
         what = (
-            f"{shown}; but {answered} returned {answered.answer}, and the first call that can have written that came later: "
-            f"{late}"
+            f"{shown}; but {answered} returned {answered.answer}, and the first call that can have written that came "
+            f"later: {late}"
         )
     return HistoryViolation("out of order", late.txid, tuple(dict.fromkeys((by, by_answered, late, answered))), what)
 

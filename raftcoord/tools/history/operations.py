@@ -1,22 +1,23 @@
 """The record of one client call: the operation, its transaction, its start and end, and the answer.
 
-The checker needs the client's view. Record a call before you send it, and its end after the answer has arrived. If the client was
-killed or the answer is in doubt, leave the call open: it can take effect at any time after its start, or never.
+The checker needs the client's view. Record a call before you send it, and its end after the answer has arrived. If the
+client was killed or the answer is in doubt, leave the call open: it can take effect at any time after its
+start, or never.
 
 Record these calls for every transaction that is judged:
 
-    submit, decide    all of them, including those of killed clients, because any of them can have committed the transaction
+    submit, decide    all of them, including those of killed clients, because any of them can have committed
+                      the transaction
     resolve           all of them, unless ``judge`` gets ``unseen_resolves=True``. That includes `raftcoord txn resolve`
-    and
-                      the queries of participants. Leave the resolves of participants open: a participant gets the outcome for its
-                      branch, which is ABORTED if a COMMIT does not contain the branch
+                      and the queries of participants. Leave the resolves of participants open: a participant gets the
+                      outcome for its branch, which is ABORTED if a COMMIT does not contain the branch
     status            any number; each one is a further check
 
 A client's ``submit`` can send a resolve; that belongs to the submit. Errors end a call as follows:
 
     Unavailable, Overloaded         ``not_attempted``
-    LocalProtocolError              ``not_attempted`` for submit, status and resolve. Leave a decide open: the client may have
-                                    repeated it, and an earlier attempt may have taken effect
+    LocalProtocolError              ``not_attempted`` for submit, status and resolve. Leave a decide open: the client
+                                    may have repeated it, and an earlier attempt may have taken effect
     Aborted                         ``complete(at, State.ABORTED)``, without term and index
     InDoubt, NotKnown, no answer    leave the call open
 """
@@ -52,9 +53,9 @@ class Ending(enum.Enum):
 class RecordedCall:
     """One call. It is open until ``complete`` or ``not_attempted`` is called, once.
 
-    ``called`` and ``returned`` are times in any unit, on one clock for the whole history. ``proposed`` is the verdict of a
-    decide, and None for other calls. ``state`` is the answer. ``term`` and ``index`` say which log entry it is based on, or are
-    0.
+    ``called`` and ``returned`` are times in any unit, on one clock for the whole history. ``proposed`` is the verdict
+    of a decide, and None for other calls. ``state`` is the answer. ``term`` and ``index`` say which log entry it is
+    based on, or are 0.
     """
 
     client: int | str

@@ -1,24 +1,26 @@
 """The rules for the answers about one transaction. An answer that breaks one cannot come from a write-once ledger.
 
 The model. A transaction is undecided until one call writes COMMIT or ABORT, once. At some time the horizon may pass the
-transaction, decided or not; after that nothing is written. A decide writes the verdict that it proposes, a resolve writes ABORT,
-a submit writes either, and a status writes nothing. An open call may have written. So may a call that returned FORGOTTEN, in an
-earlier attempt. A call that returned another outcome than it could write, or was not attempted, has written nothing.
+transaction, decided or not; after that nothing is written. A decide writes the verdict that it proposes, a resolve
+writes ABORT, a submit writes either, and a status writes nothing. An open call may have written. So may a call that
+returned FORGOTTEN, in an earlier attempt. A call that returned another outcome than it could write, or was not
+attempted, has written nothing.
 
-The answers. COMMITTED and ABORTED are final. A node that has applied the decision reports it even if the other nodes have passed
-the horizon, so an outcome can come after FORGOTTEN if it was decided before. UNDECIDED and FORGOTTEN are true at some moment
-between call and return. The term and index of an outcome are those of the decision's entry. With UNDECIDED, the transaction was
-undecided up to that entry; with FORGOTTEN, the horizon had passed it by then.
+The answers. COMMITTED and ABORTED are final. A node that has applied the decision reports it even if the other nodes
+have passed the horizon, so an outcome can come after FORGOTTEN if it was decided before. UNDECIDED and FORGOTTEN are
+true at some moment between call and return. The term and index of an outcome are those of the decision's entry. With
+UNDECIDED, the transaction was undecided up to that entry; with FORGOTTEN, the horizon had passed it by then.
 
-Why these rules are sufficient. Let W be the time of the write and H the time at which the horizon passes. If an outcome was
-returned, the upper bounds of W are the first return of an outcome and the first return of FORGOTTEN; its lower bounds are the
-last call that returned UNDECIDED and the first call that can have written the outcome. If FORGOTTEN was returned, the upper bound
-of H is its first return, and the lower bound is the last call that returned UNDECIDED. There are no other bounds, and each rule
-compares a lower with an upper one. If no rule is broken, any time between the greatest lower and the least upper bound is
-possible, and every answer has a moment at which it is true. Calls and returns at the same time count as concurrent. The indices
-are bounds of the same kind for the entries of W and H.
+Why these rules are sufficient. Let W be the time of the write and H the time at which the horizon passes. If an outcome
+was returned, the upper bounds of W are the first return of an outcome and the first return of FORGOTTEN; its lower
+bounds are the last call that returned UNDECIDED and the first call that can have written the outcome. If FORGOTTEN was
+returned, the upper bound of H is its first return, and the lower bound is the last call that returned UNDECIDED. There
+are no other bounds, and each rule compares a lower with an upper one. If no rule is broken, any time between the
+greatest lower and the least upper bound is possible, and every answer has a moment at which it is true. Calls and
+returns at the same time count as concurrent. The indices are bounds of the same kind for the entries of W and H.
 
-So the rules need only a few calls of each transaction, those with the strictest bounds. ``Evidence`` keeps them, without sorting.
+So the rules need only a few calls of each transaction, those with the strictest bounds. ``Evidence`` keeps them,
+without sorting.
 """
 
 from __future__ import annotations
@@ -167,8 +169,8 @@ class Evidence:
 class Premises(NamedTuple):
     """Facts that the history does not show.
 
-    ``unseen_resolves``: resolves may be missing in the history, and each can have written ABORT. ``horizon_ms``: the highest
-    horizon that was ever set, or 0 if there was none.
+    ``unseen_resolves``: resolves may be missing in the history, and each can have written ABORT. ``horizon_ms``: the
+    highest horizon that was ever set, or 0 if there was none.
     """
 
     unseen_resolves: bool
@@ -176,7 +178,10 @@ class Premises(NamedTuple):
 
 
 class HistoryViolation(NamedTuple):
-    """Answers that a write-once ledger cannot have given. ``kind``: the broken rule. ``operations``: the contradicting calls."""
+    """Answers that a write-once ledger cannot have given.
+
+    ``kind``: the broken rule. ``operations``: the contradicting calls.
+    """
 
     kind: str
     txid: TxId
@@ -268,8 +273,8 @@ def _decided_after_forgotten(e: Evidence, p: Premises) -> Found:
     if unseen or writer is None or writer.called <= forgotten.returned:
         return None
     return (forgotten, writer, answered), (
-        f"{answered} returned {answered.answer}, but the first call that can have written that, {writer}, came after {forgotten} "
-        f"had returned {forgotten.answer}, and nothing is decided after that"
+        f"{answered} returned {answered.answer}, but the first call that can have written that, {writer}, came after "
+        f"{forgotten} had returned {forgotten.answer}, and nothing is decided after that"
     )
 
 

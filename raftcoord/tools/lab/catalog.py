@@ -23,8 +23,8 @@ MakeMachine = Callable[[Sites, str, bool], SiteMachine]
 
 
 class Price(NamedTuple):
-    """The cost of one transaction with N participants, without faults. ``formula``: text for users; ``count``: the function to
-    compute it.
+    """The cost of one transaction with N participants, without faults. ``formula``: text for users; ``count``: the
+    function to compute it.
     """
 
     formula: str
@@ -32,8 +32,8 @@ class Price(NamedTuple):
 
 
 class Costs(NamedTuple):
-    """The costs of one transaction according to the source. ``delays``: message delays until all participants know the outcome,
-    or None.
+    """The costs of one transaction according to the source. ``delays``: message delays until all participants know the
+    outcome, or None.
 
     Where a paper counts messages only, the forced writes are the log records that the protocol needs.
     """
@@ -46,9 +46,9 @@ class Costs(NamedTuple):
 class CommitProtocol(NamedTuple):
     """``about``: the module whose docstring names the source, the guarantees and their limits.
 
-    ``tables``: one for each role, "coordinator" and "participant"; none for raftcoord's own code. ``make``: creates a site
-    that needs more than its table. ``commit``, ``abort``: the costs according to the source; in the abort, one participant
-    votes no.
+    ``tables``: one for each role, "coordinator" and "participant"; none for raftcoord's own code. ``make``: creates a
+    site that needs more than its table. ``commit``, ``abort``: the costs according to the source; in the abort, one
+    participant votes no.
     """
 
     name: str
@@ -145,7 +145,10 @@ PROTOCOLS: Final = {protocol.name: protocol for protocol in _ALL}
 
 
 def protocol_named(name: str) -> CommitProtocol:
-    """The protocol with that name in ``PROTOCOLS``, or the object ``module:attribute``. Raises ConfigError if there is none."""
+    """The protocol with that name in ``PROTOCOLS``, or the object ``module:attribute``.
+
+    Raises ConfigError if there is none.
+    """
     if ":" in name:
         found = named(name)
         if not isinstance(found, CommitProtocol):

@@ -1,6 +1,8 @@
-"""Draws the history of one transaction as a sequence diagram, in text and in SVG. Each site has a lane, and time runs downwards.
+"""Draws the history of one transaction as a sequence diagram, in text and in SVG. Each site has a lane, and time
+runs downwards.
 
-Time is not to scale: each moment has one line, and long waits are labelled. Repeated messages are drawn once and counted.
+Time is not to scale: each moment has one line, and long waits are labelled. Repeated messages are drawn once
+and counted.
 """
 
 from __future__ import annotations
@@ -31,14 +33,19 @@ _WAIT_S: Final = 0.05
 STYLE: Final = """
 .sequence { width: auto; height: auto; font: 12px system-ui, sans-serif; }
 .sequence text { fill: var(--text); paint-order: stroke; stroke: var(--page); stroke-width: 3px; }
-.sequence .at { fill: var(--soft); text-anchor: end; font-size: 11px; } .sequence .site { font-weight: 600; text-anchor: middle; }
-.sequence .lane { stroke: var(--rule); stroke-width: 1; } .sequence .away { stroke: var(--bad); stroke-width: 5; opacity: .35; }
-.sequence .letter { stroke: var(--main); stroke-width: 1.25; } .sequence .lost { stroke: var(--bad); stroke-dasharray: 4 3; }
-.sequence .state { font-weight: 600; } .sequence .committed { fill: var(--good); } .sequence .aborted { fill: var(--bad); }
+.sequence .at { fill: var(--soft); text-anchor: end; font-size: 11px; }
+.sequence .site { font-weight: 600; text-anchor: middle; }
+.sequence .lane { stroke: var(--rule); stroke-width: 1; }
+.sequence .away { stroke: var(--bad); stroke-width: 5; opacity: .35; }
+.sequence .letter { stroke: var(--main); stroke-width: 1.25; }
+.sequence .lost { stroke: var(--bad); stroke-dasharray: 4 3; }
+.sequence .state { font-weight: 600; } .sequence .committed { fill: var(--good); }
+.sequence .aborted { fill: var(--bad); }
 .sequence .remark { fill: var(--bad); } .sequence .wait { fill: var(--soft); font-style: italic; }
 """
 _COLOURS: Final = """
-:root { --page: #ffffff; --text: #1f2328; --soft: #59636e; --rule: #d1d9e0; --main: #0969da; --good: #1a7f37; --bad: #cf222e; }
+:root { --page: #ffffff; --text: #1f2328; --soft: #59636e; --rule: #d1d9e0;
+  --main: #0969da; --good: #1a7f37; --bad: #cf222e; }
 path, line { fill: none; }
 """
 

@@ -1,9 +1,9 @@
 """The part of one site in one transaction, as a table: (state, event) -> what the site does.
 
-A site is always in some state. An event happens: a message, a timeout or a restart. If the table of the protocol has a row
-for that state and event, the site does what the row says. Otherwise nothing changes, because the message was late or a
-duplicate. A row lists, in this order, the log record that the site writes, the state that it enters, the messages that it
-sends, and how long it waits for an answer. A forced write is on disk before anything after it happens.
+A site is always in some state. An event happens: a message, a timeout or a restart. If the table of the protocol has a
+row for that state and event, the site does what the row says. Otherwise nothing changes, because the message was late
+or a duplicate. A row lists, in this order, the log record that the site writes, the state that it enters, the messages
+that it sends, and how long it waits for an answer. A forced write is on disk before anything after it happens.
 
 A table can name these events:
 
@@ -80,8 +80,8 @@ SiteEvent = Begin | Hear | TimeIsUp | ComeBack
 
 
 class WriteLog(NamedTuple):
-    """``forced``: the record is on disk before the next effect. Otherwise it reaches the disk later, unless the power fails
-    before that.
+    """``forced``: the record is on disk before the next effect. Otherwise it reaches the disk later, unless the power
+    fails before that.
     """
 
     record: Any
@@ -194,7 +194,10 @@ class TableMachine:
         return (*(["my turn"] if mine else []), f"timeout {self._timeouts}", "timeout")
 
     def happens(self, *names: str, sender: str = "") -> list[SiteEffect]:
-        """Apply the row for the first of ``names`` that the table has. Then check whether all expected messages have arrived."""
+        """Apply the row for the first of ``names`` that the table has.
+
+        Then check whether all expected messages have arrived.
+        """
         row = next((self._table[self.state, name] for name in names if (self.state, name) in self._table), None)
         effects = [] if row is None else self._do(row, sender)
         awaited, whom = self._awaited

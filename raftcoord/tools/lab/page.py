@@ -143,17 +143,18 @@ def page(findings: LabFindings) -> str:
         findings.to_json(),
         element(
             "p",
-            f"{findings.seeds_run:,} seeds from {findings.seeds.start}{early}. Each seed has {TRANSACTIONS} transactions, 2 to 5 "
-            f"participants, and one or two faults, the same for every protocol. Kinds of faults: {kinds}.",
+            f"{findings.seeds_run:,} seeds from {findings.seeds.start}{early}. Each seed has {TRANSACTIONS} "
+            "transactions, 2 to 5 participants, and one or two faults, the same for every protocol. Kinds of "
+            f"faults: {kinds}.",
         ),
         element("h2", "Under the same faults"),
         table(HEADS, rows(findings), numbers_from=1),
         element(
             "p",
-            "Contradicted: one site has committed what another has aborted. Held up: participants that had voted yes and did "
-            f"not know the outcome for more than {HELD_UP_S:g} s, and for how long. Blocked: still not {END_S:g} s after "
-            "the last fault. Without need: aborted, although no participant had voted no. Undecided: the coordinator was "
-            "down when the application asked it, or no site knows the outcome.",
+            "Contradicted: one site has committed what another has aborted. Held up: participants that had voted yes "
+            f"and did not know the outcome for more than {HELD_UP_S:g} s, and for how long. Blocked: still not "
+            f"{END_S:g} s after the last fault. Without need: aborted, although no participant had voted no. "
+            "Undecided: the coordinator was down when the application asked it, or no site knows the outcome.",
         ),
         *_charts(findings),
         *_costs(findings),
@@ -163,8 +164,8 @@ def page(findings: LabFindings) -> str:
 
 
 def _chart(title: str, unit: str, along: Sequence[str], lines: Mapping[str, Sequence[float]]) -> Markup:
-    """A line for each protocol, with its name at the end. Equal lines are drawn once, with all names. ``along``: the labels of
-    the x axis, one for each value.
+    """A line for each protocol, with its name at the end. Equal lines are drawn once, with all names. ``along``: the
+    labels of the x axis, one for each value.
     """
     together: dict[tuple[float, ...], list[str]] = {}
     for name, values in lines.items():
@@ -209,8 +210,8 @@ def _costs(findings: LabFindings) -> Iterable[Markup]:
     yield element("h2", "Cost when nothing fails")
     yield element(
         "p",
-        f"With N = {COUNTED} participants and F = 1: what the source says / what was measured. In an abort one participant "
-        "votes no.",
+        f"With N = {COUNTED} participants and F = 1: what the source says / what was measured. In an abort one "
+        "participant votes no.",
     )
     yield table(COST_HEADS, cost_rows(findings), numbers_from=1)
 

@@ -1,12 +1,12 @@
 """Runs one scenario with one protocol and returns the history.
 
-The machines of a protocol run on the simulator's loop, network and disks. A site has a process that can be killed, and a log
-that survives. The effects of a machine are executed in order. Those after a forced write wait for the disk, and if the process
-is killed during the write, the record may be stored or not. Messages are packets: they can overtake each other, a cut link
-holds them back, and a site that is down does not receive them.
+The machines of a protocol run on the simulator's loop, network and disks. A site has a process that can be killed, and
+a log that survives. The effects of a machine are executed in order. Those after a forced write wait for the disk, and
+if the process is killed during the write, the record may be stored or not. Messages are packets: they can overtake each
+other, a cut link holds them back, and a site that is down does not receive them.
 
-The same protocol and scenario always give the same history. A run always ends: at ``END_S`` after the last fault, or when the
-sites have sent more than ``LETTERS_MAX`` messages, whatever the protocol does.
+The same protocol and scenario always give the same history. A run always ends: at ``END_S`` after the last fault, or
+when the sites have sent more than ``LETTERS_MAX`` messages, whatever the protocol does.
 """
 
 from __future__ import annotations
@@ -48,15 +48,18 @@ from raftcoord.tools.sim.loop import PASS_DELAY_S_MAX, Process, SimLoop
 from raftcoord.tools.sim.network import Network
 
 LETTERS_MAX: Final = 20_000
-"""The largest number of messages in one run. An ordinary run has a few hundred; with unlimited retries, it has a few thousand."""
+"""The largest number of messages in one run.
+
+An ordinary run has a few hundred; with unlimited retries, it has a few thousand.
+"""
 
 _SYNC_S: Final = 0.0005
 """The normal duration of a forced write (s), as in the simulator."""
 
 
 def play(protocol: CommitProtocol, scenario: Scenario, *, steady: bool = False, letters: bool = False) -> Course:
-    """Run the scenario. ``steady``: every message takes the same time, so that delays can be counted. ``letters``: record every
-    message.
+    """Run the scenario. ``steady``: every message takes the same time, so that delays can be counted. ``letters``:
+    record every message.
     """
     if protocol.is_own_code:
         return play_own_code(scenario, steady=steady, letters=letters)

@@ -1,14 +1,14 @@
 """raftcoord's own code: its real nodes, participants and client, in the simulator, under the same scenarios.
 
-Source: the packages raftcoord.node and raftcoord.participants. Any node can coordinate a transaction, but the outcome is the
-first decision in the replicated ledger. The coordinator proposes COMMIT when all participants have voted yes. A participant
-in doubt asks any node, which proposes ABORT and returns the recorded outcome.
+Source: the packages raftcoord.node and raftcoord.participants. Any node can coordinate a transaction, but the outcome
+is the first decision in the replicated ledger. The coordinator proposes COMMIT when all participants have voted yes. A
+participant in doubt asks any node, which proposes ABORT and returns the recorded outcome.
 
 In the lab, the leader at the beginning of a scenario is the coordinator c, and the two other nodes are the helpers. The
 participants use SQLite. When the network is split, the client is on the coordinator's side. It knows all nodes.
 
-Guaranteed: all sites get the same outcome, whatever fails, also in a network that is split or slow. Each participant that
-voted yes gets the outcome when it reaches a node that reaches a majority.
+Guaranteed: all sites get the same outcome, whatever fails, also in a network that is split or slow. Each participant
+that voted yes gets the outcome when it reaches a node that reaches a majority.
 
 Not guaranteed: progress without a majority of the nodes. A participant asks at once when it loses the connection to the
 coordinator. If the coordinator is only silent, the participant asks two seconds after the deadline of the transaction.
@@ -207,7 +207,10 @@ def _begin(
 
 
 def _operations(number: int, *, refuses: bool) -> Payload:
-    """The payloads of each transaction. Each has a separate account, so that transactions do not wait for each other."""
+    """The payloads of each transaction.
+
+    Each has a separate account, so that transactions do not wait for each other.
+    """
     operation = {"op": "add", "key": ACCOUNTS[number - 1], "amount": 1}
     return [{**operation, "amount": -1_000_000, "min": 0} if refuses else operation]
 
@@ -233,9 +236,9 @@ _APPENDED: Final = 2
 class OwnLetters:
     """Reads the messages about a transaction from the simulated ``network``, and records them for the lab.
 
-    It omits heartbeats and the client's messages, because in the other protocols the application runs at the coordinator. It
-    also omits completions, which nodes replicate later for many transactions at once. Messages held back by a cut link count
-    as lost. ``sites``: the site of each machine; ``names``: the names of the transactions.
+    It omits heartbeats and the client's messages, because in the other protocols the application runs at the
+    coordinator. It also omits completions, which nodes replicate later for many transactions at once. Messages held
+    back by a cut link count as lost. ``sites``: the site of each machine; ``names``: the names of the transactions.
     """
 
     def __init__(self, network: Network, course: Course, sites: Mapping[str, str], names: Mapping[TxId, str]) -> None:

@@ -1,8 +1,9 @@
 """One run: its transactions, votes and faults, which are the same for every protocol, and the record of what happened.
 
-Faults occur in the milliseconds in which a transaction is decided, because that is where protocols differ. Sites have the
-same names in all protocols: the coordinator c, the participants p1, p2, ..., and the helpers h1 and h2, which only the
-replicated protocols have. A fault of a site that a protocol does not have is ignored: fewer machines have fewer faults.
+Faults occur in the milliseconds in which a transaction is decided, because that is where protocols differ. Sites have
+the same names in all protocols: the coordinator c, the participants p1, p2, ..., and the helpers h1 and h2, which only
+the replicated protocols have. A fault of a site that a protocol does not have is ignored: fewer machines have
+fewer faults.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ DECIDING_S: Final = 0.006
 AWAY_S: Final = (0.5, 5.0)
 REFUSAL_RATE: Final = 0.15
 END_S: Final = 15.0
-"""The time from the last fault to the end of a run (s). A participant that is in doubt then counts as in doubt indefinitely."""
+"""The time from the last fault to the end of a run (s).
+
+A participant that is in doubt then counts as in doubt indefinitely.
+"""
 
 
 STEADY_S: Final = 0.02
@@ -224,14 +228,17 @@ _STOPPED: Final = {
     "power": (2, "loses its power"),
     "outage": (3, "is lost permanently"),
 }
-"""For the faults that stop a site: how severe they are, and the remark. A stopped site is only hit by a more severe fault."""
+"""For the faults that stop a site: how severe they are, and the remark.
+
+A stopped site is only hit by a more severe fault.
+"""
 
 
 class Trouble:
     """Causes the faults of ``course`` in ``place``. ``begin_s``: the virtual time of its beginning.
 
-    ``machines``: the machines of each existing site. The first one is the site itself. The others are only on the same side
-    when the network is split.
+    ``machines``: the machines of each existing site. The first one is the site itself. The others are only on the same
+    side when the network is split.
     """
 
     def __init__(

@@ -1,8 +1,8 @@
 """Runs protocols on many seeds, and judges the results by the same rules for every protocol.
 
 contradicted    one site has committed a transaction that another site aborted, or that a participant had refused
-held up         a participant that had voted yes did not know the outcome for longer than ``HELD_UP_S``. The time in which it
-                was down itself does not count. Indefinitely: not even ``END_S`` after the last fault
+held up         a participant that had voted yes did not know the outcome for longer than ``HELD_UP_S``. The time in
+                which it was down itself does not count. Indefinitely: not even ``END_S`` after the last fault
 without need    a transaction was aborted although no participant had refused it
 """
 
@@ -31,8 +31,8 @@ _DECIDED: Final = (COMMITTED, ABORTED)
 
 
 class Fate(NamedTuple):
-    """The result of one transaction. ``outcomes``: the state of each site; ``in_doubt_s``: how long each participant was in
-    doubt.
+    """The result of one transaction. ``outcomes``: the state of each site; ``in_doubt_s``: how long each participant
+    was in doubt.
 
     ``refused_by``: the participant that could not commit it, or "".
     """
@@ -71,8 +71,8 @@ class Ruling(NamedTuple):
 
     @property
     def severity(self) -> tuple[int, int, float]:
-        """Number of contradictions, number of transactions with a participant in doubt indefinitely, longest time of the others
-        (s).
+        """Number of contradictions, number of transactions with a participant in doubt indefinitely, longest time of
+        the others (s).
         """
         held_up = [max(fate.held_up_s, default=0.0) for fate in self.fates]
         return (
@@ -203,8 +203,8 @@ def study(
 ) -> Iterator[list[Ruling]]:
     """Yields the judgements of all protocols for each seed. Raises ConfigError before the first run.
 
-    So all protocols have run the same seeds at any time, also after an early end. A run that takes too long or raises an
-    exception is counted, and does not hold up the others.
+    So all protocols have run the same seeds at any time, also after an early end. A run that takes too long or raises
+    an exception is counted, and does not hold up the others.
 
     ``workers``: number of processes, one per core if None. ``run_s_max``: longest wall time of one run (s).
     """
@@ -253,8 +253,8 @@ _SAMPLES_OWN: Final = 5
 
 
 class Bill(NamedTuple):
-    """The costs of one transaction. ``delays``: message delays from the first message until the last participant knows the
-    outcome.
+    """The costs of one transaction. ``delays``: message delays from the first message until the last participant knows
+    the outcome.
     """
 
     messages: int
@@ -278,7 +278,9 @@ def bill(protocol: CommitProtocol, participants: int = COUNTED, *, refused: bool
 
 
 def latency_ms(protocol: CommitProtocol, participants: int) -> float:
-    """The median time (ms) from the first message until the last participant knows the outcome; NaN if one never does."""
+    """The median time (ms) from the first message until the last participant knows the outcome; NaN if
+    one never does.
+    """
     found: list[float] = []
     while len(found) < (_SAMPLES_OWN if protocol.is_own_code else _SAMPLES):
         took_s = _took_s(play(protocol, alone(participants)._replace(seed=len(found)), letters=True))
@@ -302,7 +304,10 @@ def _took_s(course: Course) -> float:
 
 
 class Prices(NamedTuple):
-    """The measured costs of one protocol. ``latency_ms``: one value for each of ``SIZES``. None: the run did not end."""
+    """The measured costs of one protocol.
+
+    ``latency_ms``: one value for each of ``SIZES``. None: the run did not end.
+    """
 
     commit: Bill | None
     abort: Bill | None

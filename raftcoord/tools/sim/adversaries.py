@@ -22,7 +22,10 @@ _EVERY_S: Final = 0.001
 
 
 class Adversary:
-    """Calls ``step`` every millisecond until ``until`` (virtual time, s). Call ``done`` when the adversary has succeeded."""
+    """Calls ``step`` every millisecond until ``until`` (virtual time, s).
+
+    Call ``done`` when the adversary has succeeded.
+    """
 
     step: Callable[[], None]
     """Inspects the cluster and acts when the time has come. It may set another method as the next step."""
@@ -102,8 +105,8 @@ class Adversary:
 class LaggingVoter(Adversary):
     """Cuts off a voter while a new node learns the log slowly and under load.
 
-    Entries on the new node must not count as if the voter had them. The new node votes as soon as it has caught up, so it is
-    delayed first, and the voter is cut off while the new node catches up.
+    Entries on the new node must not count as if the voter had them. The new node votes as soon as it has caught up, so
+    it is delayed first, and the voter is cut off while the new node catches up.
     """
 
     def __init__(self, world: World, rng: random.Random, until: float, done: Callable[[], None]) -> None:
@@ -140,7 +143,8 @@ class LaggingVoter(Adversary):
 #
 # A careless follower would then lose entries that a leader has counted as stored (Raft, section 7).
 #
-#     1  One node, "behind", is cut off until the leader has compacted the entries that it lacks and another node has not.
+#     1  One node, "behind", is cut off until the leader has compacted the entries that it lacks and another
+#        node has not.
 #     2  The leader's messages stop. It commits entries that the others have acknowledged, and they do not learn it.
 #     3  Only "behind" can hear the leader, which sends a copy. Its last frame is delayed, and a new leader is elected.
 #     4  "Behind" receives the entries from the new leader, but not that they are committed. Then the copy arrives.

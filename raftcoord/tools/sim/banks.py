@@ -1,4 +1,6 @@
-"""The default participants of a simulation, which are banks, the transfers between them, and the audit of their total."""
+"""The default participants of a simulation, which are banks, the transfers between them, and the audit of
+their total.
+"""
 
 from __future__ import annotations
 

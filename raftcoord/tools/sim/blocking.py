@@ -1,9 +1,9 @@
 """Runs blocking code inside the virtual event loop, on a separate stack.
 
-The resolver is synchronous: it blocks on databases, on nodes, and between two rounds. In a simulation, each blocking call is
-a coroutine of the virtual loop, and the blocking code is suspended until that coroutine has finished. Only one of the two
-runs at a time, and control passes between them explicitly. So the loop determines the order of everything, and a seed always
-gives the same run.
+The resolver is synchronous: it blocks on databases, on nodes, and between two rounds. In a simulation, each blocking
+call is a coroutine of the virtual loop, and the blocking code is suspended until that coroutine has finished. Only one
+of the two runs at a time, and control passes between them explicitly. So the loop determines the order of everything,
+and a seed always gives the same run.
 
 When the process is killed, its blocking code never continues; it is cleaned up at the end of the simulation.
 """
@@ -43,7 +43,10 @@ class _Greenlets:
 
 
 class _Threads:
-    """The same with a thread, for environments without greenlet. On a busy machine, each switch waits for a processor."""
+    """The same with a thread, for environments without greenlet.
+
+    On a busy machine, each switch waits for a processor.
+    """
 
     def __init__(self, work: Callable[[], None]) -> None:
         self._to_work = threading.Semaphore(0)

@@ -1,7 +1,8 @@
-"""Transaction blocks of living programs: ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.blocks:settings``.
+"""Transaction blocks of living programs: ``raftcoord sim run --seeds 0:500 --settings
+raftcoord.tools.sim.blocks:settings``.
 
-Nodes, participants and databases are restarted or stall, and no fault hits a program. So the checks of living_programs.py apply
-during the whole run.
+Nodes, participants and databases are restarted or stall, and no fault hits a program. So the checks of
+living_programs.py apply during the whole run.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""Checks the promises about branches: COMMIT only after every durable yes vote, one outcome for all, and an answer for each.
+"""Checks the promises about branches: COMMIT only after every durable yes vote, one outcome for all, and an
+answer for each.
 
 This part of invariants.py knows votes, participant replies and decisions. It knows nothing of Raft messages or terms.
 """
@@ -45,7 +46,10 @@ class Branches(SyncedDisks):
         self.given_up: set[tuple[TxId, str]] = set()
         """Called participants that their program will not commit. They may abort before the decision."""
         self.sagas = False
-        """Whether clients submit sagas. The steps of a saga run one after the other, and none begins after the decision."""
+        """Whether clients submit sagas.
+
+        The steps of a saga run one after the other, and none begins after the decision.
+        """
         self.locking: frozenset[str] = frozenset()
         """Participants that lock the accounts in a payload from the yes vote until the outcome."""
         self.locks: dict[TxId, frozenset[str]] = {}
@@ -62,12 +66,18 @@ class Branches(SyncedDisks):
         self.on_command: Callable[[Command], None] = lambda command: None
         """Called with each committed command."""
         self.databases: frozenset[str] = frozenset()
-        """The names of branches in databases. ``is_carried_out(txid, name)`` returns whether that branch is committed there."""
+        """The names of branches in databases.
+
+        ``is_carried_out(txid, name)`` returns whether that branch is committed there.
+        """
         self.is_carried_out: Callable[[TxId, str], bool] = lambda txid, name: False
         self._participants = frozenset(participants)
         self._asked: dict[TxId, set[str]] = {}
         self._asked_by: dict[TxId, str] = {}
-        """The node that asked for the votes of a submitted transaction. A program may repeat its call at another node."""
+        """The node that asked for the votes of a submitted transaction.
+
+        A program may repeat its call at another node.
+        """
         self._votes: dict[tuple[TxId, str], VoteKind] = {}
         self._willing: dict[tuple[TxId, str], list[Payload]] = {}
         """Requests that a participant has not refused."""
@@ -134,10 +144,11 @@ class Branches(SyncedDisks):
         self.on_decided(txid, made)
 
     def on_submitted(self, who: str, txid: TxId, payloads: Mapping[str, Payload]) -> None:
-        """A client submitted these payloads and received COMMITTED, so the participants must have prepared these and no others.
+        """A client submitted these payloads and received COMMITTED, so the participants must have prepared these
+        and no others.
 
-        A cluster that was founded without one of its nodes stores no digests with its decisions. A node of such a cluster
-        cannot always detect other payloads under the same txid.
+        A cluster that was founded without one of its nodes stores no digests with its decisions. A node of such a
+        cluster cannot always detect other payloads under the same txid.
         """
         if self.ledger_model[VersionModel].version < DIGESTS:
             return
@@ -247,10 +258,11 @@ class Branches(SyncedDisks):
             )
 
     def _alone(self, name: str, txid: TxId) -> None:
-        """A transaction with locks may prepare only when no other program holds them and every earlier holder has finished.
+        """A transaction with locks may prepare only when no other program holds them and every earlier holder
+        has finished.
 
-        A forgotten transaction holds no locks. With a retention of seconds, a slow clock can still let such a transaction
-        prepare.
+        A forgotten transaction holds no locks. With a retention of seconds, a slow clock can still let such a
+        transaction prepare.
         """
         names = self.locks.get(txid, frozenset())
         if names and txid not in self.reused and self.model.state(txid) is not State.FORGOTTEN:
@@ -305,7 +317,10 @@ class Branches(SyncedDisks):
         self.untouched.discard(txid)
 
     def on_untouched(self, txid: TxId) -> None:
-        """The only client that can commit this transaction received the answer that nothing was attempted. It must stay so."""
+        """The only client that can commit this transaction received the answer that nothing was attempted.
+
+        It must stay so.
+        """
         if txid not in self.reused:
             self.untouched.add(txid)
             known = self.model.decided.get(txid)
@@ -331,7 +346,9 @@ class Branches(SyncedDisks):
 
 
 def _is_same(given: Payload, asked: Payload, token: int) -> bool:
-    """Whether a participant received the payload that was submitted, with the ``token`` of the transaction's locks filled in."""
+    """Whether a participant received the payload that was submitted, with the ``token`` of the transaction's
+    locks filled in.
+    """
     if given == {"$lock": "token"}:
         return bool(asked == token > 0)
     if isinstance(given, dict):

@@ -23,7 +23,9 @@ _GIT_S_MAX: Final = 5.0
 
 @dataclass(frozen=True)
 class Case:
-    """``plan``: the smallest failing plan, out of ``drawn`` faults. ``replay``: the command that runs the complete seed again."""
+    """``plan``: the smallest failing plan, out of ``drawn`` faults. ``replay``: the command that runs the
+    complete seed again.
+    """
 
     seed: int
     invariant: str
@@ -52,13 +54,17 @@ class Case:
 
 
 def explain(seed: int, recipe: Recipe) -> Case:
-    """Run the seed again, shrink its plan and trace the result. Raises RaftcoordError if the seed now keeps every promise."""
+    """Run the seed again, shrink its plan and trace the result.
+
+    Raises RaftcoordError if the seed now keeps every promise.
+    """
     with recipe.surroundings():
         shrunk = shrink(seed, recipe.made())
         if shrunk is None:
             raise RaftcoordError(
-                f"seed {seed} broke a promise in the first run but not in the second: the simulation depends on more than the "
-                "seed. Check the last changes and your own participants for random numbers, clocks or the order of a set"
+                f"seed {seed} broke a promise in the first run but not in the second: the simulation depends on more "
+                "than the seed. Check the last changes and your own participants for random numbers, clocks or the "
+                "order of a set"
             )
         traced = Traced(seed, shrunk.settings, shrunk.plan)
     broken = traced.report.violation or shrunk.violation
@@ -126,8 +132,8 @@ _SHORTEST_S: Final = 1.0
 
 @dataclass(frozen=True)
 class Shrunk:
-    """``settings`` and ``plan`` still cause ``violation``. ``drawn``: the original number of faults; ``runs``: the runs that
-    were needed.
+    """``settings`` and ``plan`` still cause ``violation``. ``drawn``: the original number of faults; ``runs``: the runs
+    that were needed.
     """
 
     seed: int
@@ -139,11 +145,13 @@ class Shrunk:
 
 
 def shrink(seed: int, settings: Settings, *, runs_max: int = RUNS_MAX) -> Shrunk | None:
-    """Reduce a failing plan to the faults that are needed to break the same promise. None if the seed keeps every promise.
+    """Reduce a failing plan to the faults that are needed to break the same promise. None if the seed keeps
+    every promise.
 
-    It first removes all faults after the violation. Then it applies delta debugging (Zeller and Hildebrandt, 2002, section 3):
-    it leaves out a half, a quarter and so on, as long as the rest still fails. At last, it shortens the simulation. The search
-    is limited by ``runs_max``, the number of runs, and not by time, so the same case always gives the same plan.
+    It first removes all faults after the violation. Then it applies delta debugging (Zeller and Hildebrandt, 2002,
+    section 3): it leaves out a half, a quarter and so on, as long as the rest still fails. At last, it shortens the
+    simulation. The search is limited by ``runs_max``, the number of runs, and not by time, so the same case always
+    gives the same plan.
     """
     return _Shrinking(seed, settings, runs_max).shrunk()
 

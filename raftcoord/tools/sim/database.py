@@ -1,8 +1,8 @@
 """A simulated database server that handles prepared branches as PostgreSQL and MariaDB do, and nothing else.
 
-It accepts exactly the statements that the dialects send (databases/postgresql, databases/mariadb). It has one table of marks
-and one number, to which each branch adds. Everything that it confirms is durable. It also reproduces the misleading answers
-of the real servers (database_kinds.py).
+It accepts exactly the statements that the dialects send (databases/postgresql, databases/mariadb). It has one table of
+marks and one number, to which each branch adds. Everything that it confirms is durable. It also reproduces the
+misleading answers of the real servers (database_kinds.py).
 
 Whenever a branch ends, ``Effects`` (database_world.py) is called at that moment.
 """
@@ -40,7 +40,10 @@ Table = tuple[tuple[re.Pattern[str], Callable[..., Result]], ...]
 
 
 class SimBranch:
-    """A transaction with a gid. ``owner``: the session that locks out all others; ``gone_at``: when that session ended."""
+    """A transaction with a gid.
+
+    ``owner``: the session that locks out all others; ``gone_at``: when that session ended.
+    """
 
     def __init__(self, gid: str, owner: SimConnection | None) -> None:
         self.gid = gid
@@ -380,7 +383,8 @@ _COMMON: Final = table(
     (r"SELECT gid FROM raftcoord[._]marks WHERE gid IN \((.*)\)$", SimServer._marks_of),
     (r"SELECT EXISTS .*?gid >= '([^']+)' AND gid < '([^']+)'.*\* 1000 < (\d+)\)$", SimServer._covers),
     (
-        r"SELECT gid FROM raftcoord[._]marks WHERE gid >= '([^']+)' AND gid < '([^']+)' ORDER BY gid LIMIT 1 OFFSET (\d+)$",
+        r"SELECT gid FROM raftcoord[._]marks WHERE gid >= '([^']+)' AND gid < '([^']+)' "
+        r"ORDER BY gid LIMIT 1 OFFSET (\d+)$",
         SimServer._next_mark,
     ),
 )

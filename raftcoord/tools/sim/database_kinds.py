@@ -120,8 +120,8 @@ _FLUSHED_S: Final = 1.0
 
 _QUESTION_RATE: Final = 0.3
 _UNLISTED_RATE: Final = 0.5
-"""How often MariaDB gives a wrong answer in that time: 1397, or OK without effect. A real server does so far less often and
-for a far shorter time.
+"""How often MariaDB gives a wrong answer in that time: 1397, or OK without effect. A real server does so far less often
+and for a far shorter time.
 """
 
 
@@ -129,14 +129,14 @@ class MariaDbServer(SimServer):
     """XA with its real behaviour, including the wrong answers.
 
     A prepared branch belongs to its session until the server has noticed the end of that session.
-    For a moment after that, XA COMMIT can still fail with 1397, or succeed without effect. In the latter case, the branch is
-    neither committed nor listed until the server is restarted.
+    For a moment after that, XA COMMIT can still fail with 1397, or succeed without effect. In the latter case, the
+    branch is neither committed nor listed until the server is restarted.
 
-    A real server can lose a branch that another session ends while its own session exists. Here the attempt fails the simulation.
-    So does a named lock that outlives its branch, and a KILL of a session without a prepared branch.
+    A real server can lose a branch that another session ends while its own session exists. Here the attempt fails the
+    simulation. So does a named lock that outlives its branch, and a KILL of a session without a prepared branch.
 
-    The simulation assumes that the binary log is on. Then a one-phase commit reaches the disk up to a second after it was
-    confirmed. If the server is killed before that, the branch is listed as prepared.
+    The simulation assumes that the binary log is on. Then a one-phase commit reaches the disk up to a second after it
+    was confirmed. If the server is killed before that, the branch is listed as prepared.
     """
 
     kind = "mariadb"

@@ -1,12 +1,13 @@
 """The databases of a simulated cluster: servers, programs that commit over two of them, and resolvers.
 
     servers      two, each a PostgreSQL or a MariaDB (database.py). They also hold prepared branches of other clusters
-    programs     the real transaction block with the real client: write to both databases, prepare, decide, commit, complete
+    programs     the real transaction block with the real client: write to both databases, prepare, decide,
+                 commit, complete
     resolvers    one or two processes with the real resolver, which has a thread for each server (blocking.py)
     readers      programs that read both databases in one snapshot (programs.py), if the settings ask for them
 
-``Effects`` has the rules for them. At the end, no branch of this cluster may be prepared, and the total of the money must be
-unchanged.
+``Effects`` has the rules for them. At the end, no branch of this cluster may be prepared, and the total of the money
+must be unchanged.
 """
 
 from __future__ import annotations
@@ -242,7 +243,9 @@ class DatabaseWorld:
         self.effects.audit()
 
     def read_together(self, program: str, shown: Mapping[str, int]) -> None:
-        """A program has read both databases in one snapshot, which must show each transaction completely or not at all."""
+        """A program has read both databases in one snapshot, which must show each transaction completely
+        or not at all.
+        """
         what = f"a snapshot of {program} shows one side only: {dict(shown)}"
         self._invariants.must(sum(shown.values()) == 0, "together", what)
         outcome = "snapshot read" if shown else "snapshot not in time"
@@ -266,9 +269,9 @@ class DatabaseWorld:
 class Effects:
     """Compares the outcome of each branch in a simulated database with the ledger.
 
-    together      A branch is committed only if the ledger has decided COMMIT and names the branch. It is rolled back only if
-                  the ledger has not decided COMMIT and never will. A resolver acts only on a decision in the ledger. An outcome
-                  that a program has received stays true.
+    together      A branch is committed only if the ledger has decided COMMIT and names the branch. It is rolled back
+                  only if the ledger has not decided COMMIT and never will. A resolver acts only on a decision in the
+                  ledger. An outcome that a program has received stays true.
     votes first   A COMMIT names a branch of a server only while the branch is prepared there.
     complete      A branch is marked complete only when it is committed, and damaged only when its server has lost it.
     foreign       Nobody touches a branch of another cluster.

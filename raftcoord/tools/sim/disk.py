@@ -1,11 +1,12 @@
 """The disk of one simulated machine: real files and a real SQLite, with simulated power cuts.
 
-The files are in a separate directory, in memory if possible. ``SimDisk`` records which part of node.db-wal and which sectors
-of the journal were synced. In a power cut, a random part of everything else is lost: the next life of the machine starts from
-a copy of the directory without that part. When only the process dies, everything that it wrote is kept.
+The files are in a separate directory, in memory if possible. ``SimDisk`` records which part of node.db-wal and which
+sectors of the journal were synced. In a power cut, a random part of everything else is lost: the next life of the
+machine starts from a copy of the directory without that part. When only the process dies, everything that it
+wrote is kept.
 
-One thing is not simulated: pages of node.db that reach the disk in another order before a sync. SQLite's own tests cover
-that.
+One thing is not simulated: pages of node.db that reach the disk in another order before a sync. SQLite's own
+tests cover that.
 """
 
 from __future__ import annotations
@@ -74,11 +75,12 @@ def _backfilled(directory: Path) -> int:
 
 
 class SimJournalDisk(JournalDisk):
-    """The disk with the journal in ``directory``. ``point(label)`` marks a labelled moment; ``fails`` is an error for the next
-    call.
+    """The disk with the journal in ``directory``. ``point(label)`` marks a labelled moment; ``fails`` is an error for
+    the next call.
 
-    ``before``: the disk of a killed process whose files were copied there. Data that this process had not synced is still not
-    synced. ``_unsynced``: for each file number, the old content under each write that is not synced, the oldest write first.
+    ``before``: the disk of a killed process whose files were copied there. Data that this process had not synced is
+    still not synced. ``_unsynced``: for each file number, the old content under each write that is not synced, the
+    oldest write first.
     """
 
     def __init__(self, directory: Path, before: SimJournalDisk | None = None) -> None:
@@ -111,7 +113,9 @@ class SimJournalDisk(JournalDisk):
         raise OSError(code, os.strerror(code))
 
     def lose(self, copy: Path, rng: random.Random) -> None:
-        """Apply a power cut to ``copy``: each sector of the journal that was not synced has its new or its old content."""
+        """Apply a power cut to ``copy``: each sector of the journal that was not synced has its new or its
+        old content.
+        """
         for path in _journal_in(self._directory):
             with (copy / path.name).open("r+b") as file:
                 for at, before in reversed(self._unsynced.get(path.stat().st_ino, [])):
@@ -245,8 +249,8 @@ class _ShortOfRoom:
 
 
 def fail_participant(participant: Participant | None, code: Callable[[], int], rng: random.Random) -> bool:
-    """Make each further commit of this participant fail with ``code()``, an SQLite result code. Only SQLITE_FULL guarantees that
-    nothing was stored. Returns False for a participant whose disk cannot fail.
+    """Make each further commit of this participant fail with ``code()``, an SQLite result code. Only SQLITE_FULL
+    guarantees that nothing was stored. Returns False for a participant whose disk cannot fail.
     """
     if not isinstance(participant, SqliteParticipant):
         return False
@@ -309,9 +313,9 @@ class SimNodeDb(NodeDb):
 class SimRunner(Runner):
     """Runs the writes of a node as its sync thread does: later, in order, one at a time.
 
-    ``sync_s``: the usual duration of a sync (s). ``point(label)`` marks a labelled moment at which the process can be killed.
-    ``quick_share``: the probability that the disk is fast. Then small writes run in the event loop and take no time, unless a
-    fault has raised ``sync_s``.
+    ``sync_s``: the usual duration of a sync (s). ``point(label)`` marks a labelled moment at which the process can be
+    killed. ``quick_share``: the probability that the disk is fast. Then small writes run in the event loop and take no
+    time, unless a fault has raised ``sync_s``.
     """
 
     def __init__(

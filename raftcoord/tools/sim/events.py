@@ -3,8 +3,8 @@
 The events of nodes (raftcoord/telemetry/events.py) are passed on unchanged, with the name of the node. All other events
 are defined here.
 
-Observation does not change a run: observers draw no random numbers and schedule nothing, and the digest of the run is the
-same. Without an observer, no event object is created.
+Observation does not change a run: observers draw no random numbers and schedule nothing, and the digest of the run is
+the same. Without an observer, no event object is created.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ class Began:
 
 @dataclass(frozen=True, slots=True)
 class Noted:
-    """``who`` did ``what``, or it happened to ``who``. ``aloud``: it concerns the whole cluster, such as a fault or a start."""
+    """``who`` did ``what``, or it happened to ``who``. ``aloud``: it concerns the whole cluster, such as a
+    fault or a start.
+    """
 
     who: str
     what: str

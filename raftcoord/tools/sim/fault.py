@@ -25,13 +25,16 @@ PROGRAM_POINTS: Final = ("before-statement", "after-statement", "before-send-rep
 """The moments at which a program can be ended."""
 
 FAILINGS: Final = ("slow", "fails", "nonsense", "repeats", "hangs up")
-"""The failures of a service over HTTP: it takes up to 3 s, answers with 500 or nonsense, executes a request twice, or executes
-it without an answer.
+"""The failures of a service over HTTP: it takes up to 3 s, answers with 500 or nonsense, executes a request twice, or
+executes it without an answer.
 """
 
 
 class Fault(NamedTuple):
-    """One fault of a plan. ``at``, ``until``: virtual time (s); ``who``: machines; the kind defines ``value`` and ``label``."""
+    """One fault of a plan.
+
+    ``at``, ``until``: virtual time (s); ``who``: machines; the kind defines ``value`` and ``label``.
+    """
 
     at: float
     until: float
@@ -136,10 +139,10 @@ STATEMENTS: Final = FaultValue(lambda draw: float(draw.rng.randrange(24)))
 class FaultKind(NamedTuple):
     """The complete description of a kind of fault.
 
-    ``summary``: text for users; ``begin``: the function that causes the fault; ``most``: the largest number in one plan;
-    ``longest``: the longest duration (s), or a function that draws beginning and end; ``labels``: the possible labels, for
-    all or for each group of machines. ``needs_several``: the kind is only for clusters with several nodes, because a single
-    node cannot lose its disk and keep its promises. ``scene``: what the simulation must contain.
+    ``summary``: text for users; ``begin``: the function that causes the fault; ``most``: the largest number in one
+    plan; ``longest``: the longest duration (s), or a function that draws beginning and end; ``labels``: the possible
+    labels, for all or for each group of machines. ``needs_several``: the kind is only for clusters with several nodes,
+    because a single node cannot lose its disk and keep its promises. ``scene``: what the simulation must contain.
     """
 
     name: str

@@ -1,10 +1,10 @@
 """The kinds of faults, and the function that draws a plan of faults from a seed.
 
-Each kind is one function, with its complete description in the decorator. Add a new kind as the last one of its scene: the
-order determines what a seed means.
+Each kind is one function, with its complete description in the decorator. Add a new kind as the last one of its scene:
+the order determines what a seed means.
 
-A seed uses a random subset of the kinds, because a fault that is always present hides the effects of its absence. Any fault
-can be removed from a plan without moving the others, so a failing plan can be shrunk (case.py).
+A seed uses a random subset of the kinds, because a fault that is always present hides the effects of its absence. Any
+fault can be removed from a plan without moving the others, so a failing plan can be shrunk (case.py).
 """
 
 from __future__ import annotations
@@ -85,10 +85,13 @@ def _kind(
     needs_several: bool = False,
     scene: str = CLUSTER,
 ) -> Callable[[Begin], Begin]:
-    """Decorator for the function that causes a kind of fault (see FaultKind). The docstring is the description for users."""
+    """Decorator for the function that causes a kind of fault (see FaultKind).
+
+    The docstring is the description for users.
+    """
 
     def add(begin: Begin) -> Begin:
-        text = (begin.__doc__ or name).rstrip(".")
+        text = " ".join((begin.__doc__ or name).split()).rstrip(".")
         summary = text[0].lower() + text[1:]
         KINDS[name] = FaultKind(name, summary, begin, most, longest, who, value, labels, needs_several, scene)
         return begin

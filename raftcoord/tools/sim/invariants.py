@@ -3,7 +3,8 @@
     one outcome            a txid has one outcome, on all nodes, in all answers, at all times
     nothing lost           a confirmed decision is committed; a synced write survives any crash
     votes first            COMMIT only after the durable yes vote of every participant
-    runs once              no node runs a transaction that it already runs or knows as decided; no client submits one twice
+    runs once              no node runs a transaction that it already runs or knows as decided; no client
+                           submits one twice
     together               no participant commits a transaction that another one aborts
     nobody alone           an entry is committed when a majority has it on disk; branches end only as the ledger says
     one leader             one per term, and it has every committed entry
@@ -47,7 +48,10 @@ from raftcoord.types import State, TxId, Verdict
 _ANCHOR_TERM: Final = 0
 
 CLOCKS_WITHIN_S: Final = 0.6
-"""How long a node trusts a peer's clock after it has read a heartbeat (s). The heartbeat may have been sent much earlier."""
+"""How long a node trusts a peer's clock after it has read a heartbeat (s).
+
+The heartbeat may have been sent much earlier.
+"""
 
 _CLOCK_SLACK_MS: Final = 100
 """How much clocks drift in that time (ms)."""
@@ -149,8 +153,8 @@ class Invariants(Branches):
             self.node_checks.copied(name, replica)
 
     def on_proposed(self, name: str, command: Command) -> None:
-        """A node makes this proposal itself. The check uses the clocks of the machines, because a node's knowledge of them can
-        be old.
+        """A node makes this proposal itself. The check uses the clocks of the machines, because a node's knowledge of
+        them can be old.
         """
         if isinstance(command, Decide) and command.verdict is Verdict.ABORT:
             self.abort_names_all(name, command)
@@ -198,7 +202,8 @@ class Invariants(Branches):
             self.must(
                 self.log[index][0] == term,
                 "verified",
-                f"{name} takes entry {index} of term {term} for committed; the committed one is of term {self.log[index][0]}",
+                f"{name} takes entry {index} of term {term} for committed; the committed one is of term "
+                f"{self.log[index][0]}",
             )
             return
         if index != len(self.log):
@@ -211,7 +216,8 @@ class Invariants(Branches):
         self.must(
             len(voters.intersection(holders)) * 2 > len(voters),
             "nobody alone",
-            f"{name} takes entry {index} of term {term} for committed; on disk only {', '.join(holders) or 'nobody'} has it",
+            f"{name} takes entry {index} of term {term} for committed; on disk only "
+            f"{', '.join(holders) or 'nobody'} has it",
         )
         data = replica.log.between(index - 1, index)[0][0]
         self.log.append((term, zlib.crc32(data)))
@@ -253,7 +259,9 @@ class Invariants(Branches):
                 self.decided(command.txid, made)
 
     def _changed(self, members: Members) -> None:
-        """A change of members is committed: an id belongs to one identity for ever, and the voters change by one at most."""
+        """A change of members is committed: an id belongs to one identity for ever, and the voters change by
+        one at most.
+        """
         for member in members.members:
             known = self._ids.setdefault(member.id, member.identity)
             self.must(

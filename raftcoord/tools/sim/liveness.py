@@ -83,7 +83,10 @@ class LivenessCheck:
         return 0.0
 
     def _unlinked(self) -> str:
-        """The name of a link that is down, or "". The links of a replaced node open after its enrolment, which takes longer."""
+        """The name of a link that is down, or "".
+
+        The links of a replaced node open after its enrolment, which takes longer.
+        """
         new = {name for name in self._world.nodes if self._is_new(name)} | self._world.changing
         for name in self._world.nodes:
             consensus = self._world.machines[name].consensus
@@ -152,8 +155,8 @@ class LivenessCheck:
     def _probe(self) -> None:
         """Make single decisions at a follower while the cluster is idle: most must take one round of messages.
 
-        This is not checked when the log is truncated before the next heartbeat: a node that would receive an entry with that
-        heartbeat needs a copy of the ledger instead.
+        This is not checked when the log is truncated before the next heartbeat: a node that would receive an entry with
+        that heartbeat needs a copy of the ledger instead.
         """
         world = self._world
         if world.small_limits.node.log_tail_entries < _BEAT_ENTRIES:

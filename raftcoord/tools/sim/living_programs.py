@@ -3,7 +3,8 @@
     kept        no resolver or participant aborts the transaction of a living program before its timeout
     released    a called participant carries out its abort soon after the program has given the call up
 
-The other faults can stop a program or cut it off, so both are checked only as long as all faults were of the HARMLESS kinds.
+The other faults can stop a program or cut it off, so both are checked only as long as all faults were of the
+HARMLESS kinds.
 """
 
 from __future__ import annotations

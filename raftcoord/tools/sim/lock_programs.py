@@ -1,14 +1,15 @@
 """Programs in a simulation that take locks: exclusive, shared and nested.
 
-They are suspended and killed while they hold locks. Whenever a program gets a lock, every earlier holder must know that it
-has lost it, and must have a smaller token. Transactions name the same locks (workload.py), and must have finished by then.
+They are suspended and killed while they hold locks. Whenever a program gets a lock, every earlier holder must know that
+it has lost it, and must have a smaller token. Transactions name the same locks (workload.py), and must have
+finished by then.
 
 At the end, without any faults, all programs want the same locks in different orders. Each must get them. Otherwise the
-simulation does not end in time, whether because of a lost notification, an unresolved deadlock or a transaction that keeps
-its locks.
+simulation does not end in time, whether because of a lost notification, an unresolved deadlock or a transaction that
+keeps its locks.
 
-A program that waits for a lock can lose it to one that began earlier, and learn this later. In that case, only the tokens are
-compared.
+A program that waits for a lock can lose it to one that began earlier, and learn this later. In that case, only the
+tokens are compared.
 """
 
 from __future__ import annotations
@@ -160,7 +161,9 @@ class LockPrograms:
         self._must_be_alone(now)
 
     def _must_be_alone(self, now: _Holding) -> None:
-        """Check that no other program holds the locks: when a program gets them, and when ``lock.check()`` confirms them."""
+        """Check that no other program holds the locks: when a program gets them, and when ``lock.check()``
+        confirms them.
+        """
         for other in self._holding:
             if other is now or set(other.lock.names).isdisjoint(now.lock.names) or (other.shared and now.shared):
                 continue

@@ -1,13 +1,14 @@
 """An event loop that runs many processes on one virtual clock.
 
 Real asyncio code runs on it unchanged: tasks, timers, executors, connections and servers. Every callback belongs to the
-process that scheduled it. Each process has its own queue and works through it in passes, as an event loop does. The passes of
-different processes interleave at random, with a generator that the caller seeds. Nothing reads the clock of the real machine,
-and there are no threads, sockets or sleeps.
+process that scheduled it. Each process has its own queue and works through it in passes, as an event loop does. The
+passes of different processes interleave at random, with a generator that the caller seeds. Nothing reads the clock of
+the real machine, and there are no threads, sockets or sleeps.
 
-The same seed and the same calls always give the same order of events. A killed process executes nothing more: no callback, no
-timer, no ``finally``. A suspended process executes nothing until it is resumed, and then everything that is due. The objects
-of a dead process are kept until the end, because closing its coroutines earlier would run their ``finally`` blocks.
+The same seed and the same calls always give the same order of events. A killed process executes nothing more: no
+callback, no timer, no ``finally``. A suspended process executes nothing until it is resumed, and then everything that
+is due. The objects of a dead process are kept until the end, because closing its coroutines earlier would run their
+``finally`` blocks.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ if TYPE_CHECKING:
     from raftcoord.tools.sim.network import Network
 
 PASS_DELAY_S_MAX: Final = 0.0001
-"""The longest random delay before a process with work gets its next pass (s). That pass handles everything that has arrived by
-then.
+"""The longest random delay before a process with work gets its next pass (s). That pass handles everything that has
+arrived by then.
 """
 
 ROUNDING_S: Final = 1e-6
@@ -71,8 +72,8 @@ def _nothing() -> None:
 
 
 class Process:
-    """One simulated process. ``name``: also the name of its machine, which outlives it. ``rate``: seconds of its clock per
-    second.
+    """One simulated process. ``name``: also the name of its machine, which outlives it. ``rate``: seconds of its
+    clock per second.
     """
 
     def __init__(self, loop: SimLoop, name: str, *, clock_offset_s: float = 0.0, clock_rate: float = 1.0) -> None:
@@ -276,7 +277,9 @@ class SimLoop(asyncio.AbstractEventLoop):
             sys.unraisablehook = hook
 
     def _end_coroutines(self) -> None:
-        """Close the coroutines of all tasks, and those that this creates, so that none is left for the garbage collector."""
+        """Close the coroutines of all tasks, and those that this creates, so that none is left for the
+        garbage collector.
+        """
         ended: list[asyncio.Task[Any]] = []
         while left := asyncio.all_tasks(self).difference(ended):
             for task in left:

@@ -57,7 +57,9 @@ class Machine:
 
 @dataclass
 class Points:
-    """The moments at which a process will be killed: (name, label) -> how often it passes that moment first, and how it ends."""
+    """The moments at which a process will be killed: (name, label) -> how often it passes that moment first, and
+    how it ends.
+    """
 
     armed: Final[dict[tuple[str, str], tuple[int, bool]]] = field(default_factory=dict)
     passed: dict[str, int] = field(default_factory=dict)
@@ -65,7 +67,10 @@ class Points:
 
 
 def serving(participants: Iterable[str], instances: Mapping[str, int]) -> dict[str, str]:
-    """The machines of all participants, with the name that each serves. A name with ``instances`` has that many machines."""
+    """The machines of all participants, with the name that each serves.
+
+    A name with ``instances`` has that many machines.
+    """
     return {
         name if number == 1 else f"{name}.{number}": name
         for name in participants
@@ -77,8 +82,8 @@ def serving(participants: Iterable[str], instances: Mapping[str, int]) -> dict[s
 class MessageFaults:
     """Repeats or damages complete messages between nodes, above the network and below Raft. Rates are from 0 to 1.
 
-    ``repeat_rate``: how often a message between nodes arrives twice, which Raft must tolerate. ``flip_rate``: how often a
-    chunk of a ledger copy is written with a flipped bit.
+    ``repeat_rate``: how often a message between nodes arrives twice, which Raft must tolerate. ``flip_rate``: how often
+    a chunk of a ledger copy is written with a flipped bit.
     """
 
     rng: random.Random

@@ -1,9 +1,9 @@
 """Connections of programs that break the protocol: garbage, pickles, administrative commands, truncated frames.
 
-Whatever a stranger sends, the node must keep running, execute nothing, and let nothing reach the other nodes. Some strangers
-know the correct hello of a node and continue from there: they announce terms that no election reaches, and send log entries
-that no node can apply. Convincing lies, such as votes and plausible entries, are not tested, because Raft does not tolerate
-them.
+Whatever a stranger sends, the node must keep running, execute nothing, and let nothing reach the other nodes. Some
+strangers know the correct hello of a node and continue from there: they announce terms that no election reaches, and
+send log entries that no node can apply. Convincing lies, such as votes and plausible entries, are not tested, because
+Raft does not tolerate them.
 """
 
 from __future__ import annotations
@@ -196,7 +196,7 @@ async def _as_a_peer(world: World, name: str, rng: random.Random) -> None:
     conn.close("enough")
 
 
-# -- twins: a second state under the name of a participant ---------------------------------------------------------------
+# -- twins: a second state under the name of a participant -------------------------------------------------------------
 
 _STAYS_S: Final = 0.2
 

@@ -1,8 +1,8 @@
 """A second, minimal implementation of the ledger, with which the ledger of every node must agree.
 
-It has one class for each table of core/tables, with the name of the table. It shares no code or rules with core/tables, so that
-a mistake there is not repeated here. It applies the committed commands in order and keeps everything, so it can return the
-state at any time.
+It has one class for each table of core/tables, with the name of the table. It shares no code or rules with core/tables,
+so that a mistake there is not repeated here. It applies the committed commands in order and keeps everything, so it can
+return the state at any time.
 """
 
 from __future__ import annotations
@@ -40,7 +40,10 @@ Difference = tuple[TxId | None, str]
 
 
 class TableModel(abc.ABC):
-    """The model of one table. It receives every command, and can use the models of the other tables through ``models``."""
+    """The model of one table.
+
+    It receives every command, and can use the models of the other tables through ``models``.
+    """
 
     def __init__(self, models: LedgerModel) -> None:
         self.models = models
@@ -61,8 +64,8 @@ class TableModel(abc.ABC):
         """The content of the table in ``ledger``, in the same form as ``expected``."""
 
     def difference(self, ledger: Ledger, txids: Iterable[TxId]) -> Difference | None:
-        """The difference between ``ledger`` and this model, or None. ``txids``: every transaction that was ever decided, also
-        later.
+        """The difference between ``ledger`` and this model, or None. ``txids``: every transaction that was ever
+        decided, also later.
         """
         found, expected = self.found(ledger), self.expected()
         return None if found == expected else (None, f"has {found}, not {expected}")
@@ -278,8 +281,8 @@ class DecisionsModel(TableModel):
         self.acknowledged: dict[TxId, dict[str, int]] = {}
         """The entry that completed each branch of a decision."""
         self.lost: dict[TxId, int] = {}
-        """Transactions that were forgotten and are above the horizon again since an entry lowered it. They can be decided
-        again.
+        """Transactions that were forgotten and are above the horizon again since an entry lowered it. They can be
+        decided again.
         """
         self.closed: dict[TxId, dict[str, int]] = {}
 
@@ -362,7 +365,9 @@ class DecisionsModel(TableModel):
         return State.COMMITTED if known.verdict is Verdict.COMMIT else State.ABORTED
 
     def difference_of(self, ledger: Ledger, txid: TxId, index: int = LAST) -> str:
-        """The difference in ``txid`` for a ledger that has applied the entries up to ``index``: a description, or ""."""
+        """The difference in ``txid`` for a ledger that has applied the entries up to ``index``: a
+        description, or "".
+        """
         state, found = self.state(txid, index), ledger.decision(txid)
         good = ledger.state(txid) is state and (found is None) == (state in (State.FORGOTTEN, State.UNDECIDED))
         if good and found is not None:

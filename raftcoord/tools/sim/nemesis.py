@@ -94,7 +94,10 @@ class Nemesis:
             self.at(until, self.world.start, name)
 
     def set_clock_ahead(self, name: str, ms: int, until: float) -> None:
-        """Change the wall clock of a machine, and correct it at ``until``. Does nothing if the machine does not exist."""
+        """Change the wall clock of a machine, and correct it at ``until``.
+
+        Does nothing if the machine does not exist.
+        """
         if name not in self.world.machines:  # a program that has not started yet, or a resolver that this seed lacks
             return
         self._move_clock(name, ms)

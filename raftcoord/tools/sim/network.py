@@ -1,11 +1,11 @@
 """A simulated network of stream connections.
 
-It gives the guarantees of TCP: the bytes of a connection arrive once and in order, or the connection breaks. It also has the
-faults of a real network: delays, links that hold back data in one or both directions (``clog``), and broken connections that
-lose the data on their way. All layers above it are real: frames, hellos, reconnection.
+It gives the guarantees of TCP: the bytes of a connection arrive once and in order, or the connection breaks. It also
+has the faults of a real network: delays, links that hold back data in one or both directions (``clog``), and broken
+connections that lose the data on their way. All layers above it are real: frames, hellos, reconnection.
 
-A machine has the name of its process and outlives it. After the death of a process, its machine resets its connections at
-once. After a power cut, it does so when it is back.
+A machine has the name of its process and outlives it. After the death of a process, its machine resets its connections
+at once. After a power cut, it does so when it is back.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ _LATE_S: Final = 0.01
 class Pipe:
     """One direction of a connection.
 
-    ``held``: data that a clogged link holds back. ``sent_at``: the time of each write that the other end has not read yet.
+    ``held``: data that a clogged link holds back. ``sent_at``: the time of each write that the other end has
+    not read yet.
     """
 
     __slots__ = ("dst", "held", "held_bytes", "last_at", "sent_at", "src")
@@ -364,7 +365,10 @@ class Network:
         self._loop.after(delay_s, end.process.call, end.lost, error)
 
     def killed(self, process: Process, *, dark: bool) -> None:
-        """The process is dead. ``dark``: its machine has no power, so the other ends learn it only when the machine is back."""
+        """The process is dead.
+
+        ``dark``: its machine has no power, so the other ends learn it only when the machine is back.
+        """
         if dark:
             self.dark.add(process.name)
         for end in [end for end in self.ends if end.process is process]:

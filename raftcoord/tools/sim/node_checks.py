@@ -3,8 +3,8 @@
 again         a leader does not send entries again that are still on their way (H2)
 cut off       a leader without contact to a majority soon steps down (H11)
 handed-over   when a ledger copy replaces the log of a node, the node forwards its open proposals to the leader again
-deposed       a node that hears its leader does not vote, and no node stands without the consent of a majority (H12), unless
-              the leader has resigned
+deposed       a node that hears its leader does not vote, and no node stands without the consent of a majority (H12),
+              unless the leader has resigned
 late          every proposal is answered when its node applies its entry, or by its deadline if that is earlier (H14)
 bounds        log, ledger and proposals in memory stay within NodeBounds
 """
@@ -39,8 +39,8 @@ Must = Callable[[bool, str, str], None]
 
 
 class NodeChecks:
-    """Calls ``must(condition, invariant, what)``. ``now()``: virtual time (s); ``election``: shortest and longest election
-    timeout (s); ``bounds``: the bounds of every node.
+    """Calls ``must(condition, invariant, what)``. ``now()``: virtual time (s); ``election``: shortest and longest
+    election timeout (s); ``bounds``: the bounds of every node.
     """
 
     def __init__(
@@ -94,15 +94,18 @@ class NodeChecks:
                 del table[key]
 
     def linked(self, name: str, peer: int, up: bool) -> None:
-        """A link was opened or closed, so messages may be lost. A node that loses the link to its leader has no leader until it
-        receives the next message from one.
+        """A link was opened or closed, so messages may be lost. A node that loses the link to its leader has no leader
+        until it receives the next message from one.
         """
         self._sent.pop((name, peer), None)
         if not up and self._leader.get(name) == peer and name in self._led_by:
             self._led_by[name] = (self._led_by[name][0], float("-inf"))
 
     def copied(self, name: str, replica: Group) -> None:
-        """A ledger copy has replaced the log. The entries that would have answered open proposals may be part of the copy."""
+        """A ledger copy has replaced the log.
+
+        The entries that would have answered open proposals may be part of the copy.
+        """
         flying = replica.proposals.flying.values()
         self._unplaced[name] = {batch.entry for batch in flying if batch.only_term is None}
         self._place.pop(name, None)
@@ -157,7 +160,8 @@ class NodeChecks:
                 self._must(
                     replica.raft.is_voter and (has_majority or is_successor),
                     "deposed",
-                    f"{name} stands for election in term {message['term']}, and only {len(willing)} others would vote for it",
+                    f"{name} stands for election in term {message['term']}, and only {len(willing)} others "
+                    "would vote for it",
                 )
 
     def _entries(self, name: str, to: int, message: dict[str, Any]) -> None:

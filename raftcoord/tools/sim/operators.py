@@ -1,10 +1,10 @@
 """Operators who change the members, correct the horizon and close branches, and nodes with a wrong cluster.yaml.
 
 replace       a new node with the name of a lost one takes its place
-leave         a member is removed while it is running or down, or it returns afterwards with its old data. Then its directory
-              is emptied, and it is added as a new node
-wrong file    a node with stored members starts with a cluster.yaml of other names. It must refuse with a ConfigError soon,
-              take no part before that, and leave its data unchanged
+leave         a member is removed while it is running or down, or it returns afterwards with its old data. Then its
+              directory is emptied, and it is added as a new node
+wrong file    a node with stored members starts with a cluster.yaml of other names. It must refuse with a ConfigError
+              soon, take no part before that, and leave its data unchanged
 """
 
 from __future__ import annotations
@@ -48,7 +48,9 @@ def replace(world: World, name: str) -> None:
 
 
 async def _replace(world: World, name: str, client: AsyncClient) -> None:
-    """A node may have been accepted by a change that was never committed, so the fact that it takes part proves nothing."""
+    """A node may have been accepted by a change that was never committed, so the fact that it takes part
+    proves nothing.
+    """
     while not _votes(world.machines[name]):
         try:
             await client.replace_node(name, timeout=_TIMEOUT_S)
@@ -67,8 +69,8 @@ def _votes(machine: Machine) -> bool:
 
 
 def leave(world: World, name: str, value: float) -> None:
-    """The operator removes ``name`` and adds a new node with that name. ``value``: from 0 to 1, chooses what the old node does
-    meanwhile.
+    """The operator removes ``name`` and adds a new node with that name. ``value``: from 0 to 1, chooses what the old
+    node does meanwhile.
     """
     world.changing.add(name)
     world.removed.add(name)
@@ -129,7 +131,10 @@ def config_of(config: Config, names: Sequence[str]) -> Config:
 
 
 async def start(world: World, machine: Machine) -> None:
-    """Start the node of ``machine``. With a wrong file it must refuse to start, and with the correct one it must start."""
+    """Start the node of ``machine``.
+
+    With a wrong file it must refuse to start, and with the correct one it must start.
+    """
     node, db, consensus = machine.node, machine.db, machine.consensus
     if node is None or db is None or consensus is None:
         return

@@ -1,4 +1,5 @@
-"""Participants over HTTP in the simulator: ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.over_http:settings``.
+"""Participants over HTTP in the simulator: ``raftcoord sim run --seeds 0:500 --settings
+raftcoord.tools.sim.over_http:settings``.
 
 Money moves between a bank and two services, which keep the same accounts and are reached over HTTP (services.py).
 """

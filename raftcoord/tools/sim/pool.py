@@ -2,10 +2,10 @@
 
 Each worker is a separate process. It gets a few seeds at a time and returns each result as JSON through a pipe.
 
-Every seed gets exactly one result. If a seed kills its worker or takes too long, its result says so, and another worker runs
-the remaining seeds. When the caller stops the iteration, also with Ctrl-C, all workers end before the generator does. If the
-parent process dies, a worker ends after its current seed. A result never depends on the worker, or on the seeds that it ran
-before.
+Every seed gets exactly one result. If a seed kills its worker or takes too long, its result says so, and another worker
+runs the remaining seeds. When the caller stops the iteration, also with Ctrl-C, all workers end before the generator
+does. If the parent process dies, a worker ends after its current seed. A result never depends on the worker, or on the
+seeds that it ran before.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ from typing import Any, Final, NamedTuple
 from raftcoord.errors import ConfigError, RaftcoordError
 
 SEED_S_MAX: Final = 120.0
-"""The longest time for one seed (s), without the time that it waits for a processor. Most seeds take far less than a second."""
+"""The longest time for one seed (s), without the time that it waits for a processor.
+
+Most seeds take far less than a second.
+"""
 
 WORKERS_MAX: Final = 256
 _START_S_MAX: Final = 300.0
@@ -42,7 +45,8 @@ _GRACE_S: Final = 3.0
 class SeedJob(NamedTuple):
     """The work for each seed. It is sent to other processes, and so are the results of ``run``, as JSON.
 
-    ``around``: entered once in each worker; it can raise a ConfigError. ``blamed``: the likely cause of any other error.
+    ``around``: entered once in each worker; it can raise a ConfigError. ``blamed``: the likely cause of any
+    other error.
     """
 
     run: Callable[[int], Any]
@@ -63,8 +67,8 @@ def run_seeds(
 ) -> Iterator[Ended]:
     """Run every seed and yield each result as it arrives.
 
-    ``workers``: number of processes, one per core if None. ``seed_s_max``: longest time of one seed (s), without the time
-    that it waits for a processor. Raises ConfigError before the first run if the job is invalid.
+    ``workers``: number of processes, one per core if None. ``seed_s_max``: longest time of one seed (s), without the
+    time that it waits for a processor. Raises ConfigError before the first run if the job is invalid.
     """
     wanted = _cores() if workers is None else workers
     if not 1 <= wanted <= WORKERS_MAX:
@@ -220,7 +224,7 @@ def queued_s(pid: int | None) -> float:
         return 0.0
 
 
-# -- in the worker ---------------------------------------------------------------------------------------------------------
+# -- in the worker -----------------------------------------------------------------------------------------------------
 
 
 def _work(conn: connection.Connection, job: SeedJob) -> None:

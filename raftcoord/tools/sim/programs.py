@@ -1,7 +1,7 @@
 """Programs that use two simulated databases, with the real transaction block and the real snapshot of the client.
 
-They also call participants. Their sessions and those of the resolvers behave as session.py requires of a driver. The labelled
-moments around each statement are those at which a program can be killed or suspended.
+They also call participants. Their sessions and those of the resolvers behave as session.py requires of a driver. The
+labelled moments around each statement are those at which a program can be killed or suspended.
 """
 
 from __future__ import annotations
@@ -240,8 +240,8 @@ class _Snapshot(AsyncSnapshot):
 class SnapshotReader:
     """One life of a program that reads both databases in one snapshot.
 
-    Each transaction adds an amount to one database and subtracts it from the other. So the values in a snapshot add up to
-    zero, unless it shows a transaction in one database only.
+    Each transaction adds an amount to one database and subtracts it from the other. So the values in a snapshot add up
+    to zero, unless it shows a transaction in one database only.
     """
 
     def __init__(self, databases: DatabaseWorld, process: Process, client: AsyncClient, rng: random.Random) -> None:

@@ -1,7 +1,8 @@
 """The description of a series of simulations: the settings, and the context in which they run. It can be sent to other
 processes.
 
-Names have the form ``module:attribute``, as in an entry point. An invalid recipe raises a ConfigError before anything runs.
+Names have the form ``module:attribute``, as in an entry point. An invalid recipe raises a ConfigError before
+anything runs.
 """
 
 from __future__ import annotations
@@ -29,8 +30,9 @@ DURATION_S: Final = (1.0, 600.0)
 class Recipe:
     """For a value of None, the settings or the default apply.
 
-    ``around``: names a function that returns a context manager. Each process enters it once, around all its simulations.
-    ``settings``: names a Settings object or a function that returns one, for example with a user's own participants.
+    ``around``: names a function that returns a context manager. Each process enters it once, around all its
+    simulations. ``settings``: names a Settings object or a function that returns one, for example with a user's own
+    participants.
     """
 
     nodes: int | None = None
@@ -106,13 +108,14 @@ def _call(name: str, made: Any) -> Any:
         raise ConfigError(f"{name}() failed: {type(error).__name__}: {error}") from error
 
 
-# -- plans in files ----------------------------------------------------------------------------------------------------------
+# -- plans in files ----------------------------------------------------------------------------------------------------
 # Stores a plan of faults in a file, to run the case again, to send it to someone, or to keep it as a test.
 #
-#     {"seed": 7, "nodes": 3, "duration_s": 4.5, "faults": [{"at": 0.7, "until": 1.2, "kind": "kill", "who": ["n1"], ...}]}
+#     {"seed": 7, "nodes": 3, "duration_s": 4.5,
+#      "faults": [{"at": 0.7, "until": 1.2, "kind": "kill", "who": ["n1"], ...}]}
 #
-# A file gives back exactly the plan that was written, including every digit of its numbers. For an invalid file, a ConfigError
-# names the file and the fault before anything runs.
+# A file gives back exactly the plan that was written, including every digit of its numbers. For an invalid file, a
+# ConfigError names the file and the fault before anything runs.
 
 
 @dataclass(frozen=True)

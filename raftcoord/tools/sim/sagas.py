@@ -1,7 +1,7 @@
 """Sagas in the simulator: ``raftcoord sim run --seeds 0:500 --settings raftcoord.tools.sim.sagas:settings``.
 
-Each saga transfers money from one bank to others, step by step. A bank changes its account immediately, and changes it back
-if the saga is aborted. The amounts for the other banks come from the result of the first step.
+Each saga transfers money from one bank to others, step by step. A bank changes its account immediately, and changes it
+back if the saga is aborted. The amounts for the other banks come from the result of the first step.
 """
 
 from __future__ import annotations
@@ -129,7 +129,10 @@ class SteppingBank(Participant):
         return int(self._db.execute("SELECT amount FROM accounts WHERE name = ?", (name,)).fetchone()[0])
 
     def _move(self, name: str, amount: int) -> None:
-        """Change the balance. It can become negative, because others may have spent an amount that is now taken back."""
+        """Change the balance.
+
+        It can become negative, because others may have spent an amount that is now taken back.
+        """
         self._db.execute("UPDATE accounts SET amount = amount + ? WHERE name = ?", (amount, name))
 
 

@@ -1,4 +1,7 @@
-"""Runs many seeds of a recipe on all cores (pool.py). Each seed gets exactly one result, even if the simulation raises."""
+"""Runs many seeds of a recipe on all cores (pool.py).
+
+Each seed gets exactly one result, even if the simulation raises.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +80,10 @@ def run_one(seed: int, settings: Settings) -> SeedResult:
 
 @dataclass(frozen=True)
 class SeedResult:
-    """The result of one seed. ``invariant``: the broken promise, or ""; ``failure``: the reason for a missing verdict, or ""."""
+    """The result of one seed.
+
+    ``invariant``: the broken promise, or ""; ``failure``: the reason for a missing verdict, or "".
+    """
 
     seed: int
     invariant: str = ""
@@ -114,7 +120,10 @@ class Summary:
         self.wall_s = 0.0
         """The total time of all simulations, in all processes (s)."""
         self.digest = 0
-        """A digest of all digests. If it differs between two hunts over the same seeds, they ran different simulations."""
+        """A digest of all digests.
+
+        If it differs between two hunts over the same seeds, they ran different simulations.
+        """
         self._settled: list[float] = []
 
     def add(self, result: SeedResult) -> None:
@@ -152,7 +161,10 @@ class Summary:
             first = _sorted(self.broken)[0]
             about = f" of {first.txid}" if first.txid else ""
             also = f"; without a verdict: {len(self.failed)}" if failed else ""
-            return f"BROKEN: {len(self.broken)} of {seeds}; seed {first.seed}: {first.invariant}{about}: {first.what}{also}"
+            return (
+                f"BROKEN: {len(self.broken)} of {seeds}; seed {first.seed}: {first.invariant}{about}: "
+                f"{first.what}{also}"
+            )
         if failed:
             return f"FAILED: {len(self.failed)} of {seeds} came to no verdict: {failed}"
         return f"HELD: {seeds}, {self.decisions:,} decisions, every promise kept" if self.seeds else "nothing was run"

@@ -1,8 +1,8 @@
 """Services over HTTP in the simulator, and the connection to them. over_http.py has simulations that use them.
 
-The participant is the real one of ``raftcoord participant http``, including the status and body of each answer. Only the
-socket is replaced. A service keeps accounts on a separate machine. It can execute a request without an answer, execute it
-twice, or execute it so late that the abort has overtaken it or the process that sent it is dead.
+The participant is the real one of ``raftcoord participant http``, including the status and body of each answer. Only
+the socket is replaced. A service keeps accounts on a separate machine. It can execute a request without an answer,
+execute it twice, or execute it so late that the abort has overtaken it or the process that sent it is dead.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ class WebAnswer(NamedTuple):
 class WebService:
     """One service. ``trouble``: the probability of each of ``fault.FAILINGS`` for a request.
 
-    ``_unheard``: prepared transactions whose answer never arrived. The worker finds them at its next comparison (SWEEP_S).
+    ``_unheard``: prepared transactions whose answer never arrived. The worker finds them at its next
+    comparison (SWEEP_S).
     """
 
     def __init__(self, state: SqliteParticipant, rng: random.Random, loop: SimLoop) -> None:
@@ -147,8 +148,8 @@ class _Calls(Executor):
 
 
 class _WayThere(Service):
-    """The connection to a service. Requests without a transaction are answered at once, because they block the only thread of
-    the worker.
+    """The connection to a service. Requests without a transaction are answered at once, because they block the only
+    thread of the worker.
     """
 
     def __init__(self, there: WebService) -> None:

@@ -1,8 +1,8 @@
 """A participant with several instances, which share one database on a separate machine that never fails.
 
 Everything that one instance has answered is known to all others from then on, as required of instances that share their
-state. The state is a SqliteParticipant that the instances use in turn. An instance that finds an account locked votes no at
-once, because no instance waits for another.
+state. The state is a SqliteParticipant that the instances use in turn. An instance that finds an account locked votes
+no at once, because no instance waits for another.
 """
 
 from __future__ import annotations

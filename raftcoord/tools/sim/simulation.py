@@ -45,8 +45,8 @@ INSTANCES: Final = {"vault": 2}
 
 @dataclass(frozen=True)
 class Settings:
-    """``duration_s``: how long faults occur (virtual s); ``kinds``: the kinds of faults; ``gap_s``: pause between two requests
-    of a client.
+    """``duration_s``: how long faults occur (virtual s); ``kinds``: the kinds of faults; ``gap_s``: pause between two
+    requests of a client.
 
     ``participants``: the function that creates each participant, by name; ``payloads(names, rng)``: the branches of a
     transaction; ``audit(participants)``: returns the error that it finds at the end, or "".

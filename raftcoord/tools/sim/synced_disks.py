@@ -193,8 +193,8 @@ class SyncedDisks:
 
     @property
     def all_took_part(self) -> bool:
-        """Whether each disk shows that its node has taken part. Until then, each node waits for all others, and no disk may be
-        lost.
+        """Whether each disk shows that its node has taken part. Until then, each node waits for all others, and no disk
+        may be lost.
         """
         return all(disk.hard[0] > 0 or disk.terms[-1] > 0 for disk in self._disks.values())
 

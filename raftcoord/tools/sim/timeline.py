@@ -1,7 +1,7 @@
 """The history of one simulation in the order of virtual time, for the person who investigates a violation.
 
-Tracing does not change a run: the observer draws no random numbers and schedules nothing, and the digest of the run is the
-same.
+Tracing does not change a run: the observer draws no random numbers and schedules nothing, and the digest of the run
+is the same.
 
     the simulation          faults, starts, kills, pauses, halts
     leaders                 the leader of each term

@@ -45,8 +45,8 @@ _MOMENTS: Final = {Turning: "before-stage", Applying: "before-apply", Applied: "
 
 
 class NodeWindow:
-    """An observer of a node. It reports each event to ``watcher`` and then to ``events``, and calls ``point`` at labelled
-    moments.
+    """An observer of a node. It reports each event to ``watcher`` and then to ``events``, and calls ``point`` at
+    labelled moments.
 
     The order matters, because ``point`` can end the process. ``broken`` receives exceptions of the watcher, which would
     otherwise be lost among the observers.

@@ -1,7 +1,8 @@
-"""The clients of a simulation. They transfer money between banks, and make the mistakes of careless or unlucky programs.
+"""The clients of a simulation. They transfer money between banks, and make the mistakes of careless or
+unlucky programs.
 
-They repeat requests, ask for an ABORT during a commit, give up early, run the first phase themselves, and name participants
-that do not exist. ``records`` has every request and answer, for the check of the history.
+They repeat requests, ask for an ABORT during a commit, give up early, run the first phase themselves, and name
+participants that do not exist. ``records`` has every request and answer, for the check of the history.
 """
 
 from __future__ import annotations
@@ -33,14 +34,19 @@ _NEAR_MS: Final = 1_000
 """The largest distance between the horizon and the transactions that a client asks about (ms)."""
 
 _LATE_S: Final = 2.0
-"""How long after the timeout and the grace period a client may still wait for a suspended node, and for its identity (s)."""
+"""How long after the timeout and the grace period a client may still wait for a suspended node, and for its
+identity (s).
+"""
 
 _OWN_BRANCHES: Final = ("pg", "my")
 """The branches of a client that runs the first phase itself."""
 
 
 class Workload:
-    """The clients of a simulation. ``gap_s``: normal pause between two requests of a client (s). For the rest, see Settings."""
+    """The clients of a simulation.
+
+    ``gap_s``: normal pause between two requests of a client (s). For the rest, see Settings.
+    """
 
     def __init__(
         self, world: World, invariants: Invariants, payloads: MakePayloads, audit: Audit, clients: int, gap_s: float
@@ -48,8 +54,8 @@ class Workload:
         self.audit = audit
         self._payloads = payloads
         self.records: list[RecordedCall] = []
-        """Every request with its result. Times are positions in the order of events, so that equal virtual times do not count
-        as concurrent.
+        """Every request with its result. Times are positions in the order of events, so that equal virtual times do not
+        count as concurrent.
         """
         self._events = 0
         self.outcomes: dict[str, int] = {}
@@ -193,7 +199,8 @@ class Workload:
     async def _at_once(self, name: str, client: AsyncClient, rng: random.Random) -> None:
         """Send several COMMITs in one write, so that the node proposes them together (node/decisions.py).
 
-        One txid may occur twice, or may have been sent before. Another program may propose ABORT for one at the same time.
+        One txid may occur twice, or may have been sent before. Another program may propose ABORT for one at
+        the same time.
         """
         txids = [self._mint(name, rng)]  # only one counts as recent, so that they do not displace the transfers
         txids += [TxId.new(txids[0].ms, rng.randbytes(10)) for _ in range(rng.randrange(2, 8))]
@@ -271,7 +278,10 @@ class Workload:
         await self._submit_elsewhere(rng, txid, self._payloads(self._world.banks, rng))
 
     async def _twins(self, name: str, client: AsyncClient, rng: random.Random) -> None:
-        """Two programs submit under one txid at once, possibly to different participants. At most one COMMIT can result."""
+        """Two programs submit under one txid at once, possibly to different participants.
+
+        At most one COMMIT can result.
+        """
         txid = self._mint(name, rng)
         self._invariants.on_reuse(txid)
         payloads = self._payloads(self._world.banks, rng)
@@ -314,7 +324,10 @@ class Workload:
         timeout: float,
         send: Callable[[], Awaitable[Any]],
     ) -> Any:
-        """Returns the result of ``send``, or None if it raises an error. ``timeout``: the timeout of the request (s)."""
+        """Returns the result of ``send``, or None if it raises an error.
+
+        ``timeout``: the timeout of the request (s).
+        """
         since, began = len(self._invariants.log) - 1, self._world.loop.now
         operation = RecordedCall(name, CallKind(kind), txid, self._event(), asked)
         self.records.append(operation)

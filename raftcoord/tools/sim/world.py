@@ -1,7 +1,7 @@
 """The environment of one simulation: machines with clocks and disks, and the processes that run on them.
 
-Nodes, participants and clients are the real ones. A machine outlives its processes: each life of a node or participant starts
-from the files that survived the previous one (disk.py).
+Nodes, participants and clients are the real ones. A machine outlives its processes: each life of a node or participant
+starts from the files that survived the previous one (disk.py).
 """
 
 from __future__ import annotations
@@ -51,7 +51,9 @@ _PEER_PORT: Final = 7401
 _CLIENT_PORT: Final = 7501
 
 MakeParticipant = Callable[[Path, Env], Participant]
-"""Creates a participant with its files in that directory, which outlives it, and with that clock and random generator."""
+"""Creates a participant with its files in that directory, which outlives it, and with that clock and
+random generator.
+"""
 
 
 class SimConfig(Config):
@@ -272,9 +274,11 @@ class World:
         machine.offset_ms = offset_ms
 
     def clocks(self, reader: str, within_s: float) -> list[int]:
-        """The latest time that ``reader`` may assume for the clock of each node (ms), whether that node is running or not.
+        """The latest time that ``reader`` may assume for the clock of each node (ms), whether that node is
+        running or not.
 
-        An earlier setting counts if ``reader`` may have read a message of that period within ``within_s`` on its own clock.
+        An earlier setting counts if ``reader`` may have read a message of that period within ``within_s`` on
+        its own clock.
         """
         read_since = self.loop.now - within_s / self.machines[reader].clock_rate
         since = {name: self.network.sent_since(name, reader, read_since) for name in self.nodes}

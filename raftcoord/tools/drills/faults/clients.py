@@ -1,5 +1,5 @@
-"""Faults of clients: one is killed in the middle of its transactions, one asks for more than its share, and programs with locks
-are paused and killed.
+"""Faults of clients: one is killed in the middle of its transactions, one asks for more than its share, and programs
+with locks are paused and killed.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ IN_FLIGHT: Final = 32
 GREEDY_IN_FLIGHT: Final = 512
 BEGIN_TIMEOUT_S: Final = 15.0
 FREE_TIMEOUT_S: Final = 30.0
-"""How long a bank may have a branch prepared after its client was killed (seconds): longer than the client's own timeout."""
+"""How long a bank may have a branch prepared after its client was killed (seconds): longer than the client's
+own timeout.
+"""
 
 _SUBMIT_S: Final = 5.0
 _RETRY_S: Final = 0.05
@@ -45,7 +47,9 @@ _ORDERS_EACH: Final = 10**9
 
 
 class BusyJob(NamedTuple):
-    """``number``: of the client, from 1. ``banks``, ``accounts``: see Generated. ``in_flight``: transactions at a time."""
+    """``number``: of the client, from 1. ``banks``, ``accounts``: see Generated. ``in_flight``:
+    transactions at a time.
+    """
 
     config: str
     journal: str
@@ -139,7 +143,7 @@ async def crowd_out(cluster: DrillCluster) -> FaultSteps:
     yield FaultStep(f"the greedy client has ended; it had begun {len(begun)} transactions")
 
 
-# -- programs that take locks: a fence must keep the data exact ---------------------------------------------------------
+# -- programs that take locks: a fence must keep the data exact --------------------------------------------------------
 
 
 PROGRAMS: Final = 8

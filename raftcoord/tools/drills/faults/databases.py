@@ -1,7 +1,7 @@
 """Faults around databases: programs that pay, the resolver and database servers are killed.
 
-The journals of the programs are read every 20 ms, and their answers added to the history of the clients. No program is ever
-asked, because a killed one cannot answer.
+The journals of the programs are read every 20 ms, and their answers added to the history of the clients. No program is
+ever asked, because a killed one cannot answer.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def lack_of_databases() -> str:
     return "; ".join(absent)
 
 
-# -- programs that pay --------------------------------------------------------------------------------------------------
+# -- programs that pay -------------------------------------------------------------------------------------------------
 
 
 STOP_TIMEOUT_S: Final = 30.0
@@ -66,7 +66,10 @@ _READ_EVERY_S: Final = 0.02
 
 
 class PayingProgram:
-    """One program. ``held_in``: the transaction in whose commit it waits to be killed. ``is_up``: no fault has killed it."""
+    """One program.
+
+    ``held_in``: the transaction in whose commit it waits to be killed. ``is_up``: no fault has killed it.
+    """
 
     def __init__(self, cluster: DrillCluster, job: PayingJob, starts_of_all: int, orders: Sequence[Order]) -> None:
         self.name = job.name
@@ -113,8 +116,8 @@ class PayingProgram:
 class PayingPrograms:
     """``count`` programs that pay ``orders``. What they do counts as done by ``load``.
 
-    ``resources``: of the home bank's database and of the others'. ``rate_per_s``: how many orders fall due per second, over all
-    programs. ``left``: the share of the commits that is left to the resolver.
+    ``resources``: of the home bank's database and of the others'. ``rate_per_s``: how many orders fall due per second,
+    over all programs. ``left``: the share of the commits that is left to the resolver.
     """
 
     def __init__(
@@ -211,7 +214,7 @@ class PayingPrograms:
         self.load.exhausted = len(self._paid) == len(self._orders)
 
 
-# -- faults --------------------------------------------------------------------------------------------------------------
+# -- faults ------------------------------------------------------------------------------------------------------------
 
 
 async def kill_program(program: PayingProgram, cluster: DrillCluster) -> FaultSteps:

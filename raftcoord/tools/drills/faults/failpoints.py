@@ -22,14 +22,20 @@ if TYPE_CHECKING:
     from raftcoord.tools.drills.cluster import DrillCluster
 
 POINT_TIMEOUT_S: Final = 15.0
-"""How long it may take until a transaction reaches a point of the protocol (seconds): under load it takes milliseconds."""
+"""How long it may take until a transaction reaches a point of the protocol (seconds): under load it takes
+milliseconds.
+"""
 
 _HOUR_MS: Final = 3600 * 1000
 CLOCK_H: Final = 48
-"""How far a clock jumps (hours): longer than decisions are kept, so a leader that trusted only its own clock would forget all."""
+"""How far a clock jumps (hours): longer than decisions are kept, so a leader that trusted only its own clock
+would forget all.
+"""
 
 SYNC_MS: Final = 100
-"""How much longer a sync takes on a slow disk (ms): a hundred times what a good disk takes, but not enough for an election."""
+"""How much longer a sync takes on a slow disk (ms): a hundred times what a good disk takes, but not enough for
+an election.
+"""
 
 
 def kill_at(point: NodePoint) -> Act:

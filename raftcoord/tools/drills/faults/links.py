@@ -1,7 +1,7 @@
 """Links between nodes are cut, slow or unreliable. The cluster must have ``breakable_links``.
 
-No node on the smaller side of a partition may acknowledge a decision, and the larger side must continue to decide. These faults
-check both. The links are healed however a fault ends.
+No node on the smaller side of a partition may acknowledge a decision, and the larger side must continue to decide.
+These faults check both. The links are healed however a fault ends.
 """
 
 from __future__ import annotations

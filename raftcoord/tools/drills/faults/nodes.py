@@ -144,7 +144,10 @@ async def must_still_lead(cluster: DrillCluster, before: Leader, after: str) -> 
 
 
 async def restart_in_turn(cluster: DrillCluster) -> FaultSteps:
-    """SIGTERM and start of each node, the leader last, as in an upgrade. The next one waits until the node takes part again."""
+    """SIGTERM and start of each node, the leader last, as in an upgrade.
+
+    The next one waits until the node takes part again.
+    """
     leader = await cluster.leader()
     names = sorted(cluster.up, key=lambda name: name == leader.name)
     await _stop(cluster, names[0])
@@ -172,7 +175,10 @@ async def _must_take_part(cluster: DrillCluster, name: str, after: str) -> None:
 
 
 async def wipe_node(cluster: DrillCluster) -> FaultSteps:
-    """A follower loses its data directory. The others must refuse the new node until it has replaced the old one (hazard H16)."""
+    """A follower loses its data directory.
+
+    The others must refuse the new node until it has replaced the old one (hazard H16).
+    """
     leader = await cluster.leader()
     name = choose_follower(cluster, leader)
     await _start_without_data(cluster, name)

@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 
 
 class PromiseBroken(RaftcoordError):
-    """A fault found a broken promise. ``kind``: of the violation. ``txid``: the transaction that shows it, if there is one."""
+    """A fault found a broken promise.
+
+    ``kind``: of the violation. ``txid``: the transaction that shows it, if there is one.
+    """
 
     def __init__(self, kind: str, what: str, txid: TxId | None = None) -> None:
         super().__init__(what)
@@ -28,7 +31,9 @@ class HookFailed(RaftcoordError):
 
 
 class FaultStep(NamedTuple):
-    """``what`` was done, in words. ``deposed``: the leader, if the step took it away from a majority that can elect another."""
+    """``what`` was done, in words. ``deposed``: the leader, if the step took it away from a majority that can
+    elect another.
+    """
 
     what: str
     deposed: Leader | None = None
@@ -38,8 +43,8 @@ FaultSteps = AsyncGenerator[FaultStep, None]
 Act = Callable[["DrillCluster"], FaultSteps]
 """Injects a fault and yields, then heals it and yields again.
 
-It may check promises about the cluster (PromiseBroken), but never the outcome of a transaction: that is for the audit. Every
-process that it kills runs again afterwards.
+It may check promises about the cluster (PromiseBroken), but never the outcome of a transaction: that is for the audit.
+Every process that it kills runs again afterwards.
 """
 
 

@@ -1,7 +1,7 @@
 """The storage of a node fails: a full disk, damaged files, the data of another node.
 
-The node must stop or refuse to start, with a message that says why, and must never continue with less than it has acknowledged.
-A damaged node is then replaced, as an operator would do it.
+The node must stop or refuse to start, with a message that says why, and must never continue with less than it has
+acknowledged. A damaged node is then replaced, as an operator would do it.
 """
 
 from __future__ import annotations
@@ -39,7 +39,10 @@ def lack_of_limits() -> str:
 
 
 async def fill_disk(cluster: DrillCluster) -> FaultSteps:
-    """A follower cannot write any more. It must stop, because it cannot know how much of a failed write is on the disk."""
+    """A follower cannot write any more.
+
+    It must stop, because it cannot know how much of a failed write is on the disk.
+    """
     name = await follower(cluster)
     pid = cluster.pid(name)
     assert pid is not None
@@ -100,7 +103,10 @@ def _lose_batches(directory: Path, rng: random.Random) -> str:
 
 
 def _newest_journal(directory: Path) -> tuple[Path, list[int]]:
-    """The newest segment with data, and the numbers of its written sectors. A kill can leave a newer one without any."""
+    """The newest segment with data, and the numbers of its written sectors.
+
+    A kill can leave a newer one without any.
+    """
     paths = [path for path in directory.glob("journal-*") if path.read_bytes().strip(b"\0")]
     path = max(paths, key=lambda path: int(path.name.removeprefix("journal-")))
     return path, [number for number, marker in enumerate(path.read_bytes()[SECTOR - 1 :: SECTOR]) if marker]

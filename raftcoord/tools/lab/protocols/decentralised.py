@@ -1,17 +1,18 @@
 """Decentralised two-phase commit (D2CP): each site sends its vote to all others, and decides by itself.
 
-Sources: D. Skeen, "Nonblocking Commit Protocols" (ACM SIGMOD 1981). P. Bernstein, V. Hadzilacos and N. Goodman, "Concurrency
-Control and Recovery in Database Systems" (1987), chapter 7.
+Sources: D. Skeen, "Nonblocking Commit Protocols" (ACM SIGMOD 1981). P. Bernstein, V. Hadzilacos and N. Goodman,
+"Concurrency Control and Recovery in Database Systems" (1987), chapter 7.
 
-The coordinator only begins. Its request contains its own vote, and each participant sends its vote to all others. A site that
-has all votes knows the outcome, because the outcome follows from the votes. So only the votes are forced to disk.
+The coordinator only begins. Its request contains its own vote, and each participant sends its vote to all others. A
+site that has all votes knows the outcome, because the outcome follows from the votes. So only the votes are
+forced to disk.
 
-Guaranteed: all sites that decide reach the same decision, whatever fails. They know the outcome one message delay earlier
-than with a coordinator that counts the votes.
+Guaranteed: all sites that decide reach the same decision, whatever fails. They know the outcome one message delay
+earlier than with a coordinator that counts the votes.
 
-Not guaranteed: progress. A site that has voted yes and lacks a vote waits for that vote, and any site can be the missing one,
-not only the coordinator. The number of messages grows with the square of the number of participants. A site can never forget
-a transaction, because another site may ask for its vote at any time.
+Not guaranteed: progress. A site that has voted yes and lacks a vote waits for that vote, and any site can be the
+missing one, not only the coordinator. The number of messages grows with the square of the number of participants. A
+site can never forget a transaction, because another site may ask for its vote at any time.
 """
 
 from __future__ import annotations

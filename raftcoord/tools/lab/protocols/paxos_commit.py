@@ -2,23 +2,23 @@
 
 Source: J. Gray and L. Lamport, "Consensus on Transaction Commit" (ACM TODS 31(1), 2006).
 
-A separate instance of Paxos decides the vote of each participant. The transaction is committed when "yes" is chosen in every
-instance, and aborted when "no" is chosen in one. The messages 1a, 1b, 2a and 2b are those of Paxos:
+A separate instance of Paxos decides the vote of each participant. The transaction is committed when "yes" is chosen in
+every instance, and aborted when "no" is chosen in one. The messages 1a, 1b, 2a and 2b are those of Paxos:
 
-    ballot 0         The participant proposes its vote itself, without a first phase, to F + 1 acceptors: its "yes" or "no"
-                     is a message 2a. An acceptor answers for all instances at once, after one forced write.
+    ballot 0         The participant proposes its vote itself, without a first phase, to F + 1 acceptors: its "yes" or
+                     "no" is a message 2a. An acceptor answers for all instances at once, after one forced write.
     later ballots    When a site receives a question about the outcome and does not know it, it leads a ballot for all
-                     instances. It asks the acceptors for the votes that they have accepted, and proposes those. Where they have
-                     accepted none, it proposes "no".
+                     instances. It asks the acceptors for the votes that they have accepted, and proposes those. Where
+                     they have accepted none, it proposes "no".
 
-The coordinator leads ballot 0 and is an acceptor. Two helpers are the other acceptors, and lead a ballot when a site asks
-them.
+The coordinator leads ballot 0 and is an acceptor. Two helpers are the other acceptors, and lead a ballot when a
+site asks them.
 
 Guaranteed: all sites that decide reach the same decision, whatever fails, also in a network that is split or slow. Each
 participant that voted yes gets the outcome when it reaches an acceptor that reaches a majority of them.
 
-Not guaranteed: progress without a majority of the acceptors, or while several of them keep overtaking each other with new
-ballots.
+Not guaranteed: progress without a majority of the acceptors, or while several of them keep overtaking each other with
+new ballots.
 """
 
 from __future__ import annotations
@@ -105,7 +105,10 @@ class AcceptorRecord(NamedTuple):
 
 
 class PaxosSite:
-    """An acceptor that can lead. The leader is a table; the acceptor is the rules of Paxos, in ``_promise`` and ``_accept``."""
+    """An acceptor that can lead.
+
+    The leader is a table; the acceptor is the rules of Paxos, in ``_promise`` and ``_accept``.
+    """
 
     def __init__(self, sites: Sites, me: str) -> None:
         self._sites = sites
@@ -190,7 +193,10 @@ class PaxosSite:
             yield effect
 
     def _open_ballot(self) -> None:
-        """Start a ballot with a higher number than any that this site has seen. Each acceptor uses different numbers."""
+        """Start a ballot with a higher number than any that this site has seen.
+
+        Each acceptor uses different numbers.
+        """
         count = len(self._acceptors)
         rounds = max(self._ballot, self._disk.promised) // count + 1
         self._ballot = rounds * count + self._acceptors.index(self._me)

@@ -4,16 +4,16 @@ Source: D. Skeen, "Nonblocking Commit Protocols" (ACM SIGMOD 1981), with a centr
 called initial, waiting, precommitted, aborted and committed here. The state "precommitted" lies between "waiting" and
 "committed", so that no site commits while another participant may still be in "waiting".
 
-Termination. When the coordinator is silent, a participant takes its place: the first one, then the second, and so on. It
-makes all others enter its own state, waits for those that still work, and decides by that state: from "waiting" it aborts,
-from "precommitted" it commits. A site that was down does not take part in this, and asks for the outcome. If every site was
-down and none knows an outcome, there is none, and all abort.
+Termination. When the coordinator is silent, a participant takes its place: the first one, then the second, and so on.
+It makes all others enter its own state, waits for those that still work, and decides by that state: from "waiting" it
+aborts, from "precommitted" it commits. A site that was down does not take part in this, and asks for the outcome. If
+every site was down and none knows an outcome, there is none, and all abort.
 
 Guaranteed, if sites fail only by stopping and the network delivers every message in time: no contradiction, and every
 participant that works ends the transaction, however many others have stopped.
 
-Not guaranteed: anything in a network that can be split or slow. Each side then assumes that the other has stopped. The side
-with a participant in "precommitted" commits, and the other one aborts.
+Not guaranteed: anything in a network that can be split or slow. Each side then assumes that the other has stopped. The
+side with a participant in "precommitted" commits, and the other one aborts.
 """
 
 from __future__ import annotations

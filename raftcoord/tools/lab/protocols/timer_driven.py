@@ -1,11 +1,13 @@
-"""The timer-driven protocol: submit, collect, retry by timer, result. No site waits indefinitely, because clocks decide.
+"""The timer-driven protocol: submit, collect, retry by timer, result. No site waits indefinitely, because
+clocks decide.
 
-Source: no paper defines it. It is the usual design of services that hold a reservation for a limited time. G. Pardon and C.
-Pautasso describe it as "try, confirm, cancel" in "Atomic Distributed Transactions: a RESTful Design" (WWW 2014).
+Source: no paper defines it. It is the usual design of services that hold a reservation for a limited time. G. Pardon
+and C. Pautasso describe it as "try, confirm, cancel" in "Atomic Distributed Transactions: a RESTful Design" (WWW 2014).
 
     submit     The coordinator sends each participant its part, and the participant makes a reservation.
     collect    The coordinator counts the answers, and submits again, by timer, to those that are silent.
-    result     If all have reserved, it confirms. Otherwise it cancels, after the third time. It repeats the result by timer.
+    result     If all have reserved, it confirms. Otherwise it cancels, after the third time. It repeats the
+               result by timer.
     expiry     A participant that receives no result in time cancels its reservation by itself.
 
 Guaranteed: every participant ends the transaction within a time that is known in advance, whatever has failed.

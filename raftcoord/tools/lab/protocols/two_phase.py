@@ -3,18 +3,19 @@
 Sources: J. Gray, "Notes on Data Base Operating Systems" (1978). C. Mohan, B. Lindsay and R. Obermarck, "Transaction
 Management in the R* Distributed Database Management System" (ACM TODS 11(4), 1986), which has both variants:
 
-    presumed nothing    Both commits and aborts are forced to disk, delivered and acknowledged. The name is from B. Lampson and
-                        D. Lomet (VLDB 1993). As they remark, even this variant has a presumption: a coordinator without a
-                        record answers "abort". (The protocol of the same name in LU 6.2 has one more forced record.)
-    presumed abort      Uses that presumption: the coordinator does not force an abort to disk, needs no acknowledgement, and
-                        forgets it at once. A commit costs the same.
+    presumed nothing    Both commits and aborts are forced to disk, delivered and acknowledged. The name is from B.
+                        Lampson and D. Lomet (VLDB 1993). As they remark, even this variant has a presumption: a
+                        coordinator without a record answers "abort". (The protocol of the same name in LU 6.2 has one
+                        more forced record.)
+    presumed abort      Uses that presumption: the coordinator does not force an abort to disk, needs no
+                        acknowledgement, and forgets it at once. A commit costs the same.
 
-Guaranteed: all participants that decide reach the same decision, whatever fails. Each that voted yes gets the outcome when it
-reaches the coordinator. Only the coordinator knows it, so everything depends on the coordinator's log.
+Guaranteed: all participants that decide reach the same decision, whatever fails. Each that voted yes gets the outcome
+when it reaches the coordinator. Only the coordinator knows it, so everything depends on the coordinator's log.
 
-Not guaranteed: progress. A participant that has voted yes and cannot reach the coordinator waits and keeps its locks. If the
-coordinator is lost, it waits indefinitely. It could also ask the other participants. That does not help when none of them
-knows the outcome, as is usual right after the votes, so this version omits it.
+Not guaranteed: progress. A participant that has voted yes and cannot reach the coordinator waits and keeps its locks.
+If the coordinator is lost, it waits indefinitely. It could also ask the other participants. That does not help when
+none of them knows the outcome, as is usual right after the votes, so this version omits it.
 """
 
 from __future__ import annotations
