@@ -29,7 +29,7 @@ from raftcoord.core.tables.notes import Note, Notes
 from raftcoord.errors import NotYet
 from raftcoord.limits import NodeBounds
 from raftcoord.tools.sim.models import LedgerModel
-from raftcoord.core.tables.version import NEWEST, Raise
+from raftcoord.core.tables.version import NEWEST, RaiseVersion
 
 place, source = Path(sys.argv[1]), Path(sys.argv[2])
 assert Path(raftcoord.__file__).is_relative_to(source), raftcoord.__file__
@@ -64,7 +64,7 @@ async def main():
             print(error)
         await cluster.stop(behind)
         assert formats() == {3}
-        assert await proposed(cluster, leader, Raise(NEWEST))
+        assert await proposed(cluster, leader, RaiseVersion(NEWEST))
         await cluster.start(behind)
         await cluster.agreed()
         assert await note(cluster, behind, "a", "first")
