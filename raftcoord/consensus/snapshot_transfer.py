@@ -19,6 +19,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
+from raftcoord._internal.backoff import backoff
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.consensus.engine import NUMBER_MAX, check_copy
 from raftcoord.consensus.group import Group, ledger_of
@@ -94,8 +95,8 @@ class SnapshotSender:
         except Exception as error:
             self._log_failure(node, str(error) if isinstance(error, RaftcoordError) else repr(error))
         finally:
-            doubled = self._bounds.copy_retry_ms_min * 2 ** min(self._failures.get(node, 0), 16)
-            pause_ms = min(doubled, self._bounds.copy_retry_ms_max)
+            failures = self._failures.get(node, 0)
+            pause_ms = backoff(failures, self._bounds.copy_retry_ms_min, self._bounds.copy_retry_ms_max)
             self._retry_at[node] = asyncio.get_running_loop().time() + pause_ms / 1000
             del self._sending[node]
 

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Final
 
 from raftcoord import limits
+from raftcoord._internal.backoff import backoff
 from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
 from raftcoord.core.repairs import too_many_damages
@@ -238,8 +239,8 @@ class _Route:
             events = self._delivery.events
             if events.transactions_wanted:
                 events.tell(Postponed(outcome.txid, self._name, sanitize(error.message)))
-            doubled = self._bounds.delivery_retry_ms_min * 2 ** min(outcome.failures - 1, 16)
-            pause_ms = min(doubled, self._bounds.delivery_retry_ms_max)
+            bounds = self._bounds
+            pause_ms = backoff(outcome.failures - 1, bounds.delivery_retry_ms_min, bounds.delivery_retry_ms_max)
             if error.code == "internal" and outcome.failures == 1:
                 self._delivery.log.warning(
                     "participant %s failed to %s %s: %s; the node tries again",

@@ -25,6 +25,7 @@ from dataclasses import dataclass
 from queue import Empty, SimpleQueue
 from typing import Any, Final, NamedTuple, Protocol, Self
 
+from raftcoord._internal.backoff import backoff
 from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
 from raftcoord._internal.user_code import check_signature
 from raftcoord.api.times import span_text
@@ -436,8 +437,7 @@ class OutboxRelay:
             state.failures += 1
             state.why = event.why
             state.number = event.number
-            doubled_ms = self._bounds.retry_ms_min * 2 ** min(state.failures - 1, 16)
-            pause_s = min(doubled_ms, self._bounds.retry_ms_max) / 1000
+            pause_s = backoff(state.failures - 1, self._bounds.retry_ms_min, self._bounds.retry_ms_max) / 1000
             state.not_before = now + event.pause_s
             state.due = max(state.not_before, now + pause_s * (0.5 + self._rng.random() / 2))
             if state.failures == 1 and not self._is_closed:

@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from raftcoord import limits
+from raftcoord._internal.backoff import backoff
 from raftcoord.types import TxId
 
 ANSWER_S_MAX: Final = 5.0
@@ -161,8 +162,8 @@ class Doubts:
         if doubt.open:
             doubt.open = False
             self._open -= 1
-        doublings = 0 if doubt.may_run_anywhere else min(doubt.asked, 16)
-        pause = min(BACKOFF_S_MIN * 2**doublings, BACKOFF_S_MAX) * (0.5 + self._rng.random() / 2)
+        attempt = 0 if doubt.may_run_anywhere else doubt.asked
+        pause = backoff(attempt, BACKOFF_S_MIN, BACKOFF_S_MAX) * (0.5 + self._rng.random() / 2)
         doubt.ask_at = now + max(pause, pause_s_min)
         if now < doubt.resolve_at < doubt.ask_at:
             doubt.ask_at = doubt.resolve_at

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
 from raftcoord import limits
+from raftcoord._internal.backoff import backoff
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.errors import StorageError
 from raftcoord.participants.interface import ParticipantFailed, Prepare, Request
@@ -57,15 +58,14 @@ class PreparedCache:
 
 
 class BlockedPrepare(NamedTuple):
-    """A prepare that failed with ``error``, and is retried at ``due_ms`` (Unix time), ``pause_ms`` after the
-    last attempt.
+    """A prepare that failed with ``error``, and is retried at ``due_ms`` (Unix time). ``attempt`` counts from 0.
 
     ``due_ms`` is None while it waits for a thread.
     """
 
     request: Prepare
     due_ms: int | None
-    pause_ms: int
+    attempt: int
     error: DatabaseBusy
 
 
@@ -88,10 +88,11 @@ class BlockedPrepares:
 
     def add(self, request: Prepare, error: DatabaseBusy, now_ms: int, last: BlockedPrepare | None) -> None:
         """Retry ``request`` later. ``last``: what ``take`` returned for it."""
-        pause_ms = min(2 * last.pause_ms, _PAUSE_MS_MAX) if last else _PAUSE_MS_MIN
+        attempt = last.attempt + 1 if last else 0
+        pause_ms = backoff(attempt, _PAUSE_MS_MIN, _PAUSE_MS_MAX)
         due_ms = min(now_ms + pause_ms, request.deadline_ms - limits.LOCK_REFUSAL_MS)
         error.may_be_done |= bool(last and last.error.may_be_done)
-        self._blocked[id(request)] = BlockedPrepare(request, due_ms, pause_ms, error)
+        self._blocked[id(request)] = BlockedPrepare(request, due_ms, attempt, error)
 
     def take(self, request: Prepare) -> BlockedPrepare | None:
         """Remove ``request`` for its next attempt. Returns None if this is the first one."""

@@ -20,6 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from raftcoord._internal.backoff import backoff
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.config import Config
 from raftcoord.errors import RaftcoordError
@@ -40,10 +41,15 @@ PAUSE_S_MAX: Final = 30.0
 
 
 class _Restart(NamedTuple):
-    """The end of the last restart of a process (monotonic, s), and the pause before the next one."""
+    """The end of the last restart of a process (monotonic, s), and how many came just before it."""
 
     at: float
-    pause_s: float
+    attempt: int
+
+    @property
+    def pause_s(self) -> float:
+        """The pause before the next restart."""
+        return backoff(self.attempt, PAUSE_S_MIN, PAUSE_S_MAX)
 
 
 class LocalSupervisor:
@@ -135,8 +141,5 @@ class LocalSupervisor:
                 self._problem = sanitize(str(error))
                 log.error("%s has died, and the restart failed: %s", process.what, self._problem)
         last = self._restarts.get(process.what)
-        if last is None or now >= last.at + last.pause_s + PAUSE_S_MAX:
-            pause_s = PAUSE_S_MIN
-        else:
-            pause_s = min(2 * last.pause_s, PAUSE_S_MAX)
-        self._restarts[process.what] = _Restart(now + time.monotonic() - began, pause_s)
+        attempt = 0 if last is None or now >= last.at + last.pause_s + PAUSE_S_MAX else last.attempt + 1
+        self._restarts[process.what] = _Restart(now + time.monotonic() - began, attempt)

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord._internal import env
+from raftcoord._internal.backoff import backoff
 from raftcoord._internal.env import monotonic
 from raftcoord.api import operations
 from raftcoord.api.answers import FinishedSpan
@@ -142,9 +143,9 @@ class Resource:
         if report is not None:
             self._failures = 0
             return max(_PAUSE_S_MIN, report.next_s)
-        doubled: float = limits.RESOLVER_BACKOFF_MS_MIN * 2 ** min(self._failures, 16)
+        pause_ms = backoff(self._failures, limits.RESOLVER_BACKOFF_MS_MIN, limits.RESOLVER_BACKOFF_MS_MAX)
         self._failures += 1
-        return min(doubled, limits.RESOLVER_BACKOFF_MS_MAX) / 1000 * (0.5 + self._chance() / 2)
+        return pause_ms / 1000 * (0.5 + self._chance() / 2)
 
     def look(self, *, thorough: bool = False) -> SweepReport | None:
         """Connect if necessary, and sweep once. Returns None if that fails; ``trouble`` then has the reason."""

@@ -25,6 +25,7 @@ from collections.abc import Hashable
 from typing import Final
 
 from raftcoord import limits
+from raftcoord._internal.backoff import backoff
 from raftcoord.databases.steps import BranchStatus
 from raftcoord.limits import ResolverBounds
 from raftcoord.types import State
@@ -120,9 +121,9 @@ class TrackedBranch:
 
     def retry_later(self, now: float, jitter: float) -> None:
         """Schedule the next attempt with exponential backoff. ``jitter``: from 0 to 1."""
-        doubled = self.bounds.every_ms * 2 ** min(self.tries, 16)
+        pause_ms = backoff(self.tries, self.bounds.every_ms, self.bounds.retry_ms_max)
         self.tries += 1
-        self.next_at = now + min(doubled, self.bounds.retry_ms_max) / 1000 * (0.5 + jitter / 2)
+        self.next_at = now + pause_ms / 1000 * (0.5 + jitter / 2)
 
     def ask_again(self, now: float, waiting: int) -> None:
         """Ask the ledger again soon, without backoff: the branch holds locks, and an operator may record its outcome

@@ -15,6 +15,7 @@ import socket
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftcoord._internal.backoff import backoff
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.errors import LocalProtocolError, NoMember, NotTrusted, RaftcoordError, Unavailable
 from raftcoord.limits import ConnectionBounds
@@ -206,14 +207,14 @@ class Dialer:
 
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
-        backoff = BACKOFF_S_MIN
+        attempt = 0
         while True:
             began = loop.time()
             await self._once()
             if loop.time() - began > BACKOFF_S_MAX:
-                backoff = BACKOFF_S_MIN
-            await asyncio.sleep(backoff * (0.5 + self._rng.random() / 2))
-            backoff = min(backoff * 2, BACKOFF_S_MAX)
+                attempt = 0
+            await asyncio.sleep(backoff(attempt, BACKOFF_S_MIN, BACKOFF_S_MAX) * (0.5 + self._rng.random() / 2))
+            attempt += 1
 
     async def _once(self) -> None:
         """Dial once, and wait until that connection has ended."""

@@ -11,6 +11,7 @@ import random
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 
+from raftcoord._internal.backoff import backoff
 from raftcoord.errors import Aborted, InDoubt, Overloaded, TxidUsed, Unavailable
 from raftcoord.tools.drills.client_history import History, Told
 from raftcoord.tools.drills.orders import Order
@@ -104,8 +105,9 @@ class Load:
     async def _pay(self, order: Order, give_up_s: float) -> bool:
         loop = asyncio.get_running_loop()
         give_up_at = loop.time() + give_up_s
-        pause_s = RETRY_S_MIN
+        failures = 0
         while not self._stopped.is_set():
+            pause_s = backoff(failures, RETRY_S_MIN, RETRY_S_MAX)
             told = await self.attempt(order)
             while told.certainty == "unknown" and loop.time() < give_up_at:
                 await asyncio.sleep(self._jitter(pause_s))
@@ -116,7 +118,7 @@ class Load:
             if told.certainty == "unknown" or loop.time() >= give_up_at:
                 return False
             await asyncio.sleep(self._jitter(pause_s))
-            pause_s = min(2 * pause_s, RETRY_S_MAX)
+            failures += 1
         return False
 
     def _jitter(self, pause_s: float) -> float:

@@ -15,6 +15,7 @@ import time
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from raftcoord._internal.backoff import backoff
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.leader import ANY, LEADER
 from raftcoord.config import Config
@@ -80,7 +81,7 @@ class Payer:
 
     def pay(self, order: Order, begun: TxId | None) -> None:
         """Pay ``order``, however long it takes. ``begun``: an earlier attempt whose outcome is not known."""
-        pause_s = RETRY_S_MIN
+        failures = 0
         doubtful = begun
         while True:
             told = self._attempt(order) if doubtful is None else self._resolve(doubtful)
@@ -89,8 +90,8 @@ class Payer:
                 if told.state is State.COMMITTED:
                     return
                 doubtful = told.txid if told.certainty == "unknown" else None
-            time.sleep(pause_s * random.uniform(0.5, 1.5))
-            pause_s = min(2 * pause_s, RETRY_S_MAX)
+            time.sleep(backoff(failures, RETRY_S_MIN, RETRY_S_MAX) * random.uniform(0.5, 1.5))
+            failures += 1
 
     def _attempt(self, order: Order) -> Told | None:
         """None if a database is down, so that nothing was begun."""
