@@ -254,3 +254,17 @@ class AsyncDriverSession(BaseSession):
         for sql in statement.ahead:
             await self.execute(Statement(sql))
         return await self.execute(statement._replace(ahead=()))
+
+
+def execute(session: DriverSession, *statements: str, reads: bool = False) -> Result:
+    """Run the statements in order, in one round trip if the driver can. Returns the result of the last one.
+
+    Raises SqlError or ConnectionLost.
+    """
+    *ahead, last = statements
+
+    def steps() -> Steps[Result]:
+        result: Result = yield Statement(last, reads=reads, ahead=tuple(ahead))
+        return result
+
+    return session.run(steps())

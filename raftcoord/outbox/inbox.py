@@ -16,11 +16,10 @@ from typing import Any, Final
 
 from raftcoord._internal.sanitize import is_printable
 from raftcoord.databases.database import Database
-from raftcoord.databases.session import AsyncDriverSession, DriverSession
+from raftcoord.databases.session import AsyncDriverSession, DriverSession, execute
 from raftcoord.databases.steps import ConnectionLost, SqlError, Steps
 from raftcoord.errors import LocalProtocolError
 from raftcoord.outbox.messages import KEY_LENGTH_MAX, literal, note_missing_tables, transaction_of
-from raftcoord.participants.records import execute
 from raftcoord.types import checked_name
 
 TABLE: Final = "rc_inbox"

@@ -23,11 +23,10 @@ from raftcoord._internal.sanitize import is_printable
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.database import Database
 from raftcoord.databases.failures import _codes
-from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession
+from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession, execute
 from raftcoord.databases.sqlite.recorder import Recorder
 from raftcoord.databases.steps import ConnectionLost, SqlError, Steps, text_of
 from raftcoord.errors import LocalProtocolError
-from raftcoord.participants.records import execute
 from raftcoord.types import Payload, TxId, checked_name
 
 TABLE: Final = "rc_outbox"

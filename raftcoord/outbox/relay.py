@@ -30,7 +30,7 @@ from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
 from raftcoord._internal.user_code import check_signature
 from raftcoord.api.times import span_text
 from raftcoord.databases import drivers
-from raftcoord.databases.session import DriverSession
+from raftcoord.databases.session import DriverSession, execute
 from raftcoord.databases.steps import ConnectionLost, SqlError, text_of
 from raftcoord.errors import LocalProtocolError, RaftcoordError
 from raftcoord.limits import OutboxBounds
@@ -47,7 +47,6 @@ from raftcoord.outbox.messages import (
     schemas_with_outbox,
     waiting_in,
 )
-from raftcoord.participants.records import execute
 
 log: Final = logging.getLogger("raftcoord.outbox")
 

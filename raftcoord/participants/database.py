@@ -36,7 +36,7 @@ from raftcoord.api.payloads import checked_result
 from raftcoord.core import participant as table
 from raftcoord.core.participant import TABLE, Action, Ask, BranchState
 from raftcoord.databases.failures import transient_cause
-from raftcoord.databases.session import DriverSession
+from raftcoord.databases.session import DriverSession, execute
 from raftcoord.databases.steps import ConnectionLost, SqlError
 from raftcoord.databases.timeouts import within
 from raftcoord.errors import LocalProtocolError, RaftcoordError, StorageError, broken
@@ -66,7 +66,6 @@ from raftcoord.participants.records import (
     StateRecord,
     ThreadSessions,
     answer_within,
-    execute,
 )
 from raftcoord.participants.stored import DoesNotFit, StoredBranch
 from raftcoord.participants.typed import reader_of

@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from raftcoord.databases.session import DriverSession
+from raftcoord.databases.session import DriverSession, execute
 from raftcoord.databases.steps import ConnectionLost
-from raftcoord.participants.records import ANSWER_S, CommitUnconfirmed, answer_within, execute
+from raftcoord.participants.records import ANSWER_S, CommitUnconfirmed, answer_within
 
 _BEFORE_COMMIT: Final = (
     "SELECT set_config('client_min_messages', 'warning', true), CASE WHEN current_setting('synchronous_commit') IN "

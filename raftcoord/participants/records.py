@@ -17,18 +17,18 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from hashlib import sha256
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from raftcoord import limits
 from raftcoord._internal import permissions
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
 from raftcoord.databases import drivers, registry
-from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement
+from raftcoord.databases.session import DriverSession, execute
+from raftcoord.databases.steps import ConnectionLost, SqlError
 from raftcoord.errors import ConfigError, StorageError
 from raftcoord.types import TxId, first_txid_of
 
@@ -60,20 +60,6 @@ new primary if the old one hangs. A COMMIT and the author's functions have other
 """
 
 _T = TypeVar("_T")
-
-
-def execute(session: DriverSession, *statements: str, reads: bool = False) -> Result:
-    """Run the statements in order, in one round trip if the driver can. Returns the result of the last one.
-
-    Raises SqlError or ConnectionLost.
-    """
-    *ahead, last = statements
-
-    def steps() -> Generator[Statement, Any, Result]:
-        result: Result = yield Statement(last, reads=reads, ahead=tuple(ahead))
-        return result
-
-    return session.run(steps())
 
 
 class DatabaseBusy(StorageError):

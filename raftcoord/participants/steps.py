@@ -26,14 +26,14 @@ from raftcoord._internal.abort_reasons import LATE
 from raftcoord._internal.env import wall_ms
 from raftcoord._internal.user_code import run_to_end
 from raftcoord.core.participant import BranchState
-from raftcoord.databases.session import DriverSession
+from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import AbortCause, LocalProtocolError, RaftcoordError
 from raftcoord.participants import votes
 from raftcoord.participants.database import DatabaseBacked, VoteNo
 from raftcoord.participants.dispatch import Replies
 from raftcoord.participants.durable import commit_durably
 from raftcoord.participants.interface import Abort, Commit, ParticipantFailed, Prepare, Reply, Request
-from raftcoord.participants.records import DatabaseBusy, execute
+from raftcoord.participants.records import DatabaseBusy
 from raftcoord.participants.stored import StoredBranch
 from raftcoord.types import Payload, TxId, Vote, VoteKind
 
