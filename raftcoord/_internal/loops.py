@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 from collections.abc import Callable, Coroutine
 from inspect import isawaitable
 from typing import Any, Final, TypeVar, overload
 
+from raftcoord._internal import logs
 from raftcoord._internal.env import monotonic
 
 _T = TypeVar("_T")
@@ -57,3 +59,20 @@ async def wait_until(condition: Callable[[], Any], seconds: float) -> Any:
         if found or loop.time() >= until_s:
             return found
         await asyncio.sleep(_LOOK_S)
+
+
+def handle_stop_signals(stop: Callable[[], object], reload: Callable[[], object] | None = None) -> None:
+    """Make SIGTERM and SIGINT call ``stop`` in the running event loop, which must be that of the main thread.
+
+    SIGHUP reopens the log file, or calls ``stop`` if stderr is a terminal. Then it calls ``reload``.
+    """
+
+    def on_hangup() -> None:
+        logs.on_hangup(stop)
+        if reload is not None:
+            reload()
+
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stop)
+    loop.add_signal_handler(signal.SIGHUP, on_hangup)

@@ -242,8 +242,12 @@ async def _serve(
 ) -> None:
     loop = asyncio.get_running_loop()
     stop_requested = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop_requested.set)
+
+    def reload() -> None:  # runs at an await, when the names below are set
+        if trust is not None:
+            _reload(trust, check_proven)
+
+    loops.handle_stop_signals(stop_requested.set, reload)
     env = overrides.env or Env.real()
 
     def halt(error: Exception) -> NoReturn:
@@ -265,12 +269,6 @@ async def _serve(
         check_proven()
         loop.call_later(_CHECK_S, check_now_and_then)
 
-    def hung_up() -> None:
-        logs.on_hangup(stop_requested.set)
-        if trust is not None:
-            _reload(trust, check_proven)
-
-    loop.add_signal_handler(signal.SIGHUP, hung_up)
     if overrides.observer is not None:
         every = overrides.observes_all
         node.events.attach(overrides.observer, holds=True, decisions=every, consensus=every)

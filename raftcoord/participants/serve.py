@@ -15,7 +15,6 @@ import asyncio
 import logging
 import os
 import re
-import signal
 import sqlite3
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -242,9 +241,7 @@ async def _serve(
                 worker.stop()
 
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, stop)
-        loop.add_signal_handler(signal.SIGHUP, logs.on_hangup, stop)
+        loops.handle_stop_signals(stop)
         if metrics is not None:
             from raftcoord.telemetry.metrics import served
 

@@ -16,7 +16,6 @@ import argparse
 import asyncio
 import contextlib
 import logging
-import signal
 import sqlite3
 import sys
 from collections.abc import Mapping
@@ -105,7 +104,6 @@ def main(arguments: list[str] | None = None) -> int:
 async def _serve(config: Config, name: str, banks: Mapping[str, Path]) -> None:
     """Run a worker for each bank, until all are stopped or one fails, whose error is raised."""
     addresses = [node.client for node in config.nodes]
-    loop = asyncio.get_running_loop()
     with contextlib.ExitStack() as stack:
         workers = []
         for bank, path in banks.items():
@@ -122,8 +120,7 @@ async def _serve(config: Config, name: str, banks: Mapping[str, Path]) -> None:
                 await worker.ready.wait()
             print(f"raftcoord participant {name} ready", flush=True)
 
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, stop)
+        loops.handle_stop_signals(stop)
         serving = [asyncio.create_task(worker.run()) for worker in workers]
         announcing = asyncio.create_task(announce())
         try:
