@@ -268,6 +268,10 @@ class Database:
     server: ServerKind | None = None
     """None: it has no server."""
 
+    def synchronous_driver(self) -> Driver | None:
+        """The driver with which raftcoord opens its own connections, or None if no synchronous one is installed."""
+        return next((driver for driver in self.drivers if not driver.asynchronous and driver.installed), None)
+
     def explained(self, error: SqlError) -> str:
         """The text of the error, with the advice for its code."""
         fix = self.advice.get(error.code)

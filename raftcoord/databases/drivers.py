@@ -92,7 +92,7 @@ class Connector:
         kind = registry.of_url(url)
         if kind is None:
             raise ConfigError(f"the URL of a database begins with {registry.beginnings()}; this one does not")
-        driver = next((each for each in kind.drivers if not each.asynchronous and each.installed), None)
+        driver = kind.synchronous_driver()
         if driver is None:
             raise ConfigError(f"no driver for {kind.name} is installed: pip install '{kind.package}'")
         self._session_class = driver.session_class()

@@ -9,15 +9,16 @@ from __future__ import annotations
 import random
 import re
 from typing import Final, NamedTuple
-from urllib.parse import unquote
+from urllib.parse import unquote, urlsplit
 
 from raftcoord._internal.env import monotonic
 from raftcoord.databases.options import Options
 from raftcoord.errors import ConfigError
 
+INVALID_HOST: Final = "the URL of the database cannot be read; check its host and port in cluster.yaml"
 _PARTS: Final = re.compile(r"([^/]*//(?:[^/]*@)?)([^/]*)(.*)", re.DOTALL)
 """Scheme and login; hosts; database."""
-_HOST: Final = re.compile(r"(?:\[(.*)\]|([^:]*)):?(.*)", re.DOTALL)
+_HOST: Final = re.compile(r"\[(.*)\]|[^:]*", re.DOTALL)
 _WANTED: Final = "target_session_attrs"
 
 _failed_at: Final[dict[str, float]] = {}
@@ -40,6 +41,19 @@ class DatabaseHost(NamedTuple):
         _failed_at.pop(self.name, None)
 
 
+def parse_hosts(authority: str) -> list[tuple[str, int | None]]:
+    """The hosts and ports in ``authority``, the part of a URL between '//' and the path. Raises ValueError if one is invalid.
+
+    A host is percent-decoded, has no brackets, and is "" if it is missing. It keeps its case, which matters to a password file.
+    """
+    hosts = []
+    for item in authority.rpartition("@")[2].split(","):
+        host = _HOST.match(item)
+        assert host is not None  # the pattern matches the empty string
+        hosts.append((unquote(host[0] if host[1] is None else host[1]), urlsplit(f"//{item}").port))
+    return hosts
+
+
 def in_order(base: str, options: Options) -> list[DatabaseHost]:
     """The hosts of a PostgreSQL URL in the order to try them.
 
@@ -48,8 +62,11 @@ def in_order(base: str, options: Options) -> list[DatabaseHost]:
     parts = _PARTS.fullmatch(base)
     assert parts is not None, "the URL begins with scheme://"
     login, places, database = parts.groups()
-    written = [found.groups("") for place in places.split(",") if (found := _HOST.fullmatch(place))]
-    lists = {"host": [unquote(ipv6 or name) for ipv6, name, _ in written], "port": [port for *_, port in written]}
+    try:
+        written = parse_hosts(places)
+    except ValueError:
+        raise ConfigError(INVALID_HOST) from None
+    lists = {"host": [name for name, _ in written], "port": ["" if port is None else str(port) for _, port in written]}
     lists = {name: values for name, values in lists.items() if any(values)}
     lists |= {name: options[name].split(",") for name in ("host", "hostaddr", "port") if name in options}
     count = max(map(len, lists.values()), default=1)

@@ -13,13 +13,15 @@ from pathlib import Path
 from typing import ClassVar, Final, Self
 from urllib.parse import SplitResult, parse_qsl, quote, unquote, unquote_plus, urlsplit
 
-from raftcoord.databases.hosts import DatabaseHost, in_order
+from raftcoord.databases.hosts import INVALID_HOST, DatabaseHost, in_order, parse_hosts
 from raftcoord.databases.options import OPTION, Options
 from raftcoord.errors import ConfigError
 
 UNREADABLE: Final = "the URL of the database cannot be used; check the resource in cluster.yaml"
 _QUERY: Final = re.compile(r"([^/]*//(?:[^/@]*@)?[^?]*)\??(.*)", re.DOTALL)
 """A URL before and after its '?'. As in libpq, a '?' in the password does not count."""
+_LOCATION_OPTIONS: Final = frozenset({"dbname", "host", "hostaddr", "port", "service", "unix_socket"})
+"""The options of a URL that select a server or a database."""
 
 
 @dataclass(frozen=True)
@@ -60,6 +62,10 @@ class Place(abc.ABC):
         """The file of ``url``, or None if it leads to a server."""
         return None
 
+    def locations(self, url: str) -> set[object]:
+        """One value for each server of ``url``, or for its file. Different spellings of a location have equal values."""
+        return {os.path.realpath(self.file(url) or url)}
+
     @abc.abstractmethod
     def split(self, url: str) -> tuple[str, Options]:
         """The URL without its options, and the options. Raises ConfigError."""
@@ -86,7 +92,7 @@ class ServerPlace(Place):
     def read(self, url: str, directory: Path) -> tuple[str, str]:
         try:
             read = urlsplit(url)
-            places = _hosts(read)
+            places = parse_hosts(read.netloc)
         except ValueError:
             return (
                 (
@@ -115,9 +121,17 @@ class ServerPlace(Place):
     def shown(self, url: str) -> str:
         """Kind, database, host and port."""
         read = urlsplit(url)
-        places = [(host or _socket(read.query) or "this machine", port) for host, port in _hosts(read)]
+        places = [(host or _socket(read.query) or "this machine", port) for host, port in parse_hosts(read.netloc)]
         where = " or ".join(f"{host}{f':{port}' if port else ''}" for host, port in places)
         return f"{self.schemes[0]} {unquote(read.path)[1:]} at {where}"
+
+    def locations(self, url: str) -> set[object]:
+        read = urlsplit(url)
+        options = frozenset(option for option in parse_qsl(read.query) if option[0] in _LOCATION_OPTIONS)
+        return {
+            (read.scheme, _normal_host(host), port or self.port, unquote(read.path), options)
+            for host, port in parse_hosts(read.netloc)
+        }
 
     def split(self, url: str) -> tuple[str, Options]:
         parts = _QUERY.fullmatch(url)
@@ -189,9 +203,7 @@ class Url:
             read = urlsplit(text)
             port = read.port or default_port
         except ValueError:
-            raise ConfigError(
-                "the URL of the database cannot be read; check its host and port in cluster.yaml"
-            ) from None
+            raise ConfigError(INVALID_HOST) from None
         return cls(
             unquote(read.username or ""),
             unquote(read.password or ""),
@@ -202,10 +214,10 @@ class Url:
         )
 
 
-def _hosts(read: SplitResult) -> list[tuple[str, int | None]]:
-    """Hosts and ports. Raises ValueError for an invalid port."""
-    each = [urlsplit(f"//{place}") for place in read.netloc.rpartition("@")[2].split(",")]
-    return [(place.hostname or "", place.port) for place in each]
+def _normal_host(host: str) -> str:
+    """The same text for each spelling of ``host``. In the path of a socket, case matters."""
+    name = host if host.startswith(("/", "@")) else host.lower()
+    return "127.0.0.1" if name == "localhost" else name
 
 
 def _canonical(scheme: str, read: SplitResult) -> str:

@@ -18,13 +18,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
-from urllib.parse import parse_qsl, unquote, urlsplit
 
 from raftcoord._internal import permissions, strict_yaml
 from raftcoord.config import Config
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.urls import ServerPlace
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.ports import free_ports
@@ -39,8 +37,6 @@ The items may start in the first column, with comments between them.
 _RESOURCES: Final = re.compile(_LIST.format("resources"), re.M | re.S)
 _NODES: Final = re.compile(_LIST.format("nodes"), re.M | re.S)
 _ITEM: Final = re.compile(r"(?:[ ]*(?:#[^\n]*)?\n)*([ ]*)- ")
-_PLACE_OPTIONS: Final = frozenset({"dbname", "host", "hostaddr", "port", "service", "unix_socket"})
-"""The options of a URL that select a server or a database."""
 
 _held: Final[set[int]] = set()
 """The descriptors of the directories that this process locks."""
@@ -169,7 +165,7 @@ def _check_options(resource: ResourceConfig) -> None:
     The resolver would only log them, and could not finish its branches.
     """
     url = resource.url()
-    if any(driver.installed and not driver.asynchronous for driver in resource.database().drivers):
+    if resource.database().synchronous_driver() is not None:
         try:
             drivers.Connector(url)
         except ConfigError as error:
@@ -203,25 +199,10 @@ def _check_same_database(known: ResourceConfig, given: ResourceConfig, path: Pat
 
 
 def _locations(resource: ResourceConfig, environ: Mapping[str, str]) -> set[object]:
-    """One value for each server of the URL, or for its file. Different spellings of a location have equal values."""
     url = resource.url(environ)
     kind = registry.of_url(url)
     assert kind is not None
-    if not isinstance(kind.place, ServerPlace):
-        return {os.path.realpath(kind.place.file(url) or url)}
-    read = urlsplit(url)
-    options = frozenset(option for option in parse_qsl(read.query) if option[0] in _PLACE_OPTIONS)
-    servers = [urlsplit(f"//{server}") for server in read.netloc.rpartition("@")[2].split(",")]
-    return {
-        (
-            read.scheme,
-            "127.0.0.1" if server.hostname == "localhost" else server.hostname,
-            server.port or kind.place.port,
-            unquote(read.path),
-            options,
-        )
-        for server in servers
-    }
+    return kind.place.locations(url)
 
 
 def _absolute(name: str, url: object) -> str:

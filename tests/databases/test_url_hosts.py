@@ -1,0 +1,44 @@
+"""Validation, connecting and comparing read the hosts of a URL in the same way."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftcoord.databases.hosts import in_order, parse_hosts
+from raftcoord.databases.options import Options
+from raftcoord.databases.urls import ServerPlace
+from raftcoord.errors import ConfigError
+
+
+@pytest.mark.parametrize(
+    ("authority", "hosts"),
+    [
+        ("", [("", None)]),
+        ("user:p@ss@Primary:5433,standby", [("Primary", 5433), ("standby", None)]),
+        ("[::1]:1,[::2]", [("::1", 1), ("::2", None)]),
+        ("%2Frun%2FPostgres:5432", [("/run/Postgres", 5432)]),
+    ],
+)
+def test_parse_hosts(authority: str, hosts: list[tuple[str, int | None]]) -> None:
+    assert parse_hosts(authority) == hosts
+
+
+@pytest.mark.parametrize("hosts", ["a:secret,b", "a,b:65536", "a,[::1"])
+def test_invalid_host_raises_config_error_without_the_url(hosts: str) -> None:
+    with pytest.raises(ConfigError, match="check its host and port") as raised:
+        in_order(f"postgresql://{hosts}/shop", Options({}))
+    assert "secret" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "is_same"),
+    [
+        ("LocalHost", "user@127.0.0.1:5432", True),
+        ("%2Frun%2Fa", "%2frun%2fa", True),
+        ("%2Frun%2Fa", "%2Frun%2FA", False),
+        ("a:1", "a:2", False),
+    ],
+)
+def test_locations_ignore_spelling(one: str, other: str, is_same: bool) -> None:
+    place = ServerPlace(("postgresql",), 5432, several=True)
+    assert (place.locations(f"postgresql://{one}/shop") == place.locations(f"postgresql://{other}/shop")) is is_same
