@@ -307,6 +307,11 @@ def test_an_event_that_the_table_does_not_name_is_a_bug_and_halts(phase: Phase, 
         assert coordinator.phase is phase
 
 
+def test_the_table_chooses_the_move(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(MOVES, (Phase.PREPARING, ConnectDeadline), Move.DOUBT)
+    assert [type(effect) for effect in in_phase(Phase.PREPARING).handle(ConnectDeadline())] == [ReplyInDoubt]
+
+
 def test_every_move_stands_in_the_table_and_every_ballot_can_be_reached() -> None:
     assert set(MOVES.values()) == set(Move)
     assert {Ballot.ABSENT, *BALLOTS.values()} == set(Ballot)

@@ -27,7 +27,8 @@ After ``Deliver`` other parts of the node repeat the outcome until each branch h
 the ledger. The coordinator then remains only for a caller that waits for the acknowledgements, and ends at
 the deadline.
 
-The three tables below define the whole behaviour. A missing key is a bug, which ``broken`` reports.
+Three tables drive the coordinator: MOVES chooses the action for an event, BALLOTS the next state of a vote, and REPLIES the
+reply to the caller. A missing key is a bug, which ``broken`` reports.
 """
 
 from __future__ import annotations
@@ -323,34 +324,35 @@ class Coordinator:
         move = MOVES.get((self.phase, type(event)))
         if move is None:
             broken(f"a coordinator that is {self.phase.value} was given {type(event).__name__}")
-        if move is Move.IGNORE:
-            return []
-        match event:
-            case Started(connected):
-                return self._begin(connected)
-            case NotBegun(reason, branch, cause):
-                return self._abort(reason, branch, cause)
-            case Connected(branch):
-                return self._connected(branch)
-            case BranchVoted(branch, vote):
+        match move, event:  # the table chooses the move; the event supplies its arguments
+            case Move.COUNT, BranchVoted(branch, vote):
                 return self._voted(branch, vote)
-            case Lost(branch, why, cause):
+            case Move.COUNT, Connected(branch):
+                return self._connected(branch)
+            case Move.COUNT, Lost(branch, why, cause):
                 self._note(branch, BallotEvent.LOST)
                 return self._abort(no_vote(branch, why), branch, cause)
-            case ConnectDeadline():
-                return self._give_up_absent()
-            case PrepareDeadline(after_ms):
-                return self._give_up_absent() or self._abort(*self._late(after_ms), AbortCause.NO_ANSWER)
-            case ProposalDecided(result):
+            case Move.BEGIN, Started(connected):
+                return self._begin(connected)
+            case Move.CONCLUDE, ProposalDecided(result):
                 return self._conclude(result)
-            case ProposalNotKnown():
-                self.phase = Phase.DONE
-                return [ReplyInDoubt()]
-            case BranchAcknowledged(branch):
+            case Move.TICK_OFF, BranchAcknowledged(branch):
                 self._waiting_for.discard(branch)
                 return [] if self._waiting_for else self._answer()
-            case ReplyDeadline():
+            case Move.GIVE_UP, NotBegun(reason, branch, cause):
+                return self._abort(reason, branch, cause)
+            case Move.GIVE_UP_ABSENT, _:
+                return self._give_up_absent()
+            case Move.GIVE_UP_WAITING, PrepareDeadline(after_ms):
+                return self._give_up_absent() or self._abort(*self._late(after_ms), AbortCause.NO_ANSWER)
+            case Move.DOUBT, _:
+                self.phase = Phase.DONE
+                return [ReplyInDoubt()]
+            case Move.ANSWER, _:
                 return self._answer()
+            case Move.IGNORE, _:
+                return []
+        broken(f"the move {move.name} cannot handle {type(event).__name__}")
 
     # -- phase one ------------------------------------------------------------------------------------------------
 
