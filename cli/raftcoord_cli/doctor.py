@@ -1,4 +1,4 @@
-"""raftcoord doctor, acts and horizon: checks, the audit log, and the correction of the horizon."""
+"""raftcoord doctor, audit-log and horizon: checks, the audit log, and the correction of the horizon."""
 
 from __future__ import annotations
 
@@ -83,17 +83,18 @@ def doctor(audit: bool, files: dict[str, Path], config: Config, output: Output) 
     return USAGE if report.fails() else 0
 
 
-@click.command()
+@click.command("audit-log")
 @click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="How many, newest first.")
 @with_cluster
-def acts(limit: int, config: Config, output: Output) -> None:
+def audit_log(limit: int, config: Config, output: Output) -> None:
     """Show the audit log: who changed what, when and why.
 
     With TLS the name comes from a certificate or a token. The cluster keeps the newest 5,000 entries.
+    `acts` is another name of this command.
     """
-    with connect(config, "acts") as client:
+    with connect(config, "audit-log") as client:
         rows = client.acts(limit=limit)
-    output.result({"acts": [{**row._asdict(), "key": str(row.key)} for row in rows]}, lambda: _acts_table(rows))
+    output.result({"acts": [{**row._asdict(), "key": str(row.key)} for row in rows]}, lambda: _audit_log_table(rows))
 
 
 @click.group(cls=Commands)
@@ -199,7 +200,7 @@ def _table(rows: list[Row]) -> Table:
     return table
 
 
-def _acts_table(rows: list[ActRow]) -> PrintedTable | str:
+def _audit_log_table(rows: list[ActRow]) -> PrintedTable | str:
     if not rows:
         return "no action of an operator is recorded"
     columns = [Column("when"), Column("who"), Column("what", wrap=True), Column("why", wrap=True)]

@@ -37,7 +37,7 @@ _SECTIONS: Final = {
         "restore": "backup",
         "recover": "backup",
         "upgrade": "node",
-        "acts": "doctor",
+        "audit-log": "doctor",
     },
     "Test and measure": {"drill": "drill", "report": "drill", "bench": "bench"},
 }
@@ -45,6 +45,8 @@ _SECTIONS: Final = {
 _RARE: Final = {"horizon": "doctor", "sim": "sim", "lab": "lab"}
 """Commands that the help only names, because they are for wrong clocks and for developers of raftcoord."""
 _COMMANDS: Final = {name: module for section in (*_SECTIONS.values(), _RARE) for name, module in section.items()}
+_ALIASES: Final = {"acts": "audit-log"}
+"""Earlier names of commands. They work, and the help omits them."""
 
 
 class Root(Commands):
@@ -65,10 +67,11 @@ class Root(Commands):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import and return the command."""
-        if cmd_name not in _COMMANDS:
+        name = _ALIASES.get(cmd_name, cmd_name)
+        if name not in _COMMANDS:
             return None
-        module = importlib.import_module(f"raftcoord_cli.{_COMMANDS[cmd_name]}")
-        command: click.Command = getattr(module, cmd_name)
+        module = importlib.import_module(f"raftcoord_cli.{_COMMANDS[name]}")
+        command: click.Command = getattr(module, name.replace("-", "_"))
         return command
 
     def main(  # type: ignore[override]

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord import testing
+from raftcoord import LockLost, testing
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.testing import OneNodeCluster
-from tests.support.shell import PROGRAM, Shell
+from tests.support.shell import PROGRAM, Shell, raftcoord
 from tests.support.until import until
 
 TOKEN = "import os; print(int(os.environ['RAFTCOORD_LOCK_TOKEN'])); raise SystemExit(7)"
@@ -186,3 +186,13 @@ def test_a_command_with_redirected_input_and_output_can_ask_at_the_terminal(shel
             os.close(theirs)
             os.close(ours)
     assert (tmp_path / "length").read_text() == "6\n"
+
+
+def test_audit_log_has_the_alias_acts_which_the_help_omits(shell: Shell, cluster: OneNodeCluster) -> None:
+    with cluster.client() as client, pytest.raises(LockLost), client.lock("audited"):
+        assert shell.run("lock", "break", "audited", "--as", "bob", "--why", "it hangs").code == 0
+    shown = shell.run("audit-log")
+    assert (shown.code, "it hangs" in shown.stdout) == (0, True)
+    assert shell.run("acts").stdout == shown.stdout
+    listed = [line.split()[0] for line in raftcoord("--help").stdout.splitlines() if line.strip()]
+    assert (listed.count("audit-log"), listed.count("acts")) == (1, 0)

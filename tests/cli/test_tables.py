@@ -176,7 +176,7 @@ def protocols() -> PrintedTable:
 
 def done_by_operators() -> PrintedTable:
     row = ActRow(TxId.new(), 1_700_000_000_000, "ann", "members: replace of node n2 (epoch 4)", "its disk is gone")
-    table = doctor._acts_table([row, row._replace(who="", why="")])
+    table = doctor._audit_log_table([row, row._replace(who="", why="")])
     assert isinstance(table, PrintedTable)
     return table
 

@@ -164,7 +164,7 @@ def test_a_horizon_that_was_just_lowered_is_to_be_waited_for() -> None:
     lowest_ms = limits.ClockBounds.future_ms_max + limits.ClockBounds.spread_ms_max
     assert of_horizon(lowest_ms)[-1].fix.startswith("wait until")
     assert "raftcoord horizon lower" in of_horizon(lowest_ms + 60_000)[-1].fix
-    assert "(see raftcoord acts), wait" in of_horizon(lowest_ms + 60_000)[-1].fix
+    assert "(see raftcoord audit-log), wait" in of_horizon(lowest_ms + 60_000)[-1].fix
     assert "20.0 s ahead" in of_horizon(20_000)[-1].what
 
 
