@@ -11,9 +11,7 @@ acknowledgements. The node stores nothing for them: if it fails, the program rep
 from __future__ import annotations
 
 from functools import partial
-from typing import Final
 
-from raftcoord import limits
 from raftcoord._internal.abort_reasons import no_vote, not_connected, too_late
 from raftcoord._internal.env import Env
 from raftcoord.api import operations
@@ -33,16 +31,13 @@ from raftcoord.errors import (
 from raftcoord.node.callers import Caller, OnAnswer, own_words
 from raftcoord.node.handlers import NOT_ATTEMPTED, RequestHandlers
 from raftcoord.node.replication import ReplicatedLedger, ask
-from raftcoord.node.sessions import Sessions, VoteUnknown
+from raftcoord.node.sessions import ParticipantSession, Sessions, VoteUnknown
 from raftcoord.node.timers import TimerQueue
-from raftcoord.node.transactions import Transactions
+from raftcoord.node.transactions import Transactions, connect_wait_s
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError
 from raftcoord.telemetry import events
 from raftcoord.types import State, TxId, TxnStatus, Verdict, Vote, VoteKind
-
-_LOOK_MS: Final = 50
-"""How often to check whether a missing participant has connected (ms)."""
 
 
 class ParticipantCalls:
@@ -82,18 +77,19 @@ class ParticipantCalls:
         )
         self._sessions.check_participant(request.participant)
         now = self._alarms.time()
-        waits_until = now + min(limits.CONNECT_WAIT_MS, request.timeout_ms // 2) / 1000
-        self._ask(request, waits_until, now + request.timeout_ms / 1000, answer)
+        ask_participant = partial(self._ask, request, now + request.timeout_ms / 1000, answer)
+        if session := self._sessions.pick(request.participant):
+            ask_participant(session)
+        else:
+            self._sessions.when_connected(
+                request.participant, now + connect_wait_s(request.timeout_ms), ask_participant
+            )
 
-    def _ask(self, request: CallRequest, waits_until: float, until: float, answer: OnAnswer) -> None:
-        name, now = request.participant, self._alarms.time()
-        session = self._sessions.pick(name)
+    def _ask(self, request: CallRequest, until: float, answer: OnAnswer, session: ParticipantSession | None) -> None:
+        name = request.participant
         if session is None:
-            if now >= waits_until:
-                # After this error the client tries other nodes for a moment, not for the whole timeout.
-                answer(NotYet(not_connected(name)))
-            else:
-                self._alarms.after(_LOOK_MS, partial(self._ask, request, waits_until, until, answer))
+            # After this error the client tries other nodes for a moment, not for the whole timeout.
+            answer(NotYet(not_connected(name)))
             return
         if session.endpoint.busy:
             answer(

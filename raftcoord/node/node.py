@@ -80,7 +80,7 @@ class Node:
         self._alarms = TimerQueue()
         self.consensus = consensus
         self.events = consensus.events
-        self.sessions = Sessions(resource.name for resource in config.resources)
+        self.sessions = Sessions(self._alarms, (resource.name for resource in config.resources))
         self.completion = Completion(self.consensus, self._alarms, bounds)
         self.delivery = Delivery(self.consensus, self.sessions, self.completion, self._alarms, env, bounds)
         queue = LockQueue(self.consensus, self._alarms)

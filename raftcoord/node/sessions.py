@@ -7,9 +7,9 @@ the branches of resources.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from raftcoord import limits
@@ -17,6 +17,7 @@ from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.api.problems import ReceivedReport, ReportRequest
 from raftcoord.errors import AbortCause, LocalProtocolError, Overloaded
 from raftcoord.node.callers import Caller, OnAnswer, check_own
+from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.types import Payload, TxId, Verdict, Vote
 
 log: Final = logging.getLogger("raftcoord.node")
@@ -88,13 +89,20 @@ class ParticipantSession:
         """The identity of its state: 32 hex digits, or "" if it has none."""
 
 
+OnConnected = Callable[[ParticipantSession | None], None]
+"""Called once. None: the participant has not connected in time."""
+
+
 class Sessions:
     """The participants connected to this node, by name. ``resources``: the names of the databases in cluster.yaml."""
 
-    def __init__(self, resources: Iterable[str] = ()) -> None:
+    def __init__(self, timers: TimerQueue, resources: Iterable[str] = ()) -> None:
         self.resources: Final = frozenset(resources)
-        self._log = RateLimitedLogger(log, asyncio.get_running_loop().time)
+        self._log = RateLimitedLogger(log, timers.time)
+        self._timers = timers
         self._by_name: dict[str, list[ParticipantSession]] = {}
+        self._waits: dict[str, dict[Timer, OnConnected]] = {}
+        """By participant, oldest first: the deadline and the callback of each ``when_connected``."""
         self.on_connected: list[Callable[[str], None]] = []
         """Called with the participant's name whenever an instance has connected."""
 
@@ -116,7 +124,39 @@ class Sessions:
         self._log.info("participant %s connected from %s (%d here)", name, endpoint, len(sessions))
         for listener in self.on_connected:
             listener(name)
+        if name in self._waits:
+            self._timers.after(0, partial(self._wake, name))
         return made
+
+    def when_connected(self, name: str, until: float, callback: OnConnected) -> Callable[[], None]:
+        """Call ``callback`` with a session of ``name`` as soon as there is one, or with None at ``until`` (loop time, s).
+
+        The callback always runs from a timer, so it never interrupts this call or a hello. Returns a function that cancels
+        the wait.
+        """
+        deadline: Timer = self._timers.at(until, lambda: self._end_wait(name, deadline))
+        self._waits.setdefault(name, {})[deadline] = callback
+        if self.pick(name) is not None:
+            self._timers.after(0, partial(self._wake, name))
+        return partial(self._cancel_wait, name, deadline)
+
+    def _wake(self, name: str) -> None:
+        for deadline in tuple(self._waits.get(name, ())):
+            if self.pick(name) is None:  # it has disconnected again, so the others keep waiting
+                return
+            self._end_wait(name, deadline)
+
+    def _end_wait(self, name: str, deadline: Timer) -> None:
+        callback = self._waits.get(name, {}).get(deadline)
+        if callback is not None:
+            self._cancel_wait(name, deadline)
+            callback(self.pick(name))
+
+    def _cancel_wait(self, name: str, deadline: Timer) -> None:
+        self._timers.cancel(deadline)
+        waits = self._waits.get(name, {})
+        if waits.pop(deadline, None) is not None and not waits:
+            del self._waits[name]
 
     def check_free(self, name: str) -> None:
         """Raise LocalProtocolError if ``name`` is a resource, because the resolver would finish its branches too."""

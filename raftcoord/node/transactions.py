@@ -59,7 +59,7 @@ from raftcoord.node.callers import own_words
 from raftcoord.node.delivery import Delivery
 from raftcoord.node.lock_queue import LockQueue
 from raftcoord.node.replication import ReplicatedLedger
-from raftcoord.node.sessions import Sessions, VoteUnknown
+from raftcoord.node.sessions import OnConnected, ParticipantSession, Sessions, VoteUnknown
 from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.telemetry import events
 from raftcoord.types import Payload, TicketState, TxId, Verdict, Vote
@@ -67,8 +67,6 @@ from raftcoord.types import Payload, TicketState, TxId, Verdict, Vote
 log: Final = logging.getLogger("raftcoord.node")
 
 _PROPOSE_RETRY_MS: Final = 20
-_CONNECT_LOOK_MS: Final = 50
-"""How often to check whether the participant of the next step of a saga has connected (ms)."""
 
 
 class RequestedLocks(NamedTuple):
@@ -102,6 +100,11 @@ def coordinator_of(request: Submission) -> Coordinator:
     """The protocol for ``request``."""
     kind = Saga if request.in_order else Coordinator
     return kind(request.payloads, wait_completed=request.wait_completed, digest=request.digest)
+
+
+def connect_wait_s(timeout_ms: int) -> float:
+    """How long a request with this timeout waits for a participant to connect."""
+    return min(limits.CONNECT_WAIT_MS, timeout_ms // 2) / 1000
 
 
 def abort_event(result: DecideResult) -> events.AbortReported | None:
@@ -140,9 +143,6 @@ class Transactions:
         """The times from the submit until the outcome was recorded."""
         self.running: dict[TxId, RunningTransaction] = {}
         self._called: dict[TxId, float] = {}
-        self.absent: dict[str, dict[TxId, RunningTransaction]] = {}
-        """By participant: the transactions that wait for it to connect."""
-        sessions.on_connected.append(self._connected)
 
     def submit(self, request: Submission) -> None:
         """Run a transaction.
@@ -190,10 +190,6 @@ class Transactions:
         """Whether a transaction waits for votes or for its decision."""
         return not all(running.is_decided for running in self.running.values())
 
-    def _connected(self, name: str) -> None:
-        for running in tuple(self.absent.get(name, {}).values()):
-            running.feed(Connected(name))
-
 
 class RunningTransaction:
     """One running transaction."""
@@ -201,7 +197,7 @@ class RunningTransaction:
     __slots__ = (
         "_alarms",
         "_began",
-        "_connect_until",
+        "_cancel_waits",
         "_deadline",
         "_owner",
         "_replied",
@@ -227,8 +223,7 @@ class RunningTransaction:
         """Says what it waits for before it asks for votes; None if it does not wait."""
         self._results: dict[str, Payload] = {}
         """The results of the finished steps of a saga."""
-        self._connect_until = 0.0
-        """Until when to wait for the participant of a saga's next step to connect; 0 if it is connected."""
+        self._cancel_waits: list[Callable[[], None]] = []
         self.coordinator = coordinator_of(request)
         self.is_decided = False
 
@@ -238,11 +233,19 @@ class RunningTransaction:
         absent = next((branch for branch in request.payloads if owner.sessions.pick(branch) is None), None)
         if absent is None:
             self._take_locks(locks)
-        elif owner.alarms.time() - self._began < min(limits.CONNECT_WAIT_MS, request.timeout_ms // 2) / 1000:
-            self._waits_for = lambda: f"{absent} to connect"
-            self._alarms.append(owner.alarms.after(_CONNECT_LOOK_MS, partial(self.await_locks, locks)))
-        else:
-            self.feed(NotBegun(not_connected(absent), absent, AbortCause.NOT_CONNECTED))
+            return
+
+        def connected(session: ParticipantSession | None) -> None:
+            if session is None:
+                self.feed(NotBegun(not_connected(absent), absent, AbortCause.NOT_CONNECTED))
+            else:
+                self.await_locks(locks)
+
+        self._waits_for = lambda: f"{absent} to connect"
+        self._when_connected(absent, self._began + connect_wait_s(request.timeout_ms), connected)
+
+    def _when_connected(self, branch: str, until: float, callback: OnConnected) -> None:
+        self._cancel_waits.append(self._owner.sessions.when_connected(branch, until, callback))
 
     def _take_locks(self, locks: RequestedLocks) -> None:
         owner, request = self._owner, self._request
@@ -291,12 +294,14 @@ class RunningTransaction:
         request, owner = self._request, self._owner
         self._feed_at(self._vote_deadline, PrepareDeadline(self._vote_ms))
         if len(connected) < len(request.payloads):
-            wait_ms = min(limits.CONNECT_WAIT_MS, request.timeout_ms // 2)
-            self._feed_at(owner.alarms.time() + wait_ms / 1000, ConnectDeadline())
+            until = owner.alarms.time() + connect_wait_s(request.timeout_ms)
             for branch in request.payloads:
                 if branch not in connected:
-                    owner.absent.setdefault(branch, {})[request.txid] = self
+                    self._when_connected(branch, until, partial(self._feed_connected, branch))
         self.feed(Started(connected))
+
+    def _feed_connected(self, branch: str, session: ParticipantSession | None) -> None:
+        self.feed(ConnectDeadline() if session is None else Connected(branch))
 
     def feed(self, event: Event) -> None:
         """Pass an event to the protocol. Never raises, because consensus and connections call it."""
@@ -346,16 +351,24 @@ class RunningTransaction:
     # -- votes ----------------------------------------------------------------------------------------------------
 
     def _prepare(self, branch: str) -> None:
-        owner, request = self._owner, self._request
-        session = owner.sessions.pick(branch)
-        left_ms = max(1, round((self._vote_deadline - owner.alarms.time()) * 1000))
+        session = self._owner.sessions.pick(branch)
+        if session is None and self._request.in_order:
+            # The participant was connected when the saga began. It may connect again within a second.
+            until = self._owner.alarms.time() + limits.CONNECT_WAIT_MS / 1000
+            self._when_connected(branch, until, partial(self._resume_saga, branch))
+        else:
+            self._send_prepare(branch, session)
+
+    def _resume_saga(self, step: str, session: ParticipantSession | None) -> None:
+        if self.coordinator.phase is Phase.PREPARING:
+            self._send_prepare(step, session)
+
+    def _send_prepare(self, branch: str, session: ParticipantSession | None) -> None:
         if session is None:
-            if request.in_order and not 0 < self._connect_until <= owner.alarms.time():
-                self._await_participant(branch)
-            else:
-                self._feed_later(BranchVoted(branch, Vote.no(not_connected(branch), cause=AbortCause.NOT_CONNECTED)))
+            self._feed_later(BranchVoted(branch, Vote.no(not_connected(branch), cause=AbortCause.NOT_CONNECTED)))
             return
-        self._connect_until = 0.0
+        owner, request = self._owner, self._request
+        left_ms = max(1, round((self._vote_deadline - owner.alarms.time()) * 1000))
         try:
             payload = self._payload_of_step(branch) if request.in_order else request.payloads[branch]
             if owner.events.transactions_wanted:
@@ -363,20 +376,6 @@ class RunningTransaction:
             session.endpoint.prepare(request.txid, payload, left_ms, partial(self._voted, branch))
         except (LocalProtocolError, NoSuchResult) as error:
             self._feed_later(BranchVoted(branch, Vote.no(str(error))))
-
-    def _await_participant(self, step: str) -> None:
-        """The participant was connected when the saga began, and is missing now.
-
-        It may connect again within a second.
-        """
-        owner = self._owner
-        self._connect_until = self._connect_until or owner.alarms.time() + limits.CONNECT_WAIT_MS / 1000
-
-        def look() -> None:
-            if self.coordinator.phase is Phase.PREPARING:
-                self._prepare(step)
-
-        self._alarms.append(owner.alarms.after(_CONNECT_LOOK_MS, look))
 
     def _payload_of_step(self, step: str) -> Payload:
         """The payload with the results of earlier steps.
@@ -475,12 +474,9 @@ class RunningTransaction:
         for alarm in self._alarms:
             owner.alarms.cancel(alarm)
         self._alarms.clear()
-        for branch in request.payloads:
-            waiting = owner.absent.get(branch)
-            if waiting is not None:
-                waiting.pop(request.txid, None)
-                if not waiting:
-                    del owner.absent[branch]
+        for cancel in self._cancel_waits:
+            cancel()
+        self._cancel_waits.clear()
         self._request = request._replace(payloads={})
         self._results = {}
 

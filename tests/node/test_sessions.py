@@ -9,6 +9,7 @@ from raftcoord import limits
 from raftcoord.limits import NodeBounds
 from raftcoord.node.port_rpc import RpcEndpoint
 from raftcoord.node.sessions import ParticipantSession, Sessions
+from raftcoord.node.timers import TimerQueue
 from raftcoord.rpc.connection import Connection
 
 
@@ -36,7 +37,7 @@ def test_a_session_that_is_closing_is_not_picked() -> None:
     """Its end is told in a later pass of the loop: until then it is still in the table."""
 
     async def main() -> None:
-        sessions = Sessions()
+        sessions = Sessions(TimerQueue())
         one = connected(sessions, "1")
         assert sessions.pick("bank") is one
         one.endpoint.close("it sent garbage")
@@ -45,3 +46,38 @@ def test_a_session_that_is_closing_is_not_picked() -> None:
         assert sessions.pick("bank") is two
 
     asyncio.run(main())
+
+
+async def test_when_connected_calls_back_at_the_connect_and_only_once() -> None:
+    timers, calls = TimerQueue(), []
+    sessions = Sessions(timers)
+    sessions.when_connected("bank", timers.time() + 1, calls.append)
+    session = connected(sessions, "1")
+    assert calls == []  # not during the hello
+    await asyncio.sleep(0.001)
+    assert (calls, len(timers)) == ([session], 0)
+    sessions.when_connected("bank", timers.time() + 1, calls.append)
+    await asyncio.sleep(0.001)
+    assert (calls, len(timers)) == ([session, session], 0)
+
+
+async def test_when_connected_waits_until_the_deadline_if_the_connection_closes_at_once() -> None:
+    timers, calls = TimerQueue(), []
+    sessions = Sessions(timers)
+    sessions.when_connected("bank", timers.time() + 1, calls.append)
+    connected(sessions, "1").endpoint.close("it sent garbage")
+    await asyncio.sleep(0.9)
+    assert calls == []
+    await asyncio.sleep(0.2)
+    assert calls == [None]
+
+
+async def test_cancelled_wait_does_not_call_back() -> None:
+    timers, calls = TimerQueue(), []
+    sessions = Sessions(timers)
+    cancel = sessions.when_connected("bank", timers.time() + 1, calls.append)
+    connected(sessions, "1")
+    cancel()
+    cancel()
+    await asyncio.sleep(2)
+    assert (calls, len(timers)) == ([], 0)
