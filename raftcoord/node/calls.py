@@ -16,7 +16,6 @@ from raftcoord._internal.abort_reasons import no_vote, not_connected, too_late
 from raftcoord._internal.env import Env
 from raftcoord.api import operations
 from raftcoord.api.operations import CallRequest, FinishRequest, TakeBackRequest
-from raftcoord.api.payloads import checked_result
 from raftcoord.core import outcome_queries
 from raftcoord.errors import (
     AbortCause,
@@ -33,11 +32,11 @@ from raftcoord.node.handlers import NOT_ATTEMPTED, RequestHandlers
 from raftcoord.node.replication import ReplicatedLedger, ask
 from raftcoord.node.sessions import ParticipantSession, Sessions, VoteUnknown
 from raftcoord.node.timers import TimerQueue
-from raftcoord.node.transactions import Transactions, connect_wait_s
+from raftcoord.node.transactions import Transactions, checked_vote, connect_wait_s
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError
 from raftcoord.telemetry import events
-from raftcoord.types import State, TxId, TxnStatus, Verdict, Vote, VoteKind
+from raftcoord.types import State, TxId, TxnStatus, Verdict, Vote
 
 
 class ParticipantCalls:
@@ -190,19 +189,13 @@ class _Pending:
 
     def voted(self, vote: Vote | VoteUnknown) -> None:
         txid, name, *_ = self._request
+        vote = checked_vote(name, vote, needs_result=True)
         if self._events.transactions_wanted:
             self._events.tell(events.Voted(txid, name, vote.why if isinstance(vote, VoteUnknown) else vote))
         if isinstance(vote, VoteUnknown):
             self.end(VoteMissing(txid, no_vote(name, own_words(f"participant {name}", vote.why)), vote.cause))
-        elif vote.kind is VoteKind.NO:
-            self.end(vote._replace(reason=own_words(f"participant {name}", vote.reason)))
         else:
-            try:
-                checked_result(vote.result, name)
-            except LocalProtocolError as error:  # the participant is prepared, but its result cannot be returned
-                self.end(VoteMissing(txid, str(error), AbortCause.PARTICIPANT_FAILED))
-            else:
-                self.end(vote)
+            self.end(vote)
 
     def _is_late(self) -> None:
         txid, name, _, _, timeout_ms = self._request

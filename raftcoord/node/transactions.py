@@ -107,6 +107,24 @@ def connect_wait_s(timeout_ms: int) -> float:
     return min(limits.CONNECT_WAIT_MS, timeout_ms // 2) / 1000
 
 
+def checked_vote(branch: str, vote: Vote | VoteUnknown, *, needs_result: bool) -> Vote | VoteUnknown:
+    """The vote of ``branch`` in the form that the node may use and pass on.
+
+    A reason that looks like one recorded by a node is marked as a quotation. If the result is needed and cannot be passed on,
+    the vote counts as unknown, because the branch is prepared.
+    """
+    if isinstance(vote, VoteUnknown):
+        return vote
+    if vote.reason:
+        vote = vote._replace(reason=own_words(f"participant {branch}", vote.reason))
+    if not needs_result or vote.result is None:
+        return vote
+    try:
+        return vote._replace(result=checked_result(vote.result, branch))
+    except LocalProtocolError as error:
+        return VoteUnknown(str(error), AbortCause.PARTICIPANT_FAILED)
+
+
 def abort_event(result: DecideResult) -> events.AbortReported | None:
     """The event for a proposal that was answered with ABORT, else None."""
     decision = result.decision
@@ -387,13 +405,9 @@ class RunningTransaction:
         return payload_of_step(step, self._request.payloads[step], self._results)
 
     def _voted(self, branch: str, vote: Vote | VoteUnknown) -> None:
-        if isinstance(vote, Vote) and vote.reason:
-            vote = vote._replace(reason=own_words(f"participant {branch}", vote.reason))
+        vote = checked_vote(branch, vote, needs_result=self._request.in_order)
         if self._request.in_order and isinstance(vote, Vote) and vote.result is not None:
-            try:
-                self._results[branch] = checked_result(vote.result, branch)
-            except LocalProtocolError as error:
-                vote = VoteUnknown(str(error), AbortCause.PARTICIPANT_FAILED)
+            self._results[branch] = vote.result
         told = self._owner.events
         if told.transactions_wanted:
             told.tell(events.Voted(self._request.txid, branch, vote.why if isinstance(vote, VoteUnknown) else vote))
