@@ -14,7 +14,6 @@ from functools import partial
 
 from raftcoord._internal.abort_reasons import no_vote, not_connected, too_late
 from raftcoord._internal.env import Env
-from raftcoord.api import operations
 from raftcoord.api.operations import CallRequest, FinishRequest, TakeBackRequest
 from raftcoord.core import outcome_queries
 from raftcoord.errors import (
@@ -59,11 +58,8 @@ class ParticipantCalls:
         self._handlers = handlers
         self.is_stopping = False
         """The node closes its connections. A vote that is lost then is not the participant's fault."""
-        handlers.add(operations.CALL, self._call)
-        handlers.add(operations.TAKE_BACK, self._take_back)
-        handlers.add(operations.FINISH, self._finish)
 
-    def _call(self, request: CallRequest, caller: Caller, answer: OnAnswer) -> None:
+    def call(self, request: CallRequest, caller: Caller, answer: OnAnswer) -> None:
         begin = partial(self._begin, request, answer)
         if request.txid.ms >= self._agreement.ledger.horizon_ms:
             begin()
@@ -118,14 +114,14 @@ class ParticipantCalls:
 
     # -- releasing ------------------------------------------------------------------------------------------------
 
-    def _take_back(self, request: TakeBackRequest, caller: Caller, answer: OnAnswer) -> None:
+    def take_back(self, request: TakeBackRequest, caller: Caller, answer: OnAnswer) -> None:
         txid, names, timeout_ms = request
         decision = self._agreement.ledger.decision(txid)
         if decision is not None and decision.verdict is Verdict.COMMIT and not set(names).isdisjoint(decision.branches):
             raise LocalProtocolError(f"transaction {txid} was committed with that participant; nothing was changed")
         self._deliver(txid, dict.fromkeys(names, Verdict.ABORT), self._alarms.time() + timeout_ms / 1000, answer)
 
-    def _finish(self, request: FinishRequest, caller: Caller, answer: OnAnswer) -> None:
+    def finish(self, request: FinishRequest, caller: Caller, answer: OnAnswer) -> None:
         txid, names, timeout_ms = request
         agreement, until = self._agreement, self._alarms.time() + timeout_ms / 1000
 

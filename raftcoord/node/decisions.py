@@ -74,7 +74,6 @@ class DecideHandler:
         self._pauses = pauses
         self._handlers = handlers
         self._env = env
-        handlers.add(operations.DECIDE, self.decide)
 
     # -- many requests --------------------------------------------------------------------------------------------
 

@@ -37,7 +37,6 @@ from raftcoord.node import callers, listings
 from raftcoord.node.admission import Admission
 from raftcoord.node.audit_log import text_of
 from raftcoord.node.callers import Caller, OnAnswer
-from raftcoord.node.commit_pauses import CommitPauses
 from raftcoord.node.heartbeats import Heartbeats
 from raftcoord.node.listings import StoredDecisions
 from raftcoord.node.replication import ReplicatedLedger, ask
@@ -64,7 +63,10 @@ class OperationHandler(NamedTuple):
 
 
 class RequestHandlers:
-    """All request handlers of a node. ``about`` returns more fields for the node's status."""
+    """The table of a node's handlers, which routes.py fills, and the handlers that have no module of their own.
+
+    ``about`` returns more fields for the node's status.
+    """
 
     def __init__(
         self,
@@ -74,7 +76,6 @@ class RequestHandlers:
         admission: Admission,
         transactions: Transactions,
         traces: Traces,
-        pauses: CommitPauses,
         env: Env,
         bounds: NodeBounds,
         *,
@@ -91,9 +92,8 @@ class RequestHandlers:
         self._admission = admission
         self._transactions = transactions
         self._traces = traces
-        self._pauses = pauses
-        self._reports = Reports(sessions, self._loop.time)
-        self._heartbeats = Heartbeats(self._loop.time, env.wall_ms())
+        self.reports = Reports(sessions, self._loop.time)
+        self.heartbeats = Heartbeats(self._loop.time, env.wall_ms())
         self._env = env
         self._clocks: Final = env.clocks
         self._bounds: Final = bounds
@@ -102,35 +102,6 @@ class RequestHandlers:
         self._about = about
         self.listings = listings.Listings()
         self._all: list[OperationHandler] = []
-        self.add(operations.SUBMIT, self._submit)
-        self.add(operations.SAGA, self._saga)
-        self.add(operations.ALIVE, self._heartbeats.take)
-        self.add(operations.STATUS, self._status)
-        self.add(operations.STATUS_OF_BRANCH, self._status_of_branch)
-        self.add(operations.RESOLVE, self._resolve)
-        self.add(operations.RESOLVE_BRANCH, self._resolve_branch)
-        self.add(operations.COMPLETE, self._complete)
-        self.add(operations.PAUSE_COMMITS, pauses.ask)
-        self.add(operations.NODE, self._describe)
-        self.add(operations.TRANSACTIONS, self._list)
-        self.add(operations.FINISHED, self._list_finished)
-        self.add(operations.SHOW, self._show)
-        self.add(operations.TRACE, self._trace)
-        self.add(operations.DAMAGES, self._list_damages)
-        self.add(operations.REPORT_DAMAGE, self._report_damage)
-        self.add(operations.REPORT, self._reports.take)
-        self.add(operations.POSTPONED, self._postponed)
-        self.add(operations.ACTS, self._list_acts)
-        self.add(operations.ACKNOWLEDGE, self._acknowledge)
-        self.add(operations.ACKNOWLEDGE_ALL, self._acknowledge_all)
-        self.add(operations.CLOSE, self._close)
-        self.add(operations.RECORD_OUTCOME, self._record_outcome)
-        self.add(operations.CHANGE_MEMBERS, self._change_members)
-        self.add(operations.LOWER_HORIZON, self._lower_horizon)
-        self.add(operations.RAISE_VERSION, self._raise_version)
-        self.add(operations.PARTICIPANTS, self._participants)
-        self.add(operations.REPLACE_PARTICIPANT, self._replace_participant)
-        self.add(operations.FORGET_PARTICIPANT, self._forget_participant)
 
     def add(self, operation: Operation[R, A], function: Callable[[R, Caller, OnAnswer], None]) -> None:
         """Handle ``operation`` with ``function``, which gets the proven name of the caller as ``who``.
@@ -185,10 +156,10 @@ class RequestHandlers:
 
     # -- deciding -------------------------------------------------------------------------------------------------
 
-    def _saga(self, request: operations.SagaRequest, caller: Caller, answer: OnAnswer) -> None:
-        self._submit(operations.SubmitRequest(*request), caller, answer, in_order=True)
+    def saga(self, request: operations.SagaRequest, caller: Caller, answer: OnAnswer) -> None:
+        self.submit(operations.SubmitRequest(*request), caller, answer, in_order=True)
 
-    def _submit(
+    def submit(
         self, request: operations.SubmitRequest, caller: Caller, answer: OnAnswer, in_order: bool = False
     ) -> None:
         if request.txid.ms >= self._agreement.ledger.horizon_ms:
@@ -261,13 +232,13 @@ class RequestHandlers:
 
         self._ask(outcome_queries.confirmed(otherwise), confirmed, timeout_ms)
 
-    def _status(self, request: operations.TxidRequest, caller: Caller, answer: OnAnswer) -> None:
+    def status(self, request: operations.TxidRequest, caller: Caller, answer: OnAnswer) -> None:
         self._ask(
             outcome_queries.status(self._agreement, request.txid),
             _mapped(partial(self._with_alive, request.txid), answer),
         )
 
-    def _status_of_branch(self, request: operations.BranchRequest, caller: Caller, answer: OnAnswer) -> None:
+    def status_of_branch(self, request: operations.BranchRequest, caller: Caller, answer: OnAnswer) -> None:
         callers.check_own(caller, request.branch)
         answer = _mapped(self._with_running(request.txid), answer)
         self._ask(outcome_queries.status(self._agreement, request.txid, request.branch), answer)
@@ -280,21 +251,21 @@ class RequestHandlers:
     def _with_alive(self, txid: TxId, known: TxnStatus) -> TxnStatus:
         return (
             outcome_queries.running(known, outcome_queries.PROGRAM_ALIVE)
-            if self._heartbeats.may_be_alive(txid)
+            if self.heartbeats.may_be_alive(txid)
             else known
         )
 
-    def _resolve(self, request: operations.ResolveRequest, caller: Caller, answer: OnAnswer) -> None:
+    def resolve(self, request: operations.ResolveRequest, caller: Caller, answer: OnAnswer) -> None:
         who, now_ms = callers.operator(caller), self._env.wall_ms()
         question = outcome_queries.resolve(self._agreement, request.txid, now_ms, who=who, digest=request.digest)
         self._ask(question, answer, request.timeout_ms)
 
-    def _resolve_branch(self, request: operations.ResolveBranchRequest, caller: Caller, answer: OnAnswer) -> None:
+    def resolve_branch(self, request: operations.ResolveBranchRequest, caller: Caller, answer: OnAnswer) -> None:
         callers.check_own(caller, request.branch)
         question = outcome_queries.resolve(self._agreement, request.txid, self._env.wall_ms(), request.branch)
         self._ask(question, answer, request.timeout_ms)
 
-    def _complete(self, request: operations.CompleteRequest, caller: Caller, answer: OnAnswer) -> None:
+    def complete(self, request: operations.CompleteRequest, caller: Caller, answer: OnAnswer) -> None:
         if caller.name:  # a client may complete every branch
             for branch in request.branches or ("",):
                 callers.check_own(caller, branch)
@@ -302,12 +273,12 @@ class RequestHandlers:
 
     # -- damage ---------------------------------------------------------------------------------------------------
 
-    def _report_damage(self, request: operations.DamageReport, caller: Caller, answer: OnAnswer) -> None:
+    def report_damage(self, request: operations.DamageReport, caller: Caller, answer: OnAnswer) -> None:
         callers.check_own(caller, request.branch)
         now_ms, unseen_max = self._env.wall_ms(), self._bounds.damages_unseen_max
         self._ask(repairs.report(self._agreement, *request, now_ms, unseen_max), answer)
 
-    def _postponed(self, request: operations.PostponedOutcome, caller: Caller, answer: OnAnswer) -> None:
+    def report_postponed(self, request: operations.PostponedOutcome, caller: Caller, answer: OnAnswer) -> None:
         txid, branch, what = request
         callers.check_own(caller, branch)
         if self._agreement.ledger.decision(txid) is not None:
@@ -318,20 +289,20 @@ class RequestHandlers:
                 self._events.tell(Postponed(txid, branch, sanitize(what)))
         answer(None)
 
-    def _acknowledge(self, request: operations.AcknowledgeRequest, caller: Caller, answer: OnAnswer) -> None:
+    def acknowledge(self, request: operations.AcknowledgeRequest, caller: Caller, answer: OnAnswer) -> None:
         self._ask(repairs.acknowledge(self._agreement, *request, self._env.wall_ms()), answer)
 
-    def _acknowledge_all(self, request: operations.AcknowledgeAllRequest, caller: Caller, answer: OnAnswer) -> None:
+    def acknowledge_all(self, request: operations.AcknowledgeAllRequest, caller: Caller, answer: OnAnswer) -> None:
         question = repairs.acknowledge_all(self._agreement, *request, self._env.wall_ms())
         self._ask(question, _mapped(lambda done: ManyAcknowledged(*done), answer))
 
-    def _close(self, request: operations.CloseRequest, caller: Caller, answer: OnAnswer) -> None:
+    def close_branch(self, request: operations.CloseRequest, caller: Caller, answer: OnAnswer) -> None:
         self._ask(
             repairs.close(self._agreement, *request, self._env.wall_ms(), lambda name: bool(self._sessions.of(name))),
             answer,
         )
 
-    def _list_damages(self, request: operations.DamageListing, caller: Caller, answer: OnAnswer) -> None:
+    def list_damages(self, request: operations.DamageListing, caller: Caller, answer: OnAnswer) -> None:
         def read() -> DamagePage:
             found = repairs.listed(self._agreement, request.txid)
             pending = sum(not each.acknowledged_by for each in found)
@@ -339,7 +310,7 @@ class RequestHandlers:
 
         self.listings.ask(caller, listings.at_once(read), answer)
 
-    def _list_acts(self, request: AuditLogListing, caller: Caller, answer: OnAnswer) -> None:
+    def list_audit_log(self, request: AuditLogListing, caller: Caller, answer: OnAnswer) -> None:
         def read() -> Page[ActRow]:
             portion, before = listings.Portion[ActRow](ActRow._asdict, self._bounds.listing_bytes_max), request.before
             found = (act for act in self._agreement.ledger[Acts].newest() if before is None or act.key < before)
@@ -350,12 +321,12 @@ class RequestHandlers:
 
         self.listings.ask(caller, listings.at_once(read), answer)
 
-    def _record_outcome(self, request: operations.RecordOutcomeRequest, caller: Caller, answer: OnAnswer) -> None:
+    def record_outcome(self, request: operations.RecordOutcomeRequest, caller: Caller, answer: OnAnswer) -> None:
         self._ask(outcome_queries.record(self._agreement, *request, self._env.wall_ms()), answer)
 
     # -- operator commands ----------------------------------------------------------------------------------------
 
-    def _change_members(self, request: operations.ChangeMembersRequest, caller: Caller, answer: OnAnswer) -> None:
+    def change_members(self, request: operations.ChangeMembersRequest, caller: Caller, answer: OnAnswer) -> None:
         deadline = self._loop.time() + self._bounds.ask_ms / 1000
 
         def changed(result: dict[str, Any] | RaftcoordError) -> None:
@@ -366,12 +337,12 @@ class RequestHandlers:
 
         change_members(self._agreement, self._node, request.step, request.node, deadline, changed)
 
-    def _raise_version(self, request: operations.RaiseVersionRequest, caller: Caller, answer: OnAnswer) -> None:
+    def raise_version(self, request: operations.RaiseVersionRequest, caller: Caller, answer: OnAnswer) -> None:
         if not self._agreement.is_leader:
             raise Unavailable("this node does not lead; ask the leader (raftcoord status)")
         self._ask(raise_version(self._agreement, self._agreement.releases()), answer)
 
-    def _lower_horizon(self, request: operations.LowerHorizonRequest, caller: Caller, answer: OnAnswer) -> None:
+    def lower_horizon(self, request: operations.LowerHorizonRequest, caller: Caller, answer: OnAnswer) -> None:
         agreement, (who, after_ms, _) = self._agreement, request
         if not agreement.is_leader:
             raise Unavailable("this node does not lead; ask the leader (raftcoord status)")
@@ -381,26 +352,26 @@ class RequestHandlers:
         )
         self._ask(question, _mapped(lambda made: dict(made._asdict()), answer))
 
-    def _participants(self, request: operations.ParticipantListing, caller: Caller, answer: OnAnswer) -> None:
+    def list_participants(self, request: operations.ParticipantListing, caller: Caller, answer: OnAnswer) -> None:
         portion = listings.Portion[ParticipantRow](ParticipantRow._asdict, self._bounds.listing_bytes_max)
         for row in self._admission.listed():
             if row.name > request.after and not portion.add(row):
                 break
         answer(portion.page)
 
-    def _replace_participant(
+    def replace_participant(
         self, request: operations.ReplaceParticipantRequest, caller: Caller, answer: OnAnswer
     ) -> None:
         self._ask(self._admission.replace(request.name, request.identity, request.who), answer)
 
-    def _forget_participant(
+    def forget_participant(
         self, request: operations.ForgetParticipantRequest, caller: Caller, answer: OnAnswer
     ) -> None:
         self._ask(self._admission.forget(request.name, request.who), answer)
 
     # -- status and listings --------------------------------------------------------------------------------------
 
-    def _describe(self, request: operations.EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
+    def describe(self, request: operations.EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
         agreement = self._agreement
         ledger = agreement.ledger
         status: NodeStatus = {
@@ -421,7 +392,7 @@ class RequestHandlers:
             "participants": self._sessions.names(),
             "absent": self._admission.absent(),
             "resources": sorted(self._sessions.resources),
-            "reports": self._reports.shown(),
+            "reports": self.reports.shown(),
             "running": len(self._transactions.running),
             "durations": list(self._transactions.durations.counts),
             "peers": agreement.peers_status(),
@@ -431,10 +402,10 @@ class RequestHandlers:
         }
         answer(status)
 
-    def _list(self, request: operations.Listing, caller: Caller, answer: OnAnswer) -> None:
+    def list_transactions(self, request: operations.Listing, caller: Caller, answer: OnAnswer) -> None:
         self.listings.ask(caller, listings.decisions(self._stored, request, self._bounds), answer)
 
-    def _list_finished(self, request: operations.EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
+    def list_finished(self, request: operations.EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
         """Needs a read barrier, because the caller deletes everything that only open transactions need."""
 
         def ask() -> None:
@@ -442,7 +413,7 @@ class RequestHandlers:
 
         self.after_read_barrier(outcome_queries.NOT_THE_LATEST, ask, answer)
 
-    def _show(self, request: operations.TxidRequest, caller: Caller, answer: OnAnswer) -> None:
+    def show(self, request: operations.TxidRequest, caller: Caller, answer: OnAnswer) -> None:
         answer(self._row(request.txid))
 
     def _row(self, txid: TxId) -> Row | None:
@@ -451,7 +422,7 @@ class RequestHandlers:
         row = None if decision is None else listings.row(decision)
         return row if running is None else {**(row or listings.undecided_row(txid)), "running": running.show()}
 
-    def _trace(self, request: operations.TxidRequest, caller: Caller, answer: OnAnswer) -> None:
+    def trace(self, request: operations.TxidRequest, caller: Caller, answer: OnAnswer) -> None:
         self._traces.recall(request.txid, lambda found: answer(self._traced(request.txid, found)))
 
     def _traced(self, txid: TxId, found: RememberedTrace) -> Trace:

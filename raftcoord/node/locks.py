@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord._internal.env import Env
-from raftcoord.api import operations
 from raftcoord.api.answers import Page
 from raftcoord.api.locks import (
     BreakLockRequest,
@@ -29,7 +28,6 @@ from raftcoord.core.tables.table import Command
 from raftcoord.errors import AbortCause, LocalProtocolError, NotKnown, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.callers import Caller, OnAnswer
-from raftcoord.node.handlers import RequestHandlers
 from raftcoord.node.listings import Portion
 from raftcoord.node.lock_queue import LockQueue
 from raftcoord.node.replication import ReplicatedLedger, ask, try_propose
@@ -46,7 +44,6 @@ class LockHandlers:
         self,
         agreement: ReplicatedLedger,
         queue: LockQueue,
-        handlers: RequestHandlers,
         alarms: TimerQueue,
         env: Env,
         bounds: NodeBounds,
@@ -56,11 +53,6 @@ class LockHandlers:
         self._alarms = alarms
         self._env = env
         self._bounds: Final = bounds
-        handlers.add(operations.LOCK, self._lock)
-        handlers.add(operations.UNLOCK, self._unlock)
-        handlers.add(operations.RENEW, self._renew)
-        handlers.add(operations.LOCKS, self._list)
-        handlers.add(operations.BREAK_LOCK, self._break)
 
     @property
     def _table(self) -> LockTable:
@@ -77,7 +69,7 @@ class LockHandlers:
 
     # -- locking and unlocking ------------------------------------------------------------------------------------
 
-    def _lock(self, request: LockRequest, caller: Caller, answer: OnAnswer) -> None:
+    def lock(self, request: LockRequest, caller: Caller, answer: OnAnswer) -> None:
         lease, number, names, shared, program, flow, ttl_ms, timeout_ms, wounds, is_transaction = request
         branches, now_ms = () if is_transaction else None, self._env.wall_ms()
         if is_transaction:
@@ -93,13 +85,13 @@ class LockHandlers:
             lambda: caller.gone,
         )
 
-    def _unlock(self, request: UnlockRequest, caller: Caller, answer: OnAnswer) -> None:
+    def unlock(self, request: UnlockRequest, caller: Caller, answer: OnAnswer) -> None:
         def released(result: Released) -> None:
             answer([LockAnswer(each.number, TicketState(each.state), 0, each.why) for each in result.lost])
 
         self._propose(Release(*request), answer, released)
 
-    def _renew(self, request: RenewRequest, caller: Caller, answer: OnAnswer) -> None:
+    def renew(self, request: RenewRequest, caller: Caller, answer: OnAnswer) -> None:
         def renewed(_: Result) -> None:
             told = [self._queue.state_of((request.lease, number)) for number in request.numbers]
             answer([each for each in told if each.state > TicketState.HELD])
@@ -108,7 +100,7 @@ class LockHandlers:
 
     # -- listing and breaking -------------------------------------------------------------------------------------
 
-    def _list(self, request: LockListing, caller: Caller, answer: OnAnswer) -> None:
+    def list_locks(self, request: LockListing, caller: Caller, answer: OnAnswer) -> None:
         table, portion = self._table, Portion[LockRow](lambda row: row, self._bounds.listing_bytes_max)
         for ticket in table if request.name is None else table.queue(request.name):
             if len(portion.page.rows) == request.limit:
@@ -118,7 +110,7 @@ class LockHandlers:
                 break
         answer(portion.page)
 
-    def _break(self, request: BreakLockRequest, caller: Caller, answer: OnAnswer) -> None:
+    def break_lock(self, request: BreakLockRequest, caller: Caller, answer: OnAnswer) -> None:
         deadline = self._alarms.time() + self._bounds.ask_ms / 1000
         question = self._take_from_holders(*request)
         ask(question, self._agreement, deadline, answer)
@@ -188,7 +180,10 @@ class LeaseExpiry:
         """
         # By lease: the last renewal seen, and when the lease expires.
         self._due: dict[str, tuple[int, float]] = {}
-        alarms.after(self._every_ms, self._look)
+
+    def start(self) -> None:
+        """Check the leases periodically, until the timers are closed."""
+        self._alarms.after(self._every_ms, self._look)
 
     def _look(self) -> None:
         self._alarms.after(self._every_ms, self._look)

@@ -32,6 +32,7 @@ from raftcoord.node.port_rpc import ClientPort
 from raftcoord.node.recovery import Recovery
 from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.retention import Founder, Retirement
+from raftcoord.node.routes import add_routes
 from raftcoord.node.sessions import Sessions
 from raftcoord.node.timers import TimerQueue
 from raftcoord.node.traces import TraceHistory, Traces
@@ -102,7 +103,6 @@ class Node:
             admission,
             self.transactions,
             traces,
-            self._pauses,
             env,
             bounds,
             about=self._about,
@@ -114,8 +114,9 @@ class Node:
         self._calls = ParticipantCalls(
             self.consensus, self.sessions, self.transactions, self.handlers, self._alarms, env
         )
-        LockHandlers(self.consensus, queue, self.handlers, self._alarms, env, bounds)
-        LeaseExpiry(self.consensus, self._alarms, env, bounds)
+        locks = LockHandlers(self.consensus, queue, self._alarms, env, bounds)
+        add_routes(self.handlers, self._pauses, watching, deciding, self._calls, locks)
+        LeaseExpiry(self.consensus, self._alarms, env, bounds).start()
         leader_hints = LeaderHints(self.consensus, self._alarms, env, bounds)
         tenants = FairQueue(self._alarms, bounds, lambda: len(watching) + len(queue))
         self._port = ClientPort(

@@ -64,16 +64,13 @@ class OutcomeWatchers:
         self._count = 0  # of all waiters so far; the key of the next one
         self._due: Timer | None = None
         self._rests_until = 0.0
-        handlers.add(operations.AWAIT, self._await)
-        handlers.add(operations.WATCH, self._watch)
-        handlers.add(operations.IN_FLIGHT, self._in_flight)
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     # -- one transaction ------------------------------------------------------------------------------------------
 
-    def _await(self, request: operations.AwaitRequest, caller: Caller, answer: OnAnswer) -> None:
+    def await_outcome(self, request: operations.AwaitRequest, caller: Caller, answer: OnAnswer) -> None:
         txid, agreement, deadline = request.txid, self._agreement, self._deadline(request.timeout_ms)
 
         def found() -> None:
@@ -92,7 +89,7 @@ class OutcomeWatchers:
 
     # -- all transactions -----------------------------------------------------------------------------------------
 
-    def _watch(self, request: operations.WatchRequest, caller: Caller, answer: OnAnswer) -> None:
+    def watch(self, request: operations.WatchRequest, caller: Caller, answer: OnAnswer) -> None:
         after, prefix, timeout_ms = request
         agreement, deadline = self._agreement, self._deadline(timeout_ms)
         if after is None:
@@ -183,7 +180,7 @@ class OutcomeWatchers:
 
     # -- transactions in flight -----------------------------------------------------------------------------------
 
-    def _in_flight(self, request: operations.InFlightRequest, caller: Caller, answer: OnAnswer) -> None:
+    def in_flight(self, request: operations.InFlightRequest, caller: Caller, answer: OnAnswer) -> None:
         after, names = request.after, frozenset(request.branches)
         if after is None:
             self._read(caller, self._open_among(names), answer)

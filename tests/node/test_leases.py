@@ -32,7 +32,7 @@ class Leader:
         self._ring: Callable[[], None]
         self.index = 10
         self.apply(Acquire(LEASE, 1, "worker", int(TTL_S * 1000), ("a",), False, 1, 0))
-        LeaseExpiry(self, self, Env.real(), NodeBounds())  # type: ignore[arg-type]
+        LeaseExpiry(self, self, Env.real(), NodeBounds()).start()  # type: ignore[arg-type]
 
     def apply(self, command: Any) -> None:
         self.index += 1

@@ -1,0 +1,68 @@
+"""Which handler serves each operation of api/operations.py."""
+
+from __future__ import annotations
+
+from raftcoord.api import operations
+from raftcoord.node.calls import ParticipantCalls
+from raftcoord.node.commit_pauses import CommitPauses
+from raftcoord.node.decisions import DecideHandler
+from raftcoord.node.handlers import RequestHandlers
+from raftcoord.node.locks import LockHandlers
+from raftcoord.node.watches import OutcomeWatchers
+
+
+def add_routes(
+    handlers: RequestHandlers,
+    pauses: CommitPauses,
+    watchers: OutcomeWatchers,
+    decisions: DecideHandler,
+    calls: ParticipantCalls,
+    locks: LockHandlers,
+) -> None:
+    """Register a handler for every operation in ``handlers``."""
+    add = handlers.add
+    add(operations.SUBMIT, handlers.submit)
+    add(operations.SAGA, handlers.saga)
+    add(operations.ALIVE, handlers.heartbeats.take)
+    add(operations.STATUS, handlers.status)
+    add(operations.STATUS_OF_BRANCH, handlers.status_of_branch)
+    add(operations.RESOLVE, handlers.resolve)
+    add(operations.RESOLVE_BRANCH, handlers.resolve_branch)
+    add(operations.COMPLETE, handlers.complete)
+    add(operations.PAUSE_COMMITS, pauses.ask)
+    add(operations.NODE, handlers.describe)
+    add(operations.TRANSACTIONS, handlers.list_transactions)
+    add(operations.FINISHED, handlers.list_finished)
+    add(operations.SHOW, handlers.show)
+    add(operations.TRACE, handlers.trace)
+    add(operations.DAMAGES, handlers.list_damages)
+    add(operations.REPORT_DAMAGE, handlers.report_damage)
+    add(operations.REPORT, handlers.reports.take)
+    add(operations.POSTPONED, handlers.report_postponed)
+    add(operations.ACTS, handlers.list_audit_log)
+    add(operations.ACKNOWLEDGE, handlers.acknowledge)
+    add(operations.ACKNOWLEDGE_ALL, handlers.acknowledge_all)
+    add(operations.CLOSE, handlers.close_branch)
+    add(operations.RECORD_OUTCOME, handlers.record_outcome)
+    add(operations.CHANGE_MEMBERS, handlers.change_members)
+    add(operations.LOWER_HORIZON, handlers.lower_horizon)
+    add(operations.RAISE_VERSION, handlers.raise_version)
+    add(operations.PARTICIPANTS, handlers.list_participants)
+    add(operations.REPLACE_PARTICIPANT, handlers.replace_participant)
+    add(operations.FORGET_PARTICIPANT, handlers.forget_participant)
+
+    add(operations.AWAIT, watchers.await_outcome)
+    add(operations.WATCH, watchers.watch)
+    add(operations.IN_FLIGHT, watchers.in_flight)
+
+    add(operations.DECIDE, decisions.decide)
+
+    add(operations.CALL, calls.call)
+    add(operations.TAKE_BACK, calls.take_back)
+    add(operations.FINISH, calls.finish)
+
+    add(operations.LOCK, locks.lock)
+    add(operations.UNLOCK, locks.unlock)
+    add(operations.RENEW, locks.renew)
+    add(operations.LOCKS, locks.list_locks)
+    add(operations.BREAK_LOCK, locks.break_lock)
