@@ -250,9 +250,9 @@ def lower_horizon(
         raise LocalProtocolError(f"the horizon {why}, so there is nothing to lower; nothing was changed")
     if not after_ms and any(is_lowering(damage) for damage in applied.ledger.damages()):
         raise LocalProtocolError(
-            "the horizon was lowered before (raftcoord audit-log), and without --after a forgotten txid could become undecided; "
-            "nothing was changed. Wait until the clocks reach the horizon, or give --after with the latest time that any "
-            "clock of a machine with programs has shown"
+            "the horizon was lowered before (raftcoord audit-log), and without --after a forgotten txid could become "
+            "undecided; nothing was changed. Wait until the clocks reach the horizon, or give --after with the latest "
+            "time that any clock of a machine with programs has shown"
         )
     late_ms = max((each.txid.ms for each in applied.ledger.open_decisions() if each.txid.ms < was_ms), default=0)
     if late_ms >= horizon_ms:

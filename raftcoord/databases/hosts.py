@@ -42,9 +42,10 @@ class DatabaseHost(NamedTuple):
 
 
 def parse_hosts(authority: str) -> list[tuple[str, int | None]]:
-    """The hosts and ports in ``authority``, the part of a URL between '//' and the path. Raises ValueError if one is invalid.
+    """The hosts and ports in the part of a URL between '//' and the path. Raises ValueError if one is invalid.
 
-    A host is percent-decoded, has no brackets, and is "" if it is missing. It keeps its case, which matters to a password file.
+    A host is percent-decoded, has no brackets, and is "" if it is missing. It keeps its case, which matters to a
+    password file.
     """
     hosts = []
     for item in authority.rpartition("@")[2].split(","):

@@ -63,7 +63,7 @@ class Place(abc.ABC):
         return None
 
     def locations(self, url: str) -> set[object]:
-        """One value for each server of ``url``, or for its file. Different spellings of a location have equal values."""
+        """One value for each server of ``url``, or for its file. All spellings of a location have equal values."""
         return {os.path.realpath(self.file(url) or url)}
 
     @abc.abstractmethod

@@ -129,10 +129,10 @@ class Sessions:
         return made
 
     def when_connected(self, name: str, until: float, callback: OnConnected) -> Callable[[], None]:
-        """Call ``callback`` with a session of ``name`` as soon as there is one, or with None at ``until`` (loop time, s).
+        """Call ``callback`` with a session of ``name`` as soon as there is one, or with None at ``until`` (s).
 
-        The callback always runs from a timer, so it never interrupts this call or a hello. Returns a function that cancels
-        the wait.
+        The callback always runs from a timer, so it never interrupts this call or a hello. Returns a function that
+        cancels the wait.
         """
         deadline: Timer = self._timers.at(until, lambda: self._end_wait(name, deadline))
         self._waits.setdefault(name, {})[deadline] = callback

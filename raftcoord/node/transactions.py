@@ -110,8 +110,8 @@ def connect_wait_s(timeout_ms: int) -> float:
 def checked_vote(branch: str, vote: Vote | VoteUnknown, *, needs_result: bool) -> Vote | VoteUnknown:
     """The vote of ``branch`` in the form that the node may use and pass on.
 
-    A reason that looks like one recorded by a node is marked as a quotation. If the result is needed and cannot be passed on,
-    the vote counts as unknown, because the branch is prepared.
+    A reason that looks like one recorded by a node is marked as a quotation. If the result is needed and cannot be
+    passed on, the vote counts as unknown, because the branch is prepared.
     """
     if isinstance(vote, VoteUnknown):
         return vote

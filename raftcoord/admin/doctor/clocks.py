@@ -27,8 +27,8 @@ HORIZON: Final = "horizon"
 RETENTION: Final = "retention"
 _LOWER: Final = (
     "correct the clocks first (the rows of each node); then run: raftcoord horizon lower --as NAME. It explains the "
-    "consequences, and changes nothing until you confirm them. If it was already lowered with --after (see raftcoord audit-log), "
-    "wait instead"
+    "consequences, and changes nothing until you confirm them. If it was already lowered with --after (see "
+    "raftcoord audit-log), wait instead"
 )
 _WAIT: Final = "wait until the clocks have reached it; it is too close to them to be lowered"
 

@@ -27,8 +27,8 @@ After ``Deliver`` other parts of the node repeat the outcome until each branch h
 the ledger. The coordinator then remains only for a caller that waits for the acknowledgements, and ends at
 the deadline.
 
-Three tables drive the coordinator: MOVES chooses the action for an event, BALLOTS the next state of a vote, and REPLIES the
-reply to the caller. A missing key is a bug, which ``broken`` reports.
+Three tables drive the coordinator: MOVES chooses the action for an event, BALLOTS the next state of a vote, and REPLIES
+the reply to the caller. A missing key is a bug, which ``broken`` reports.
 """
 
 from __future__ import annotations
