@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from typing import Any, Final
-from urllib.parse import quote, urlsplit
+from urllib.parse import parse_qsl, quote, urlsplit
 
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError
@@ -66,16 +66,19 @@ class RedisStream:
         except ImportError:
             raise ConfigError("the client of Redis is not installed: pip install 'raftcoord[redis]'") from None
         self._error: Any = redis.RedisError
-        timeouts = {"socket_timeout": _REDIS_TIMEOUT_S, "socket_connect_timeout": _REDIS_TIMEOUT_S}
+        options = {"socket_timeout": _REDIS_TIMEOUT_S, "socket_connect_timeout": _REDIS_TIMEOUT_S}
         try:
-            self._client: Any = redis.Redis.from_url(url, **timeouts)
+            parts = urlsplit(url)
+            if parts.scheme == "rediss" and ("ssl_cert_reqs", "none") not in parse_qsl(parts.query):
+                options["ssl_check_hostname"] = True  # redis-py 5 accepts a certificate for any host by default
+            self._client: Any = redis.Redis.from_url(url, **options)
             pool = self._client.connection_pool
             pool.connection_class(**pool.connection_kwargs)  # checks the options, and does not connect
         except TypeError as error:
             raise ConfigError(f"the URL of Redis has an unknown option ({error}): remove or correct it") from None
         except ValueError:
             raise ConfigError("the URL of Redis cannot be used: write redis://HOST:PORT/DATABASE") from None
-        path = urlsplit(url).path.strip("/")
+        path = parts.path.strip("/")
         if path and not path.isdecimal():
             log.warning(
                 "the path in the URL of Redis is ignored, because it is not the number of a database. Messages go to "
@@ -86,7 +89,7 @@ class RedisStream:
         """See Adapter."""
         try:
             self._client.xadd(message.topic, {"id": message.id, "key": message.key, "body": message.body})
-        except self._error as error:
+        except (self._error, ValueError) as error:  # ValueError: redis-py 5, if ``close`` interrupts the call
             raise NotDelivered(f"Redis has not accepted it: {error}") from None
 
     def close(self) -> None:

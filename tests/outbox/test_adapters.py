@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, nullcontext
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,10 @@ from raftcoord.errors import ConfigError
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import OutboxMessage, put
 from raftcoord.outbox.adapters import RedisStream, Webhook
+from raftcoord.outbox.relay import NotDelivered
 from raftcoord.processes.ports import free_ports
+from raftcoord.tls.authority import Authority
+from raftcoord.tls.principals import Principal
 from tests.outbox.programs import program
 from tests.outbox.targets import Hook, relaying, speaking
 from tests.support.until import until
@@ -167,6 +170,36 @@ def test_redis_gets_each_topic_as_a_stream(url: str, redis_server: str) -> None:
         numbers = [json.loads(entry["body"])["n"] for entry in found if entry["key"] == key]
         assert numbers == sorted(numbers)
         assert len(numbers) == 10
+
+
+@pytest.mark.parametrize(
+    ("host", "options", "refusal"),
+    [
+        ("127.0.0.1", "", ""),
+        ("other.example", "", "certificate is not valid for '127.0.0.1'"),
+        ("other.example", "&ssl_cert_reqs=none", ""),
+    ],
+    ids=["same host", "other host", "verification off"],
+)
+def test_rediss_checks_the_host_in_the_certificate(tmp_path: Path, host: str, options: str, refusal: str) -> None:
+    """redis-py 5 does not check it by default."""
+    server = shutil.which("redis-server")
+    if server is None:
+        pytest.skip("NOT TESTED: messages to Redis: redis-server is not installed")
+    pem = Authority.init(tmp_path / "certs", "test").issue(Principal.parse("node:n1"), hosts=[host])
+    (port,) = free_ports(1)
+    command = [server, "--port", "0", "--bind", "127.0.0.1", "--save", "", "--dir", tmp_path, "--tls-port", str(port)]
+    command += ["--tls-cert-file", pem, "--tls-key-file", pem, "--tls-auth-clients", "no"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert any("Ready to accept connections" in line for line in process.stdout or ())
+            with (
+                closing(RedisStream(f"rediss://127.0.0.1:{port}/0?ssl_ca_certs={pem}{options}")) as adapter,
+                pytest.raises(NotDelivered, match=refusal) if refusal else nullcontext(),
+            ):
+                adapter.send(OutboxMessage(1, "id-1", "orders", "alice", "{}", 1))
+        finally:
+            process.kill()
 
 
 def test_without_the_client_of_redis_the_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
