@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 import gc
 from contextlib import closing
+from importlib.metadata import version
 from typing import Any
 
 import pytest
+from packaging.version import Version
 from sqlalchemy import Engine, create_engine, event, select, text, update
 from sqlalchemy import orm as sa_orm
 from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError, OperationalError
@@ -431,6 +433,7 @@ def test_a_wrong_timeout_is_refused(shop: Shop, client: Client, engines: Any) ->
         shop.sessions(client, engines, timeout=0)()
 
 
+@pytest.mark.skipif(Version(version("SQLAlchemy")) < Version("2.0.51"), reason="SQLAlchemy replaces the error")
 def test_a_plain_session_of_two_phases_cannot_prepare_on_attached_engines(shop: Shop, engines: Any) -> None:
     with sa_orm.Session(twophase=True, binds={User: engines[0], Address: engines[1]}) as session:
         session.add(spongebob())
