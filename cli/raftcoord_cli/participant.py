@@ -147,10 +147,10 @@ def check(url: str, payload: str, run: str, watch: str, secret_file: Path | None
     """
     from raftcoord.participants.http.checks import check_all
     from raftcoord.participants.http.service import read_secret, trusted
-    from raftcoord.participants.http.service_under_test import ServiceUnderCheck
+    from raftcoord.participants.http.service_under_test import ServiceUnderTest
 
     found = []
-    with ServiceUnderCheck(trusted(url, read_secret(secret_file)), payload, run, watch) as service:
+    with ServiceUnderTest(trusted(url, read_secret(secret_file)), payload, run, watch) as service:
         for each in check_all(service):
             found.append(each)
             output.progress(_shown(each))

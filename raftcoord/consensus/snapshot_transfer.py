@@ -1,9 +1,9 @@
-"""Copies of the ledger for peers that need compacted log entries.
+"""Snapshot transfer: the leader sends its ledger to a follower that needs log entries which were compacted.
 
-The leader copies its node.db, and sends the copy in chunks with a checksum of the whole file. Each chunk is
-acknowledged before the next is sent. The receiver writes a file, and installs it in one commit or not at all. If a
-transfer fails, the leader starts a new one the next time it finds that this peer is behind. The receiver keeps its
-incomplete file until then, or until it restarts.
+The leader copies its node.db, and sends this snapshot in chunks, with a checksum of the whole file. Each chunk is
+acknowledged before the next is sent. The follower writes a file, and installs it in one commit or not at all. If a
+transfer fails, the leader starts a new one after a backoff. The follower keeps its incomplete file until then, or until
+it restarts. Wire names, limits and log messages call a snapshot a copy.
 
     copy_begin  [term, index, index_term, bytes, crc32]
     copy_chunk  [offset, data]
@@ -137,14 +137,14 @@ class SnapshotSender:
             )
 
 
-def _refuse_without_room(directory: Path, size: int) -> None:
+def _check_free_space(directory: Path, size: int) -> None:
     try:
         check_room(directory, size, "the copy of the ledger that a leader sends")
     except StorageError as error:
         raise Unavailable(str(error)) from None
 
 
-def room_for(size: int, node_db: Path) -> int:
+def space_needed(size: int, node_db: Path) -> int:
     """The bytes that a copy of ``size`` needs until it is installed.
 
     It is stored in the incoming file and, with its indexes, in node.db-wal and in ``node_db`` at the same time. The
@@ -175,7 +175,7 @@ class SnapshotReceiver:
             case [int(term), int(index), int(index_term), int(size), int(crc)] if all(map(_is_number, params)):
                 check(term, index, index_term)
                 self.drop()  # an unfinished copy: its room is needed now
-                _refuse_without_room(self._path.parent, room_for(size, self._path.with_name(DB_FILE)))
+                _check_free_space(self._path.parent, space_needed(size, self._path.with_name(DB_FILE)))
                 self._path.write_bytes(b"")
                 self._sender, self._received = sender, 0
                 self._info = SnapshotInfo(index=index, term=index_term, bytes=size, crc32=crc)

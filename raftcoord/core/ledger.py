@@ -1,8 +1,8 @@
-"""The ledger as a state machine: a set of tables that the same commands change in the same way on every node.
+"""The ledger, a replicated state machine: tables that the same commands change in the same way on every node.
 
-``apply`` is total: it raises for no decoded command (hazard H9). ``take_changes`` returns what has changed; the caller
-stores that in one commit with the applied index. Each table defines its commands, what is stored of it, and how it is
-copied.
+``apply`` never raises for a decoded command, because every node would fail at the same log entry (hazard H9).
+``take_changes`` returns what has changed; the caller stores that in one commit with the applied index. Each table
+defines its commands, its stored form, and its part of a snapshot.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MethodType
 from typing import Final, TypeVar, cast
 
-from raftcoord.core.tables.audit_log import Acts
-from raftcoord.core.tables.cluster_id import Founding
+from raftcoord.core.tables.audit_log import AuditLog
+from raftcoord.core.tables.cluster_id import ClusterIdTable
 from raftcoord.core.tables.damages import Damage, Damages
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Decide, Decisions, Result
 from raftcoord.core.tables.horizon import Horizon
 from raftcoord.core.tables.locks import LockTable
-from raftcoord.core.tables.lost_range import Gap
+from raftcoord.core.tables.lost_range import LostRangeTable
 from raftcoord.core.tables.members import ClusterMembers, Members
 from raftcoord.core.tables.participants import Binding, Participants
 from raftcoord.core.tables.table import EMPTY, Changes, Command, Part, Table
@@ -32,12 +32,12 @@ TABLES: Final[tuple[type[Table], ...]] = (
     Decisions,
     Damages,
     Horizon,
-    Founding,
+    ClusterIdTable,
     Participants,
     ClusterMembers,
-    Gap,
+    LostRangeTable,
     LockTable,
-    Acts,
+    AuditLog,
     ClusterVersion,
 )
 """In the order of creation: a table may use those before it."""
@@ -126,7 +126,7 @@ class Ledger:
     @property
     def cluster(self) -> str:
         """The cluster's id; "" before the cluster is founded."""
-        return self[Founding].cluster
+        return self[ClusterIdTable].cluster
 
     @property
     def version(self) -> int:
@@ -136,7 +136,7 @@ class Ledger:
     @property
     def enrolled(self) -> Mapping[str, str]:
         """Node name -> identity, for nodes that were replaced before members were part of the ledger."""
-        return self[Founding].enrolled
+        return self[ClusterIdTable].enrolled
 
     @property
     def horizon_ms(self) -> int:
@@ -146,13 +146,13 @@ class Ledger:
     @property
     def lost_until_ms(self) -> int:
         """The end of the gap (Unix time, ms), before which decisions may be lost; 0 if there is no gap."""
-        extent = self[Gap].extent
+        extent = self[LostRangeTable].extent
         return 0 if extent is None else extent.until_ms
 
     @property
     def recovery(self) -> int:
         """The number of the recovery that created this cluster; 0: none. A later recovery has a higher number."""
-        extent = self[Gap].extent
+        extent = self[LostRangeTable].extent
         return 0 if extent is None else extent.number
 
     @property

@@ -1,22 +1,21 @@
-"""Requests for the outcome of a transaction: the possible answers, and the steps that must come first.
+"""Queries for the outcome of a transaction: the possible answers, and the steps that must come first.
 
-A request is a generator. It looks at the ledger as this node has applied it:
+A query is a generator. It reads the ledger as this node has applied it:
 
     recorded                              final: any node answers at once
     absent, and older than the horizon    FORGOTTEN after a read barrier, because the horizon may have been lowered
-    absent                                proves nothing before a read barrier (Confirm); then it looks again
-    absent, and the caller uses resolve   it proposes ABORT (Propose) and returns the ledger's answer
-    absent, and in the gap                no node gives an outcome until an operator has recorded one
-                                          (tables/lost_range.py)
+    absent                                proves nothing before a read barrier; then the query reads again
+    absent, and the caller uses resolve   the query proposes ABORT and returns the ledger's answer
+    absent, and in the lost range         no outcome until an operator has recorded one (tables/lost_range.py)
 
-The generator yields the next step and receives its result. It returns the answer or raises it as an error.
-node/handlers.py carries out the steps, and adds what depends on time, on other nodes and on callers:
+The generator yields the next step and receives its result. It returns the answer or raises an error. ``run_query`` in
+node/replication.py carries out the steps:
 
-    Confirm    receives (term, index) of the barrier, or raises Unavailable
-    Propose    receives the Result, or raises NotKnown. If nothing was attempted, the request ends without resuming
+    ReadBarrier   receives (term, index) of the barrier, or raises Unavailable
+    Propose       receives the Result, or raises NotKnown. If nothing was attempted, the query ends without resuming
 
-Rules: an outcome is what the ledger has recorded, with the term and index of its log entry, not what was proposed. A
-missing decision is not an ABORT. Read ``applied.ledger`` again after each yield, because the node may have installed a
+An outcome is what the ledger has recorded, with the term and index of its log entry, not what was proposed. A missing
+decision is not an ABORT. Read ``applied.ledger`` again after each yield, because the node may have installed a
 snapshot.
 """
 
@@ -93,7 +92,7 @@ class Propose(NamedTuple):
 
 
 _T = TypeVar("_T")
-Question = Generator[ReadBarrier | Propose, Any, _T]
+Query = Generator[ReadBarrier | Propose, Any, _T]
 
 # -- what is known ------------------------------------------------------------------------------------------------
 
@@ -115,7 +114,7 @@ def abort_command(applied: AppliedState, txid: TxId, reason: str, cause: AbortCa
     return Decide(txid, Verdict.ABORT, (), reason, "", now_ms, None, cause.value).for_version(applied.ledger.version)
 
 
-def running(known: TxnStatus, reason: str = RUNS_HERE) -> TxnStatus:
+def with_running_reason(known: TxnStatus, reason: str = RUNS_HERE) -> TxnStatus:
     """Add the reason to an UNDECIDED status.
 
     It has one only while a coordinator is expected to decide the transaction.
@@ -124,39 +123,39 @@ def running(known: TxnStatus, reason: str = RUNS_HERE) -> TxnStatus:
 
 
 def status_of_result(txid: TxId, result: DecideResult, applied: AppliedState) -> TxnStatus:
-    """The status after the ledger has answered a Decide or a Fill."""
-    return forgotten(txid, applied) if result.decision is None else status_of_decision(result.decision)
+    """The status after the ledger has answered a Decide or a RecordLostOutcome."""
+    return forgotten_status(txid, applied) if result.decision is None else status_of_decision(result.decision)
 
 
-def forgotten(txid: TxId, applied: AppliedState) -> TxnStatus:
+def forgotten_status(txid: TxId, applied: AppliedState) -> TxnStatus:
     """FORGOTTEN, as of the last entry that was applied here."""
     reason, code = (LOST_REASON, LOST_CODE) if applied.ledger.in_gap(txid) else (FORGOTTEN_REASON, None)
     return TxnStatus(State.FORGOTTEN, reason, "", applied.applied_term, applied.applied_index, None, code)
 
 
-def is_past(txid: TxId, applied: AppliedState) -> bool:
+def is_expired(txid: TxId, applied: AppliedState) -> bool:
     """Whether a txid without a decision can no longer get one, as far as this node has applied the log."""
     return txid.ms < applied.ledger.horizon_ms or applied.ledger.in_gap(txid)
 
 
-def undecided(term: int, index: int) -> TxnStatus:
+def undecided_status(term: int, index: int) -> TxnStatus:
     """UNDECIDED, as of a read barrier."""
     return TxnStatus(State.UNDECIDED, "", "", term, index)
 
 
-def recorded(txid: TxId, applied: AppliedState) -> TxnStatus | None:
+def recorded_status(txid: TxId, applied: AppliedState) -> TxnStatus | None:
     """The recorded outcome, which is final, or None if this node has applied none."""
     decision = applied.ledger.decision(txid)
     return None if decision is None else status_of_decision(decision)
 
 
-def final(txid: TxId, applied: AppliedState) -> TxnStatus | None:
+def final_status(txid: TxId, applied: AppliedState) -> TxnStatus | None:
     """The final status: a recorded outcome or FORGOTTEN. None: undecided.
 
     Call it only after a read barrier. A node that lags may still have the horizon from before an operator lowered it
     (``repairs.lower_horizon``), and newer decisions lie below that.
     """
-    return recorded(txid, applied) or (forgotten(txid, applied) if is_past(txid, applied) else None)
+    return recorded_status(txid, applied) or (forgotten_status(txid, applied) if is_expired(txid, applied) else None)
 
 
 def for_branch(known: TxnStatus, txid: TxId, branch: str, applied: AppliedState) -> TxnStatus:
@@ -169,10 +168,10 @@ def for_branch(known: TxnStatus, txid: TxId, branch: str, applied: AppliedState)
     Two cases break that argument, so FORGOTTEN stays FORGOTTEN, and the branch waits for an operator:
 
     - Damage was recorded for this branch. An operator's word has then replaced the acknowledgement.
-    - The txid is in the gap, so its decision may be lost.
+    - The txid is in the lost range, so its decision may be lost.
 
-    A COMMIT that an operator recorded in the gap names the branches that the operator knew. The lost decision named all
-    prepared branches, so each of them commits.
+    A COMMIT that an operator recorded in the lost range names the branches that the operator knew. The lost decision
+    named all prepared branches, so each of them commits.
     """
     if known.state is State.FORGOTTEN:
         if applied.ledger.in_gap(txid):
@@ -188,7 +187,7 @@ def for_branch(known: TxnStatus, txid: TxId, branch: str, applied: AppliedState)
 
 
 def recorded_by_operator(decision: Decision, applied: AppliedState) -> bool:
-    """Whether an operator recorded this COMMIT in the gap (Fill). Only such a COMMIT has a reason."""
+    """Whether an operator recorded this COMMIT with RecordLostOutcome. Only such a COMMIT has a reason."""
     return bool(decision.verdict and decision.reason) and applied.ledger.in_gap(decision.txid)
 
 
@@ -204,7 +203,7 @@ NOT_THE_LATEST: Final = (
 # -- questions ----------------------------------------------------------------------------------------------------
 
 
-def confirmed(otherwise: str) -> Question[tuple[int, int]]:
+def read_barrier(otherwise: str) -> Query[tuple[int, int]]:
     """Pass a read barrier and return its (term, index). Raises Unavailable with the text ``otherwise``."""
     try:
         reached: tuple[int, int] = yield ReadBarrier()
@@ -213,28 +212,28 @@ def confirmed(otherwise: str) -> Question[tuple[int, int]]:
     return reached
 
 
-def status(applied: AppliedState, txid: TxId, branch: str | None = None) -> Question[TxnStatus]:
+def status(applied: AppliedState, txid: TxId, branch: str | None = None) -> Query[TxnStatus]:
     """The status of ``txid``. Changes nothing. ``branch``: as this branch must take it."""
-    known = recorded(txid, applied)
+    known = recorded_status(txid, applied)
     if known is None:
-        term, index = yield from confirmed(NOT_THE_LATEST)
-        known = final(txid, applied) or undecided(term, index)
+        term, index = yield from read_barrier(NOT_THE_LATEST)
+        known = final_status(txid, applied) or undecided_status(term, index)
     return as_seen_by(branch, known, txid, applied)
 
 
 def resolve(
     applied: AppliedState, txid: TxId, now_ms: int, branch: str | None = None, who: str = "", digest: str = ""
-) -> Question[TxnStatus]:
+) -> Query[TxnStatus]:
     """The outcome of ``txid``. If it is undecided, this proposes ABORT.
 
     ``who``: the operator who asked; the recorded reason names them. "": a program asked. ``digest``: of the transaction
     that the caller means; "": any. Raises TxidUsed if another transaction was recorded under this txid. Clusters below
     version DIGESTS cannot tell.
     """
-    known = recorded(txid, applied)
-    if known is None and is_past(txid, applied):
-        yield from confirmed(NOT_THE_LATEST)
-        known = final(txid, applied)
+    known = recorded_status(txid, applied)
+    if known is None and is_expired(txid, applied):
+        yield from read_barrier(NOT_THE_LATEST)
+        known = final_status(txid, applied)
     if known is None:
         check_decidable(txid, now_ms)
         reason = presumed_abort(who or (f"branch {branch!r}" if branch else ""))
@@ -246,23 +245,23 @@ def resolve(
             raise InDoubt(txid, FATE_UNKNOWN) from None
         known = status_of_result(txid, result, applied)
     decision = applied.ledger.decision(txid) if digest and applied.ledger.version >= DIGESTS else None
-    if decision is not None and not is_same(decision, digest, applied):
-        raise used(txid, decision, digest)
+    if decision is not None and not is_same_transaction(decision, digest, applied):
+        raise txid_used_error(txid, decision, digest)
     return as_seen_by(branch, known, txid, applied)
 
 
 def record(
     applied: AppliedState, txid: TxId, verdict: Verdict, branches: tuple[str, ...], who: str, why: str, now_ms: int
-) -> Question[TxnStatus]:
-    """Record the outcome of a transaction in the gap, which operator ``who`` has found out. Returns the
+) -> Query[TxnStatus]:
+    """Record the outcome of a transaction in the lost range, which operator ``who`` has found out. Returns the
     recorded outcome.
 
     That is another one if an outcome was recorded before.
     """
-    yield from confirmed(
+    yield from read_barrier(
         "nothing was recorded: this node could not confirm the latest decisions in time; record it again"
     )
-    known = recorded(txid, applied)
+    known = recorded_status(txid, applied)
     if known is None:
         if not applied.ledger.in_gap(txid):
             raise LocalProtocolError(
@@ -282,10 +281,10 @@ def record(
     return known
 
 
-def complete(applied: AppliedState, txid: TxId, branches: tuple[str, ...] | None) -> Question[None]:
+def complete(applied: AppliedState, txid: TxId, branches: tuple[str, ...] | None) -> Query[None]:
     """Record that ``branches`` (None: all) have carried out the outcome. Does nothing if the decision was forgotten."""
     if applied.ledger.decision(txid) is None:
-        yield from confirmed("nothing was completed: this node could not confirm the decision in time; retry")
+        yield from read_barrier("nothing was completed: this node could not confirm the decision in time; retry")
     decision = applied.ledger.decision(txid)
     if decision is None:
         if txid.ms >= applied.ledger.horizon_ms:
@@ -318,7 +317,7 @@ def check_new(
     """
     decision = applied.ledger.decision(txid)
     if decision is not None:
-        raise used(txid, decision, digest)
+        raise txid_used_error(txid, decision, digest)
     if txid in running:
         raise TxidUsed(
             f"txid {txid} is used by a transaction that this node is running; get its outcome (await, or submit the "
@@ -362,21 +361,21 @@ def check_has_branch(decision: Decision, branch: str) -> None:
         )
 
 
-def is_same(decision: Decision, digest: str, applied: AppliedState) -> bool:
+def is_same_transaction(decision: Decision, digest: str, applied: AppliedState) -> bool:
     """Whether ``decision`` answers a transaction with this digest, which the client submits again. False if
     ``digest`` is "".
 
     Two kinds of decisions have no digest and answer any transaction:
 
     - an ABORT that another node or program proposed: nothing ever happens under that txid
-    - an outcome that an operator recorded in the gap: the original digest is lost
+    - an outcome that an operator recorded in the lost range: the original digest is lost
     """
     if decision.digest is not None:
         return decision.digest == digest
     return bool(digest) and (decision.verdict is Verdict.ABORT or recorded_by_operator(decision, applied))
 
 
-def used(txid: TxId, decision: Decision, digest: str = "") -> TxidUsed:
+def txid_used_error(txid: TxId, decision: Decision, digest: str = "") -> TxidUsed:
     """The error for a txid under which another transaction was recorded, or one that may be the same.
 
     The second is a COMMIT without a digest on one of the two sides: an earlier release or an operator recorded it, or a
@@ -397,7 +396,7 @@ def used(txid: TxId, decision: Decision, digest: str = "") -> TxidUsed:
     return TxidUsed(text, txid, status_of_decision(decision))
 
 
-def is_other(decision: Decision, branches: tuple[str, ...], applied: AppliedState) -> bool:
+def is_other_transaction(decision: Decision, branches: tuple[str, ...], applied: AppliedState) -> bool:
     """Whether ``decision`` is a COMMIT of another transaction than the one with these ``branches``."""
     is_same = decision.branches == branches or set(decision.branches) == set(branches)
     return bool(decision.verdict) and not is_same and not recorded_by_operator(decision, applied)

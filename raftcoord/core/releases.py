@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.outcome_queries import AppliedState, Propose, Question
+from raftcoord.core.outcome_queries import AppliedState, Propose, Query
 from raftcoord.core.tables.version import NEWEST, OLDEST, RaiseVersion
 from raftcoord.errors import ConfigError, NotKnown, NotYet, Unavailable
 from raftcoord.types import NodeName
@@ -80,7 +80,7 @@ def read_by_all(others: Iterable[NodeRelease | None]) -> int:
     return min([NEWEST, *(OLDEST if each is None else each.newest for each in others)])
 
 
-def raise_version(applied: AppliedState, others: Mapping[NodeName, NodeRelease | None]) -> Question[dict[str, int]]:
+def raise_version(applied: AppliedState, others: Mapping[NodeName, NodeRelease | None]) -> Query[dict[str, int]]:
     """Raise the cluster to the newest version of this release. Runs at the leader; returns the old and the new version.
 
     ``others``: the releases of the other members. Raises NotYet, and changes nothing, if one of them cannot read the

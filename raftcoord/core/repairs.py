@@ -12,7 +12,7 @@ which is then kept permanently (tables/decisions.py). If the branch is prepared 
 ABORT needs no record, because its branches may be aborted at any time. To close one of those counts as its
 acknowledgement, and releases the locks that the transaction holds for it.
 
-The functions that return a Question are requests as in outcome_queries.py.
+The functions that return a Query are run like those in outcome_queries.py.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from raftcoord import limits
 from raftcoord.core.outcome_queries import (
     AppliedState,
     Propose,
-    Question,
+    Query,
     check_has_branch,
-    confirmed,
+    read_barrier,
     recorded_by_operator,
 )
-from raftcoord.core.tables.audit_log import OperatorAct
+from raftcoord.core.tables.audit_log import AuditEntry
 from raftcoord.core.tables.damages import Damage, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete
 from raftcoord.core.tables.horizon import LowerHorizon, is_lowering
@@ -59,7 +59,7 @@ def too_many_damages(unseen: int) -> str:
     )
 
 
-def report(applied: AppliedState, txid: TxId, branch: str, what: str, now_ms: int, unseen_max: int) -> Question[None]:
+def report(applied: AppliedState, txid: TxId, branch: str, what: str, now_ms: int, unseen_max: int) -> Query[None]:
     """Record damage. The first record for a branch stays. Raises Overloaded if ``unseen_max`` others are not
     acknowledged.
 
@@ -67,7 +67,9 @@ def report(applied: AppliedState, txid: TxId, branch: str, what: str, now_ms: in
     branch is not damaged.
     """
     if applied.ledger.damage(txid, branch) is None:
-        yield from confirmed("nothing was recorded: this node could not confirm the decision in time; report it again")
+        yield from read_barrier(
+            "nothing was recorded: this node could not confirm the decision in time; report it again"
+        )
     if applied.ledger.damage(txid, branch) is None:
         _check_report(applied, txid, branch, unseen_max)
         yield from _recorded(Heuristic(txid, branch, what, now_ms), txid)
@@ -92,15 +94,15 @@ def _check_report(applied: AppliedState, txid: TxId, branch: str, unseen_max: in
         raise Overloaded(too_many_damages(ledger.damages_unseen))
 
 
-def record_act(what: str, who: str, now_ms: int, random_bytes: bytes, why: str = "") -> Question[None]:
+def record_act(what: str, who: str, now_ms: int, random_bytes: bytes, why: str = "") -> Query[None]:
     """Record an operator's action in the audit log. Ignores an unknown result, because the action itself is done."""
     with suppress(NotKnown):
-        yield Propose(OperatorAct(TxId.new(now_ms, random_bytes), who, what, why))
+        yield Propose(AuditEntry(TxId.new(now_ms, random_bytes), who, what, why))
 
 
-def acknowledge(applied: AppliedState, txid: TxId, branch: str, who: str, now_ms: int) -> Question[Damage]:
+def acknowledge(applied: AppliedState, txid: TxId, branch: str, who: str, now_ms: int) -> Query[Damage]:
     """Record that ``who`` has dealt with the damage, and stop waiting for that branch. Returns the recorded damage."""
-    yield from confirmed(_NOT_ACKNOWLEDGED)
+    yield from read_barrier(_NOT_ACKNOWLEDGED)
     if applied.ledger.damage(txid, branch) is not None:
         yield from _recorded(Settle(((txid, (branch,)),), who, now_ms), txid)
     damage = applied.ledger.damage(txid, branch)
@@ -114,7 +116,7 @@ def acknowledge(applied: AppliedState, txid: TxId, branch: str, who: str, now_ms
 
 def acknowledge_all(
     applied: AppliedState, branch: str | None, upto_ms: int, who: str, now_ms: int
-) -> Question[tuple[int, int]]:
+) -> Query[tuple[int, int]]:
     """Acknowledge up to BRANCHES_SETTLED_MAX damages, of the branch name ``branch`` or of any (None).
 
     Only damage reported up to ``upto_ms`` counts, because the operator has not seen later reports. Returns how many
@@ -128,7 +130,7 @@ def acknowledge_all(
             if not damage.acknowledged_by and damage.at_ms <= upto_ms and branch in (None, damage.branch)
         ]
 
-    yield from confirmed(_NOT_ACKNOWLEDGED)
+    yield from read_barrier(_NOT_ACKNOWLEDGED)
     portion = meant()[: limits.BRANCHES_SETTLED_MAX]
     if portion:
         pairs = tuple((damage.txid, (damage.branch,)) for damage in portion)
@@ -136,7 +138,7 @@ def acknowledge_all(
     return len(portion), len(meant())
 
 
-def _recorded(command: Heuristic | Settle, txid: TxId) -> Question[None]:
+def _recorded(command: Heuristic | Settle, txid: TxId) -> Query[None]:
     try:
         yield Propose(command)
     except NotKnown:
@@ -153,12 +155,12 @@ def close(
     why: str,
     now_ms: int,
     is_connected: Callable[[str], bool],
-) -> Question[int]:
+) -> Query[int]:
     """Close branches that will never come back: all of them or none. Returns how many are closed.
 
     Branches that acknowledge in the meantime stay as they are.
     """
-    yield from confirmed("nothing was closed: this node could not confirm the decisions in time; retry")
+    yield from read_barrier("nothing was closed: this node could not confirm the decisions in time; retry")
     committed, aborted = _to_close(applied, branches, is_connected)
     try:
         if committed:
@@ -214,7 +216,7 @@ def lower_horizon(
     after_ms: int,
     now_ms: int,
     clocks: ClockBounds,
-) -> Question[LowerHorizon]:
+) -> Query[LowerHorizon]:
     """Lower a horizon that wrong clocks have moved into the future. Runs at the leader; returns the recorded command.
 
     While the horizon is in the future, every new txid is refused, and finished transactions are forgotten at once.

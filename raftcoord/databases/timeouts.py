@@ -1,8 +1,8 @@
-"""Limits for how long a program waits for an answer of a database.
+"""Timeouts for database statements, which work with every driver.
 
 A driver waits indefinitely if the server's host has vanished, and most drivers cannot change that for an open
 connection. So the socket is shut down beneath the driver, which then reports that its connection is lost. This needs no
-setting and no round trip, and works with every driver.
+setting and no round trip.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class HasSocket(Protocol):
         """Its socket, or -1."""
 
 
-class _Wait:
+class _StatementWait:
     """A context manager: the session has ``seconds`` for its answers inside. It can be entered again.
 
     It surrounds every statement, so it takes no lock and makes no system call.
@@ -82,16 +82,16 @@ class _Wait:
             raise _too_late(self.seconds) from error.__cause__
 
 
-class _Watch:
+class _WatchdogThread:
     """The waits of all synchronous sessions, and a thread that compares them with the clock while there are any."""
 
     def __init__(self) -> None:
-        self._waits: set[_Wait] = set()
+        self._waits: set[_StatementWait] = set()
         self._lock = threading.RLock()  # a finalizer may use a database while its thread holds the lock
         self._any = threading.Event()
         self._thread: threading.Thread | None = None
 
-    def add(self, wait: _Wait) -> None:
+    def add(self, wait: _StatementWait) -> None:
         """Watch it until ``remove``."""
         self._waits.add(wait)
         if not self._any.is_set():
@@ -100,7 +100,7 @@ class _Watch:
             self._any.set()
         wait.is_watched = True  # last, in case Ctrl-C interrupts this
 
-    def remove(self, wait: _Wait) -> None:
+    def remove(self, wait: _StatementWait) -> None:
         """Its thread does not wait, even if Ctrl-C came before ``__exit__``."""
         wait.until = math.inf
         wait.is_watched = False
@@ -108,7 +108,7 @@ class _Watch:
             self.has_hung_up(wait)
         self._waits.discard(wait)
 
-    def has_hung_up(self, wait: _Wait) -> bool:
+    def has_hung_up(self, wait: _StatementWait) -> bool:
         """Whether its socket was shut down. Returns after that has ended."""
         return holding(self._lock, lambda: wait.hung_up)
 
@@ -136,7 +136,7 @@ class _Watch:
                 with self._lock:
                     self._hang_up(wait, now)
 
-    def _hang_up(self, wait: _Wait, now: float) -> None:
+    def _hang_up(self, wait: _StatementWait, now: float) -> None:
         """Shut its socket down, unless its thread has just stopped waiting.
 
         That thread sets ``until`` and then reads ``hung_up``. Here ``hung_up`` is set before ``until`` is read. So one
@@ -151,13 +151,13 @@ class _Watch:
             shut_down(wait.fileno)
 
 
-_watch = _Watch()
+_watch = _WatchdogThread()
 
 
 def _forked() -> None:
     """A child has neither the thread of its parent nor its waits."""
     global _watch
-    _watch = _Watch()
+    _watch = _WatchdogThread()
 
 
 os.register_at_fork(after_in_child=_forked)
@@ -174,13 +174,13 @@ class StatementWatchdog:
     """``within`` for several statements in a row, to a few sessions. Call ``let_go`` after the last one."""
 
     def __init__(self) -> None:
-        self._waits: dict[HasSocket, _Wait] = {}
+        self._waits: dict[HasSocket, _StatementWait] = {}
 
     def within(self, session: HasSocket, seconds: float) -> contextlib.AbstractContextManager[None]:
         """The statement inside ends within ``seconds``, or raises ConnectionLost."""
         wait = self._waits.get(session)
         if wait is None:
-            wait = self._waits[session] = _Wait(session, seconds)
+            wait = self._waits[session] = _StatementWait(session, seconds)
         wait.seconds = seconds
         return wait
 
@@ -198,7 +198,7 @@ class StatementWatchdog:
 
 @contextlib.contextmanager
 def _within(session: HasSocket, seconds: float) -> Iterator[None]:
-    wait = _Wait(session, seconds)
+    wait = _StatementWait(session, seconds)
     try:
         with wait:
             yield
@@ -227,7 +227,7 @@ def within_loop(
         with contextlib.suppress(Exception):  # the driver has closed it itself
             hang_up()
 
-    alarm = call_later(seconds, end)
+    timer = call_later(seconds, end)
     try:
         yield
     except ConnectionLost as error:
@@ -235,7 +235,7 @@ def within_loop(
             raise _too_late(seconds) from error.__cause__
         raise
     finally:
-        alarm.cancel()
+        timer.cancel()
 
 
 def _too_late(seconds: float) -> ConnectionLost:

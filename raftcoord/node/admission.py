@@ -25,7 +25,7 @@ from raftcoord import limits
 from raftcoord._internal.env import Env
 from raftcoord.api.answers import ParticipantRow
 from raftcoord.api.fields import checked_identity
-from raftcoord.core.outcome_queries import Propose, Question
+from raftcoord.core.outcome_queries import Propose, Query
 from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.participants import Bind, Binding
 from raftcoord.errors import LocalProtocolError, NotKnown, RaftcoordError, Unavailable
@@ -43,18 +43,18 @@ class Admission:
     """Admits participants at one node, and lets operators change the bindings."""
 
     def __init__(
-        self, agreement: ReplicatedLedger, sessions: Sessions, alarms: TimerQueue, env: Env, bounds: NodeBounds
+        self, replica: ReplicatedLedger, sessions: Sessions, timers: TimerQueue, env: Env, bounds: NodeBounds
     ) -> None:
         self._bounds: Final = bounds
-        self._agreement = agreement
+        self._replica = replica
         self._sessions = sessions
-        self._alarms = alarms
+        self._timers = timers
         self._env = env
         self._proposed: set[str] = set()
         self._refused: dict[str, dict[str, int]] = {}
         """By name: the refused identities, and when each was last refused here (ms), newest last."""
         self._unproven: set[str] = set()
-        agreement.on_bound.append(self._rebound)
+        replica.on_bound.append(self._rebound)
 
     def check(self, name: str, value: object) -> str:
         """Return the identity in ``value`` if the participant ``name`` may connect with it.
@@ -66,14 +66,14 @@ class Admission:
             self._check_unproven(name)
             return ""
         identity = checked_identity(value)
-        known = self._agreement.ledger.participants.get(name)
-        if known is None:
+        binding = self._replica.ledger.participants.get(name)
+        if binding is None:
             self._propose(name, identity)
             raise Unavailable(f"participant {name!r} is new, and is being registered; it connects again in a moment")
-        if known.identity != identity:
+        if binding.identity != identity:
             self._note_refused(name, identity)
             raise LocalProtocolError(
-                f"participant {name!r} is {_shown(known)}, but this instance has another state, {identity[:8]}. "
+                f"participant {name!r} is {_shown(binding)}, but this instance has another state, {identity[:8]}. "
                 "Two states under one name would split its branches between them. Start the participant on its "
                 f"own state (file, directory). If that is lost for good, run `raftcoord participant replace {name} "
                 "--as YOU`"
@@ -81,10 +81,10 @@ class Admission:
         return identity
 
     def _check_unproven(self, name: str) -> None:
-        known = self._agreement.ledger.participants.get(name)
-        if known is not None:
+        binding = self._replica.ledger.participants.get(name)
+        if binding is not None:
             raise LocalProtocolError(
-                f"participant {name!r} is {_shown(known)}, but this instance has no identity, so it may have a "
+                f"participant {name!r} is {_shown(binding)}, but this instance has no identity, so it may have a "
                 "different state. Use this release of raftcoord, and add the method identity() to the Participant"
             )
         if name not in self._unproven and len(self._unproven) < limits.PARTICIPANTS_MAX:
@@ -96,7 +96,7 @@ class Admission:
             )
 
     def _propose(self, name: str, identity: str) -> None:
-        ledger = self._agreement.ledger
+        ledger = self._replica.ledger
         if len(ledger.participants) >= limits.PARTICIPANTS_MAX:
             raise LocalProtocolError(
                 f"{limits.PARTICIPANTS_MAX} participants are known, which is the limit, and {name!r} is not among "
@@ -107,12 +107,12 @@ class Admission:
 
         def done(result: Result | RaftcoordError) -> None:
             self._proposed.discard(name)
-            known = self._agreement.ledger.participants.get(name)
-            if not isinstance(result, RaftcoordError) and known is not None:
-                log.info("participant %s is now registered as %s", name, known.identity[:8])
+            binding = self._replica.ledger.participants.get(name)
+            if not isinstance(result, RaftcoordError) and binding is not None:
+                log.info("participant %s is now registered as %s", name, binding.identity[:8])
 
-        deadline = self._alarms.time() + self._bounds.ask_ms / 1000
-        if try_propose(self._agreement, Bind(name, identity, "", "", self._env.wall_ms()), deadline, done):
+        deadline = self._timers.time() + self._bounds.ask_ms / 1000
+        if try_propose(self._replica, Bind(name, identity, "", "", self._env.wall_ms()), deadline, done):
             self._proposed.add(name)
 
     def _note_refused(self, name: str, identity: str) -> None:
@@ -124,71 +124,71 @@ class Admission:
 
     def _rebound(self) -> None:
         """Close the sessions of states that no longer own their name."""
-        known = self._agreement.ledger.participants
+        bindings = self._replica.ledger.participants
         for name in self._sessions.names():
-            binding = known.get(name)
+            binding = bindings.get(name)
             if binding is None:
                 continue
             for session in self._sessions.of(name):
                 if session.identity != binding.identity:
                     session.endpoint.close(f"participant {name!r} is now {_shown(binding)}")
-        self._refused = {name: refused for name, refused in self._refused.items() if name in known}
+        self._refused = {name: refused for name, refused in self._refused.items() if name in bindings}
 
     def absent(self) -> list[str]:
         """Up to ABSENT_SHOWN participants that are bound to a state but not connected here."""
-        known, connected = self._agreement.ledger.participants, self._sessions.is_connected
-        return list(islice((name for name in known if not connected(name)), ABSENT_SHOWN))
+        bindings, connected = self._replica.ledger.participants, self._sessions.is_connected
+        return list(islice((name for name in bindings if not connected(name)), ABSENT_SHOWN))
 
     # -- operator commands ----------------------------------------------------------------------------------------
 
     def listed(self) -> list[ParticipantRow]:
         """Every participant that is bound to a state or connected here."""
-        return [self._row(name) for name in sorted({*self._agreement.ledger.participants, *self._sessions.names()})]
+        return [self._row(name) for name in sorted({*self._replica.ledger.participants, *self._sessions.names()})]
 
     def _row(self, name: str) -> ParticipantRow:
-        binding = self._agreement.ledger.participants.get(name) or Binding(name, "", "", 0, "")
+        binding = self._replica.ledger.participants.get(name) or Binding(name, "", "", 0, "")
         refused = [identity for identity in self._refused.get(name, ()) if identity != binding.identity]
         return ParticipantRow(*binding, len(self._sessions.of(name)), refused)
 
-    def replace(self, name: str, given: str | None, who: str) -> Question[dict[str, Any]]:
-        """Bind a name to the identity ``given``, or to the one that was refused here. Returns the new binding.
+    def replace(self, name: str, new_identity: str | None, who: str) -> Query[dict[str, Any]]:
+        """Bind a name to the identity ``new_identity``, or to the one that was refused here. Returns the new binding.
 
         Raises LocalProtocolError if the binding cannot be replaced, and Unavailable if no identity was refused here.
         """
-        known = self._must_be_known(name)
-        identity = self._one_refused(name, known) if given is None else given
-        if identity == known.identity:
-            return known._asdict()
-        self._must_be_away(known)
-        return (yield from self._rebind(Bind(name, identity, known.identity, who, self._env.wall_ms())))
+        binding = self._must_be_known(name)
+        identity = self._one_refused(name, binding) if new_identity is None else new_identity
+        if identity == binding.identity:
+            return binding._asdict()
+        self._must_be_away(binding)
+        return (yield from self._rebind(Bind(name, identity, binding.identity, who, self._env.wall_ms())))
 
-    def forget(self, name: str, who: str) -> Question[dict[str, Any]]:
+    def forget(self, name: str, who: str) -> Query[dict[str, Any]]:
         """Remove the binding of a name.
 
         The next state that connects gets the name. Raises the same errors as ``replace``.
         """
-        known = self._must_be_known(name)
-        self._must_be_away(known)
-        return (yield from self._rebind(Bind(name, "", known.identity, who, self._env.wall_ms())))
+        binding = self._must_be_known(name)
+        self._must_be_away(binding)
+        return (yield from self._rebind(Bind(name, "", binding.identity, who, self._env.wall_ms())))
 
     def _must_be_known(self, name: str) -> Binding:
-        known = self._agreement.ledger.participants.get(name)
-        if known is None:
+        binding = self._replica.ledger.participants.get(name)
+        if binding is None:
             raise LocalProtocolError(
                 f"no state is bound to the name {name!r}; the first one that connects will be. `raftcoord "
                 "participant ls` lists the known participants"
             )
-        return known
+        return binding
 
-    def _must_be_away(self, known: Binding) -> None:
-        if any(session.identity == known.identity for session in self._sessions.of(known.name)):
+    def _must_be_away(self, binding: Binding) -> None:
+        if any(session.identity == binding.identity for session in self._sessions.of(binding.name)):
             raise LocalProtocolError(
-                f"participant {known.name!r} is connected with its known state ({known.identity[:8]}), so that "
+                f"participant {binding.name!r} is connected with its known state ({binding.identity[:8]}), so that "
                 "state is not lost; to replace the participant, stop it first"
             )
 
-    def _one_refused(self, name: str, known: Binding) -> str:
-        refused = [identity for identity in self._refused.get(name, ()) if identity != known.identity]
+    def _one_refused(self, name: str, binding: Binding) -> str:
+        refused = [identity for identity in self._refused.get(name, ()) if identity != binding.identity]
         if not refused:
             raise Unavailable(
                 f"no other state was refused here under the name {name!r}; start the participant on its new state "
@@ -201,7 +201,7 @@ class Admission:
             )
         return refused[0]
 
-    def _rebind(self, command: Bind) -> Question[dict[str, Any]]:
+    def _rebind(self, command: Bind) -> Query[dict[str, Any]]:
         name = command.name
         try:
             yield Propose(command)
@@ -209,17 +209,17 @@ class Admission:
             raise Unavailable(
                 f"no majority has confirmed the change of participant {name!r} in time; repeat it, that is safe"
             ) from None
-        known = self._agreement.ledger.participants.get(name)
-        now = known or Binding(name, "", command.who, command.at_ms, command.before)
+        current = self._replica.ledger.participants.get(name)
+        now = current or Binding(name, "", command.who, command.at_ms, command.before)
         if now.identity != command.identity:
             raise LocalProtocolError(f"nothing was changed: participant {name!r} is already {_shown(now)}")
         log.warning("participant %s: %s replaced the state %s", name, command.who, command.before[:8])
         return now._asdict()
 
 
-def _shown(known: Binding) -> str:
-    if not known.identity:
+def _shown(binding: Binding) -> str:
+    if not binding.identity:
         return "not known"
-    at = datetime.fromtimestamp(known.at_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
-    by = f", by {known.who}" if known.who else ""
-    return f"bound to the state {known.identity[:8]} (since {at}{by})"
+    at = datetime.fromtimestamp(binding.at_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+    by = f", by {binding.who}" if binding.who else ""
+    return f"bound to the state {binding.identity[:8]} (since {at}{by})"

@@ -1,4 +1,4 @@
-"""The text for the audit log of each operator action: what was done, and to what (core/tables/audit_log.py)."""
+"""The text that the audit log (core/tables/audit_log.py) records for each operator request."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftcoord.api import operations
 from raftcoord.api.operations import Operation
 from raftcoord.api.times import clock_text
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.tables.audit_log import Acts
+from raftcoord.core.tables.audit_log import AuditLog
 from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.types import Verdict
 
@@ -63,7 +63,7 @@ def _raised(_: Any, done: Any, ledger: Ledger) -> str:
 def _members_changed(asked: Any, done: Any, ledger: Ledger) -> str:
     """A client that removed the leader, or lost the reply, retries. The same change is logged only once."""
     what = f"members: {asked.step} of node {asked.node} (epoch {done['epoch']})"
-    return "" if any(act.what == what for act in ledger[Acts].newest()) else what
+    return "" if any(act.what == what for act in ledger[AuditLog].newest()) else what
 
 
 _ACTS: Final[Mapping[Operation[Any, Any], Callable[[Any, Any, Ledger], str]]] = {
@@ -81,7 +81,7 @@ _ACTS: Final[Mapping[Operation[Any, Any], Callable[[Any, Any, Ledger], str]]] = 
 """By operation: makes the text from the request and its result. "" if the request changed nothing."""
 
 
-def text_of(operation: Operation[Any, Any]) -> Callable[[Any, Any, Ledger], str] | None:
+def audit_text_of(operation: Operation[Any, Any]) -> Callable[[Any, Any, Ledger], str] | None:
     """The function that makes the log text for ``operation``, or None if the operation is not logged."""
     read = _ACTS.get(operation)
     return None if read is None else lambda asked, done, ledger: read(asked, done, ledger)[: limits.REASON_LENGTH_MAX]

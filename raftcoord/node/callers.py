@@ -80,10 +80,10 @@ def operator(caller: Caller) -> str:
     return principal.name if principal is not None and principal.role is Role.OPERATOR else ""
 
 
-def signed(caller: Caller, said: str) -> str:
+def signed(caller: Caller, claimed: str) -> str:
     """The name to record for an action: the proven one, followed by the given one in brackets if it is different."""
     proven = operator(caller)
-    return f"{proven} ({said})"[: limits.WHO_LENGTH_MAX] if proven and proven != said else said
+    return f"{proven} ({claimed})"[: limits.WHO_LENGTH_MAX] if proven and proven != claimed else claimed
 
 
 def reason_given(caller: Caller, text: str) -> str:

@@ -1,4 +1,4 @@
-"""Calls to participants inside a transaction that the program itself decides.
+"""The handlers of ``tx.call``: calls to participants inside a transaction that the program decides.
 
 The program gets the participant's vote. After Unavailable, Overloaded or a "no" the participant holds nothing; after
 InDoubt it may be prepared. The node neither decides nor records the call. The program names every branch when it
@@ -28,7 +28,7 @@ from raftcoord.errors import (
 )
 from raftcoord.node.callers import Caller, OnAnswer, own_words
 from raftcoord.node.handlers import NOT_ATTEMPTED, RequestHandlers
-from raftcoord.node.replication import ReplicatedLedger, ask
+from raftcoord.node.replication import ReplicatedLedger, run_query
 from raftcoord.node.sessions import ParticipantSession, Sessions, VoteUnknown
 from raftcoord.node.timers import TimerQueue
 from raftcoord.node.transactions import Transactions, checked_vote, connect_wait_s
@@ -43,17 +43,17 @@ class ParticipantCalls:
 
     def __init__(
         self,
-        agreement: ReplicatedLedger,
+        replica: ReplicatedLedger,
         sessions: Sessions,
         transactions: Transactions,
         handlers: RequestHandlers,
-        alarms: TimerQueue,
+        timers: TimerQueue,
         env: Env,
     ) -> None:
-        self._agreement = agreement
+        self._replica = replica
         self._sessions = sessions
         self._transactions = transactions
-        self._alarms = alarms
+        self._timers = timers
         self._env = env
         self._handlers = handlers
         self.is_stopping = False
@@ -61,17 +61,17 @@ class ParticipantCalls:
 
     def call(self, request: CallRequest, caller: Caller, answer: OnAnswer) -> None:
         begin = partial(self._begin, request, answer)
-        if request.txid.ms >= self._agreement.ledger.horizon_ms:
+        if request.txid.ms >= self._replica.ledger.horizon_ms:
             begin()
         else:
             self._handlers.after_read_barrier(NOT_ATTEMPTED, begin, answer, request.timeout_ms)
 
     def _begin(self, request: CallRequest, answer: OnAnswer) -> None:
         outcome_queries.check_new(
-            self._agreement, request.txid, self._transactions.running, self._env.wall_ms(), self._env.clocks
+            self._replica, request.txid, self._transactions.running, self._env.wall_ms(), self._env.clocks
         )
         self._sessions.check_participant(request.participant)
-        now = self._alarms.time()
+        now = self._timers.time()
         ask_participant = partial(self._ask, request, now + request.timeout_ms / 1000, answer)
         if session := self._sessions.pick(request.participant):
             ask_participant(session)
@@ -94,10 +94,10 @@ class ParticipantCalls:
                 )
             )
             return
-        told = self._agreement.events
-        pending = _Pending(request, until, self._alarms, told, answer)
-        if told.transactions_wanted:
-            told.tell(events.Asking(request.txid, name))
+        observers = self._replica.events
+        pending = _OpenCall(request, until, self._timers, observers, answer)
+        if observers.transactions_wanted:
+            observers.tell(events.Asking(request.txid, name))
         self._transactions.note_call(request.txid, request.held_ms)
         try:
             session.endpoint.prepare(
@@ -106,7 +106,7 @@ class ParticipantCalls:
         except LocalProtocolError as error:  # not sent
             pending.end(error)
 
-    def _voted(self, pending: _Pending, vote: Vote | VoteUnknown) -> None:
+    def _voted(self, pending: _OpenCall, vote: Vote | VoteUnknown) -> None:
         if self.is_stopping and isinstance(vote, VoteUnknown):
             pending.end(RpcError(codes.NOT_KNOWN, "the node stopped before the participant had voted"))
         else:
@@ -116,23 +116,23 @@ class ParticipantCalls:
 
     def take_back(self, request: TakeBackRequest, caller: Caller, answer: OnAnswer) -> None:
         txid, names, timeout_ms = request
-        decision = self._agreement.ledger.decision(txid)
+        decision = self._replica.ledger.decision(txid)
         if decision is not None and decision.verdict is Verdict.COMMIT and not set(names).isdisjoint(decision.branches):
             raise LocalProtocolError(f"transaction {txid} was committed with that participant; nothing was changed")
-        self._deliver(txid, dict.fromkeys(names, Verdict.ABORT), self._alarms.time() + timeout_ms / 1000, answer)
+        self._deliver(txid, dict.fromkeys(names, Verdict.ABORT), self._timers.time() + timeout_ms / 1000, answer)
 
     def finish(self, request: FinishRequest, caller: Caller, answer: OnAnswer) -> None:
         txid, names, timeout_ms = request
-        agreement, until = self._agreement, self._alarms.time() + timeout_ms / 1000
+        replica, until = self._replica, self._timers.time() + timeout_ms / 1000
 
         def resolved(result: TxnStatus | Exception) -> None:
             if isinstance(result, Exception):
                 answer(result)
                 return
-            decision = agreement.ledger.decision(txid)
+            decision = replica.ledger.decision(txid)
             done = () if decision is None else set(decision.branches) - set(decision.outstanding)
             states = {
-                name: outcome_queries.for_branch(result, txid, name, agreement).state
+                name: outcome_queries.for_branch(result, txid, name, replica).state
                 for name in names
                 if name not in done
             }
@@ -141,7 +141,7 @@ class ParticipantCalls:
             else:
                 self._deliver(txid, {name: Verdict(state) for name, state in states.items()}, until, answer)
 
-        ask(outcome_queries.resolve(agreement, txid, self._env.wall_ms()), agreement, until, resolved)
+        run_query(outcome_queries.resolve(replica, txid, self._env.wall_ms()), replica, until, resolved)
 
     def _deliver(self, txid: TxId, verdicts: dict[str, Verdict], until: float, answer: OnAnswer) -> None:
         """Deliver each verdict to its participant, and answer when all have acknowledged or at ``until``."""
@@ -156,7 +156,7 @@ class ParticipantCalls:
             if name in waiting:
                 waiting.remove(name)
                 if not waiting:
-                    self._alarms.cancel(alarm)
+                    self._timers.cancel(timer)
                     answer(result)
 
         def late() -> None:
@@ -164,24 +164,24 @@ class ParticipantCalls:
             waiting.clear()
             answer(Unavailable(f"{names} has not carried out the outcome yet; see raftcoord txn why {txid}"))
 
-        alarm = self._alarms.at(until, late)
+        timer = self._timers.at(until, late)
         for name in sorted(waiting):
             self._transactions.delivery.deliver(txid, verdicts[name], name, partial(acknowledged, name))
 
 
-class _Pending:
+class _OpenCall:
     """One open call. It ends when the participant votes or its time is over."""
 
-    __slots__ = ("_alarm", "_alarms", "_answer", "_events", "_request")
+    __slots__ = ("_answer", "_events", "_request", "_timer", "_timers")
 
     def __init__(
-        self, request: CallRequest, until: float, alarms: TimerQueue, told: events.Observers, answer: OnAnswer
+        self, request: CallRequest, until: float, timers: TimerQueue, observers: events.Observers, answer: OnAnswer
     ) -> None:
         self._request = request
-        self._alarms = alarms
-        self._events = told
+        self._timers = timers
+        self._events = observers
         self._answer: OnAnswer | None = answer
-        self._alarm = alarms.at(until, self._is_late)
+        self._timer = timers.at(until, self._is_late)
 
     def voted(self, vote: Vote | VoteUnknown) -> None:
         txid, name, *_ = self._request
@@ -200,5 +200,5 @@ class _Pending:
     def end(self, result: Vote | RaftcoordError) -> None:
         answer, self._answer = self._answer, None
         if answer is not None:
-            self._alarms.cancel(self._alarm)
+            self._timers.cancel(self._timer)
             answer(result)

@@ -35,16 +35,16 @@ _Done = Callable[[Result | RaftcoordError], None]
 class CommitPauses:
     """The commit pauses of one node, and the decisions held back."""
 
-    def __init__(self, agreement: ReplicatedLedger, alarms: TimerQueue, bounds: NodeBounds) -> None:
-        self._agreement = agreement
-        self._alarms = alarms
+    def __init__(self, replica: ReplicatedLedger, timers: TimerQueue, bounds: NodeBounds) -> None:
+        self._replica = replica
+        self._timers = timers
         self._length_s: Final = bounds.pause_ms_max / 1000
         self._rest: Final = bounds.pause_rest
         self._readers_max: Final = bounds.pause_readers_max
         self._readers: dict[str, frozenset[str]] = {}
         """The readers that share the current pause, with their databases. Empty if there is no pause."""
         self._held: list[tuple[Decide, float, _Done]] = []
-        self._began = self._rests_until = alarms.time()
+        self._began = self._rests_until = timers.time()
         self._over: Timer | None = None
 
     def ask(self, request: operations.PauseCommitsRequest, caller: Caller, answer: OnAnswer) -> None:
@@ -55,10 +55,10 @@ class CommitPauses:
                 self.end()
             answer(0)
             return
-        now = self._alarms.time()
+        now = self._timers.time()
         if not self._readers and now >= self._rests_until:
             self._began = now
-            self._over = self._alarms.at(now + self._length_s, self.end)
+            self._over = self._timers.at(now + self._length_s, self.end)
         elif reader not in self._readers and not self._has_room(now):
             answer(0)
             return
@@ -66,7 +66,7 @@ class CommitPauses:
         answer(max(1, round((self._began + self._length_s - now) * 1000)))
 
     @property
-    def are_on(self) -> bool:
+    def is_paused(self) -> bool:
         """Whether there is a pause, so that a COMMIT may have to wait."""
         return bool(self._readers)
 
@@ -78,7 +78,7 @@ class CommitPauses:
         if self._readers and self._must_wait(command, deadline):
             self._held.append((command, deadline, done))
         else:
-            self._agreement.propose(command, deadline, done)
+            self._replica.propose(command, deadline, done)
 
     def _must_wait(self, command: Decide, deadline: float) -> bool:
         """Whether to hold back ``command``. False if that would leave it less time than a pause takes."""
@@ -88,13 +88,13 @@ class CommitPauses:
 
     def end(self) -> None:
         """End the pause and propose the decisions that were held back."""
-        self._alarms.cancel(self._over)
+        self._timers.cancel(self._over)
         self._readers.clear()
-        now = self._alarms.time()
+        now = self._timers.time()
         self._rests_until = now + self._rest * (now - self._began)
         held, self._held = self._held, []
         for command, deadline, done in held:
             try:
-                self._agreement.propose(command, deadline, done)
+                self._replica.propose(command, deadline, done)
             except RaftcoordError as error:  # nothing was attempted
                 done(error)

@@ -29,12 +29,12 @@ Acks = dict[TxId, set[str]]
 class Completion:
     """The acknowledgements collected by one node."""
 
-    def __init__(self, agreement: ReplicatedLedger, alarms: TimerQueue, bounds: NodeBounds) -> None:
+    def __init__(self, replica: ReplicatedLedger, timers: TimerQueue, bounds: NodeBounds) -> None:
         self._bounds: Final = bounds
-        self._agreement = agreement
-        self._alarms = alarms
+        self._replica = replica
+        self._timers = timers
         self._gathered: Acks = {}
-        self._alarm: Timer | None = None
+        self._timer: Timer | None = None
         self._proposing = False
         self._is_awaited = False
         """Whether a transaction that holds locks has all its acknowledgements here."""
@@ -46,13 +46,13 @@ class Completion:
 
     def add(self, txid: TxId, branch: str) -> None:
         """Record that ``branch`` acknowledged the outcome of ``txid``. Ignored unless the ledger waits for it."""
-        decision = self._agreement.ledger.decision(txid)
+        decision = self._replica.ledger.decision(txid)
         if decision is None or branch not in decision.outstanding:
             return
         self._gathered.setdefault(txid, set()).add(branch)
         if len(self._gathered) > self._bounds.acks_held_max:
             del self._gathered[next(iter(self._gathered))]
-        if txid in self._agreement.ledger[LockTable].transactions:
+        if txid in self._replica.ledger[LockTable].transactions:
             self._is_awaited |= self._gathered.get(txid, set()).issuperset(decision.outstanding)
         if self._proposing:
             return
@@ -60,12 +60,12 @@ class Completion:
             self._propose()
         elif self._is_awaited:
             self._wait(0)
-        elif self._alarm is None:
-            self._alarm = self._alarms.after(self._bounds.acks_gather_ms, self._propose)
+        elif self._timer is None:
+            self._timer = self._timers.after(self._bounds.acks_gather_ms, self._propose)
 
     def _propose(self) -> None:
-        self._alarms.cancel(self._alarm)
-        self._alarm = None
+        self._timers.cancel(self._timer)
+        self._timer = None
         self._is_awaited = False
         batch: Acks = {}
         count = 0
@@ -86,7 +86,7 @@ class Completion:
 
         command = Complete(tuple((txid, tuple(sorted(branches))) for txid, branches in batch.items()))
         self._proposing = True
-        if not try_propose(self._agreement, command, self._alarms.time() + _DEADLINE_MS / 1000, done):
+        if not try_propose(self._replica, command, self._timers.time() + _DEADLINE_MS / 1000, done):
             self._proposing = False
             self._take_back(batch)
 
@@ -100,5 +100,5 @@ class Completion:
         self._wait(_RETRY_MS)
 
     def _wait(self, delay_ms: int) -> None:
-        self._alarms.cancel(self._alarm)
-        self._alarm = self._alarms.after(delay_ms, self._propose)
+        self._timers.cancel(self._timer)
+        self._timer = self._timers.after(delay_ms, self._propose)

@@ -1,4 +1,4 @@
-"""``decide``: a program proposes the outcome of a transaction, and gets the one that the ledger recorded.
+"""The handler of ``decide``: a program proposes an outcome, and receives the one that the ledger recorded.
 
 Nearly all such requests ask for a decision about a new transaction, and many arrive together. ``decide_together``
 checks them a column at a time, proposes them with one call, and answers them with one write. ``decide`` takes one
@@ -59,7 +59,7 @@ class DecideHandler:
 
     def __init__(
         self,
-        agreement: ReplicatedLedger,
+        replica: ReplicatedLedger,
         sessions: Sessions,
         delivery: Delivery,
         pauses: CommitPauses,
@@ -67,8 +67,8 @@ class DecideHandler:
         env: Env,
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._agreement = agreement
-        self._events = agreement.events
+        self._replica = replica
+        self._events = replica.events
         self._sessions = sessions
         self._delivery = delivery
         self._pauses = pauses
@@ -88,11 +88,11 @@ class DecideHandler:
         ``reply(ids, result)`` answers several of them with the same result, ``answer(id, result)`` answers one.
         """
         now_ms = self._env.wall_ms()
-        asked = None if self._pauses.are_on else _new_decisions(requests, now_ms)
+        asked = None if self._pauses.is_paused else _new_decisions(requests, now_ms)
         if asked is None:
             return False
         commands, timeout_ms = asked
-        if not self._agreement.ledger[Decisions].are_new([command.txid for command in commands]):
+        if not self._replica.ledger[Decisions].are_new([command.txid for command in commands]):
             return False
 
         def done(results: Sequence[DecideResult] | RaftcoordError) -> None:
@@ -115,8 +115,8 @@ class DecideHandler:
                             state,
                             "",
                             "",
-                            self._agreement.applied_term,
-                            self._agreement.applied_index,
+                            self._replica.applied_term,
+                            self._replica.applied_index,
                         ),  # as answers.SETTLED
                     )
             if self._events.decisions_wanted:
@@ -124,7 +124,7 @@ class DecideHandler:
                     self._events.tell(Decided(command.txid, result.state, result.first))
 
         try:
-            self._agreement.propose_together(commands, self._loop.time() + timeout_ms / 1000, done)
+            self._replica.propose_together(commands, self._loop.time() + timeout_ms / 1000, done)
         except (Overloaded, Unavailable):
             return False
         return True
@@ -143,17 +143,17 @@ class DecideHandler:
             raise LocalProtocolError("a commit cannot have a reason; nothing was decided; leave it out")
         if request.reason:
             request = request._replace(reason=callers.reason_given(caller, request.reason))
-        txid, agreement = request.txid, self._agreement
-        ledger = agreement.ledger
+        txid, replica = request.txid, self._replica
+        ledger = replica.ledger
         if not ledger.is_old(txid) or ledger.decision(txid) is not None:
             self._propose(request, ledger, answer)
             return
 
         def propose() -> None:
-            if agreement.ledger.state(txid) is State.FORGOTTEN and not agreement.ledger.in_gap(txid):
-                answer(outcome_queries.forgotten(txid, agreement))
+            if replica.ledger.state(txid) is State.FORGOTTEN and not replica.ledger.in_gap(txid):
+                answer(outcome_queries.forgotten_status(txid, replica))
             else:
-                self._propose(request, agreement.ledger, answer)
+                self._propose(request, replica.ledger, answer)
 
         self._handlers.after_read_barrier(NOT_ATTEMPTED, propose, answer, request.timeout_ms)
 
@@ -170,9 +170,9 @@ class DecideHandler:
                 if self._events.transactions_wanted and (abort := abort_event(result)):
                     self._events.tell(abort)
 
-        known = ledger.decision(txid)
-        if known is not None:
-            done(DecideResult(known.state, known, False))
+        decision = ledger.decision(txid)
+        if decision is not None:
+            done(DecideResult(decision.state, decision, False))
             return
         now_ms = self._env.wall_ms()
         outcome_queries.check_decidable(txid, now_ms)
@@ -191,10 +191,10 @@ class DecideHandler:
             return _not_decided(txid, result)
         decision = result.decision
         if decision is None:
-            in_gap = self._agreement.ledger.in_gap(txid)
+            in_gap = self._replica.ledger.in_gap(txid)
             return DecisionLost(txid, LOST_REASON) if in_gap else InDoubt(txid, outcome_queries.FORGOTTEN_SINCE)
-        if verdict and not result.first and outcome_queries.is_other(decision, branches, self._agreement):
-            return outcome_queries.used(txid, decision)
+        if verdict and not result.first and outcome_queries.is_other_transaction(decision, branches, self._replica):
+            return outcome_queries.txid_used_error(txid, decision)
         return outcome_queries.status_of_decision(decision)
 
     def _tell_participants(self, decision: Decision | None) -> None:
@@ -233,6 +233,6 @@ def _new_decisions(requests: Sequence[frames.Message], now_ms: int) -> tuple[lis
         return None
     if max(txids) >= first_txid_of(now_ms + limits.DECIDE_FUTURE_MS_MAX):
         return None
-    known, none = map(VERDICTS.__getitem__, verdicts), repeat(None)
-    rows = zip(txids, known, branches, repeat(""), repeat(""), repeat(now_ms), none, none, none)
+    parsed_verdicts, none = map(VERDICTS.__getitem__, verdicts), repeat(None)
+    rows = zip(txids, parsed_verdicts, branches, repeat(""), repeat(""), repeat(now_ms), none, none, none)
     return list(map(make_decide, rows)), shortest

@@ -46,16 +46,16 @@ _RECORD_DEADLINE_MS: Final = 5_000
 
 
 class _Outcome:
-    """One outcome for one branch: in flight (``session``), resting (only ``alarm``), or ready to send."""
+    """One outcome for one branch: in flight (``session``), resting (only ``timer``), or ready to send."""
 
     __slots__ = (
-        "alarm",
         "attempt",
         "failures",
         "is_damaged",
         "is_recorded",
         "on_acknowledged",
         "session",
+        "timer",
         "txid",
         "verdict",
     )
@@ -65,7 +65,7 @@ class _Outcome:
         self.verdict = verdict
         self.on_acknowledged: tuple[OnAcknowledged, ...] = ()
         self.session: ParticipantSession | None = None
-        self.alarm: Timer | None = None
+        self.timer: Timer | None = None
         self.attempt = 0
         self.failures = 0
         self.is_damaged = False
@@ -77,21 +77,21 @@ class Delivery:
 
     def __init__(
         self,
-        agreement: ReplicatedLedger,
+        replica: ReplicatedLedger,
         sessions: Sessions,
         completion: Completion,
-        alarms: TimerQueue,
+        timers: TimerQueue,
         env: Env,
         bounds: NodeBounds,
     ) -> None:
-        self.agreement = agreement
-        self.events = agreement.events
+        self.replica = replica
+        self.events = replica.events
         self.sessions = sessions
         self.completion = completion
-        self.alarms = alarms
+        self.timers = timers
         self.env = env
         self.bounds: Final = bounds
-        self.log = RateLimitedLogger(log, alarms.time)
+        self.log = RateLimitedLogger(log, timers.time)
         self._routes: dict[str, _Route] = {}
         sessions.on_connected.append(self._connected)
 
@@ -142,7 +142,7 @@ class _Route:
 
     def __init__(self, delivery: Delivery, name: str) -> None:
         self._delivery = delivery
-        self._alarms = delivery.alarms
+        self._timers = delivery.timers
         self._bounds: Final = delivery.bounds
         self._name = name
         self._ready: deque[_Outcome] = deque()
@@ -163,8 +163,8 @@ class _Route:
 
     def connected(self) -> None:
         for outcome in self.pending.values():
-            if outcome.session is None and outcome.alarm is not None:
-                self._alarms.cancel(outcome.alarm)
+            if outcome.session is None and outcome.timer is not None:
+                self._timers.cancel(outcome.timer)
                 self._make_ready(outcome)
         self._send_ready()
 
@@ -187,7 +187,7 @@ class _Route:
         self.in_flight += 1
         outcome.session = session
         outcome.attempt += 1
-        outcome.alarm = self._alarms.after(self._bounds.delivery_answer_ms, partial(self._overdue, outcome))
+        outcome.timer = self._timers.after(self._bounds.delivery_answer_ms, partial(self._overdue, outcome))
         events = self._delivery.events
         if events.transactions_wanted:
             events.tell(Delivering(outcome.txid, self._name, outcome.verdict))
@@ -197,14 +197,14 @@ class _Route:
         """There was no answer in time. Send the outcome to another instance, if there is one."""
         other = self._delivery.sessions.pick(self._name, but=outcome.session)
         if other is None:
-            outcome.alarm = self._alarms.after(self._bounds.delivery_answer_ms, partial(self._overdue, outcome))
+            outcome.timer = self._timers.after(self._bounds.delivery_answer_ms, partial(self._overdue, outcome))
             return
         self._end_attempt(outcome)
         outcome.failures += 1
         self._send(outcome, other)
 
     def _make_ready(self, outcome: _Outcome) -> None:
-        outcome.alarm = None
+        outcome.timer = None
         self._ready.append(outcome)
 
     def _retry(self, outcome: _Outcome) -> None:
@@ -250,7 +250,7 @@ class _Route:
                     error.message,
                 )
         jittered = pause_ms * (0.5 + self._delivery.env.rng.random() / 2)
-        outcome.alarm = self._alarms.after(jittered, partial(self._retry, outcome))
+        outcome.timer = self._timers.after(jittered, partial(self._retry, outcome))
 
     def _damaged(self, outcome: _Outcome, error: NotDone) -> None:
         what = f"told to {_VERB[outcome.verdict]}, it answered {error.code}: {sanitize(error.message)}"
@@ -274,13 +274,13 @@ class _Route:
             outcome.is_recorded = not isinstance(result, RaftcoordError)
 
         delivery = self._delivery
-        unseen = delivery.agreement.ledger.damages_unseen
+        unseen = delivery.replica.ledger.damages_unseen
         if unseen >= self._bounds.damages_unseen_max:
             log.warning("the damage of %s is not recorded: %s", outcome.txid, too_many_damages(unseen))
             return
         command = Heuristic(outcome.txid, self._name, what[: limits.REASON_LENGTH_MAX], delivery.env.wall_ms())
         try:
-            delivery.agreement.propose(command, self._alarms.time() + _RECORD_DEADLINE_MS / 1000, done)
+            delivery.replica.propose(command, self._timers.time() + _RECORD_DEADLINE_MS / 1000, done)
         except (Overloaded, Unavailable) as refused:
             delivery.log.warning("the damage of %s is not recorded yet: %s", outcome.txid, refused)
 
@@ -291,31 +291,31 @@ class _Route:
 
         This happens if a program reuses an old txid at a node that lags behind. It is not damage.
         """
-        return self._delivery.agreement.ledger.state(txid) is State.FORGOTTEN
+        return self._delivery.replica.ledger.state(txid) is State.FORGOTTEN
 
     def _is_acknowledged(self, outcome: _Outcome) -> bool:
         """Whether the branch has already acknowledged to another node."""
-        decision = self._delivery.agreement.ledger.decision(outcome.txid)
+        decision = self._delivery.replica.ledger.decision(outcome.txid)
         return decision is not None and self._name in decision.branches and self._name not in decision.outstanding
 
     def _end_attempt(self, outcome: _Outcome) -> None:
-        self._alarms.cancel(outcome.alarm)
+        self._timers.cancel(outcome.timer)
         outcome.session = None
-        outcome.alarm = None
+        outcome.timer = None
         self.in_flight -= 1
 
     def _forget(self, outcome: _Outcome) -> None:
         self._drop(outcome)
         if outcome.session is not None:
             self._end_attempt(outcome)
-        self._alarms.cancel(outcome.alarm)
+        self._timers.cancel(outcome.timer)
         for notify in outcome.on_acknowledged:
             notify()
 
     def _drop_oldest(self) -> None:
         oldest = next((outcome for outcome in self.pending.values() if outcome.session is None), None)
         if oldest is not None:
-            self._alarms.cancel(oldest.alarm)
+            self._timers.cancel(oldest.timer)
             self._drop(oldest)
 
     def _drop(self, outcome: _Outcome) -> None:

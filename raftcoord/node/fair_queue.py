@@ -109,9 +109,9 @@ class Tenant:
 class FairQueue:
     """The tenants of one client port. ``resting``: how many open requests only wait for an event and need no work."""
 
-    def __init__(self, alarms: TimerQueue, bounds: NodeBounds, resting: Callable[[], int]) -> None:
+    def __init__(self, timers: TimerQueue, bounds: NodeBounds, resting: Callable[[], int]) -> None:
         self._loop = asyncio.get_running_loop()
-        self._alarms = alarms
+        self._timers = timers
         self._bounds: Final = bounds
         self._resting = resting
         self._tenants: dict[object, Tenant] = {}
@@ -159,7 +159,7 @@ class FairQueue:
         """Handle new work. A decision comes here only once after each look, unless its tenant is greedy."""
         now = tenant.last_request_at = self._loop.time()
         if self._next_look is None:
-            self._next_look = self._alarms.after(_LOOK_MS, self._look)
+            self._next_look = self._timers.after(_LOOK_MS, self._look)
         if handler.operation is DECIDE and not tenant.is_greedy:
             caller.methods = tenant.methods
             handler.handle(request, caller, answer)
@@ -272,7 +272,7 @@ class FairQueue:
         self._is_full = sum(opened_by.values()) - self._resting() > bounds.proposals_max // 2
         self._next_look = None
         if active:
-            self._next_look = self._alarms.after(_LOOK_MS, self._look)
+            self._next_look = self._timers.after(_LOOK_MS, self._look)
 
     def _refuse_late(self, tenant: Tenant, now: float) -> None:
         waiting, tenant.waiting = tenant.waiting, deque()

@@ -25,9 +25,9 @@ from raftcoord.api.operations import A, AuditLogListing, Operation, R
 from raftcoord.api.tracing import Trace
 from raftcoord.core import outcome_queries, repairs
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.outcome_queries import Question
+from raftcoord.core.outcome_queries import Query
 from raftcoord.core.releases import raise_version
-from raftcoord.core.tables.audit_log import Acts
+from raftcoord.core.tables.audit_log import AuditLog
 from raftcoord.core.tables.decisions import DecideResult
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.version import DIGESTS, NEWEST
@@ -35,11 +35,11 @@ from raftcoord.errors import InDoubt, LocalProtocolError, NotKnown, RaftcoordErr
 from raftcoord.limits import NodeBounds
 from raftcoord.node import callers, listings
 from raftcoord.node.admission import Admission
-from raftcoord.node.audit_log import text_of
+from raftcoord.node.audit_log import audit_text_of
 from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.node.heartbeats import Heartbeats
 from raftcoord.node.listings import StoredDecisions
-from raftcoord.node.replication import ReplicatedLedger, ask
+from raftcoord.node.replication import ReplicatedLedger, run_query
 from raftcoord.node.sessions import Reports, Sessions
 from raftcoord.node.traces import RememberedTrace, Traces
 from raftcoord.node.transactions import RequestedLocks, Submission, Transactions
@@ -70,7 +70,7 @@ class RequestHandlers:
 
     def __init__(
         self,
-        agreement: ReplicatedLedger,
+        replica: ReplicatedLedger,
         stored: StoredDecisions,
         sessions: Sessions,
         admission: Admission,
@@ -85,8 +85,8 @@ class RequestHandlers:
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._limited_log = RateLimitedLogger(log, self._loop.time)
-        self._agreement = agreement
-        self._events = agreement.events
+        self._replica = replica
+        self._events = replica.events
         self._stored = stored
         self._sessions = sessions
         self._admission = admission
@@ -108,7 +108,7 @@ class RequestHandlers:
 
         If the operation belongs in the audit log, it is recorded before the answer is sent.
         """
-        text = text_of(operation)
+        text = audit_text_of(operation)
         is_signed = "who" in operation.names
         if text is None and not is_signed:
             self._all.append(OperationHandler(operation, function))
@@ -127,16 +127,16 @@ class RequestHandlers:
         """``answer``, but called only after the action is recorded in the audit log."""
 
         def done(result: Any) -> None:
-            what = "" if isinstance(result, Exception) else text(request, result, self._agreement.ledger)
+            what = "" if isinstance(result, Exception) else text(request, result, self._replica.ledger)
             if not what:
                 answer(result)
                 return
             who = getattr(request, "who", callers.operator(caller))
             log.warning("%s, by %s", what, who or "a caller without a proven name")
-            question = repairs.record_act(
+            query = repairs.record_act(
                 what, who, self._env.wall_ms(), self._env.rng.randbytes(10), getattr(request, "why", "")
             )
-            self._ask(question, lambda _: answer(result))
+            self._ask(query, lambda _: answer(result))
 
         return done
 
@@ -162,7 +162,7 @@ class RequestHandlers:
     def submit(
         self, request: operations.SubmitRequest, caller: Caller, answer: OnAnswer, in_order: bool = False
     ) -> None:
-        if request.txid.ms >= self._agreement.ledger.horizon_ms:
+        if request.txid.ms >= self._replica.ledger.horizon_ms:
             self._begin(request, caller, answer, in_order)
             return
 
@@ -170,21 +170,21 @@ class RequestHandlers:
         self.after_read_barrier(NOT_ATTEMPTED, begin, answer, request.timeout_ms)
 
     def _begin(self, request: operations.SubmitRequest, caller: Caller, answer: OnAnswer, in_order: bool) -> None:
-        txid, agreement = request.txid, self._agreement
+        txid, replica = request.txid, self._replica
 
         def used(result: DecideResult) -> None:
             assert result.decision is not None  # a forgotten txid is not reported as used
-            is_same = outcome_queries.is_same(result.decision, request.digest, agreement)
-            other = outcome_queries.used(txid, result.decision, request.digest)
+            is_same = outcome_queries.is_same_transaction(result.decision, request.digest, replica)
+            other = outcome_queries.txid_used_error(txid, result.decision, request.digest)
             answer(outcome_queries.status_of_decision(result.decision) if is_same else other)
 
-        known = agreement.ledger.decision(txid)
-        if known is not None and outcome_queries.is_same(known, request.digest, agreement):
-            answer(outcome_queries.status_of_decision(known))
+        decision = replica.ledger.decision(txid)
+        if decision is not None and outcome_queries.is_same_transaction(decision, request.digest, replica):
+            answer(outcome_queries.status_of_decision(decision))
             return
         running, now_ms = self._transactions.running, self._env.wall_ms()
-        outcome_queries.check_new(agreement, txid, running, now_ms, self._clocks, request.digest)
-        if agreement.leader is None:
+        outcome_queries.check_new(replica, txid, running, now_ms, self._clocks, request.digest)
+        if replica.leader is None:
             raise Unavailable(
                 "this node has no leader, so nothing was attempted; try another node, or try again in a moment "
                 "(raftcoord status)"
@@ -198,8 +198,8 @@ class RequestHandlers:
                 in_order,
                 request.timeout_ms,
                 request.wait == fields.COMPLETED,
-                request.digest if request.digest and agreement.ledger.version >= DIGESTS else None,
-                lambda result: answer(outcome_queries.status_of_result(txid, result, agreement)),
+                request.digest if request.digest and replica.ledger.version >= DIGESTS else None,
+                lambda result: answer(outcome_queries.status_of_result(txid, result, replica)),
                 used,
                 lambda: answer(InDoubt(txid, outcome_queries.FATE_UNKNOWN)),
                 answer,
@@ -209,9 +209,9 @@ class RequestHandlers:
 
     # -- outcomes -------------------------------------------------------------------------------------------------
 
-    def _ask(self, question: Question[Any], answer: OnAnswer, timeout_ms: int | None = None) -> None:
+    def _ask(self, query: Query[Any], answer: OnAnswer, timeout_ms: int | None = None) -> None:
         patience_s = (self._bounds.question_ms if timeout_ms is None else timeout_ms) / 1000
-        ask(question, self._agreement, self._loop.time() + patience_s, answer)
+        run_query(query, self._replica, self._loop.time() + patience_s, answer)
 
     def after_read_barrier(
         self, otherwise: str, act: Callable[[], None], answer: OnAnswer, timeout_ms: int | None = None
@@ -230,58 +230,60 @@ class RequestHandlers:
             except RaftcoordError as error:
                 answer(error)
 
-        self._ask(outcome_queries.confirmed(otherwise), confirmed, timeout_ms)
+        self._ask(outcome_queries.read_barrier(otherwise), confirmed, timeout_ms)
 
     def status(self, request: operations.TxidRequest, caller: Caller, answer: OnAnswer) -> None:
         self._ask(
-            outcome_queries.status(self._agreement, request.txid),
+            outcome_queries.status(self._replica, request.txid),
             _mapped(partial(self._with_alive, request.txid), answer),
         )
 
     def status_of_branch(self, request: operations.BranchRequest, caller: Caller, answer: OnAnswer) -> None:
         callers.check_own(caller, request.branch)
         answer = _mapped(self._with_running(request.txid), answer)
-        self._ask(outcome_queries.status(self._agreement, request.txid, request.branch), answer)
+        self._ask(outcome_queries.status(self._replica, request.txid, request.branch), answer)
 
     def _with_running(self, txid: TxId) -> Callable[[TxnStatus], TxnStatus]:
-        return lambda known: (
-            outcome_queries.running(known) if self._transactions.may_be_decided(txid) else self._with_alive(txid, known)
+        return lambda status: (
+            outcome_queries.with_running_reason(status)
+            if self._transactions.may_be_decided(txid)
+            else self._with_alive(txid, status)
         )
 
-    def _with_alive(self, txid: TxId, known: TxnStatus) -> TxnStatus:
+    def _with_alive(self, txid: TxId, status: TxnStatus) -> TxnStatus:
         return (
-            outcome_queries.running(known, outcome_queries.PROGRAM_ALIVE)
+            outcome_queries.with_running_reason(status, outcome_queries.PROGRAM_ALIVE)
             if self.heartbeats.may_be_alive(txid)
-            else known
+            else status
         )
 
     def resolve(self, request: operations.ResolveRequest, caller: Caller, answer: OnAnswer) -> None:
         who, now_ms = callers.operator(caller), self._env.wall_ms()
-        question = outcome_queries.resolve(self._agreement, request.txid, now_ms, who=who, digest=request.digest)
-        self._ask(question, answer, request.timeout_ms)
+        query = outcome_queries.resolve(self._replica, request.txid, now_ms, who=who, digest=request.digest)
+        self._ask(query, answer, request.timeout_ms)
 
     def resolve_branch(self, request: operations.ResolveBranchRequest, caller: Caller, answer: OnAnswer) -> None:
         callers.check_own(caller, request.branch)
-        question = outcome_queries.resolve(self._agreement, request.txid, self._env.wall_ms(), request.branch)
-        self._ask(question, answer, request.timeout_ms)
+        query = outcome_queries.resolve(self._replica, request.txid, self._env.wall_ms(), request.branch)
+        self._ask(query, answer, request.timeout_ms)
 
     def complete(self, request: operations.CompleteRequest, caller: Caller, answer: OnAnswer) -> None:
         if caller.name:  # a client may complete every branch
             for branch in request.branches or ("",):
                 callers.check_own(caller, branch)
-        self._ask(outcome_queries.complete(self._agreement, request.txid, request.branches), answer)
+        self._ask(outcome_queries.complete(self._replica, request.txid, request.branches), answer)
 
     # -- damage ---------------------------------------------------------------------------------------------------
 
     def report_damage(self, request: operations.DamageReport, caller: Caller, answer: OnAnswer) -> None:
         callers.check_own(caller, request.branch)
         now_ms, unseen_max = self._env.wall_ms(), self._bounds.damages_unseen_max
-        self._ask(repairs.report(self._agreement, *request, now_ms, unseen_max), answer)
+        self._ask(repairs.report(self._replica, *request, now_ms, unseen_max), answer)
 
     def report_postponed(self, request: operations.PostponedOutcome, caller: Caller, answer: OnAnswer) -> None:
         txid, branch, what = request
         callers.check_own(caller, branch)
-        if self._agreement.ledger.decision(txid) is not None:
+        if self._replica.ledger.decision(txid) is not None:
             self._limited_log.warning(
                 "participant %s cannot carry out the outcome of %s yet: %s", branch, str(txid), what
             )
@@ -290,21 +292,21 @@ class RequestHandlers:
         answer(None)
 
     def acknowledge(self, request: operations.AcknowledgeRequest, caller: Caller, answer: OnAnswer) -> None:
-        self._ask(repairs.acknowledge(self._agreement, *request, self._env.wall_ms()), answer)
+        self._ask(repairs.acknowledge(self._replica, *request, self._env.wall_ms()), answer)
 
     def acknowledge_all(self, request: operations.AcknowledgeAllRequest, caller: Caller, answer: OnAnswer) -> None:
-        question = repairs.acknowledge_all(self._agreement, *request, self._env.wall_ms())
-        self._ask(question, _mapped(lambda done: ManyAcknowledged(*done), answer))
+        query = repairs.acknowledge_all(self._replica, *request, self._env.wall_ms())
+        self._ask(query, _mapped(lambda done: ManyAcknowledged(*done), answer))
 
     def close_branch(self, request: operations.CloseRequest, caller: Caller, answer: OnAnswer) -> None:
         self._ask(
-            repairs.close(self._agreement, *request, self._env.wall_ms(), lambda name: bool(self._sessions.of(name))),
+            repairs.close(self._replica, *request, self._env.wall_ms(), lambda name: bool(self._sessions.of(name))),
             answer,
         )
 
     def list_damages(self, request: operations.DamageListing, caller: Caller, answer: OnAnswer) -> None:
         def read() -> DamagePage:
-            found = repairs.listed(self._agreement, request.txid)
+            found = repairs.listed(self._replica, request.txid)
             pending = sum(not each.acknowledged_by for each in found)
             return DamagePage([DamageRow(*each[:5]) for each in found[: request.limit]], pending, len(found))
 
@@ -313,7 +315,7 @@ class RequestHandlers:
     def list_audit_log(self, request: AuditLogListing, caller: Caller, answer: OnAnswer) -> None:
         def read() -> Page[ActRow]:
             portion, before = listings.Portion[ActRow](ActRow._asdict, self._bounds.listing_bytes_max), request.before
-            found = (act for act in self._agreement.ledger[Acts].newest() if before is None or act.key < before)
+            found = (act for act in self._replica.ledger[AuditLog].newest() if before is None or act.key < before)
             for key, who, what, why in islice(found, request.limit):
                 if not portion.add(ActRow(key, key.ms, who, what, why)):
                     break
@@ -322,7 +324,7 @@ class RequestHandlers:
         self.listings.ask(caller, listings.at_once(read), answer)
 
     def record_outcome(self, request: operations.RecordOutcomeRequest, caller: Caller, answer: OnAnswer) -> None:
-        self._ask(outcome_queries.record(self._agreement, *request, self._env.wall_ms()), answer)
+        self._ask(outcome_queries.record(self._replica, *request, self._env.wall_ms()), answer)
 
     # -- operator commands ----------------------------------------------------------------------------------------
 
@@ -335,22 +337,22 @@ class RequestHandlers:
                 result = Unavailable(f"node {self._node} is no longer a member; ask another one")
             answer(result)
 
-        change_members(self._agreement, self._node, request.step, request.node, deadline, changed)
+        change_members(self._replica, self._node, request.step, request.node, deadline, changed)
 
     def raise_version(self, request: operations.RaiseVersionRequest, caller: Caller, answer: OnAnswer) -> None:
-        if not self._agreement.is_leader:
+        if not self._replica.is_leader:
             raise Unavailable("this node does not lead; ask the leader (raftcoord status)")
-        self._ask(raise_version(self._agreement, self._agreement.releases()), answer)
+        self._ask(raise_version(self._replica, self._replica.releases()), answer)
 
     def lower_horizon(self, request: operations.LowerHorizonRequest, caller: Caller, answer: OnAnswer) -> None:
-        agreement, (who, after_ms, _) = self._agreement, request
-        if not agreement.is_leader:
+        replica, (who, after_ms, _) = self._replica, request
+        if not replica.is_leader:
             raise Unavailable("this node does not lead; ask the leader (raftcoord status)")
 
-        question = repairs.lower_horizon(
-            agreement, agreement.clock_offsets(), who, after_ms, self._env.wall_ms(), self._clocks
+        query = repairs.lower_horizon(
+            replica, replica.clock_offsets(), who, after_ms, self._env.wall_ms(), self._clocks
         )
-        self._ask(question, _mapped(lambda made: dict(made._asdict()), answer))
+        self._ask(query, _mapped(lambda command: dict(command._asdict()), answer))
 
     def list_participants(self, request: operations.ParticipantListing, caller: Caller, answer: OnAnswer) -> None:
         portion = listings.Portion[ParticipantRow](ParticipantRow._asdict, self._bounds.listing_bytes_max)
@@ -372,13 +374,13 @@ class RequestHandlers:
     # -- status and listings --------------------------------------------------------------------------------------
 
     def describe(self, request: operations.EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
-        agreement = self._agreement
-        ledger = agreement.ledger
+        replica = self._replica
+        ledger = replica.ledger
         status: NodeStatus = {
             "node": self._node,
             "cluster": ledger.cluster,
             "cluster_name": self._cluster_name,
-            **agreement.position()._asdict(),  # type: ignore[typeddict-item]
+            **replica.position()._asdict(),  # type: ignore[typeddict-item]
             "open": ledger.open_count,
             "oldest_open_ms": 0 if ledger.oldest_open is None else ledger.oldest_open.at_ms,
             "committed": ledger.recorded[Verdict.COMMIT],
@@ -395,8 +397,8 @@ class RequestHandlers:
             "reports": self.reports.shown(),
             "running": len(self._transactions.running),
             "durations": list(self._transactions.durations.counts),
-            "peers": agreement.peers_status(),
-            **_members_status(agreement.members),
+            "peers": replica.peers_status(),
+            **_members_status(replica.members),
             "wall_ms": self._env.wall_ms(),
             **self._about(),
         }
@@ -408,16 +410,16 @@ class RequestHandlers:
     def list_finished(self, request: operations.EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
         """Needs a read barrier, because the caller deletes everything that only open transactions need."""
 
-        def ask() -> None:
-            self.listings.ask(caller, listings.finished(self._agreement.ledger), answer)
+        def send_list() -> None:
+            self.listings.ask(caller, listings.finished(self._replica.ledger), answer)
 
-        self.after_read_barrier(outcome_queries.NOT_THE_LATEST, ask, answer)
+        self.after_read_barrier(outcome_queries.NOT_THE_LATEST, send_list, answer)
 
     def show(self, request: operations.TxidRequest, caller: Caller, answer: OnAnswer) -> None:
         answer(self._row(request.txid))
 
     def _row(self, txid: TxId) -> Row | None:
-        decision = self._agreement.ledger.decision(txid)
+        decision = self._replica.ledger.decision(txid)
         running = self._transactions.running.get(txid)
         row = None if decision is None else listings.row(decision)
         return row if running is None else {**(row or listings.undecided_row(txid)), "running": running.show()}
@@ -426,7 +428,7 @@ class RequestHandlers:
         self._traces.recall(request.txid, lambda found: answer(self._traced(request.txid, found)))
 
     def _traced(self, txid: TxId, found: RememberedTrace) -> Trace:
-        row, agreement, sessions = self._row(txid), self._agreement, self._sessions
+        row, replica, sessions = self._row(txid), self._replica, self._sessions
         branches = {step.branch for step in found.steps if step.branch}.union(row["branches"] if row else ())
         return Trace(
             node=self._node,
@@ -434,9 +436,9 @@ class RequestHandlers:
             since_ms=found.since_ms,
             steps=found.steps,
             leaders=found.leaders,
-            clocks={name: ahead for name, ahead in agreement.clock_offsets().items() if ahead is not None},
+            clocks={name: ahead for name, ahead in replica.clock_offsets().items() if ahead is not None},
             row=row,
-            damages=[DamageRow(*each[:5]) for each in repairs.listed(agreement, txid)],
+            damages=[DamageRow(*each[:5]) for each in repairs.listed(replica, txid)],
             connected=sorted(filter(sessions.pick, branches)),
             resources=sorted(filter(sessions.is_resource, branches)),
             unseen=[(span.from_ms, span.until_ms) for span in found.unseen],
@@ -449,7 +451,7 @@ def _mapped(make: Callable[[Any], Any], answer: OnAnswer) -> OnAnswer:
 
 
 def change_members(
-    agreement: ReplicatedLedger,
+    replica: ReplicatedLedger,
     here: str,
     step: str,
     name: str,
@@ -474,7 +476,7 @@ def change_members(
         else:
             done({"node": name, "step": step, "by": here, **_members_status(result)})
 
-    agreement.change_members(step, NodeName(name), deadline, changed)
+    replica.change_members(step, NodeName(name), deadline, changed)
 
 
 def _members_status(members: Members | None) -> dict[str, Any]:

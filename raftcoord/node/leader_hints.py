@@ -47,17 +47,17 @@ class OverloadDetector:
 class LeaderHints:
     """Sends leader hints to clients. Must be created inside the event loop whose load it measures."""
 
-    def __init__(self, agreement: ReplicatedLedger, alarms: TimerQueue, env: Env, bounds: NodeBounds) -> None:
-        self._agreement = agreement
-        self._alarms = alarms
+    def __init__(self, replica: ReplicatedLedger, timers: TimerQueue, env: Env, bounds: NodeBounds) -> None:
+        self._replica = replica
+        self._timers = timers
         self._busy_s = env.busy_s
         self._every_ms = bounds.load_ms
         self._load = OverloadDetector(bounds.load_quiet)
         self._subscribers: dict[Connection, None] = {}  # a set that keeps its order
         self._shown = Hint(None)
-        self._began = alarms.time(), self._busy_s()
-        agreement.on_leader_change.append(self._show)
-        alarms.after(self._every_ms, self._measure)
+        self._began = timers.time(), self._busy_s()
+        replica.on_leader_change.append(self._show)
+        timers.after(self._every_ms, self._measure)
 
     def connected(self, conn: Connection, details: dict[str, Any]) -> list[Any]:
         """Add a client that has said hello. Returns the value for LEADING in the reply."""
@@ -70,10 +70,10 @@ class LeaderHints:
         self._subscribers.pop(conn, None)
 
     def _hint(self) -> Hint:
-        agreement = self._agreement
-        name = agreement.leader
-        leader = None if name is None else Leader(name, agreement.term)
-        return Hint(leader, agreement.is_leader and self._load.is_overloaded)
+        replica = self._replica
+        name = replica.leader
+        leader = None if name is None else Leader(name, replica.term)
+        return Hint(leader, replica.is_leader and self._load.is_overloaded)
 
     def _show(self) -> None:
         hint = self._hint()
@@ -86,11 +86,11 @@ class LeaderHints:
 
     def _measure(self) -> None:
         """Measure the load. Also announces a leader whose link came up only after its election."""
-        now, busy_s = self._alarms.time(), self._busy_s()
+        now, busy_s = self._timers.time(), self._busy_s()
         began, busy_before_s = self._began
         self._began = now, busy_s
         load = (busy_s - busy_before_s) / (now - began)
-        members, was_overloaded = self._agreement.members, self._load.is_overloaded
+        members, was_overloaded = self._replica.members, self._load.is_overloaded
         self._load.add(load, 1 if members is None else len(members.members))
         if self._load.is_overloaded is not was_overloaded:
             what = (
@@ -100,4 +100,4 @@ class LeaderHints:
             )
             log.info("%s (it was busy for %d %% of the time)", what, 100 * load)
         self._show()
-        self._alarms.after(self._every_ms, self._measure)
+        self._timers.after(self._every_ms, self._measure)

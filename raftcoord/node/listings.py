@@ -94,7 +94,7 @@ def undecided_row(txid: TxId) -> Row:
 
 def decisions(stored: StoredDecisions, wanted: Listing, bounds: NodeBounds) -> Pages:
     """The rows of a listing. A decision that changes during the listing may appear in its old or its new form."""
-    portion: Portion[Row] = Portion(lambda made: made, bounds.listing_bytes_max)
+    portion: Portion[Row] = Portion(lambda row: row, bounds.listing_bytes_max)
     before: bytes | None = wanted.before
     while True:
         room = min(bounds.listing_page_rows, wanted.limit - len(portion.page.rows))

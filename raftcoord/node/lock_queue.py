@@ -31,7 +31,7 @@ Key = tuple[str, int]
 
 
 class _LockWaiter(NamedTuple):
-    """A caller that waits for a ticket until ``late`` rings. ``is_gone``: whether it has disconnected."""
+    """A caller that waits for a ticket until ``late`` fires. ``is_gone``: whether it has disconnected."""
 
     is_gone: Callable[[], bool]
     answer: OnAnswer
@@ -41,9 +41,9 @@ class _LockWaiter(NamedTuple):
 class LockQueue:
     """The callers that wait for a lock at one node."""
 
-    def __init__(self, agreement: ReplicatedLedger, alarms: TimerQueue) -> None:
-        self._agreement = agreement
-        self._alarms = alarms
+    def __init__(self, replica: ReplicatedLedger, timers: TimerQueue) -> None:
+        self._replica = replica
+        self._timers = timers
         self._waiting: dict[Key, _LockWaiter] = {}
         self._due: Timer | None = None
 
@@ -52,7 +52,7 @@ class LockQueue:
 
     @property
     def _table(self) -> LockTable:
-        return self._agreement.ledger[LockTable]
+        return self._replica.ledger[LockTable]
 
     def take(
         self,
@@ -67,7 +67,7 @@ class LockQueue:
         The answer is a LockAnswer or an error. After NotKnown the ticket may have been taken; after other
         errors it was not.
         """
-        key, until = (command.lease, command.number), self._alarms.time() + patience_ms / 1000
+        key, until = (command.lease, command.number), self._timers.time() + patience_ms / 1000
         if self._table.ticket(*key) is not None:
             self._wait(key, until, answer, is_gone)
             return
@@ -80,13 +80,13 @@ class LockQueue:
             else:
                 self._wait(key, until, answer, is_gone)
 
-        self._agreement.propose(command, self._alarms.time() + timeout_ms / 1000, done)
+        self._replica.propose(command, self._timers.time() + timeout_ms / 1000, done)
 
     def _refusal(self, command: Acquire) -> LockAnswer | RaftcoordError:
         """Why the ledger refused the ticket."""
         if command.branches is not None:
             txid = TxId.parse(command.lease)
-            if self._agreement.ledger.state(txid) is not State.UNDECIDED:
+            if self._replica.ledger.state(txid) is not State.UNDECIDED:
                 return LockAnswer(command.number, TicketState.GONE, 0, "it was decided before it got its locks")
             if txid in self._table.transactions:
                 return TxidUsed(
@@ -119,12 +119,12 @@ class LockQueue:
             return
         if not self._waiting:
             self._table.settled = []
-            self._agreement.events.attach(self._observe, holds=True, decisions=False)
+            self._replica.events.attach(self._observe, holds=True, decisions=False)
         before = self._waiting.get(key)
-        late = self._alarms.at(until, lambda: self._end(key))
+        late = self._timers.at(until, lambda: self._end(key))
         self._waiting[key] = _LockWaiter(is_gone, answer, late)
         if before is not None:  # the same program has connected again
-            self._alarms.cancel(before.late)
+            self._timers.cancel(before.late)
             if not before.is_gone():
                 before.answer(state)
 
@@ -133,9 +133,9 @@ class LockQueue:
         waiter = self._waiting.pop(key, None)
         if waiter is None:
             return
-        self._alarms.cancel(waiter.late)
+        self._timers.cancel(waiter.late)
         if not self._waiting:
-            self._agreement.events.detach(self._observe)
+            self._replica.events.detach(self._observe)
             self._table.settled = None
         if not waiter.is_gone():
             waiter.answer(self.state_of(key))
@@ -143,7 +143,7 @@ class LockQueue:
     def _observe(self, event: Any) -> None:
         """Consensus calls this, so it only schedules the check."""
         if self._due is None and type(event) in (Applied, LedgerCopied) and self._table.settled != []:
-            self._due = self._alarms.at(self._alarms.time(), self._look)
+            self._due = self._timers.at(self._timers.time(), self._look)
 
     def _look(self) -> None:
         """Answer the callers whose tickets no longer wait.

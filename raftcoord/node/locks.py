@@ -21,7 +21,7 @@ from raftcoord.api.locks import (
     RenewRequest,
     UnlockRequest,
 )
-from raftcoord.core.outcome_queries import Propose, Question, abort_command, check_decidable, confirmed
+from raftcoord.core.outcome_queries import Propose, Query, abort_command, check_decidable, read_barrier
 from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.locks import Acquire, Break, Expire, Lease, LockTable, Release, Released, Renew, Ticket
 from raftcoord.core.tables.table import Command
@@ -30,7 +30,7 @@ from raftcoord.limits import NodeBounds
 from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.node.listings import Portion
 from raftcoord.node.lock_queue import LockQueue
-from raftcoord.node.replication import ReplicatedLedger, ask, try_propose
+from raftcoord.node.replication import ReplicatedLedger, run_query, try_propose
 from raftcoord.node.timers import TimerQueue
 from raftcoord.types import TicketState, TxId
 
@@ -42,21 +42,21 @@ class LockHandlers:
 
     def __init__(
         self,
-        agreement: ReplicatedLedger,
+        replica: ReplicatedLedger,
         queue: LockQueue,
-        alarms: TimerQueue,
+        timers: TimerQueue,
         env: Env,
         bounds: NodeBounds,
     ) -> None:
-        self._agreement = agreement
+        self._replica = replica
         self._queue = queue
-        self._alarms = alarms
+        self._timers = timers
         self._env = env
         self._bounds: Final = bounds
 
     @property
     def _table(self) -> LockTable:
-        return self._agreement.ledger[LockTable]
+        return self._replica.ledger[LockTable]
 
     def _propose(self, command: Command, answer: OnAnswer, then: Callable[[Any], None]) -> None:
         def done(result: Result | RaftcoordError) -> None:
@@ -65,7 +65,7 @@ class LockHandlers:
             else:
                 then(result)
 
-        self._agreement.propose(command, self._alarms.time() + self._bounds.ask_ms / 1000, done)
+        self._replica.propose(command, self._timers.time() + self._bounds.ask_ms / 1000, done)
 
     # -- locking and unlocking ------------------------------------------------------------------------------------
 
@@ -93,8 +93,8 @@ class LockHandlers:
 
     def renew(self, request: RenewRequest, caller: Caller, answer: OnAnswer) -> None:
         def renewed(_: Result) -> None:
-            told = [self._queue.state_of((request.lease, number)) for number in request.numbers]
-            answer([each for each in told if each.state > TicketState.HELD])
+            states = [self._queue.state_of((request.lease, number)) for number in request.numbers]
+            answer([each for each in states if each.state > TicketState.HELD])
 
         self._propose(Renew(*request), answer, renewed)
 
@@ -111,13 +111,15 @@ class LockHandlers:
         answer(portion.page)
 
     def break_lock(self, request: BreakLockRequest, caller: Caller, answer: OnAnswer) -> None:
-        deadline = self._alarms.time() + self._bounds.ask_ms / 1000
-        question = self._take_from_holders(*request)
-        ask(question, self._agreement, deadline, answer)
+        deadline = self._timers.time() + self._bounds.ask_ms / 1000
+        query = self._take_from_holders(*request)
+        run_query(query, self._replica, deadline, answer)
 
-    def _take_from_holders(self, name: str, who: str, why: str) -> Question[None]:
+    def _take_from_holders(self, name: str, who: str, why: str) -> Query[None]:
         """Take the lock from its current holders. A program that gets the lock during this call keeps it."""
-        yield from confirmed("nothing was changed: this node could not confirm in time who holds the lock; try again")
+        yield from read_barrier(
+            "nothing was changed: this node could not confirm in time who holds the lock; try again"
+        )
         newest = max((ticket.token for ticket in self._table.holders(name)), default=0)
         if not newest:
             raise LocalProtocolError(
@@ -126,11 +128,11 @@ class LockHandlers:
         is_free = False
         for txid in self._table.undecided(name).values():  # it could still commit while another program holds the lock
             reason = f"its lock {name!r} was broken by {who}: {why}"[: limits.REASON_LENGTH_MAX]
-            yield Propose(abort_command(self._agreement, txid, reason, AbortCause.LOCKED, self._env.wall_ms()))
-            is_free = self._agreement.ledger.open_decision(txid) is None
+            yield Propose(abort_command(self._replica, txid, reason, AbortCause.LOCKED, self._env.wall_ms()))
+            is_free = self._replica.ledger.open_decision(txid) is None
         if not is_free:
-            told = f"{who} has broken it: {why}"[: limits.REASON_LENGTH_MAX]
-            yield Propose(Break(name, told, newest))
+            message = f"{who} has broken it: {why}"[: limits.REASON_LENGTH_MAX]
+            yield Propose(Break(name, message, newest))
 
 
 def _row(ticket: Ticket, table: LockTable) -> LockRow:
@@ -166,13 +168,13 @@ class LeaseExpiry:
     The end of a lease is a proposal. It has no effect if a renewal or a decision is committed first.
     """
 
-    def __init__(self, agreement: ReplicatedLedger, alarms: TimerQueue, env: Env, bounds: NodeBounds) -> None:
-        self._agreement = agreement
-        self._alarms = alarms
+    def __init__(self, replica: ReplicatedLedger, timers: TimerQueue, env: Env, bounds: NodeBounds) -> None:
+        self._replica = replica
+        self._timers = timers
         self._env = env
         self._every_ms: Final = bounds.leases_every_ms
         self._term = 0
-        self._looked_at = alarms.time()
+        self._looked_at = timers.time()
         self._now = 0.0
         """The seconds counted so far.
 
@@ -183,19 +185,19 @@ class LeaseExpiry:
 
     def start(self) -> None:
         """Check the leases periodically, until the timers are closed."""
-        self._alarms.after(self._every_ms, self._look)
+        self._timers.after(self._every_ms, self._look)
 
     def _look(self) -> None:
-        self._alarms.after(self._every_ms, self._look)
-        looked_at, self._looked_at = self._looked_at, self._alarms.time()
+        self._timers.after(self._every_ms, self._look)
+        looked_at, self._looked_at = self._looked_at, self._timers.time()
         now = self._now = self._now + min(self._looked_at - looked_at, 2 * self._every_ms / 1000)
-        if not self._agreement.is_leader or self._term != self._agreement.term:
-            self._term = self._agreement.term
+        if not self._replica.is_leader or self._term != self._replica.term:
+            self._term = self._replica.term
             self._due.clear()
-        ledger = self._agreement.ledger
+        ledger = self._replica.ledger
         table = ledger[LockTable]
         leases = table.leases
-        if not self._agreement.is_leader or not leases:
+        if not self._replica.is_leader or not leases:
             return
         before, self._due = self._due, {}
         for lease in leases.values():
@@ -213,11 +215,11 @@ class LeaseExpiry:
         ]
         for txid in undecided[: limits.LEASES_EXPIRED_MAX]:
             log.info("transaction %s held locks and was not decided in time, so it is aborted", txid)
-            self._propose(abort_command(self._agreement, txid, OUT_OF_TIME, AbortCause.TIMEOUT, self._env.wall_ms()))
+            self._propose(abort_command(self._replica, txid, OUT_OF_TIME, AbortCause.TIMEOUT, self._env.wall_ms()))
 
     def _propose(self, command: Command) -> None:
         # If this fails, the next look repeats it.
-        try_propose(self._agreement, command, self._alarms.time() + self._every_ms / 1000, lambda _: None)
+        try_propose(self._replica, command, self._timers.time() + self._every_ms / 1000, lambda _: None)
 
 
 def _txid_of(lease: Lease) -> TxId | None:

@@ -30,7 +30,7 @@ from raftcoord.node.node import Node
 from raftcoord.node.preflight import check_machine
 from raftcoord.node.trust import Trust
 from raftcoord.processes import daemon
-from raftcoord.processes.readiness import Progress
+from raftcoord.processes.readiness import ProgressReporter
 from raftcoord.storage.journal import JOURNAL_DISK, JournalDisk
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.trace_store import TraceStore
@@ -185,7 +185,7 @@ def run(config: Config, name: str, on_ready: Callable[[str], None], overrides: O
     if config.tls is None:
         warn_of_open_ports(node)
     manager = Supervisor.of(os.environ, os.getpid())
-    with Progress(manager.starting) as progress:
+    with ProgressReporter(manager.starting) as progress:
         db = NodeDb.open(
             node.data_dir,
             cluster_name=config.cluster,

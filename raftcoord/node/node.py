@@ -31,7 +31,7 @@ from raftcoord.node.locks import LeaseExpiry, LockHandlers
 from raftcoord.node.port_rpc import ClientPort
 from raftcoord.node.recovery import Recovery
 from raftcoord.node.replication import ReplicatedLedger
-from raftcoord.node.retention import Founder, Retirement
+from raftcoord.node.retention import ClusterIdProposer, HorizonAdvancer
 from raftcoord.node.routes import add_routes
 from raftcoord.node.sessions import Sessions
 from raftcoord.node.timers import TimerQueue
@@ -78,24 +78,24 @@ class Node:
         self._retention_ms = config.retention_ms
         self._bounds = bounds
         self._server: Server | None = None
-        self._alarms = TimerQueue()
+        self._timers = TimerQueue()
         self.consensus = consensus
         self.events = consensus.events
-        self.sessions = Sessions(self._alarms, (resource.name for resource in config.resources))
-        self.completion = Completion(self.consensus, self._alarms, bounds)
-        self.delivery = Delivery(self.consensus, self.sessions, self.completion, self._alarms, env, bounds)
-        queue = LockQueue(self.consensus, self._alarms)
+        self.sessions = Sessions(self._timers, (resource.name for resource in config.resources))
+        self.completion = Completion(self.consensus, self._timers, bounds)
+        self.delivery = Delivery(self.consensus, self.sessions, self.completion, self._timers, env, bounds)
+        queue = LockQueue(self.consensus, self._timers)
         self.transactions = Transactions(
-            self.consensus, self.sessions, self.delivery, queue, self._alarms, env, on_halt, bounds
+            self.consensus, self.sessions, self.delivery, queue, self._timers, env, on_halt, bounds
         )
-        self.recovery = Recovery(self.consensus, self.sessions, self.delivery, self._alarms, bounds)
-        self.founding = Founder(self.consensus, self._alarms, env)
-        self.retirement = Retirement(self.consensus, self._alarms, env, config.retention_ms, stored, bounds)
-        admission = Admission(self.consensus, self.sessions, self._alarms, env, bounds)
+        self.recovery = Recovery(self.consensus, self.sessions, self.delivery, self._timers, bounds)
+        self.founding = ClusterIdProposer(self.consensus, self._timers, env)
+        self.retirement = HorizonAdvancer(self.consensus, self._timers, env, config.retention_ms, stored, bounds)
+        admission = Admission(self.consensus, self.sessions, self._timers, env, bounds)
         names = {"node": self.config.name, "cluster_name": config.cluster}
-        self._past = None if past is None else TraceHistory(past, self._alarms, env.wall_ms)
+        self._past = None if past is None else TraceHistory(past, self._timers, env.wall_ms)
         traces = Traces(self.consensus, env.wall_ms, bounds.traces_max, self._past)
-        self._pauses = CommitPauses(self.consensus, self._alarms, bounds)
+        self._pauses = CommitPauses(self.consensus, self._timers, bounds)
         self.handlers = RequestHandlers(
             self.consensus,
             stored,
@@ -109,19 +109,19 @@ class Node:
             **names,
         )
         tracing.observe(self.events, self.config.name)
-        self._watching = watching = OutcomeWatchers(self.consensus, self.handlers, self._alarms, bounds)
-        deciding = DecideHandler(self.consensus, self.sessions, self.delivery, self._pauses, self.handlers, env)
+        self._watchers = watchers = OutcomeWatchers(self.consensus, self.handlers, self._timers, bounds)
+        decisions = DecideHandler(self.consensus, self.sessions, self.delivery, self._pauses, self.handlers, env)
         self._calls = ParticipantCalls(
-            self.consensus, self.sessions, self.transactions, self.handlers, self._alarms, env
+            self.consensus, self.sessions, self.transactions, self.handlers, self._timers, env
         )
-        locks = LockHandlers(self.consensus, queue, self._alarms, env, bounds)
-        add_routes(self.handlers, self._pauses, watching, deciding, self._calls, locks)
-        LeaseExpiry(self.consensus, self._alarms, env, bounds).start()
-        leader_hints = LeaderHints(self.consensus, self._alarms, env, bounds)
-        tenants = FairQueue(self._alarms, bounds, lambda: len(watching) + len(queue))
+        locks = LockHandlers(self.consensus, queue, self._timers, env, bounds)
+        add_routes(self.handlers, self._pauses, watchers, decisions, self._calls, locks)
+        LeaseExpiry(self.consensus, self._timers, env, bounds).start()
+        leader_hints = LeaderHints(self.consensus, self._timers, env, bounds)
+        tenants = FairQueue(self._timers, bounds, lambda: len(watchers) + len(queue))
         self._port = ClientPort(
             self.handlers,
-            deciding,
+            decisions,
             self.consensus,
             self.sessions,
             admission,
@@ -146,7 +146,7 @@ class Node:
             "proposals": (self.consensus.proposals_open, bounds.proposals_max),
             "deliveries": (self.delivery.pending_most, bounds.deliveries_pending_max),
             "acknowledgements": (self.completion.waiting, bounds.acks_held_max),
-            "watchers": (len(self._watching), bounds.watchers_max),
+            "watchers": (len(self._watchers), bounds.watchers_max),
         }
 
     async def start(self) -> None:
@@ -180,7 +180,7 @@ class Node:
             self._server.close()
             await self._server.wait_closed()
         await self.consensus.stop()
-        self._alarms.close()
+        self._timers.close()
         if self._past is not None:
             self._past.close()
 

@@ -49,7 +49,7 @@ from raftcoord.types import Payload, TxId, TxnStatus, Verdict, Vote, VoteKind, c
 log: Final = logging.getLogger("raftcoord.node")
 
 _INSTANCE_LENGTH_MAX: Final = 64
-_SAID_LENGTH_MAX: Final = 64
+_CLAIMED_NAME_LENGTH_MAX: Final = 64
 
 _METHOD: Final = {Verdict.COMMIT: "commit", Verdict.ABORT: "abort"}
 _VOTES: Final = {int(kind): kind for kind in VoteKind}
@@ -121,12 +121,12 @@ def _read_vote(result: Any) -> Vote | None:
     if type(result) is not list or len(result) < 2:
         return None
     kind, reason, *more = result
-    known = _VOTES.get(kind) if type(kind) is int and type(reason) is str else None  # excludes True, which equals 1
-    if known is VoteKind.NO:
+    vote_kind = _VOTES.get(kind) if type(kind) is int and type(reason) is str else None  # excludes True, which equals 1
+    if vote_kind is VoteKind.NO:
         return _read_no(reason[: limits.REASON_LENGTH_MAX], more)
-    if known is VoteKind.YES and len(more) == 1:
+    if vote_kind is VoteKind.YES and len(more) == 1:
         return Vote.yes(more[0])
-    return None if known is None or more else Vote(known, reason[: limits.REASON_LENGTH_MAX])
+    return None if vote_kind is None or more else Vote(vote_kind, reason[: limits.REASON_LENGTH_MAX])
 
 
 def _read_no(reason: str, more: list[Any]) -> Vote | None:
@@ -155,7 +155,7 @@ def _version_of(hello: dict[str, Any]) -> int:
 class RpcCaller:
     """A caller on a connection. ``methods``: the handlers that it may use; ``principal``: None without TLS."""
 
-    __slots__ = ("_conn", "_said", "methods", "name", "principal", "session", "token", "version")
+    __slots__ = ("_claimed_name", "_conn", "methods", "name", "principal", "session", "token", "version")
 
     def __init__(
         self,
@@ -163,11 +163,11 @@ class RpcCaller:
         methods: dict[str, OperationHandler],
         principal: Principal | None,
         session: ParticipantSession | None = None,
-        said: object = "",
+        claimed_name: object = "",
     ) -> None:
-        """``said``: the name that the client gave in its hello."""
+        """``claimed_name``: the name that the client gave in its hello."""
         self._conn = conn
-        self._said = said[:_SAID_LENGTH_MAX] if type(said) is str else ""
+        self._claimed_name = claimed_name[:_CLAIMED_NAME_LENGTH_MAX] if type(claimed_name) is str else ""
         self.methods = methods
         self.principal = principal
         self.token = ""
@@ -179,7 +179,7 @@ class RpcCaller:
 
     @property
     def who(self) -> str:
-        return f"{self.principal or self._said or 'a client'} at {self._conn.peername}"
+        return f"{self.principal or self._claimed_name or 'a client'} at {self._conn.peername}"
 
     @property
     def gone(self) -> bool:
@@ -201,8 +201,8 @@ class ClientPort:
     def __init__(
         self,
         handlers: RequestHandlers,
-        deciding: DecideHandler,
-        agreement: ReplicatedLedger,
+        decisions: DecideHandler,
+        replica: ReplicatedLedger,
         sessions: Sessions,
         admission: Admission,
         leader_hints: LeaderHints,
@@ -216,9 +216,9 @@ class ClientPort:
     ) -> None:
         self._trust = trust
         self._handlers = handlers
-        self._deciding = deciding
+        self._decisions = decisions
         self._decide: Final = handlers.methods(Role.CLIENT)[DECIDE.method]
-        self._agreement = agreement
+        self._replica = replica
         self._sessions = sessions
         self._admission = admission
         self._leader_hints = leader_hints
@@ -235,7 +235,7 @@ class ClientPort:
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
         """Accept a client at any time, but a participant only once the cluster has its id, which participants store."""
         principal = None if self._trust is None else self._trust.prove(conn.principal, details.get("token"))
-        other = _of_another_cluster(details, self._agreement.ledger.cluster, self._cluster_name)
+        other = _of_another_cluster(details, self._replica.ledger.cluster, self._cluster_name)
         if role == "participant":
             self._participant(conn, details, other, principal)
         elif role == "client":
@@ -248,7 +248,7 @@ class ClientPort:
             conn.expendable = True
             conn.take_together(DECIDE.method, self._on_decisions)
             may = Role.OPERATOR if principal is None else principal.role
-            conn.context = RpcCaller(conn, self._handlers.methods(may), principal, said=details.get("name"))
+            conn.context = RpcCaller(conn, self._handlers.methods(may), principal, claimed_name=details.get("name"))
             self._fair_queue.connected(conn, conn.context)
         else:
             raise LocalProtocolError(
@@ -257,7 +257,7 @@ class ClientPort:
         conn.context.version = _version_of(details)
         if principal is not None and conn.principal is None:
             conn.context.token = token_id(details["token"])
-        ledger = self._agreement.ledger
+        ledger = self._replica.ledger
         return {
             "node": self._node,
             "cluster": ledger.cluster,
@@ -295,7 +295,7 @@ class ClientPort:
                 f"the hello of a participant needs 'instance': 1 to {_INSTANCE_LENGTH_MAX} characters, "
                 "random at each start"
             )
-        if not self._agreement.ledger.cluster:
+        if not self._replica.ledger.cluster:
             raise Unavailable(
                 "this node does not take part in its cluster yet; `raftcoord status` shows why; try again in a moment"
             )
@@ -343,7 +343,7 @@ class ClientPort:
         def answer(request_id: int, result: Any) -> None:
             self._answer(conn, request_id, DECIDE, result)
 
-        if not (requests and is_plain and self._deciding.decide_together(requests, conn.reply_alike, answer)):
+        if not (requests and is_plain and self._decisions.decide_together(requests, conn.reply_alike, answer)):
             for _, request_id, method, params in requests:
                 conn.handle(request_id, method, params)
 

@@ -1,4 +1,4 @@
-"""Checks of the machine before a node starts. Without them, these faults would show up much later or never."""
+"""Checks of the machine before a node starts. They report faults that would otherwise appear much later."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ def check_machine(config: Config, node: NodeConfig) -> None:
             "and destroy the data, so the node was not started. Move data_dir to a local disk. If no other machine can "
             "run this node, accept it with 'allow_network_disk: true' at the top level of cluster.yaml"
         )
-    if (what := only_local(node)) and any(_is_elsewhere(other.peer) for other in config.nodes if other is not node):
+    if (what := why_local_only(node)) and any(_is_elsewhere(other.peer) for other in config.nodes if other is not node):
         raise ConfigError(f"{what}. The node was not started. Add {LISTEN} to node {node.name} in cluster.yaml")
 
 
-def only_local(node: NodeConfig) -> str:
+def why_local_only(node: NodeConfig) -> str:
     """Why other machines cannot connect to ``node`` although its addresses are host names; "" if they can.
 
     Debian and Ubuntu map the machine's own name to 127.0.1.1 in /etc/hosts.

@@ -47,19 +47,19 @@ class Recovery:
 
     def __init__(
         self,
-        agreement: ReplicatedLedger,
+        replica: ReplicatedLedger,
         sessions: Sessions,
         delivery: Delivery,
-        alarms: TimerQueue,
+        timers: TimerQueue,
         bounds: NodeBounds,
     ) -> None:
         self._bounds: Final = bounds
-        self._agreement = agreement
+        self._replica = replica
         self._sessions = sessions
         self._delivery = delivery
-        self._alarms = alarms
+        self._timers = timers
         self._led_term = 0
-        self._alarm: Timer | None = None
+        self._timer: Timer | None = None
         self._sweep: Iterator[None] | None = None
         self._parked: dict[str, list[TxId]] = {}
         self._handed: dict[str, deque[tuple[TxId, bool]]] = {}
@@ -70,34 +70,34 @@ class Recovery:
         self._next_at = 0.0
         self._applied_then = 0
         self._connected: list[str] = []
-        agreement.on_leader_change.append(self._leader_changed)
+        replica.on_leader_change.append(self._leader_changed)
         sessions.on_connected.append(self._participant_connected)
 
     @property
     def leads(self) -> bool:
         """Whether this node is the leader and has applied everything that earlier leaders committed."""
-        return self._agreement.is_leader and self._led_term == self._agreement.term
+        return self._replica.is_leader and self._led_term == self._replica.term
 
     # -- scheduling -----------------------------------------------------------------------------------------------
 
     def _leader_changed(self) -> None:
-        if not self._agreement.is_leader or self._led_term == self._agreement.term:
+        if not self._replica.is_leader or self._led_term == self._replica.term:
             return
-        term = self._agreement.term
+        term = self._replica.term
 
         def reached(result: tuple[int, int] | RaftcoordError) -> None:
             if isinstance(result, RaftcoordError):
-                self._alarms.after(self._bounds.redrive_every_ms, self._leader_changed)
-            elif self._agreement.is_leader and self._agreement.term == term:
+                self._timers.after(self._bounds.redrive_every_ms, self._leader_changed)
+            elif self._replica.is_leader and self._replica.term == term:
                 self._led_term = term
-                log.info("leading in term %d with %d open decisions", term, self._agreement.ledger.open_count)
+                log.info("leading in term %d with %d open decisions", term, self._replica.ledger.open_count)
                 self._forget_all()
-                self._sweep_all(self._agreement.applied_index)
+                self._sweep_all(self._replica.applied_index)
 
         try:
-            self._agreement.barrier(self._alarms.time() + self._bounds.ask_ms / 1000, reached)
+            self._replica.barrier(self._timers.time() + self._bounds.ask_ms / 1000, reached)
         except (Overloaded, Unavailable):
-            self._alarms.after(self._bounds.redrive_every_ms, self._leader_changed)
+            self._timers.after(self._bounds.redrive_every_ms, self._leader_changed)
 
     def _participant_connected(self, name: str) -> None:
         self._connected.append(name)
@@ -117,17 +117,17 @@ class Recovery:
 
     def _sweep_all(self, mark: int) -> None:
         """Take up the open decisions recorded up to log index ``mark``, and deliver to connected participants."""
-        self._next_at = self._alarms.time() + self._bounds.redrive_every_ms / 1000
-        self._applied_then = self._agreement.applied_index
+        self._next_at = self._timers.time() + self._bounds.redrive_every_ms / 1000
+        self._applied_then = self._replica.applied_index
         self._begin(self._take_up(mark))
 
     def _begin(self, sweep: Iterator[None]) -> None:
-        self._alarms.cancel(self._alarm)
+        self._timers.cancel(self._timer)
         self._sweep = sweep
         self._step()
 
     def _step(self) -> None:
-        sweep, self._alarm = self._sweep, None
+        sweep, self._timer = self._sweep, None
         if sweep is None or not self.leads:
             self._sweep = None
             self._forget_all()
@@ -136,14 +136,14 @@ class Recovery:
             if next(sweep, self) is self:
                 self._end()
                 return
-        self._alarm = self._alarms.after(self._bounds.redrive_step_ms, self._step)
+        self._timer = self._timers.after(self._bounds.redrive_step_ms, self._step)
 
     def _end(self) -> None:
         self._sweep = None
         if self._connected:
-            self._alarm = self._alarms.after(0, lambda: self._begin(self._catch_up()))
+            self._timer = self._timers.after(0, lambda: self._begin(self._catch_up()))
         else:
-            self._alarm = self._alarms.at(self._next_at, self._periodic)
+            self._timer = self._timers.at(self._next_at, self._periodic)
 
     def _take_up(self, mark: int) -> Iterator[None]:
         """Park new open decisions, then deliver what is possible.
@@ -151,7 +151,7 @@ class Recovery:
         Yields after each step, like the other parts of a sweep.
         """
         grown: dict[str, None] = {}
-        for decision in self._agreement.ledger.open_since(self._seen):
+        for decision in self._replica.ledger.open_since(self._seen):
             if decision.index <= mark:
                 grown.update(dict.fromkeys(decision.outstanding))
                 self._park(decision)
@@ -173,7 +173,7 @@ class Recovery:
         connected, self._connected = set(self._connected), []
         for name in sorted(connected):
             yield from self._hand_over(name)
-        for decision in self._agreement.ledger.open_since(self._seen):
+        for decision in self._replica.ledger.open_since(self._seen):
             for name in decision.outstanding:
                 if name in connected:
                     self._deliver(decision.txid, name)
@@ -212,7 +212,7 @@ class Recovery:
                 pass
             elif self._deliver(txid, name):
                 self._handed.setdefault(name, deque()).append((txid, False))
-            elif self._agreement.ledger.damage(txid, name) is None:
+            elif self._replica.ledger.damage(txid, name) is None:
                 parked.appendleft(txid)
                 break
             else:
@@ -244,12 +244,12 @@ class Recovery:
     def _deliver(self, txid: TxId, name: str) -> bool:
         """Give the outcome to delivery if there is room. Returns whether there was."""
         decision = self._outstanding(txid, name)
-        damaged = self._agreement.ledger.damage(txid, name) is not None
+        damaged = self._replica.ledger.damage(txid, name) is not None
         if decision is None or not self._delivery.has_room(name, damaged=damaged):
             return False
         self._delivery.deliver(txid, decision.verdict, name)
         return True
 
     def _outstanding(self, txid: TxId, branch: str) -> Decision | None:
-        decision = self._agreement.ledger.open_decision(txid)
+        decision = self._replica.ledger.open_decision(txid)
         return decision if decision is not None and branch in decision.outstanding else None

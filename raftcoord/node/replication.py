@@ -1,6 +1,7 @@
-"""The interface between a node and consensus.
+"""ReplicatedLedger, the interface between a node and consensus, and ``run_query``, which runs a query against it.
 
-``consensus.consensus.Consensus`` implements it. Tests use a stand-in that lets them choose the order of events.
+``consensus.consensus.Consensus`` implements the interface. Tests use an implementation that lets them choose the order
+of events. The node's modules call the object ``replica``.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Any, Protocol
 
 from raftcoord.consensus.consensus import Position
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.outcome_queries import Question, ReadBarrier
+from raftcoord.core.outcome_queries import Query, ReadBarrier
 from raftcoord.core.releases import NodeRelease
 from raftcoord.core.tables.decisions import Decide, DecideResult, Result
 from raftcoord.core.tables.members import Members
@@ -132,41 +133,41 @@ class ReplicatedLedger(Protocol):
 
 
 def try_propose(
-    agreement: ReplicatedLedger, command: Command, deadline: float, done: Callable[[Result | RaftcoordError], None]
+    replica: ReplicatedLedger, command: Command, deadline: float, done: Callable[[Result | RaftcoordError], None]
 ) -> bool:
     """Propose ``command``. Returns False if this node cannot take it now; then nothing was attempted."""
     try:
-        agreement.propose(command, deadline, done)
+        replica.propose(command, deadline, done)
     except (Overloaded, Unavailable):
         return False
     return True
 
 
-def ask(question: Question[Any], agreement: ReplicatedLedger, deadline: float, answer: OnAnswer) -> None:
-    """Carry out ``question`` (core/outcome_queries.py). ``answer`` is called once, with the result or the error."""
-    _Asking(question, agreement, deadline, answer).resume(None)
+def run_query(query: Query[Any], replica: ReplicatedLedger, deadline: float, answer: OnAnswer) -> None:
+    """Carry out ``query`` (core/outcome_queries.py). ``answer`` is called once, with the result or the error."""
+    _RunningQuery(query, replica, deadline, answer).resume(None)
 
 
-class _Asking:
-    __slots__ = ("_agreement", "_answer", "_deadline", "_question")
+class _RunningQuery:
+    __slots__ = ("_answer", "_deadline", "_question", "_replica")
 
-    def __init__(self, question: Question[Any], agreement: ReplicatedLedger, deadline: float, answer: OnAnswer) -> None:
-        self._question = question
-        self._agreement = agreement
+    def __init__(self, query: Query[Any], replica: ReplicatedLedger, deadline: float, answer: OnAnswer) -> None:
+        self._question = query
+        self._replica = replica
         self._deadline = deadline
         self._answer = answer
 
     def resume(self, result: Any, failed: RaftcoordError | None = None) -> None:
-        """Give the question the result of its last step. Never raises, because consensus calls it."""
+        """Give the query the result of its last step. Never raises, because consensus calls it."""
         try:
             step = self._question.send(result) if failed is None else self._question.throw(failed)
             if isinstance(step, ReadBarrier):
-                self._agreement.barrier(self._deadline, self._confirmed)
+                self._replica.barrier(self._deadline, self._confirmed)
             else:
-                self._agreement.propose(step.command, self._deadline, self._proposed)
+                self._replica.propose(step.command, self._deadline, self._proposed)
         except StopIteration as end:
             self._answer(end.value)
-        except Exception as error:  # raised by the question, or by a proposal that was not attempted
+        except Exception as error:  # raised by the query, or by a proposal that was not attempted
             self._answer(error)
 
     def _confirmed(self, result: tuple[int, int] | RaftcoordError) -> None:

@@ -1,4 +1,4 @@
-"""Proposals that the leader makes by itself: the cluster's id and version once, and the horizon every minute.
+"""Retention: the leader advances the horizon every minute. It also gives a new cluster its id and version.
 
 Transactions older than the horizon are forgotten, and one wrong clock must not cause that. So the leader moves the
 horizon only while its clock agrees with a majority of the clocks, its own included, within ``spread_ms_max``
@@ -43,63 +43,63 @@ _DEADLINE_MS: Final = 5_000
 OnDone = Callable[[bool], None]
 
 
-def _propose(agreement: ReplicatedLedger, alarms: TimerQueue, command: Command, on_done: OnDone) -> bool:
+def _propose(replica: ReplicatedLedger, timers: TimerQueue, command: Command, on_done: OnDone) -> bool:
     """Propose ``command``. Returns whether it was accepted. If so, ``on_done`` gets whether it was applied."""
 
     def done(result: Result | RaftcoordError) -> None:
         on_done(not isinstance(result, RaftcoordError))
 
-    return try_propose(agreement, command, alarms.time() + _DEADLINE_MS / 1000, done)
+    return try_propose(replica, command, timers.time() + _DEADLINE_MS / 1000, done)
 
 
-class Founder:
+class ClusterIdProposer:
     """Gives the cluster its id, 16 hex digits chosen by the first leader. The ledger ignores a second proposal.
 
     It also proposes the newest version that all members can read, because a new cluster has no earlier release
     to return to.
     """
 
-    def __init__(self, agreement: ReplicatedLedger, alarms: TimerQueue, env: Env) -> None:
-        self._agreement = agreement
-        self._alarms = alarms
+    def __init__(self, replica: ReplicatedLedger, timers: TimerQueue, env: Env) -> None:
+        self._replica = replica
+        self._timers = timers
         self._env = env
         self._proposing = False
-        agreement.on_leader_change.append(self._propose)
+        replica.on_leader_change.append(self._propose)
 
     def _propose(self) -> None:
-        if self._agreement.ledger.cluster or not self._agreement.is_leader or self._proposing:
+        if self._replica.ledger.cluster or not self._replica.is_leader or self._proposing:
             return
         cluster = f"{self._env.rng.getrandbits(64):016x}"
-        newest = read_by_all(self._agreement.releases().values())
-        if newest > self._agreement.ledger.version:
+        newest = read_by_all(self._replica.releases().values())
+        if newest > self._replica.ledger.version:
             # This is in the same log entry as the id, so a cluster that has an id also has its version.
-            _propose(self._agreement, self._alarms, RaiseVersion(newest), lambda ok: None)
-        self._proposing = _propose(self._agreement, self._alarms, SetClusterId(cluster), self._done)
+            _propose(self._replica, self._timers, RaiseVersion(newest), lambda ok: None)
+        self._proposing = _propose(self._replica, self._timers, SetClusterId(cluster), self._done)
         if not self._proposing:
-            self._alarms.after(_FOUND_RETRY_MS, self._propose)
+            self._timers.after(_FOUND_RETRY_MS, self._propose)
 
     def _done(self, ok: bool) -> None:
         self._proposing = False
         if ok:
-            log.info("this is cluster %s", self._agreement.ledger.cluster)
+            log.info("this is cluster %s", self._replica.ledger.cluster)
         else:
-            self._alarms.after(_FOUND_RETRY_MS, self._propose)
+            self._timers.after(_FOUND_RETRY_MS, self._propose)
 
 
-class Retirement:
+class HorizonAdvancer:
     """Keeps the horizon ``retention_ms`` behind the clock, while this node leads."""
 
     def __init__(
         self,
-        agreement: ReplicatedLedger,
-        alarms: TimerQueue,
+        replica: ReplicatedLedger,
+        timers: TimerQueue,
         env: Env,
         retention_ms: int,
         stored: StoredDecisions,
         bounds: NodeBounds,
     ) -> None:
-        self._agreement = agreement
-        self._alarms = alarms
+        self._replica = replica
+        self._timers = timers
         self._env = env
         self._retention_ms = retention_ms
         self._stored = stored
@@ -107,11 +107,11 @@ class Retirement:
         """Where the horizon should be by the next minute."""
         self._next_move: Timer | None = None
         self._bounds: Final = bounds
-        alarms.after(bounds.retire_every_ms, self._periodic)
+        timers.after(bounds.retire_every_ms, self._periodic)
 
     def _periodic(self) -> None:
-        self._alarms.after(self._bounds.retire_every_ms, self._periodic)
-        if not self._agreement.is_leader:
+        self._timers.after(self._bounds.retire_every_ms, self._periodic)
+        if not self._replica.is_leader:
             return
         if not self.clock_agrees():
             log.warning(
@@ -128,16 +128,16 @@ class Retirement:
 
         Decisions of the same millisecond are always forgotten together.
         """
-        self._alarms.cancel(self._next_move)
-        horizon_ms, before_ms = self._agreement.ledger.horizon_ms, self._goal_ms
-        if before_ms <= horizon_ms or not self._agreement.is_leader:
+        self._timers.cancel(self._next_move)
+        horizon_ms, before_ms = self._replica.ledger.horizon_ms, self._goal_ms
+        if before_ms <= horizon_ms or not self._replica.is_leader:
             return
         left = self._stored.txid_after(first_txid_of(horizon_ms), self._bounds.retire_rows_max)
         if left is not None:
             before_ms = min(before_ms, max(int.from_bytes(left[:6]), horizon_ms + 1))
-        _propose(self._agreement, self._alarms, AdvanceHorizon(before_ms), lambda ok: None)
+        _propose(self._replica, self._timers, AdvanceHorizon(before_ms), lambda ok: None)
         if before_ms < self._goal_ms:
-            self._next_move = self._alarms.after(self._bounds.retire_pause_ms, self._move)
+            self._next_move = self._timers.after(self._bounds.retire_pause_ms, self._move)
 
     def _next_ms(self) -> int:
         """Where the horizon may move now.
@@ -147,14 +147,14 @@ class Retirement:
         """
         offsets = sorted((offset for offset in self._offsets() if offset is not None), reverse=True)
         reached_ms = self._env.wall_ms() + min(0, offsets[len(self._offsets()) // 2])
-        ledger, before_ms = self._agreement.ledger, reached_ms - self._retention_ms
+        ledger, before_ms = self._replica.ledger, reached_ms - self._retention_ms
         if before_ms < ledger.lost_until_ms:
             return ledger.horizon_ms
         return min(before_ms, ledger.horizon_ms + self._bounds.retire_step_ms_max) if ledger.horizon_ms else before_ms
 
     def _offsets(self) -> list[int | None]:
         """How far the clock of each node is ahead of this one's (ms). This node is included, with 0."""
-        return [0, *self._agreement.clock_offsets().values()]
+        return [0, *self._replica.clock_offsets().values()]
 
     def clock_agrees(self) -> bool:
         """Whether a majority of the clocks, this node's included, agree within ``ClockBounds.spread_ms_max``."""

@@ -115,18 +115,18 @@ class Sessions:
             raise Overloaded(
                 f"{limits.SESSIONS_MAX} participants are connected to this node, which is the limit; stop some"
             )
-        made = ParticipantSession(name, instance, endpoint, identity)
+        session = ParticipantSession(name, instance, endpoint, identity)
         sessions = self._by_name.setdefault(name, [])
         for old in [old for old in sessions if old.instance == instance]:
             sessions.remove(old)
             old.endpoint.close(f"participant {name!r} has connected again")
-        sessions.append(made)
+        sessions.append(session)
         self._log.info("participant %s connected from %s (%d here)", name, endpoint, len(sessions))
         for listener in self.on_connected:
             listener(name)
         if name in self._waits:
             self._timers.after(0, partial(self._wake, name))
-        return made
+        return session
 
     def when_connected(self, name: str, until: float, callback: OnConnected) -> Callable[[], None]:
         """Call ``callback`` with a session of ``name`` as soon as there is one, or with None at ``until`` (s).
@@ -237,8 +237,8 @@ class Reports:
         self._of = {name: its for name, its in self._of.items() if self._is_here(name)}
         if self._is_here(request.branch):
             silent_at = now - limits.REPORT_SILENT_MS / 1000
-            known = self._of.get(request.branch, {})
-            kept = [(key, each) for key, each in known.items() if key != request.reporter and each[0] > silent_at]
+            reports = self._of.get(request.branch, {})
+            kept = [(key, each) for key, each in reports.items() if key != request.reporter and each[0] > silent_at]
             self._of[request.branch] = {**dict(kept[1 - REPORTERS_MAX :]), request.reporter: (now, request)}
         answer(None)
 

@@ -37,8 +37,8 @@ _VOTES: Final = {VoteKind.YES: "yes", VoteKind.NO: "no", VoteKind.READ_ONLY: "re
 def _vote(event: events.Voted) -> str:
     if not isinstance(event.vote, Vote):
         return f"{NO_VOTE}{event.vote}"
-    said = _VOTES[event.vote.kind]
-    return f"{said}: {event.vote.reason}" if event.vote.reason else said
+    word = _VOTES[event.vote.kind]
+    return f"{word}: {event.vote.reason}" if event.vote.reason else word
 
 
 class _Submitted(NamedTuple):
@@ -80,12 +80,12 @@ def _branch_of(event: Any) -> str:
 
 def _merged_events(seen: Iterable[_Seen]) -> list[_Seen]:
     """Keep the last event of each kind and branch, in the order in which they first happened."""
-    made: dict[tuple[type, str], _Seen] = {}
+    merged: dict[tuple[type, str], _Seen] = {}
     for event, first_ms, last_ms, count in seen:
         key = type(event), _branch_of(event)
-        _, since_ms, _, before = made.get(key, (event, first_ms, last_ms, 0))
-        made[key] = event, since_ms, last_ms, before + count
-    return list(made.values())
+        _, since_ms, _, before = merged.get(key, (event, first_ms, last_ms, 0))
+        merged[key] = event, since_ms, last_ms, before + count
+    return list(merged.values())
 
 
 class Traces:
@@ -95,20 +95,20 @@ class Traces:
     """
 
     def __init__(
-        self, agreement: ReplicatedLedger, wall_ms: Callable[[], int], traces_max: int, past: TraceHistory | None = None
+        self, replica: ReplicatedLedger, wall_ms: Callable[[], int], traces_max: int, past: TraceHistory | None = None
     ) -> None:
         self._since_ms = wall_ms()
         self._leaders: deque[Leadership] = deque(maxlen=limits.LEADERS_REMEMBERED_MAX)
         self._past = past
-        self._agreement = agreement
+        self._replica = replica
         self._wall_ms = wall_ms
         self._max: Final = traces_max
-        self._known: dict[TxId, list[_Seen]] = {}
+        self._by_txid: dict[TxId, list[_Seen]] = {}
         self._received: events.Received | None = None
-        agreement.on_leader_change.append(self._leader_changed)
+        replica.on_leader_change.append(self._leader_changed)
         if traces_max:
             # Never skipped for being slow: it takes a microsecond, and measuring that would take as long.
-            agreement.events.attach(self._observe, holds=True, decisions=False, consensus=False)
+            replica.events.attach(self._observe, holds=True, decisions=False, consensus=False)
 
     def recall(self, txid: TxId, then: Callable[[RememberedTrace], None]) -> None:
         """Call ``then`` with the history of ``txid``. Its steps are in the order in which they first happened."""
@@ -120,7 +120,7 @@ class Traces:
 
     def _steps(self, txid: TxId) -> list[TraceStep]:
         steps = []
-        for event, first_ms, last_ms, count in _merged_events(self._known.get(txid, ())):
+        for event, first_ms, last_ms, count in _merged_events(self._by_txid.get(txid, ())):
             kind, text = _SHOWN[type(event)]
             steps.append(TraceStep(kind, _branch_of(event), first_ms, last_ms, count, text(event)))
         return steps
@@ -135,13 +135,13 @@ class Traces:
             event, kind = _Submitted(event.txid, event.branches, by), _Submitted
         elif kind not in _SHOWN:
             return
-        seen = self._known.get(event.txid)
+        seen = self._by_txid.get(event.txid)
         if seen is None:
             if kind not in _FIRST:
                 return
-            if len(self._known) >= self._max:
+            if len(self._by_txid) >= self._max:
                 self._drop_one()
-            seen = self._known[event.txid] = []
+            seen = self._by_txid[event.txid] = []
         now_ms = self._wall_ms()
         seen.append((event, now_ms, now_ms, 1))
         if len(seen) >= _MERGE_FROM and not len(seen) & (len(seen) - 1):  # at each power of two
@@ -153,14 +153,14 @@ class Traces:
 
     def _drop_one(self) -> None:
         for _ in range(_SPARED_MAX):
-            oldest = next(iter(self._known))
-            seen = self._known.pop(oldest)
+            oldest = next(iter(self._by_txid))
+            seen = self._by_txid.pop(oldest)
             if not self._is_open(oldest, seen):
                 break
-            self._known[oldest] = seen
+            self._by_txid[oldest] = seen
         else:
-            oldest = next(iter(self._known))
-            seen = self._known.pop(oldest)
+            oldest = next(iter(self._by_txid))
+            seen = self._by_txid.pop(oldest)
         began_ms = seen[0][1]
         # The txid has the time of a program's clock, which may be ahead.
         txid_ms = min(oldest.ms, began_ms + limits.ClockBounds().future_ms_max)
@@ -169,10 +169,10 @@ class Traces:
     def _is_open(self, txid: TxId, seen: list[_Seen]) -> bool:
         kinds = {type(event) for event, *_ in seen}
         is_running = _Submitted in kinds and events.Decided not in kinds
-        return is_running or self._agreement.ledger.open_decision(txid) is not None
+        return is_running or self._replica.ledger.open_decision(txid) is not None
 
     def _leader_changed(self) -> None:
-        seen = Leadership(self._wall_ms(), self._agreement.leader or "", self._agreement.term)
+        seen = Leadership(self._wall_ms(), self._replica.leader or "", self._replica.term)
         self._leaders.append(seen)
         if self._past is not None:
             self._past.saw_leader(seen)
@@ -207,9 +207,9 @@ class TraceHistory:
     ``wall_ms``: the clock of the node.
     """
 
-    def __init__(self, db: TraceStore, alarms: TimerQueue, wall_ms: Callable[[], int]) -> None:
+    def __init__(self, db: TraceStore, timers: TimerQueue, wall_ms: Callable[[], int]) -> None:
         self._db = db
-        self._alarms = alarms
+        self._timers = timers
         self._wall_ms = wall_ms
         self._thread = SyncThread("past")
         self._gathered: dict[bytes, list[tuple[Any, ...]]] = {}
@@ -217,7 +217,7 @@ class TraceHistory:
         self._is_writing = False
         self._found: dict[TxId, tuple[float, RememberedTrace]] = {}
         """By txid: a search result, and until when it can be reused (loop time)."""
-        self._next = alarms.after(limits.PAST_IDLE_MS, self._write_in_time)
+        self._next = timers.after(limits.PAST_IDLE_MS, self._write_in_time)
 
     def saw(self, txid: TxId, kind: StepKind, branch: str, at_ms: int, times: int, detail: str) -> None:
         """Add a step of ``txid`` that has happened ``times`` since the start. Only powers of two are written."""
@@ -233,21 +233,21 @@ class TraceHistory:
 
         It may be up to limits.PAST_FOUND_MS old.
         """
-        until, known = self._found.get(txid, (0.0, None))
-        if until > self._alarms.time():
-            then(known)
+        until, trace = self._found.get(txid, (0.0, None))
+        if until > self._timers.time():
+            then(trace)
             return
         self._write()
 
         def look() -> RememberedTrace | None:
-            seen, told = self._db.find(txid), self._db.find(_LEADERS)
-            return None if seen is None or told is None else _remembered(seen, told)
+            seen, leaders = self._db.find(txid), self._db.find(_LEADERS)
+            return None if seen is None or leaders is None else _remembered(seen, leaders)
 
         def done(found: RememberedTrace | None, error: BaseException | None) -> None:
             if found is not None:
                 if len(self._found) >= limits.PAST_FOUND_MAX:
                     self._found.clear()
-                self._found[txid] = (self._alarms.time() + limits.PAST_FOUND_MS / 1000, found)
+                self._found[txid] = (self._timers.time() + limits.PAST_FOUND_MS / 1000, found)
             then(found)
 
         self._thread.run(look, done)
@@ -263,17 +263,17 @@ class TraceHistory:
             self._gathered, self._bytes = {}, 0
             self._thread.run(partial(self._db.lose, self._wall_ms()), _done)
         if not self._gathered:
-            self._alarms.cancel(self._next)
-            self._next = self._alarms.after(limits.PAST_GATHER_MS, self._write_in_time)
+            self._timers.cancel(self._next)
+            self._next = self._timers.after(limits.PAST_GATHER_MS, self._write_in_time)
         self._gathered.setdefault(key, []).append(step)
         self._bytes += size
 
     def _write_in_time(self) -> None:
         if self._is_writing:
-            self._next = self._alarms.after(limits.PAST_GATHER_MS, self._write_in_time)
+            self._next = self._timers.after(limits.PAST_GATHER_MS, self._write_in_time)
             return
         self._write()
-        self._next = self._alarms.after(limits.PAST_IDLE_MS, self._write_in_time)
+        self._next = self._timers.after(limits.PAST_IDLE_MS, self._write_in_time)
 
     def _write(self) -> None:
         gathered, until_ms = self._gathered, self._wall_ms()
@@ -289,19 +289,19 @@ def _done(_: Any, error: BaseException | None) -> None:
     """Ignore the result."""
 
 
-def _remembered(seen: SeenSteps, told: SeenSteps) -> RememberedTrace:
+def _remembered(seen: SeenSteps, leaders: SeenSteps) -> RememberedTrace:
     steps = _merged(
         TraceStep(_KINDS[kind], branch, at_ms, at_ms, times, detail)
         for kind, branch, at_ms, times, detail in seen.steps
         if kind in _KINDS  # a newer release may have written other kinds
     )
-    return RememberedTrace(steps, [Leadership(*each) for each in told.steps], seen.since_ms, seen.unseen)
+    return RememberedTrace(steps, [Leadership(*each) for each in leaders.steps], seen.since_ms, seen.unseen)
 
 
 def _merged(steps: Iterable[TraceStep]) -> list[TraceStep]:
     """Keep one step for each kind and branch: the latest, with the time of the first."""
-    made: dict[tuple[StepKind, str], TraceStep] = {}
+    merged: dict[tuple[StepKind, str], TraceStep] = {}
     for step in steps:
-        before = made.get((step.kind, step.branch), step)
-        made[step.kind, step.branch] = step._replace(first_ms=before.first_ms, times=max(before.times, step.times))
-    return list(made.values())
+        before = merged.get((step.kind, step.branch), step)
+        merged[step.kind, step.branch] = step._replace(first_ms=before.first_ms, times=max(before.times, step.times))
+    return list(merged.values())

@@ -139,21 +139,21 @@ class Transactions:
 
     def __init__(
         self,
-        agreement: ReplicatedLedger,
+        replica: ReplicatedLedger,
         sessions: Sessions,
         delivery: Delivery,
         queue: LockQueue,
-        alarms: TimerQueue,
+        timers: TimerQueue,
         env: Env,
         on_halt: Callable[[Exception], None],
         bounds: NodeBounds,
     ) -> None:
-        self.agreement = agreement
-        self.events = agreement.events
+        self.replica = replica
+        self.events = replica.events
         self.sessions = sessions
         self.delivery = delivery
         self.queue = queue
-        self.alarms = alarms
+        self.timers = timers
         self.env = env
         self.on_halt = on_halt
         self._running_max: Final = bounds.transactions_running_max
@@ -184,24 +184,24 @@ class Transactions:
                 connected.append(branch)
         if self.events.transactions_wanted:
             self.events.tell(events.Submitting(request.txid, tuple(request.payloads)))
-        made = self.running[request.txid] = RunningTransaction(self, request)
+        transaction = self.running[request.txid] = RunningTransaction(self, request)
         if request.locks is None:
-            made.start(frozenset(connected))
+            transaction.start(frozenset(connected))
         else:
-            made.await_locks(request.locks)
+            transaction.await_locks(request.locks)
 
     def note_call(self, txid: TxId, held_ms: int) -> None:
         """Note that a program has called a participant and will decide ``txid`` within ``held_ms``.
 
         Old notes are dropped.
         """
-        self._called[txid] = max(self.alarms.time() + held_ms / 1000, self._called.pop(txid, 0.0))
+        self._called[txid] = max(self.timers.time() + held_ms / 1000, self._called.pop(txid, 0.0))
         if len(self._called) > self._running_max:
             del self._called[next(iter(self._called))]
 
     def may_be_decided(self, txid: TxId) -> bool:
         """Whether ``txid`` may still be decided by this node, or by a program that called a participant through it."""
-        return txid in self.running or self._called.get(txid, 0.0) > self.alarms.time()
+        return txid in self.running or self._called.get(txid, 0.0) > self.timers.time()
 
     @property
     def has_undecided(self) -> bool:
@@ -213,7 +213,6 @@ class RunningTransaction:
     """One running transaction."""
 
     __slots__ = (
-        "_alarms",
         "_began",
         "_cancel_waits",
         "_deadline",
@@ -221,6 +220,7 @@ class RunningTransaction:
         "_replied",
         "_request",
         "_results",
+        "_timers",
         "_vote_deadline",
         "_vote_ms",
         "_waits_for",
@@ -232,10 +232,10 @@ class RunningTransaction:
         self._owner = owner
         self._request = request
         self._vote_ms = request.timeout_ms - min(limits.DECIDE_RESERVE_MS, request.timeout_ms // 4)
-        self._began = now = owner.alarms.time()
+        self._began = now = owner.timers.time()
         self._deadline = now + request.timeout_ms / 1000
         self._vote_deadline = now + self._vote_ms / 1000
-        self._alarms: list[Timer] = []
+        self._timers: list[Timer] = []
         self._replied = False
         self._waits_for: Callable[[], str] | None = None
         """Says what it waits for before it asks for votes; None if it does not wait."""
@@ -273,7 +273,7 @@ class RunningTransaction:
         lease, branches = str(request.txid), tuple(request.payloads)
         command = Acquire(lease, number, locks.program, ttl_ms, locks.names, False, flow, now_ms, branches=branches)
         self._waits_for = lambda: owner.queue.state_of((lease, number)).why
-        left_ms = max(1, round((self._vote_deadline - owner.alarms.time()) * 1000))
+        left_ms = max(1, round((self._vote_deadline - owner.timers.time()) * 1000))
         try:
             owner.queue.take(command, left_ms, left_ms, partial(self._locked, locks.names))
         except RaftcoordError as error:
@@ -287,8 +287,10 @@ class RunningTransaction:
         self._waits_for = None
         match answer:
             case LockAnswer(_, TicketState.HELD, token):
-                given = {name: payload_with_token(payload, token) for name, payload in self._request.payloads.items()}
-                self._request = self._request._replace(payloads=given)
+                payloads = {
+                    name: payload_with_token(payload, token) for name, payload in self._request.payloads.items()
+                }
+                self._request = self._request._replace(payloads=payloads)
                 self.start(frozenset(branch for branch in self._request.payloads if owner.sessions.pick(branch)))
             case LockAnswer(_, TicketState.WAITING, _, why):
                 self.feed(NotBegun(lock_not_free(called, why), "", AbortCause.LOCKED))
@@ -312,7 +314,7 @@ class RunningTransaction:
         request, owner = self._request, self._owner
         self._feed_at(self._vote_deadline, PrepareDeadline(self._vote_ms))
         if len(connected) < len(request.payloads):
-            until = owner.alarms.time() + connect_wait_s(request.timeout_ms)
+            until = owner.timers.time() + connect_wait_s(request.timeout_ms)
             for branch in request.payloads:
                 if branch not in connected:
                     self._when_connected(branch, until, partial(self._feed_connected, branch))
@@ -363,8 +365,8 @@ class RunningTransaction:
         if is_awaited:
             self._feed_at(self._deadline, ReplyDeadline())
         for branch in branches:
-            told = partial(self._feed_later, BranchAcknowledged(branch)) if is_awaited else None
-            self._owner.delivery.deliver(self._request.txid, verdict, branch, told)
+            on_acknowledged = partial(self._feed_later, BranchAcknowledged(branch)) if is_awaited else None
+            self._owner.delivery.deliver(self._request.txid, verdict, branch, on_acknowledged)
 
     # -- votes ----------------------------------------------------------------------------------------------------
 
@@ -372,7 +374,7 @@ class RunningTransaction:
         session = self._owner.sessions.pick(branch)
         if session is None and self._request.in_order:
             # The participant was connected when the saga began. It may connect again within a second.
-            until = self._owner.alarms.time() + limits.CONNECT_WAIT_MS / 1000
+            until = self._owner.timers.time() + limits.CONNECT_WAIT_MS / 1000
             self._when_connected(branch, until, partial(self._resume_saga, branch))
         else:
             self._send_prepare(branch, session)
@@ -386,7 +388,7 @@ class RunningTransaction:
             self._feed_later(BranchVoted(branch, Vote.no(not_connected(branch), cause=AbortCause.NOT_CONNECTED)))
             return
         owner, request = self._owner, self._request
-        left_ms = max(1, round((self._vote_deadline - owner.alarms.time()) * 1000))
+        left_ms = max(1, round((self._vote_deadline - owner.timers.time()) * 1000))
         try:
             payload = self._payload_of_step(branch) if request.in_order else request.payloads[branch]
             if owner.events.transactions_wanted:
@@ -400,7 +402,7 @@ class RunningTransaction:
 
         Raises NoSuchResult if the saga has been decided in the meantime.
         """
-        if self._owner.agreement.ledger.decision(self._request.txid) is not None:
+        if self._owner.replica.ledger.decision(self._request.txid) is not None:
             raise NoSuchResult("the saga was decided before this step")
         return payload_of_step(step, self._request.payloads[step], self._results)
 
@@ -408,9 +410,11 @@ class RunningTransaction:
         vote = checked_vote(branch, vote, needs_result=self._request.in_order)
         if self._request.in_order and isinstance(vote, Vote) and vote.result is not None:
             self._results[branch] = vote.result
-        told = self._owner.events
-        if told.transactions_wanted:
-            told.tell(events.Voted(self._request.txid, branch, vote.why if isinstance(vote, VoteUnknown) else vote))
+        observers = self._owner.events
+        if observers.transactions_wanted:
+            observers.tell(
+                events.Voted(self._request.txid, branch, vote.why if isinstance(vote, VoteUnknown) else vote)
+            )
         self.feed(Lost(branch, *vote) if isinstance(vote, VoteUnknown) else BranchVoted(branch, vote))
 
     # -- the decision ---------------------------------------------------------------------------------------------
@@ -431,22 +435,22 @@ class RunningTransaction:
             self._request.digest,
             proposal.cause and proposal.cause.value,
             proposal.code,
-        ).for_version(owner.agreement.ledger.version)
+        ).for_version(owner.replica.ledger.version)
         try:
-            owner.agreement.propose(command, self._deadline, partial(self._decided, proposal))
+            owner.replica.propose(command, self._deadline, partial(self._decided, proposal))
         except (Overloaded, Unavailable):
-            if owner.alarms.time() >= self._deadline:
+            if owner.timers.time() >= self._deadline:
                 self._feed_later(ProposalNotKnown())
             else:
                 pause_ms = _PROPOSE_RETRY_MS * (1 + owner.env.rng.random())
-                self._alarms.append(owner.alarms.after(pause_ms, partial(self._propose, proposal)))
+                self._timers.append(owner.timers.after(pause_ms, partial(self._propose, proposal)))
 
     def _decided(self, proposal: ProposeDecide, result: Result | RaftcoordError) -> None:
         self.is_decided = True
         if self._request.locks is not None and isinstance(result, DecideResult) and result.first:
             self._acknowledge_idle(proposal, result)
         if isinstance(result, DecideResult):
-            self._owner.durations.add(self._owner.alarms.time() - self._began)
+            self._owner.durations.add(self._owner.timers.time() - self._began)
             if self._owner.events.transactions_wanted:
                 abort = abort_event(result)
                 self._owner.events.tell(
@@ -456,7 +460,7 @@ class RunningTransaction:
                     self._owner.events.tell(abort)
         if not isinstance(result, DecideResult):
             self.feed(ProposalNotKnown())
-        elif result.decision is None and self._owner.agreement.ledger.in_gap(self._request.txid):
+        elif result.decision is None and self._owner.replica.ledger.in_gap(self._request.txid):
             # A new node may learn only now that the decision may be lost. Then no branch may be told anything.
             self.feed(ProposalNotKnown())
         else:
@@ -474,20 +478,20 @@ class RunningTransaction:
     # -- time and clean-up ----------------------------------------------------------------------------------------
 
     def _feed_at(self, when: float, event: Event) -> None:
-        self._alarms.append(self._owner.alarms.at(when, partial(self.feed, event)))
+        self._timers.append(self._owner.timers.at(when, partial(self.feed, event)))
 
     def _feed_later(self, event: Event) -> None:
         """Handle ``event`` after the remaining effects of the current one."""
-        self._feed_at(self._owner.alarms.time(), event)
+        self._feed_at(self._owner.timers.time(), event)
 
     def _forget(self) -> None:
         owner, request = self._owner, self._request
         if owner.running.get(request.txid) is not self:
             return
         del owner.running[request.txid]
-        for alarm in self._alarms:
-            owner.alarms.cancel(alarm)
-        self._alarms.clear()
+        for timer in self._timers:
+            owner.timers.cancel(timer)
+        self._timers.clear()
         for cancel in self._cancel_waits:
             cancel()
         self._cancel_waits.clear()

@@ -37,9 +37,9 @@ class Trust:
 
     def reload(self) -> None:
         """Reload certificates and tokens. If one is invalid, raises ConfigError and continues to use the old ones."""
-        known = self._read()
+        tokens = self._read()
         self.keyring.reload()
-        self._tokens = known
+        self._tokens = tokens
 
     def check(self, proof: Proof | None, token: str) -> None:
         """Raise NotTrusted if a caller's credentials are no longer valid.

@@ -1,4 +1,4 @@
-"""Requests that wait for outcomes: of one transaction (``await``), or of all (``watch``).
+"""The handlers of requests that wait for outcomes: of one transaction (``await``), or of all (``watch``).
 
 The log is the queue, and each watcher says how far it has read (api/watches.py). So a node stores nothing for a watcher
 except its waiting request. After entries were applied, the node checks all waiting requests, and then rests before it
@@ -27,7 +27,7 @@ from raftcoord.limits import NodeBounds
 from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.node.handlers import RequestHandlers
 from raftcoord.node.listings import Pages
-from raftcoord.node.replication import ReplicatedLedger, ask
+from raftcoord.node.replication import ReplicatedLedger, run_query
 from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.rpc import frames
 from raftcoord.telemetry.events import Applied, LedgerCopied
@@ -42,7 +42,7 @@ _EMPTY_UPTO: Final = 1
 
 
 class _Waiter(NamedTuple):
-    """A waiting request. ``resume()`` is called once, when ``is_ready()`` is true or ``late`` rings."""
+    """A waiting request. ``resume()`` is called once, when ``is_ready()`` is true or ``late`` fires."""
 
     caller: Caller
     is_ready: Callable[[], bool]
@@ -54,11 +54,11 @@ class OutcomeWatchers:
     """Handles ``await``, ``watch`` and ``in_flight``."""
 
     def __init__(
-        self, agreement: ReplicatedLedger, handlers: RequestHandlers, alarms: TimerQueue, bounds: NodeBounds
+        self, replica: ReplicatedLedger, handlers: RequestHandlers, timers: TimerQueue, bounds: NodeBounds
     ) -> None:
-        self._agreement = agreement
+        self._replica = replica
         self._listings = handlers.listings
-        self._alarms = alarms
+        self._timers = timers
         self._bounds: Final = bounds
         self._waiting: dict[int, _Waiter] = {}
         self._count = 0  # of all waiters so far; the key of the next one
@@ -71,49 +71,49 @@ class OutcomeWatchers:
     # -- one transaction ------------------------------------------------------------------------------------------
 
     def await_outcome(self, request: operations.AwaitRequest, caller: Caller, answer: OnAnswer) -> None:
-        txid, agreement, deadline = request.txid, self._agreement, self._deadline(request.timeout_ms)
+        txid, replica, deadline = request.txid, self._replica, self._deadline(request.timeout_ms)
 
         def found() -> None:
-            undecided = outcome_queries.undecided(agreement.applied_term, agreement.applied_index)
-            answer(outcome_queries.final(txid, agreement) or undecided)
+            undecided = outcome_queries.undecided_status(replica.applied_term, replica.applied_index)
+            answer(outcome_queries.final_status(txid, replica) or undecided)
 
-        def asked(told: Any) -> None:
-            if isinstance(told, TxnStatus) and told.state is State.UNDECIDED:
+        def asked(result: Any) -> None:
+            if isinstance(result, TxnStatus) and result.state is State.UNDECIDED:
                 self._wait(
-                    caller, deadline, lambda: outcome_queries.recorded(txid, agreement) is not None, found, answer
+                    caller, deadline, lambda: outcome_queries.recorded_status(txid, replica) is not None, found, answer
                 )
             else:
-                answer(told)
+                answer(result)
 
-        self._ask(outcome_queries.status(agreement, txid), asked)
+        self._ask(outcome_queries.status(replica, txid), asked)
 
     # -- all transactions -----------------------------------------------------------------------------------------
 
     def watch(self, request: operations.WatchRequest, caller: Caller, answer: OnAnswer) -> None:
         after, prefix, timeout_ms = request
-        agreement, deadline = self._agreement, self._deadline(timeout_ms)
+        replica, deadline = self._replica, self._deadline(timeout_ms)
         if after is None:
-            answer(WatchPage(agreement.applied_index, agreement.applied_index, []))
+            answer(WatchPage(replica.applied_index, replica.applied_index, []))
             return
         follow = partial(self._follow, caller, prefix, deadline, answer, after, after)
-        if after <= agreement.applied_index:
+        if after <= replica.applied_index:
             follow()
             return
 
-        def confirmed(told: Any) -> None:
-            if isinstance(told, Exception):
-                answer(told)
-            elif after > agreement.applied_index:
+        def confirmed(result: Any) -> None:
+            if isinstance(result, Exception):
+                answer(result)
+            elif after > replica.applied_index:
                 answer(
                     LocalProtocolError(
-                        f"log index {after} is beyond the end of this cluster's log, {agreement.applied_index}, so "
+                        f"log index {after} is beyond the end of this cluster's log, {replica.applied_index}, so "
                         "it is from another cluster; start without an index"
                     )
                 )
             else:
                 follow()
 
-        self._ask(outcome_queries.confirmed(outcome_queries.NOT_THE_LATEST), confirmed)
+        self._ask(outcome_queries.read_barrier(outcome_queries.NOT_THE_LATEST), confirmed)
 
     def _follow(
         self, caller: Caller, prefix: str, deadline: float, answer: OnAnswer, asked_after: int, after: int
@@ -126,11 +126,11 @@ class OutcomeWatchers:
         def read(page: Any) -> None:
             if not isinstance(page, WatchPage) or page.after > after:
                 answer(page)
-            elif page.outcomes or self._alarms.time() >= deadline:
+            elif page.outcomes or self._timers.time() >= deadline:
                 answer(page._replace(after=asked_after))
             else:
                 again = partial(self._follow, caller, prefix, deadline, answer, asked_after, page.upto)
-                self._wait(caller, deadline, lambda: self._agreement.applied_index > page.upto, again, answer)
+                self._wait(caller, deadline, lambda: self._replica.applied_index > page.upto, again, answer)
 
         try:
             self._listings.ask(caller, self._pages(after, prefix), read)
@@ -139,19 +139,19 @@ class OutcomeWatchers:
 
     def _pages(self, after: int, prefix: str) -> Pages:
         """The outcomes after index ``after``, as many as fit into one answer."""
-        agreement, bounds = self._agreement, self._bounds
-        begin = upto = max(after, agreement.position().log_first)
+        replica, bounds = self._replica, self._bounds
+        begin = upto = max(after, replica.position().log_first)
         found: list[WatchedOutcome] = []
         size = looked_at = 0
-        while upto < agreement.applied_index and len(found) < _ROWS_MAX:
-            entry = agreement.applied_entry(upto + 1)
+        while upto < replica.applied_index and len(found) < _ROWS_MAX:
+            entry = replica.applied_entry(upto + 1)
             if entry is None:  # dropped from the log; the answer to the next request says so
                 break
-            made = [each for each in self._outcomes(upto + 1, *entry) if str(each.txid).startswith(prefix)]
-            size += len(frames.packer()(made)) if made else 0
+            outcomes = [each for each in self._outcomes(upto + 1, *entry) if str(each.txid).startswith(prefix)]
+            size += len(frames.packer()(outcomes)) if outcomes else 0
             if found and size > bounds.listing_bytes_max:
                 break
-            found += made
+            found += outcomes
             upto += 1
             looked_at += 1 + len(entry[1])
             if looked_at >= bounds.listing_page_rows:
@@ -162,7 +162,7 @@ class OutcomeWatchers:
     def _outcomes(self, index: int, term: int, commands: Sequence[Command]) -> list[WatchedOutcome]:
         """The outcomes that the log entry at ``index`` made."""
         found: dict[TxId, WatchedOutcome] = {}
-        ledger = self._agreement.ledger
+        ledger = self._replica.ledger
         for command in commands:
             if not isinstance(command, (Decide, RecordLostOutcome)) or command.txid in found:
                 continue
@@ -186,13 +186,13 @@ class OutcomeWatchers:
             self._read(caller, self._open_among(names), answer)
             return
 
-        def confirmed(told: Any) -> None:
-            if isinstance(told, Exception):
-                answer(told)
+        def confirmed(result: Any) -> None:
+            if isinstance(result, Exception):
+                answer(result)
             else:
                 self._read(caller, self._made_since(after, names), answer)
 
-        self._ask(outcome_queries.confirmed(outcome_queries.NOT_THE_LATEST), confirmed)
+        self._ask(outcome_queries.read_barrier(outcome_queries.NOT_THE_LATEST), confirmed)
 
     def _read(self, caller: Caller, pages: Pages, answer: OnAnswer) -> None:
         """Read the first page now. Usually there is no other."""
@@ -210,8 +210,8 @@ class OutcomeWatchers:
 
     def _open_among(self, names: frozenset[str]) -> Pages:
         """The open decisions that may differ between the databases ``names``, as of the start of the listing."""
-        upto, found = self._agreement.applied_index, list[WatchedOutcome]()
-        for number, decision in enumerate(self._agreement.ledger.open_decisions(), 1):
+        upto, found = self._replica.applied_index, list[WatchedOutcome]()
+        for number, decision in enumerate(self._replica.ledger.open_decisions(), 1):
             if not names.isdisjoint(decision.outstanding) and _may_differ(decision, names):
                 found.append(_outcome_of(decision))
             if len(found) > _ROWS_MAX:
@@ -228,9 +228,9 @@ class OutcomeWatchers:
 
         If the log no longer has all of them, ``after`` in the answer is different.
         """
-        upto, found, looked_at = self._agreement.applied_index, list[WatchedOutcome](), 0
+        upto, found, looked_at = self._replica.applied_index, list[WatchedOutcome](), 0
         for index in range(after + 1, upto + 1):
-            entry = self._agreement.applied_entry(index)
+            entry = self._replica.applied_entry(index)
             if entry is None or len(found) > _ROWS_MAX:
                 return WatchPage(upto, upto, [])
             found += [each for each in self._outcomes(index, *entry) if _may_differ(each, names)]
@@ -243,11 +243,11 @@ class OutcomeWatchers:
     # -- waiting --------------------------------------------------------------------------------------------------
 
     def _deadline(self, timeout_ms: int) -> float:
-        return self._alarms.time() + min(timeout_ms, self._bounds.watch_ms_max) / 1000
+        return self._timers.time() + min(timeout_ms, self._bounds.watch_ms_max) / 1000
 
-    def _ask(self, question: outcome_queries.Question[Any], answer: OnAnswer) -> None:
-        deadline = self._alarms.time() + self._bounds.question_ms / 1000
-        ask(question, self._agreement, deadline, answer)
+    def _ask(self, query: outcome_queries.Query[Any], answer: OnAnswer) -> None:
+        deadline = self._timers.time() + self._bounds.question_ms / 1000
+        run_query(query, self._replica, deadline, answer)
 
     def _wait(
         self,
@@ -267,38 +267,45 @@ class OutcomeWatchers:
             )
             return
         if not self._waiting:
-            self._agreement.events.attach(self._observe, holds=True, decisions=False)
+            self._replica.events.attach(self._observe, holds=True, decisions=False)
         self._count += 1
-        late = self._alarms.at(deadline, partial(self._stop_waiting, self._count))
+        late = self._timers.at(deadline, partial(self._stop_waiting, self._count))
         self._waiting[self._count] = _Waiter(caller, is_ready, resume, late)
 
     def _stop_waiting(self, number: int) -> None:
         """End the wait, and continue with the request."""
         waiter = self._waiting.pop(number)
-        self._alarms.cancel(waiter.late)
+        self._timers.cancel(waiter.late)
         if not self._waiting:
-            self._agreement.events.detach(self._observe)
+            self._replica.events.detach(self._observe)
         if not waiter.caller.gone:
             waiter.resume()
 
     def _observe(self, event: Any) -> None:
         """Consensus calls this, so it only schedules the check."""
         if self._due is None and type(event) in (Applied, LedgerCopied):
-            self._due = self._alarms.at(max(self._alarms.time(), self._rests_until), self._look)
+            self._due = self._timers.at(max(self._timers.time(), self._rests_until), self._look)
 
     def _look(self) -> None:
         self._due = None
-        began = self._alarms.time()
+        began = self._timers.time()
         for number, waiter in tuple(self._waiting.items()):
             if waiter.caller.gone or waiter.is_ready():
                 self._stop_waiting(number)
-        now = self._alarms.time()
+        now = self._timers.time()
         self._rests_until = now + max((now - began) * self._bounds.watch_rest, self._bounds.watch_pause_ms / 1000)
 
 
-def _outcome_of(made: Decision) -> WatchedOutcome:
+def _outcome_of(decision: Decision) -> WatchedOutcome:
     return WatchedOutcome(
-        made.txid, made.state, made.branches, made.reason, made.branch, made.at_ms, made.term, made.index
+        decision.txid,
+        decision.state,
+        decision.branches,
+        decision.reason,
+        decision.branch,
+        decision.at_ms,
+        decision.term,
+        decision.index,
     )
 
 

@@ -54,7 +54,7 @@ class OutcomeQuery(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Doubt:
+class _InDoubtBranch:
     resolve_at: float
     ask_at: float
     coordinator: object = None
@@ -68,12 +68,12 @@ class _Doubt:
         return self.coordinator is None and self.asked <= limits.MEMBERS_MAX
 
 
-class Doubts:
+class InDoubtBranches:
     """The branches in doubt. ``rng`` is for jitter."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
-        self._doubts: dict[TxId, _Doubt] = {}
+        self._doubts: dict[TxId, _InDoubtBranch] = {}
         self._heap: list[tuple[float, TxId]] = []  # entries that differ from the ask_at of their branch are outdated
         self._due: deque[TxId] = deque()  # due, but too many queries are open
         self._open = 0
@@ -95,7 +95,7 @@ class Doubts:
         ``coordinator``: the connection on which the prepare arrived.
         """
         if txid not in self._doubts:
-            self._doubts[txid] = _Doubt(resolve_at, ask_at, coordinator)
+            self._doubts[txid] = _InDoubtBranch(resolve_at, ask_at, coordinator)
             self._push(ask_at, txid)
 
     def coordinator_lost(self, coordinator: object, resolve_at: float) -> None:
@@ -148,7 +148,7 @@ class Doubts:
                 questions.append(self._ask(txid, doubt, now))
         return questions
 
-    def _ask(self, txid: TxId, doubt: _Doubt, now: float) -> OutcomeQuery:
+    def _ask(self, txid: TxId, doubt: _InDoubtBranch, now: float) -> OutcomeQuery:
         doubt.asked += 1
         doubt.ask_at = now + ANSWER_S_MAX
         self._push(doubt.ask_at, txid)

@@ -38,7 +38,7 @@ from raftcoord.api.operations import (
 from raftcoord.api.problems import ReportRequest
 from raftcoord.config import Address
 from raftcoord.errors import LocalProtocolError, Overloaded, StorageError
-from raftcoord.participants.in_doubt import LEFT_S, PROGRAM, Doubts
+from raftcoord.participants.in_doubt import LEFT_S, PROGRAM, InDoubtBranches
 from raftcoord.participants.interface import (
     Abort,
     AlreadyCommitted,
@@ -140,7 +140,7 @@ class Worker:
         self._new_links: list[tuple[WorkerLink, Connection, str, str]] = []
         self._queue: deque[IncomingRequest] = deque()
         self._running: dict[int, IncomingRequest] = {}  # by id(request); the requests are kept here
-        self._doubts = Doubts(env.rng)
+        self._doubts = InDoubtBranches(env.rng)
         self.tally = BranchTally(self._label, self._doubts.txids, env.wall_ms)
         self.tally.nodes = lambda: sum(link.conn is not None for link in self._links)
         self._log_postponed = RateLimitedLogger(_log, lambda: asyncio.get_running_loop().time())

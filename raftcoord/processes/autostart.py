@@ -1,4 +1,4 @@
-"""A cluster of one node for the programs of one machine. The first program starts it.
+"""The single-node cluster of ``Client.local``, which the first program that needs it starts.
 
 Its directory has a cluster.yaml, and the data and logs of the node and the resolver. Each program locks the directory,
 starts the processes that do not run, and releases the lock, so there is only one node however many programs start at
@@ -57,7 +57,7 @@ def ensure_running(directory: str | Path, resources: Mapping[str, str]) -> Confi
         permissions.make_directory(where)
         permissions.check_access(where)
         with locked_directory(where):
-            config = _written(where, resources)
+            config = _write_config(where, resources)
             cluster = LocalCluster(config)
             cluster.start_all()
             cluster.start_resolver()
@@ -134,7 +134,7 @@ def _close_inherited() -> None:
 os.register_at_fork(after_in_child=_close_inherited)
 
 
-def _written(directory: Path, resources: Mapping[str, str]) -> Config:
+def _write_config(directory: Path, resources: Mapping[str, str]) -> Config:
     """The cluster.yaml in ``directory``, after adding ``resources`` to it."""
     path = directory / FILE
     if not path.exists():
@@ -142,7 +142,7 @@ def _written(directory: Path, resources: Mapping[str, str]) -> Config:
         write_local_config(directory, 1, name or "local")
     config = Config.load(path)
     known = {str(each.name): each for each in config.resources}
-    urls = {name: _absolute(name, url) for name, url in resources.items()}
+    urls = {name: _absolute_url(name, url) for name, url in resources.items()}
     for name, url in urls.items():
         _check_options(ResourceConfig(Branch(name), strict_yaml.escape(url), directory=directory))
     changed = {name: strict_yaml.escape(url) for name, url in urls.items() if not _leads_to(known.get(name), url)}
@@ -205,7 +205,7 @@ def _locations(resource: ResourceConfig, environ: Mapping[str, str]) -> set[obje
     return kind.place.locations(url)
 
 
-def _absolute(name: str, url: object) -> str:
+def _absolute_url(name: str, url: object) -> str:
     """The URL with an absolute path: that of an SQLite file is relative to the working directory of the program."""
     if not isinstance(url, str):
         raise LocalProtocolError(f"the resource {name!r} is a {type(url).__name__}: give the URL of its database")

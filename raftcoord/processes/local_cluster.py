@@ -21,7 +21,7 @@ from raftcoord.errors import ConfigError
 from raftcoord.processes import commands, readiness
 from raftcoord.processes.local_process import STOP_TIMEOUT_S, LocalProcess
 from raftcoord.processes.ports import free_ports
-from raftcoord.processes.readiness import OnReading, unwatched
+from raftcoord.processes.readiness import OnReading, ignore_progress
 from raftcoord.tls.keyring import VARIABLE
 from raftcoord.types import NodeName, checked_name
 
@@ -57,7 +57,7 @@ class LocalCluster:
         self.resolver = self._process("resolver", commands.resolver(self._file), "resolver.1", ())
         """It gets the credentials of the databases through its environment, and not as arguments."""
 
-    def start(self, name: str, *, wait_ready: bool = True, on_reading: OnReading = unwatched) -> None:
+    def start(self, name: str, *, wait_ready: bool = True, on_reading: OnReading = ignore_progress) -> None:
         """Start node ``name``. Raises ConfigError or RaftcoordError with the message of the node if it does not start.
 
         Waits as long as the node makes progress with reading its data, and calls ``on_reading``. Any other exception,
@@ -74,7 +74,7 @@ class LocalCluster:
                 process.stop()
             raise
 
-    def start_all(self, *, wait_ready: bool = True, on_reading: OnReading = unwatched) -> list[str]:
+    def start_all(self, *, wait_ready: bool = True, on_reading: OnReading = ignore_progress) -> list[str]:
         """Start every node that does not run; their names.
 
         If one fails, all nodes that this call started are stopped.

@@ -28,7 +28,7 @@ from typing import IO, Any, Final, NamedTuple
 from raftcoord._internal import logs, permissions
 from raftcoord.errors import ConfigError
 from raftcoord.processes import commands, daemon
-from raftcoord.processes.readiness import START_TIMEOUT_S, OnReading, Starting, unwatched, wait_ready
+from raftcoord.processes.readiness import START_TIMEOUT_S, OnReading, StartupLog, ignore_progress, wait_ready
 
 STOP_TIMEOUT_S: Final = 10.0
 """How long a process may take to end after SIGTERM (s). Then it gets SIGKILL, which does not harm its data."""
@@ -90,7 +90,7 @@ class LocalProcess:
         self.what = what
         self.command = list(command)
         self.log_path = log_path
-        self.starting: Starting | None = None
+        self.starting: StartupLog | None = None
         """Its output since the start, until ``wait_ready`` has returned."""
         self.pid_path = pid_path
         self._without = frozenset(without)
@@ -179,7 +179,7 @@ class LocalProcess:
                     return False
                 if (pid := self._alive(file)[0]) is not None:
                     raise ConfigError(f"{self.what} is running already (pid {pid}); nothing was started")
-                self.starting = Starting(self.what, self.log_path)
+                self.starting = StartupLog(self.what, self.log_path)
                 self._child = subprocess.Popen(
                     self.command,
                     stdin=subprocess.DEVNULL,
@@ -203,7 +203,7 @@ class LocalProcess:
             ) from None
         return True
 
-    def wait_ready(self, timeout_s: float = START_TIMEOUT_S, on_reading: OnReading = unwatched) -> None:
+    def wait_ready(self, timeout_s: float = START_TIMEOUT_S, on_reading: OnReading = ignore_progress) -> None:
         """``starting.wait_ready`` for this process."""
         wait_ready([self], timeout_s, on_reading)
 

@@ -1,4 +1,4 @@
-"""The start of a process: a node logs its progress, and the program that started it waits as long as there is some.
+"""Waiting until a started process is ready. It logs its progress, and the wait continues while there is progress.
 
 A node that reads its stored data can take minutes, and logs a line for each second with progress. SQLite checks the
 structure of a file in one call without any report, so CPU time and disk reads count as progress as well.
@@ -27,7 +27,7 @@ _WORK_S: Final = 0.02
 """CPU time (s) within EVERY_S that counts as progress. A waiting process uses a tenth of it."""
 
 
-class Progress:
+class ProgressReporter:
     """A thread that watches ``reading`` until ``stop`` or the end of the ``with`` block.
 
     ``on_progress``: called in that thread with the text of the log, such as
@@ -51,10 +51,10 @@ class Progress:
         self._stopped.set()
 
     def _watch(self) -> None:
-        seconds, said, cpu_s, blocks = 0.0, "", *_used()
+        seconds, said, cpu_s, blocks = 0.0, "", *_resource_usage()
         while not self._stopped.wait(EVERY_S):
             seconds += EVERY_S
-            now_cpu_s, now_blocks = _used()
+            now_cpu_s, now_blocks = _resource_usage()
             now = str(self.reading)
             if now and (now != said or now_cpu_s >= cpu_s + _WORK_S or now_blocks > blocks):
                 log.info("reading %s, for %.0f s", now, seconds)
@@ -62,7 +62,7 @@ class Progress:
             said, cpu_s, blocks = now, now_cpu_s, now_blocks
 
 
-def _used() -> tuple[float, int]:
+def _resource_usage() -> tuple[float, int]:
     used = resource.getrusage(resource.RUSAGE_SELF)
     return used.ru_utime + used.ru_stime, used.ru_inblock
 
@@ -84,11 +84,11 @@ OnReading = Callable[[str, str], None]
 """Called with ``node n1`` and its progress, such as ``reading decisions: 1,200,000 of 4,700,000``."""
 
 
-def unwatched(_what: str, _reading: str) -> None:
+def ignore_progress(_what: str, _reading: str) -> None:
     """An OnReading that does nothing."""
 
 
-class Starting:
+class StartupLog:
     """The output of the process ``what`` in ``log_path``, from the current end of the file."""
 
     def __init__(self, what: str, log_path: Path) -> None:
@@ -136,14 +136,14 @@ class StartedProcess(Protocol):
 
     what: str
     log_path: Path
-    starting: Starting | None
+    starting: StartupLog | None
 
     def ended(self) -> tuple[bool, int | None]:
         """Whether it has ended, and its exit code if it is known."""
 
 
 def wait_ready(
-    processes: Collection[StartedProcess], timeout_s: float = START_TIMEOUT_S, on_reading: OnReading = unwatched
+    processes: Collection[StartedProcess], timeout_s: float = START_TIMEOUT_S, on_reading: OnReading = ignore_progress
 ) -> None:
     """Wait until all of them have logged that they are ready.
 
@@ -176,7 +176,7 @@ def wait_ready(
             process.starting = None
 
 
-def _each_until_ready(waiting: list[tuple[StartedProcess, Starting]]) -> Iterator[tuple[StartedProcess, Starting]]:
+def _each_until_ready(waiting: list[tuple[StartedProcess, StartupLog]]) -> Iterator[tuple[StartedProcess, StartupLog]]:
     while left := [each for each in waiting if not each[1].ready]:
         yield from left
         time.sleep(_POLL_S)

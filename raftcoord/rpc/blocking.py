@@ -1,4 +1,4 @@
-"""One connection that many threads share, at the dialing end. It has no event loop and no thread.
+"""A blocking RPC connection that many threads share. It needs no event loop and starts no thread.
 
 ``put`` adds a request to the output, and ``wait`` sends the output, so requests of several threads can share a packet.
 One of the waiting threads reads for all and delivers the replies. When it has its own reply, it wakes another thread,
@@ -7,7 +7,7 @@ next request.
 
 Ctrl-C can interrupt a thread between any two bytecode instructions. The other threads must still get their replies:
 
-    the reader       is a Waiting object, marked as over when its thread leaves, for whatever reason
+    the reader       is a PendingCall, marked as over when its thread leaves, for whatever reason
     send and recv    run in one C call with ``list.extend``, so that no bytes are transferred without being recorded
     received bytes   are kept until all their messages are delivered; the next reader may deliver some of them again
     waiting threads  check every _LOOK_S whether they should read, in case they were not woken
@@ -90,7 +90,7 @@ class PendingCall:
                 return
 
 
-def knows_no_notification(_conn: SharedConnection, method: str, _params: list[Any]) -> None:
+def reject_notification(_conn: SharedConnection, method: str, _params: list[Any]) -> None:
     """The ``on_notify`` of a caller that expects no notifications."""
     raise codes.unknown_method(method)
 
@@ -110,7 +110,7 @@ class SharedConnection:
         *,
         max_frame_bytes: int,
         label: str,
-        on_notify: OnNotify = knows_no_notification,
+        on_notify: OnNotify = reject_notification,
     ) -> None:
         self._sock = sock
         self.closed = False
@@ -180,10 +180,10 @@ class SharedConnection:
                     break
                 if self._out:
                     self._flush()
-                if now >= until or (now - began >= QUIET_S and self._is_mute(began, mute_s)):
+                if now >= until or (now - began >= QUIET_S and self._is_unresponsive(began, mute_s)):
                     mine.frame = b""  # the request stays open, and its late reply is dropped
                     return SILENT
-                self._wait_a_while(mine, min(until - now, _LOOK_S))
+                self._wait_once(mine, min(until - now, _LOOK_S))
                 now = monotonic()
         finally:
             mine.is_over = True  # first, because Ctrl-C may prevent the next line
@@ -204,7 +204,7 @@ class SharedConnection:
         """
         mine = PendingCall()
         try:
-            self._wait_a_while(mine, min(seconds, _LOOK_S))
+            self._wait_once(mine, min(seconds, _LOOK_S))
         finally:
             mine.is_over = True
             self._leave(mine)
@@ -222,7 +222,7 @@ class SharedConnection:
         if is_first and self.on_end is not None:
             self.on_end(self, reason)
 
-    def _is_mute(self, began: float, mute_s: float) -> bool:
+    def _is_unresponsive(self, began: float, mute_s: float) -> bool:
         """Whether the other end answers no pings.
 
         Checks the socket too, because the reader may not have had time to read it.
@@ -236,13 +236,13 @@ class SharedConnection:
 
     # -- who reads ------------------------------------------------------------------------------------------------
 
-    def _wait_a_while(self, mine: PendingCall, seconds: float) -> None:
+    def _wait_once(self, mine: PendingCall, seconds: float) -> None:
         """Read for all threads, or wait while another thread reads."""
         if self.closed:  # perhaps before this request was added
             self.close(self.why)
         elif self._reads(mine):
             if len(self._heard) > 1 or is_ready(self._sock, seconds, to_write=bool(self._out)):
-                self._hear()
+                self._receive()
             elif monotonic() >= self._ping_at:
                 self._ping()
         elif self._out:
@@ -319,7 +319,7 @@ class SharedConnection:
         self._ping_at = monotonic() + self._bounds.ping_ms / 1000
         self._out.append(frames.encode((frames.NOTIFICATION, PING, ()), frames.packer(), self._max_frame_bytes))
 
-    def _hear(self) -> None:
+    def _receive(self) -> None:
         """Read, and deliver all complete messages."""
         heard = self._heard
         if len(heard) == 1:
@@ -340,7 +340,7 @@ class SharedConnection:
                 if message[0] == frames.NOTIFICATION:
                     self._on_notify(self, message[1], message[2])
                 else:
-                    answered.append(self._hand_out(message))
+                    answered.append(self._deliver(message))
         except RemoteProtocolError as error:
             reader.fault = str(error)
         if reader.fault:
@@ -353,7 +353,7 @@ class SharedConnection:
         for request_id in answered:
             self._open.pop(request_id, None)
 
-    def _hand_out(self, message: frames.Message) -> int:
+    def _deliver(self, message: frames.Message) -> int:
         kind, request_id = message[0], message[1]
         if kind != frames.RESPONSE:
             raise codes.unknown_method(message[-2])
@@ -379,7 +379,7 @@ def dial(
     max_frame_bytes: int,
     label: str,
     timeout: float,
-    on_notify: OnNotify = knows_no_notification,
+    on_notify: OnNotify = reject_notification,
     tls: MakeSession | None = None,
 ) -> tuple[SharedConnection, dict[str, Any]]:
     """As ``rpc.dial.connect``, in the calling thread."""

@@ -1,4 +1,4 @@
-"""Checking a database file before it is trusted.
+"""Integrity checks of a database file, which run before its content is used.
 
 The checks read everything: the header, the schema, the structure and order (PRAGMA integrity_check), and every
 checksum. They write nothing and do not let SQLite write, so a damaged file stays unchanged for an investigation. They

@@ -37,7 +37,7 @@ from typing import Any, Final, Literal, NamedTuple, Self
 
 from raftcoord._internal import permissions
 from raftcoord.core.ledger import TABLES
-from raftcoord.core.tables.cluster_id import Founding
+from raftcoord.core.tables.cluster_id import ClusterIdTable
 from raftcoord.core.tables.decision import GROUPED, ROWS, Decision, decision_rows, decisions_in, groups_around
 from raftcoord.core.tables.decisions import Decisions
 from raftcoord.core.tables.members import ClusterMembers, Members
@@ -113,7 +113,7 @@ class Stored(NamedTuple):
     @property
     def enrolled(self) -> Mapping[str, str]:
         """Identities (hex) by node name, from the ledger."""
-        return self.tables[Founding.name].fields["enrolled"]  # type: ignore[no-any-return]
+        return self.tables[ClusterIdTable.name].fields["enrolled"]  # type: ignore[no-any-return]
 
     @property
     def members(self) -> Members | None:

@@ -1,4 +1,4 @@
-"""The mark: a small file that records how much node.db and the journal must contain.
+"""The watermark: a small file, node.mark, that records how much node.db and the journal must contain.
 
 After a crash, SQLite replays its write-ahead log up to the first frame with a wrong checksum, and ignores the rest. It
 cannot tell a commit that the crash interrupted from a flipped byte, a truncated or deleted node.db-wal, or an old copy

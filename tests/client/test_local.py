@@ -15,7 +15,7 @@ import pytest
 
 from raftcoord import Client, ConfigError, LocalProtocolError
 from raftcoord.config import Config
-from raftcoord.processes.autostart import _written, start_another_node
+from raftcoord.processes.autostart import _write_config, start_another_node
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from tests.support.pages import block
 from tests.support.paths import ROOT
@@ -165,7 +165,7 @@ def test_a_resource_is_added_to_a_file_that_a_person_has_written(tmp_path: Path,
     file = tmp_path / "cluster.yaml"
     lines = [line for line in file.read_text().splitlines() if "retention" not in line]
     file.write_text("\n".join([*lines, own]))
-    config = _written(tmp_path, {"c": "sqlite:////tmp/c"})
+    config = _write_config(tmp_path, {"c": "sqlite:////tmp/c"})
     assert [(each.name, each.url()) for each in config.resources] == [
         (name, f"sqlite:////tmp/{name}") for name in "abc"
     ]
@@ -241,13 +241,13 @@ def test_another_database_under_a_known_name_is_refused(tmp_path: Path, known: s
 )
 def test_another_url_of_the_same_database_is_accepted(tmp_path: Path, known: str, given: str) -> None:
     with_resource(tmp_path, known)
-    assert _written(tmp_path, {"a": given}).resource("a").url() == given
+    assert _write_config(tmp_path, {"a": given}).resource("a").url() == given
 
 
 def test_a_url_that_cannot_be_compared_is_not_replaced(tmp_path: Path) -> None:
     with_resource(tmp_path, "${NOT_SET_HERE}")
     with pytest.raises(ConfigError, match="NOT_SET_HERE is not set"):
-        _written(tmp_path, {"a": SHOP})
+        _write_config(tmp_path, {"a": SHOP})
 
 
 def with_resource(directory: Path, url: str) -> Path:
@@ -264,5 +264,5 @@ def test_a_password_in_a_variable_is_not_written_into_the_file(tmp_path: Path, m
     file.write_text(
         file.read_text() + "resources:\n  - {name: a, url: 'postgresql://shop:${SHOP_PASSWORD}@127.0.0.1/a'}\n"
     )
-    _written(tmp_path, {"a": "postgresql://shop:very-secret@127.0.0.1/a"})
+    _write_config(tmp_path, {"a": "postgresql://shop:very-secret@127.0.0.1/a"})
     assert "very-secret" not in file.read_text()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcoord import limits
-from raftcoord.core.tables.cluster_id import Enroll, SetClusterId
+from raftcoord.core.tables.cluster_id import ReplaceIdentity, SetClusterId
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
@@ -87,7 +87,7 @@ class Storm:
         if choice < 0.96:
             return SetClusterId(rng.randbytes(8).hex())
         if choice < 0.965:
-            return Enroll(f"n{rng.randrange(3)}", rng.randbytes(16).hex())
+            return ReplaceIdentity(f"n{rng.randrange(3)}", rng.randbytes(16).hex())
         if choice < 0.97:
             one, other = (rng.choice((ONE, OTHER, "")) for _ in range(2))
             return Bind(rng.choice(BRANCHES), one, other, "", now_ms)

@@ -20,7 +20,7 @@ from raftcoord.consensus.pysyncobj import raft
 from raftcoord.consensus.sync_thread import QUICK_S, SyncThread
 from raftcoord.consensus.wire import size_of
 from raftcoord.core.commands import encode_command
-from raftcoord.core.tables.cluster_id import Founding, SetClusterId
+from raftcoord.core.tables.cluster_id import ClusterIdTable, SetClusterId
 from raftcoord.core.tables.decisions import Complete, Decide, DecideResult
 from raftcoord.core.tables.table import Done
 from raftcoord.errors import (
@@ -631,7 +631,7 @@ def test_a_node_with_the_data_of_another_founding_is_refused(tmp_path: Path) -> 
         await cluster.stop(stranger)
         (tmp_path / stranger).rename(tmp_path / "moved-away")
         await cluster.start(stranger)
-        cluster.nodes[stranger].ledger[Founding].cluster = "ffffffffffffffff"
+        cluster.nodes[stranger].ledger[ClusterIdTable].cluster = "ffffffffffffffff"
         status = cluster.nodes[stranger].peers_status
         await async_until(lambda: any("another cluster" in link["why"] for link in status().values()), "the refusal")
 

@@ -15,7 +15,7 @@ from zlib import crc32
 import pytest
 
 from raftcoord import limits
-from raftcoord.consensus.snapshot_transfer import SnapshotReceiver, SnapshotSender, room_for
+from raftcoord.consensus.snapshot_transfer import SnapshotReceiver, SnapshotSender, space_needed
 from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.storage.node_db import NodeDb, SnapshotInfo
@@ -32,7 +32,7 @@ def test_an_empty_node_is_asked_for_the_room_that_a_copy_takes_until_it_is_insta
     receiver = NodeDb.open(copy.parent, cluster_name="c", node="n2", bounds=SMALL)
     info = sender.snapshot_to(copy)
     node_db, wal = copy.with_name("node.db"), copy.with_name("node.db-wal")
-    asked, taken = room_for(info.bytes, node_db), info.bytes
+    asked, taken = space_needed(info.bytes, node_db), info.bytes
     checkpoint = receiver._checkpoint
 
     def measured(mode: str) -> None:
@@ -53,7 +53,7 @@ def test_the_room_of_a_copy_that_broke_off_is_there_for_the_next_one(
 ) -> None:
     """Else a disk with room for one copy refuses all that follow the first, until the node is started again."""
     size = 100_000
-    room = room_for(size, tmp_path / "node.db") + limits.COPY_SPARE_BYTES
+    room = space_needed(size, tmp_path / "node.db") + limits.COPY_SPARE_BYTES
     usage = shutil.disk_usage(tmp_path)
 
     def measured(directory: Path) -> object:

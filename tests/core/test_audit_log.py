@@ -6,7 +6,7 @@ import pytest
 
 from raftcoord import limits
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.tables.audit_log import Acts, OperatorAct
+from raftcoord.core.tables.audit_log import AuditEntry, AuditLog
 from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.table import Part, TableChange
 from raftcoord.core.tables.version import NEWEST
@@ -15,15 +15,15 @@ from raftcoord.types import TxId
 FOUNDED = {"version": Part({"version": NEWEST})}
 
 
-def act(ms: int) -> OperatorAct:
-    return OperatorAct(TxId.new(ms, bytes(10)), "ann", f"act {ms}", "she had to")
+def act(ms: int) -> AuditEntry:
+    return AuditEntry(TxId.new(ms, bytes(10)), "ann", f"act {ms}", "she had to")
 
 
 def test_an_act_is_recorded_once_and_outlives_the_horizon() -> None:
     ledger = Ledger(FOUNDED)
     for command in (act(1), act(2), act(1), AdvanceHorizon(1000)):
         ledger.apply(command, 1, 1)
-    assert list(ledger[Acts].newest()) == [act(2), act(1)]
+    assert list(ledger[AuditLog].newest()) == [act(2), act(1)]
 
 
 def test_nothing_is_recorded_that_an_earlier_release_could_not_store() -> None:
@@ -41,6 +41,6 @@ def test_of_more_than_are_kept_the_oldest_is_forgotten(monkeypatch: pytest.Monke
         for gone in change.deletes:
             del stored[gone]
         stored |= change.puts
-        assert set(stored.values()) == set(ledger[Acts].newest())
-    assert list(ledger[Acts].newest()) == [act(5), act(4), act(3)]
-    assert list(Ledger({"acts": Part({}, tuple(stored.values()))})[Acts].newest()) == [act(5), act(4), act(3)]
+        assert set(stored.values()) == set(ledger[AuditLog].newest())
+    assert list(ledger[AuditLog].newest()) == [act(5), act(4), act(3)]
+    assert list(Ledger({"acts": Part({}, tuple(stored.values()))})[AuditLog].newest()) == [act(5), act(4), act(3)]

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from raftcoord import limits
 from raftcoord.core.commands import FORMAT, KINDS, encode_command, encode_entry, open_entry
-from raftcoord.core.tables.audit_log import OperatorAct
-from raftcoord.core.tables.cluster_id import Enroll, SetClusterId
+from raftcoord.core.tables.audit_log import AuditEntry
+from raftcoord.core.tables.cluster_id import ReplaceIdentity, SetClusterId
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
@@ -41,14 +41,14 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(SetClusterId, texts),
     st.builds(Heuristic, txids, texts, texts, times),
     st.builds(Acknowledge, txids, texts, texts, times),
-    st.builds(Enroll, texts, identities),
+    st.builds(ReplaceIdentity, texts, identities),
     st.builds(Bind, texts, identities, identities | st.just(""), texts, times),
     st.builds(Close, pairs, texts, texts, times),
     st.builds(LowerHorizon, moments, moments, texts, moments),
     st.builds(Settle, pairs, texts, times),
     st.builds(RecordLostOutcome, txids, st.sampled_from(Verdict), branches, texts, texts, times),
     st.builds(RaiseVersion, st.integers(0, NEWEST)),
-    st.builds(OperatorAct, txids, texts, texts, texts),
+    st.builds(AuditEntry, txids, texts, texts, texts),
     st.builds(Acquire, identities, times, texts, times, branches, st.booleans(), times, times),
     st.builds(Release, identities, numbers),
     st.builds(Renew, identities, times, numbers),
@@ -75,14 +75,14 @@ def test_every_kind_of_command_has_a_number_that_never_changes() -> None:
         (4, SetClusterId),
         (5, Heuristic),
         (6, Acknowledge),
-        (7, Enroll),
+        (7, ReplaceIdentity),
         (9, Bind),
         (10, Close),
         (11, LowerHorizon),
         (12, Settle),
         (13, RecordLostOutcome),
         (14, RaiseVersion),
-        (15, OperatorAct),
+        (15, AuditEntry),
         (20, Acquire),
         (21, Release),
         (22, Renew),
@@ -200,7 +200,7 @@ def test_a_horizon_at_its_bounds(before_ms: int) -> None:
 
 @pytest.mark.parametrize("name", ["n", "n" * 32])
 def test_the_name_of_who_is_enrolled_at_its_bounds(name: str) -> None:
-    assert open_entry(one(7, name, "0f" * 16)).commands() == (Enroll(name, "0f" * 16),)
+    assert open_entry(one(7, name, "0f" * 16)).commands() == (ReplaceIdentity(name, "0f" * 16),)
 
 
 @pytest.mark.parametrize("count", [0, 1, 15, 16, (1 << 16) - 1])

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from raftcoord import limits
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.tables.cluster_id import Enroll, SetClusterId
+from raftcoord.core.tables.cluster_id import ReplaceIdentity, SetClusterId
 from raftcoord.core.tables.damages import SETTLED, Acknowledge, Damage, Heuristic, Settle
 from raftcoord.core.tables.decision import Closing, Decision
 from raftcoord.core.tables.decisions import Close, Complete, Decide, DecideResult, Decisions, Result
@@ -274,10 +274,10 @@ ONE, OTHER = "01" * 16, "02" * 16
 def test_the_last_identity_that_is_enrolled_under_a_name_stands() -> None:
     ledger = Applied()
     before = ledger.enrolled
-    assert ledger.do(Enroll("n3", ONE)) == Done(True)
-    assert ledger.do(Enroll("n3", ONE)) == Done(False)
-    assert ledger.do(Enroll("n3", OTHER)) == Done(True)
-    assert ledger.do(Enroll("n1", ONE)) == Done(True)
+    assert ledger.do(ReplaceIdentity("n3", ONE)) == Done(True)
+    assert ledger.do(ReplaceIdentity("n3", ONE)) == Done(False)
+    assert ledger.do(ReplaceIdentity("n3", OTHER)) == Done(True)
+    assert ledger.do(ReplaceIdentity("n1", ONE)) == Done(True)
     assert (ledger.enrolled, before) == ({"n3": OTHER, "n1": ONE}, {})
     assert ledger.changed_count == 1
     assert ledger.take_changes()["founding"].fields == {"enrolled": ledger.enrolled}
@@ -285,9 +285,9 @@ def test_the_last_identity_that_is_enrolled_under_a_name_stands() -> None:
 
 def test_no_more_names_are_enrolled_than_a_cluster_may_have_nodes() -> None:
     ledger, most = Applied(), max(limits.NODES_ALLOWED)
-    assert all(ledger.do(Enroll(f"n{number}", ONE)) == Done(True) for number in range(most))
-    assert ledger.do(Enroll("one-more", ONE)) == Done(False)
-    assert ledger.do(Enroll("n0", OTHER)) == Done(True)
+    assert all(ledger.do(ReplaceIdentity(f"n{number}", ONE)) == Done(True) for number in range(most))
+    assert ledger.do(ReplaceIdentity("one-more", ONE)) == Done(False)
+    assert ledger.do(ReplaceIdentity("n0", OTHER)) == Done(True)
     assert len(ledger.enrolled) == most
 
 
@@ -457,7 +457,7 @@ commands = st.one_of(
     ),
     st.builds(SetClusterId, st.sampled_from(["00112233aabbccdd", "ffffffffffffffff"])),
     st.builds(Heuristic, txids, st.sampled_from(["a", "b"]), st.just("by hand"), st.integers(0, 9)),
-    st.builds(Enroll, st.sampled_from(["n1", "n2"]), st.sampled_from([ONE, OTHER])),
+    st.builds(ReplaceIdentity, st.sampled_from(["n1", "n2"]), st.sampled_from([ONE, OTHER])),
     st.builds(
         Bind,
         st.sampled_from(["a", "b"]),

@@ -13,7 +13,7 @@ from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Close, Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.locks import Acquire, Break, Expire, LockTable, Release, Renew
-from raftcoord.core.tables.lost_range import LostSpan, RecordLostOutcome
+from raftcoord.core.tables.lost_range import LostRange, RecordLostOutcome
 from raftcoord.core.tables.table import Command, Part
 from raftcoord.core.tables.version import NEWEST, RaiseVersion
 from raftcoord.tools.sim.models import LedgerModel
@@ -167,7 +167,7 @@ def test_an_abort_goes_to_all_that_may_have_been_asked_whoever_proposes_it() -> 
 
 def test_decided_or_forgotten_transaction_takes_no_locks() -> None:
     """However late it is asked for: nobody would give them back."""
-    gap = Ledger({**FOUNDED, "gap": Part({"gap": LostSpan(1, 900, 2000)})})
+    gap = Ledger({**FOUNDED, "gap": Part({"gap": LostRange(1, 900, 2000)})})
     for ledger in (
         played(Decide(T, Verdict.ABORT, (), "", "", 0)),
         played(Decide(T, Verdict.COMMIT, ("a",), "", "", 0)),
@@ -181,7 +181,7 @@ def test_decided_or_forgotten_transaction_takes_no_locks() -> None:
 def recovered(ledger: Ledger) -> Ledger:
     """The same after the loss of a majority."""
     rows = list(ledger.take_changes()["locks"].puts.values())
-    return Ledger({**FOUNDED, "locks": Part({"lock_number": 100}, rows), "gap": Part({"gap": LostSpan(1, 900, 2000)})})
+    return Ledger({**FOUNDED, "locks": Part({"lock_number": 100}, rows), "gap": Part({"gap": LostRange(1, 900, 2000)})})
 
 
 def test_transaction_in_a_lost_range_keeps_its_locks_until_it_is_recorded() -> None:

@@ -13,7 +13,7 @@ from raftcoord.core.ledger import Ledger
 from raftcoord.core.outcome_queries import Propose, ReadBarrier
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
-from raftcoord.core.tables.lost_range import LostSpan, RecordLostOutcome, widened
+from raftcoord.core.tables.lost_range import LostRange, RecordLostOutcome, extend_range
 from raftcoord.errors import InDoubt, LocalProtocolError
 from raftcoord.types import State, TxId, Verdict
 from tests.support.memory_store import Shelf, fields
@@ -27,7 +27,7 @@ class Recovered:
     """A node of a recovered cluster."""
 
     def __init__(self) -> None:
-        self.ledger = Ledger(fields(gap=LostSpan(1, SINCE_MS, UNTIL_MS), horizon_ms=SINCE_MS))
+        self.ledger = Ledger(fields(gap=LostRange(1, SINCE_MS, UNTIL_MS), horizon_ms=SINCE_MS))
         self.applied_term, self.applied_index = 7, 0
 
     def apply(self, command: Any) -> Any:
@@ -91,7 +91,7 @@ def test_no_transaction_begins_in_the_gap(here: Recovered) -> None:
 
 
 def test_decision_that_survived_the_recovery_is_still_known() -> None:
-    shelf = Shelf(gap=LostSpan(1, SINCE_MS, UNTIL_MS), horizon_ms=SINCE_MS)
+    shelf = Shelf(gap=LostRange(1, SINCE_MS, UNTIL_MS), horizon_ms=SINCE_MS)
     kept = Ledger()
     kept.apply(decide(LAST, COMMIT, "a"), 1, 1)
     shelf.store(kept.take_changes())
@@ -131,13 +131,13 @@ def test_resubmit_returns_the_outcome_that_an_operator_recorded(here: Recovered)
     recorded, of_a_program = here.ledger.decision(LAST), here.ledger.decision(AFTER)
     assert recorded is not None
     assert of_a_program is not None
-    assert outcome_queries.is_same(recorded, "0123456789abcdef", here)
-    assert not outcome_queries.is_same(recorded, "", here)
-    assert not outcome_queries.is_same(of_a_program, "0123456789abcdef", here)
+    assert outcome_queries.is_same_transaction(recorded, "0123456789abcdef", here)
+    assert not outcome_queries.is_same_transaction(recorded, "", here)
+    assert not outcome_queries.is_same_transaction(of_a_program, "0123456789abcdef", here)
 
 
 def test_a_branch_that_a_known_commit_does_not_name_is_aborted_as_ever() -> None:
-    shelf = Shelf(gap=LostSpan(1, SINCE_MS, UNTIL_MS), horizon_ms=SINCE_MS)
+    shelf = Shelf(gap=LostRange(1, SINCE_MS, UNTIL_MS), horizon_ms=SINCE_MS)
     kept = Ledger()
     kept.apply(decide(LAST, COMMIT, "a"), 1, 1)
     shelf.store(kept.take_changes())
@@ -182,7 +182,7 @@ def test_recorded_outcome_accepts_the_longest_name_and_reason(here: Recovered) -
 
 
 def test_the_gap_only_grows() -> None:
-    first = widened(None, 5, 9)
+    first = extend_range(None, 5, 9)
     assert first == (1, 5, 9)
-    assert widened(first, 7, 8) == (2, 5, 10), "it ends later each time: nodes of before are known by that"
-    assert widened(first, 3, 12) == (2, 3, 12)
+    assert extend_range(first, 7, 8) == (2, 5, 10), "it ends later each time: nodes of before are known by that"
+    assert extend_range(first, 3, 12) == (2, 3, 12)

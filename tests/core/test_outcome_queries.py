@@ -10,7 +10,7 @@ import pytest
 from raftcoord import limits
 from raftcoord.core import outcome_queries, repairs
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.outcome_queries import Propose, Question, ReadBarrier
+from raftcoord.core.outcome_queries import Propose, Query, ReadBarrier
 from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
@@ -63,32 +63,32 @@ class Asked(NamedTuple):
     """``known``: applied before; ``ask``; ``does``: each step, and what comes of it; ``told``: a state, a value, or an error."""
 
     known: tuple[Command, ...]
-    ask: Callable[[Here], Question[Any]]
+    ask: Callable[[Here], Query[Any]]
     does: tuple[tuple[type, Any], ...]
     told: Any
 
 
-def status(branch: str | None = None) -> Callable[[Here], Question[Any]]:
+def status(branch: str | None = None) -> Callable[[Here], Query[Any]]:
     return lambda here: outcome_queries.status(here, T, branch)
 
 
-def resolve(branch: str | None = None, digest: str = "") -> Callable[[Here], Question[Any]]:
+def resolve(branch: str | None = None, digest: str = "") -> Callable[[Here], Query[Any]]:
     return lambda here: outcome_queries.resolve(here, T, NOW_MS, branch, digest=digest)
 
 
-def complete(*branches: str) -> Callable[[Here], Question[Any]]:
+def complete(*branches: str) -> Callable[[Here], Query[Any]]:
     return lambda here: outcome_queries.complete(here, T, branches or None)
 
 
-def report(branch: str = "a") -> Callable[[Here], Question[Any]]:
+def report(branch: str = "a") -> Callable[[Here], Query[Any]]:
     return lambda here: repairs.report(here, T, branch, "gone", NOW_MS, 10_000)
 
 
-def acknowledge(branch: str = "a") -> Callable[[Here], Question[Any]]:
+def acknowledge(branch: str = "a") -> Callable[[Here], Query[Any]]:
     return lambda here: repairs.acknowledge(here, T, branch, "ann", NOW_MS)
 
 
-def close(*connected: str) -> Callable[[Here], Question[Any]]:
+def close(*connected: str) -> Callable[[Here], Query[Any]]:
     return lambda here: repairs.close(here, ((T, ("a",)),), "ann", "sold", NOW_MS, lambda name: name in connected)
 
 
@@ -283,6 +283,6 @@ def test_the_ledger_is_looked_at_anew_after_a_step() -> None:
 def test_a_commit_of_other_branches_is_another_transaction() -> None:
     here = Here()
     decision = here.apply(decide(COMMIT, "a", "b")).decision
-    assert not outcome_queries.is_other(decision, ("b", "a"), here)
-    assert outcome_queries.is_other(decision, ("a",), here)
-    assert not outcome_queries.is_other(decision._replace(verdict=ABORT), (), here)
+    assert not outcome_queries.is_other_transaction(decision, ("b", "a"), here)
+    assert outcome_queries.is_other_transaction(decision, ("a",), here)
+    assert not outcome_queries.is_other_transaction(decision._replace(verdict=ABORT), (), here)

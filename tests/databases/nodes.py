@@ -12,7 +12,7 @@ from raftcoord import Client, TxId
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.damages import Damage
 from raftcoord.core.tables.decision import Decision
-from raftcoord.core.tables.lost_range import LostSpan
+from raftcoord.core.tables.lost_range import LostRange
 from raftcoord.core.tables.table import Command
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.databases import gid as gids
@@ -65,7 +65,7 @@ class Nodes:
 
 
 @contextmanager
-def running(gap: LostSpan | None = None) -> Iterator[Nodes]:
+def running(gap: LostRange | None = None) -> Iterator[Nodes]:
     """A cluster of one node. ``gap``: it was recovered, and the decisions of that time may be lost."""
     made: list[Nodes] = []
     ready, done = threading.Event(), asyncio.Event()

@@ -15,7 +15,7 @@ import pytest
 
 from raftcoord import COMMIT, AsyncClient, Client, ConfigError, LocalProtocolError, TxId, Unavailable
 from raftcoord.client.txn.snapshots import SnapshotCoordinator
-from raftcoord.core.tables.lost_range import LostSpan
+from raftcoord.core.tables.lost_range import LostRange
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.steps import BranchStatus
 from raftcoord.node.commit_pauses import CommitPauses
@@ -284,7 +284,7 @@ def test_readers_next_to_fast_writers_never_see_only_one_side(
 
 def test_a_transaction_whose_decision_is_lost_is_not_shown_on_one_side_only(pair: tuple[Bank, Bank]) -> None:
     now_ms = int(time.time() * 1000)
-    with running(LostSpan(1, 0, now_ms + 60_000)) as nodes:
+    with running(LostRange(1, 0, now_ms + 60_000)) as nodes:
         txid = TxId.new()
         paid = prepare(pair[0], gid := nodes.gid("ledger", txid), -10)
         paid.run(paid.dialect.commit_prepared_here(gid))

@@ -314,13 +314,13 @@ def test_an_interrupted_statement_does_not_close_the_connection_of_another_sessi
     end: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ctrl-C, or the time limit of a task queue, may come just before the end of a statement is recorded."""
-    one, leave = timeouts.StatementWatchdog(), timeouts._Wait.__exit__
+    one, leave = timeouts.StatementWatchdog(), timeouts._StatementWait.__exit__
 
     def interrupted(*_: object) -> None:
-        monkeypatch.setattr(timeouts._Wait, "__exit__", leave)
+        monkeypatch.setattr(timeouts._StatementWait, "__exit__", leave)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(timeouts._Wait, "__exit__", interrupted)
+    monkeypatch.setattr(timeouts._StatementWait, "__exit__", interrupted)
     line = Line()
     with pytest.raises(KeyboardInterrupt), one.within(line, 0.1):
         pass
@@ -333,8 +333,8 @@ def test_an_interrupted_statement_does_not_close_the_connection_of_another_sessi
 
 def test_an_answer_that_arrives_at_the_time_limit_keeps_the_connection() -> None:
     """The watching thread has already seen that the time is over."""
-    line, watch = Line(), timeouts._Watch()
-    wait = timeouts._Wait(line, 60)
+    line, watch = Line(), timeouts._WatchdogThread()
+    wait = timeouts._StatementWait(line, 60)
     with wait:
         pass
     watch._hang_up(wait, time.monotonic() + 120)
@@ -357,13 +357,13 @@ class Collecting(set[Any]):
 
 @pytest.mark.parametrize("where", ["in the thread that speaks", "in the thread that looks at the clock"])
 def test_a_finalizer_may_use_a_database_at_any_moment(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    watch, slow = timeouts._Watch(), Line()
+    watch, slow = timeouts._WatchdogThread(), Line()
     monkeypatch.setattr(timeouts, "_watch", watch)
 
     def speak() -> None:
-        timeouts._Wait(slow, 0.05).__enter__()
+        timeouts._StatementWait(slow, 0.05).__enter__()
 
-    first = timeouts._Wait(Line(), 60 if where == "in the thread that speaks" else 0.05)
+    first = timeouts._StatementWait(Line(), 60 if where == "in the thread that speaks" else 0.05)
     if where == "in the thread that speaks":
         watch._waits = Collecting(speak)
     else:
@@ -380,7 +380,7 @@ def test_a_finalizer_may_use_a_database_at_any_moment(where: str, monkeypatch: p
 
 def test_a_session_is_not_kept_after_a_slow_statement(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a session that a program drops keeps its connection, its transaction and its locks."""
-    monkeypatch.setattr(timeouts, "_watch", timeouts._Watch())
+    monkeypatch.setattr(timeouts, "_watch", timeouts._WatchdogThread())
     slow = Line()
     with timeouts.within(slow, 0.05):
         assert slow.hung_up()  # so the thread has seen it

@@ -14,7 +14,7 @@ import pytest
 
 from raftcoord import Aborted, AsyncClient, Client, NotLocked, Unavailable
 from raftcoord.config import Config
-from raftcoord.core.tables.lost_range import LostSpan
+from raftcoord.core.tables.lost_range import LostRange
 from tests.databases.banks import Bank, SqliteBank
 from tests.databases.connections import ASYNC, SYNC, Made, add
 from tests.databases.nodes import running
@@ -90,7 +90,7 @@ def test_the_transaction_of_a_program_that_dies_is_aborted_after_its_timeout(cli
 
 async def test_a_recovered_cluster_that_starts_no_transactions_says_so() -> None:
     """The error must not claim that another client has the lock."""
-    with running(LostSpan(1, 0, int(time.time() * 1000) + 60_000)) as nodes:
+    with running(LostRange(1, 0, int(time.time() * 1000) + 60_000)) as nodes:
         refused = "just recovered, and begins new transactions in"
 
         def is_said() -> bool:

@@ -235,7 +235,7 @@ def in_format(form: str, program: str) -> subprocess.CompletedProcess[str]:
 def test_the_progress_of_a_start_is_readable_in_both_formats(tmp_path: Path, formatter: logging.Formatter) -> None:
     log = tmp_path / "n1.log"
     log.touch()
-    started = readiness.Starting("node n1", log)
+    started = readiness.StartupLog("node n1", log)
     record = {"name": readiness.log.name, "levelname": "INFO", "msg": "reading decisions: 1,200 of 4,700, for 3 s"}
     log.write_text(formatter.format(logging.makeLogRecord(record)) + "\n")
     assert started.look()

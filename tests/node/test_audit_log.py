@@ -9,12 +9,12 @@ import pytest
 
 from raftcoord.api.operations import CHANGE_MEMBERS, RECORD_OUTCOME
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.tables.audit_log import OperatorAct
+from raftcoord.core.tables.audit_log import AuditEntry
 from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.core.tables.table import Command, Part
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.errors import Unavailable
-from raftcoord.node.audit_log import text_of
+from raftcoord.node.audit_log import audit_text_of
 from raftcoord.types import State, TicketState, TxnStatus, Verdict
 from tests.node.world import Caller, Served, decided, new_txid, serving_one
 
@@ -49,7 +49,7 @@ async def test_repeated_close_is_not_recorded() -> None:
 
 
 def test_conflicting_outcome_is_not_recorded() -> None:
-    text = text_of(RECORD_OUTCOME)
+    text = audit_text_of(RECORD_OUTCOME)
     txid = new_txid()
     ann = RECORD_OUTCOME.given(txid, Verdict.COMMIT, ["a"], "ann", "a has committed it")
     bob = RECORD_OUTCOME.given(txid, Verdict.ABORT, [], "bob", "nobody has it")
@@ -61,12 +61,12 @@ def test_conflicting_outcome_is_not_recorded() -> None:
 
 def test_membership_step_is_recorded_once_even_if_its_first_reply_was_lost() -> None:
     """Who removes the leader hears of it from the next one, for whom it was done before."""
-    text, ledger = text_of(CHANGE_MEMBERS), Ledger({"version": Part({"version": NEWEST})})
+    text, ledger = audit_text_of(CHANGE_MEMBERS), Ledger({"version": Part({"version": NEWEST})})
     assert text is not None
     asked, done = CHANGE_MEMBERS.given("remove", "n1", "it burnt"), {"epoch": 3}
     what = text(asked, done, ledger)
     assert what == "members: remove of node n1 (epoch 3)"
-    ledger.apply(OperatorAct(new_txid(), "ann", what, "it burnt"), 1, 1)
+    ledger.apply(AuditEntry(new_txid(), "ann", what, "it burnt"), 1, 1)
     assert text(asked, done, ledger) == ""
     assert text(asked, {"epoch": 5}, ledger)
 
@@ -79,7 +79,7 @@ async def test_break_lock_is_not_unavailable_when_only_its_record_fails(
         assert (await client.ask("lock", "a" * 32, 1, ["stuck"], False, "job", 1, 5000, 1000))[1] == TicketState.HELD
 
         def refuse_acts(command: Command, deadline: float, done: Callable[[Any], None]) -> None:
-            if isinstance(command, OperatorAct):
+            if isinstance(command, AuditEntry):
                 raise Unavailable("no leader is known")
             propose(command, deadline, done)
 

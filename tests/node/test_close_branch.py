@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftcoord import limits
-from raftcoord.core.tables.audit_log import Acts
+from raftcoord.core.tables.audit_log import AuditLog
 from raftcoord.core.tables.decision import Closing
 from raftcoord.core.tables.decisions import Close, Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
@@ -76,7 +76,7 @@ async def test_a_closed_branch_of_an_abort_keeps_no_lock_and_still_hears_abort()
         assert locks.holders("order")
         assert await client.ask("close", [[txid, ["gone"]]], "ops", "it burnt") == {"closed": 1}
         assert not locks.holders("order")
-        (act,) = served.consensus.ledger[Acts].newest()
+        (act,) = served.consensus.ledger[AuditLog].newest()
         assert (act.who, act.what, act.why) == ("ops", f"closed: gone of {txid}", "it burnt")
         assert await client.ask("close", [[txid, ["gone"]]], "ops", "again") == {"closed": 0}
         back = await Bank("gone").join(served)

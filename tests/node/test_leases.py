@@ -9,7 +9,7 @@ from raftcoord._internal.env import Env
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.core.tables.locks import Acquire, Expire, LockTable, Release, Renew
-from raftcoord.core.tables.lost_range import LostSpan
+from raftcoord.core.tables.lost_range import LostRange
 from raftcoord.core.tables.table import Part
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.limits import NodeBounds
@@ -111,7 +111,7 @@ def test_a_transaction_whose_decision_may_be_lost_is_left_to_a_person() -> None:
     leader.apply(Acquire(str(txid), 1, "shop", int(TTL_S * 1000), ("b",), False, 1, 0, branches=("bank",)))
     leader.apply(Release(LEASE, (1,)))
     rows = list(leader.ledger.take_changes()["locks"].puts.values())
-    gap = Part({"gap": LostSpan(1, txid.ms, txid.ms + 1)})
+    gap = Part({"gap": LostRange(1, txid.ms, txid.ms + 1)})
     leader.ledger = Ledger({"version": Part({"version": NEWEST}), "locks": Part(rows=rows), "gap": gap})
     leader.passes(2 * TTL_S)
     assert not leader.proposed

@@ -8,7 +8,7 @@ import pytest
 
 from raftcoord import limits
 from raftcoord.api.times import clock_text
-from raftcoord.core.tables.audit_log import OperatorAct
+from raftcoord.core.tables.audit_log import AuditEntry
 from raftcoord.core.tables.horizon import LOWERED, AdvanceHorizon, LowerHorizon
 from raftcoord.types import NodeName, State, TxId, Verdict
 from tests.node.local_consensus import Log
@@ -103,7 +103,7 @@ async def test_a_machine_whose_clock_was_ahead_is_taken_into_account() -> None:
         assert f"a clock that showed {ahead.ms} ms" in error.message
         assert (await ask(served, client, ahead.ms))["horizon_ms"] == ahead.ms + 1
         assert await client.outcome(ahead) is State.COMMITTED
-        (act,) = served.proposed(OperatorAct)
+        (act,) = served.proposed(AuditEntry)
         assert act.what.endswith(f"to {clock_text(ahead.ms + 1)}, with --after {clock_text(ahead.ms)}")
 
 

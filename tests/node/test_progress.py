@@ -32,7 +32,7 @@ def test_progress_is_told_and_standstill_is_not(
 ) -> None:
     monkeypatch.setattr(readiness, "EVERY_S", 0.1)
     caplog.set_level("INFO")
-    with readiness.Progress() as told:
+    with readiness.ProgressReporter() as told:
         told.reading.begin("decisions", 10)
         until(lambda: "reading decisions: 0 of 10" in caplog.text)
         told.reading.done = 7
@@ -42,8 +42,8 @@ def test_progress_is_told_and_standstill_is_not(
         began = caplog.text.count("reading structure")
         until(lambda: sum(range(3_000_000)) and caplog.text.count("reading structure") > began)
         told.stop()
-    waiting = readiness.Progress()
-    monkeypatch.setattr(readiness, "_used", lambda: (0.0, 0))
+    waiting = readiness.ProgressReporter()
+    monkeypatch.setattr(readiness, "_resource_usage", lambda: (0.0, 0))
     caplog.clear()
     with waiting:
         waiting.reading.begin("structure")

@@ -216,7 +216,7 @@ async def test_a_participant_that_connects_is_told_at_once_what_is_younger_than_
     log = Log("n1")
     async with serving(log) as (n1,):
         await async_until(lambda: n1.node.recovery.leads and n1.node.recovery._sweep is None)
-        n1.node.recovery._alarms.cancel(n1.node.recovery._alarm)  # no period passes
+        n1.node.recovery._timers.cancel(n1.node.recovery._timer)  # no period passes
         made = committed("a")
         log.append(made)
         bank = await Bank("a").join(n1)

@@ -11,7 +11,7 @@ from raftcoord.core.ledger import Ledger
 from raftcoord.core.releases import EARLIER, NodeRelease, release_of
 from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.horizon import AdvanceHorizon
-from raftcoord.core.tables.lost_range import LostSpan
+from raftcoord.core.tables.lost_range import LostRange
 from raftcoord.core.tables.version import NEWEST, OLDEST, RaiseVersion
 from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
@@ -97,7 +97,7 @@ async def test_lost_outcomes_can_be_recorded_for_one_retention_after_recovery() 
     clock, retention_ms = Clock(), limits.RETENTION_MS_DEFAULT
     began_ms, recovered_ms = NOW_MS - 2 * retention_ms, NOW_MS
     async with serving_one(clock=clock) as served:
-        lost = LostSpan(1, began_ms, recovered_ms)
+        lost = LostRange(1, began_ms, recovered_ms)
         served.consensus.ledger = Ledger(fields(cluster=CLUSTER, version=NEWEST, horizon_ms=began_ms, gap=lost))
         for passed_ms in (0, retention_ms - 1):
             clock.ms = recovered_ms + passed_ms

@@ -9,7 +9,7 @@ import pytest
 
 from raftcoord import limits
 from raftcoord.core.protocols.two_phase import BranchAcknowledged
-from raftcoord.core.tables.audit_log import OperatorAct
+from raftcoord.core.tables.audit_log import AuditEntry
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.members import founded
@@ -406,7 +406,7 @@ async def test_a_leader_that_has_removed_itself_leaves_the_answer_to_the_next() 
         n1.consensus.changed = FOUNDING.confirmed().removed(NodeName("n1"))
         error = await (await Caller.of(n1)).refused("change_members", "remove", "n1")
         assert (error.code, error.message) == ("unavailable", "node n1 is no longer a member; ask another one")
-        assert n1.proposed(OperatorAct) == []
+        assert n1.proposed(AuditEntry) == []
 
 
 async def test_node_describes_itself() -> None:

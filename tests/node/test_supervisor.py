@@ -44,7 +44,7 @@ def test_a_long_start_is_given_time_for_as_long_as_there_is_progress(
     tmp_path: Path, manager: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(readiness, "EVERY_S", 0.01)
-    with manager, readiness.Progress(Supervisor(str(tmp_path / "notify")).starting) as start:
+    with manager, readiness.ProgressReporter(Supervisor(str(tmp_path / "notify")).starting) as start:
         start.reading.begin("decisions", 10)
         assert manager.recv(500) == b"STATUS=reading decisions: 0 of 10\nEXTEND_TIMEOUT_USEC=60000000"
         start.reading.done = 7

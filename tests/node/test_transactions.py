@@ -8,7 +8,7 @@ import pytest
 
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Decide
-from raftcoord.core.tables.lost_range import LostSpan
+from raftcoord.core.tables.lost_range import LostRange
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.errors import Overloaded, Unavailable
 from raftcoord.limits import NodeBounds
@@ -375,7 +375,7 @@ def test_no_branch_is_told_abort_if_the_decision_may_be_lost() -> None:
     """A node that joins a recovered cluster gets the ledger while it runs a transaction from before the recovery."""
 
     async def test() -> None:
-        log, lost = Log("n1", "n2"), LostSpan(1, 0, NOW_MS + 1000)
+        log, lost = Log("n1", "n2"), LostRange(1, 0, NOW_MS + 1000)
         leader, joined = log.nodes
         leader.ledger, joined.ledger = Ledger(fields(cluster=CLUSTER, version=NEWEST, gap=lost)), Ledger()
         async with serving(log) as (_, new):

@@ -13,7 +13,7 @@ from raftcoord import AsyncClient, LocalProtocolError, OutcomesMissed, Overloade
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Complete
 from raftcoord.core.tables.horizon import AdvanceHorizon
-from raftcoord.core.tables.lost_range import LostSpan, RecordLostOutcome
+from raftcoord.core.tables.lost_range import LostRange, RecordLostOutcome
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.limits import NodeBounds
 from raftcoord.types import State, TxId, Verdict
@@ -99,7 +99,7 @@ async def test_an_outcome_that_a_person_has_recorded_comes_like_the_others() -> 
     async with watched() as (log, _, client):
         lost = new_txid(NOW_MS - 1)
         for node in log.nodes:
-            node.ledger = Ledger(fields(cluster=CLUSTER, version=NEWEST, gap=LostSpan(1, 0, NOW_MS)))
+            node.ledger = Ledger(fields(cluster=CLUSTER, version=NEWEST, gap=LostRange(1, 0, NOW_MS)))
         log.append(decided(lost))  # which is refused
         log.append(RecordLostOutcome(lost, Verdict.COMMIT, ("a",), "ann", "bank-a has it", NOW_MS))
         log.append(decided(new_txid()))

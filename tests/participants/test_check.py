@@ -14,7 +14,7 @@ from click.testing import CliRunner, Result
 
 from raftcoord.participants.http.checks import OBLIGATIONS, check_all
 from raftcoord.participants.http.service import VARIABLE, Service
-from raftcoord.participants.http.service_under_test import ServiceUnderCheck
+from raftcoord.participants.http.service_under_test import ServiceUnderTest
 from raftcoord.processes.ports import free_ports
 from raftcoord_cli.main import main
 from tests.participants.shop_service import EXAMPLES, ShopService, answer, liar
@@ -129,7 +129,7 @@ def test_only_the_status_shows_that_a_signature_was_refused(
 ) -> None:
     monkeypatch.setattr("raftcoord.participants.http.checks.OBLIGATIONS", OBLIGATIONS[-1:])
     with liar(lambda connection, _: connection.sendall(answer(status, body))) as url:
-        service = ServiceUnderCheck(Service(url, SECRET.encode()), TEA)
+        service = ServiceUnderTest(Service(url, SECRET.encode()), TEA)
         with ExitStack() as stack:
             stack.push(service)  # without __enter__, which waits for a valid answer
             assert [each.held for each in check_all(service)] == [held]

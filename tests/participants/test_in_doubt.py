@@ -6,18 +6,18 @@ import pytest
 
 from raftcoord import limits
 from raftcoord.participants import worker
-from raftcoord.participants.in_doubt import ANSWER_S_MAX, BACKOFF_S_MAX, RUNS_S, Doubts, OutcomeQuery
+from raftcoord.participants.in_doubt import ANSWER_S_MAX, BACKOFF_S_MAX, RUNS_S, InDoubtBranches, OutcomeQuery
 from raftcoord.types import TxId
 
 T = [TxId.new(1_000_000 + i) for i in range(200)]
 
 
 @pytest.fixture
-def doubts() -> Doubts:
-    return Doubts(random.Random(7))
+def doubts() -> InDoubtBranches:
+    return InDoubtBranches(random.Random(7))
 
 
-def test_queries_are_status_at_first_and_resolve_later(doubts: Doubts) -> None:
+def test_queries_are_status_at_first_and_resolve_later(doubts: InDoubtBranches) -> None:
     doubts.add(T[0], resolve_at=10.0, ask_at=1.0, coordinator="n1")
     assert doubts.take(0.9) == []
     assert doubts.next_at() == 1.0
@@ -27,14 +27,14 @@ def test_queries_are_status_at_first_and_resolve_later(doubts: Doubts) -> None:
     assert doubts.take(10.0) == [OutcomeQuery(T[0], resolve=True, number=2)]
 
 
-def test_a_query_without_an_answer_is_asked_again(doubts: Doubts) -> None:
+def test_a_query_without_an_answer_is_asked_again(doubts: InDoubtBranches) -> None:
     doubts.add(T[0], 1.0, 1.0)
     assert len(doubts.take(1.0)) == 1
     assert doubts.take(1.0 + ANSWER_S_MAX - 0.01) == []
     assert len(doubts.take(1.0 + ANSWER_S_MAX)) == 1
 
 
-def test_pauses_grow_to_the_cap_and_never_end(doubts: Doubts) -> None:
+def test_pauses_grow_to_the_cap_and_never_end(doubts: InDoubtBranches) -> None:
     doubts.add(T[0], 0.0, 0.0)
     now, pauses = 0.0, []
     for _ in range(40):
@@ -49,7 +49,7 @@ def test_pauses_grow_to_the_cap_and_never_end(doubts: Doubts) -> None:
     assert min(pauses[10:]) >= BACKOFF_S_MAX / 2
 
 
-def test_finished_branches_are_not_queried(doubts: Doubts) -> None:
+def test_finished_branches_are_not_queried(doubts: InDoubtBranches) -> None:
     doubts.add(T[0], 1.0, 1.0)
     doubts.drop(T[0])
     doubts.drop(T[1])
@@ -58,13 +58,13 @@ def test_finished_branches_are_not_queried(doubts: Doubts) -> None:
     assert T[0] not in doubts
 
 
-def test_adding_again_changes_nothing(doubts: Doubts) -> None:
+def test_adding_again_changes_nothing(doubts: InDoubtBranches) -> None:
     doubts.add(T[0], 5.0, 1.0, "n1")
     doubts.add(T[0], 50.0, 50.0)
     assert doubts.take(5.0) == [OutcomeQuery(T[0], resolve=True, number=1)]
 
 
-def test_the_number_of_open_queries_is_limited(doubts: Doubts) -> None:
+def test_the_number_of_open_queries_is_limited(doubts: InDoubtBranches) -> None:
     for txid in T:
         doubts.add(txid, 1.0, 1.0)
     first = doubts.take(1.0)
@@ -77,7 +77,7 @@ def test_the_number_of_open_queries_is_limited(doubts: Doubts) -> None:
     assert len(doubts.take(1.0)) == 2
 
 
-def test_unanswered_queries_do_not_block_others(doubts: Doubts) -> None:
+def test_unanswered_queries_do_not_block_others(doubts: InDoubtBranches) -> None:
     for txid in T:
         doubts.add(txid, 1.0, 1.0)
     doubts.take(1.0)
@@ -92,7 +92,7 @@ def test_unanswered_queries_do_not_block_others(doubts: Doubts) -> None:
     assert asked == len(T) - limits.RESOLVES_MAX
 
 
-def test_the_schedule_does_not_grow_with_finished_branches(doubts: Doubts) -> None:
+def test_the_schedule_does_not_grow_with_finished_branches(doubts: InDoubtBranches) -> None:
     for i in range(10_000):
         txid = TxId.new(2_000_000 + i)
         doubts.add(txid, 100.0, 100.0)
@@ -101,7 +101,7 @@ def test_the_schedule_does_not_grow_with_finished_branches(doubts: Doubts) -> No
     assert len(doubts) == 0
 
 
-def test_only_the_branches_of_a_lost_coordinator_are_resolved_at_once(doubts: Doubts) -> None:
+def test_only_the_branches_of_a_lost_coordinator_are_resolved_at_once(doubts: InDoubtBranches) -> None:
     lost, other = object(), object()
     doubts.add(T[0], 100.0, 100.0, lost)
     doubts.add(T[1], 100.0, 100.0, other)
@@ -113,8 +113,10 @@ def test_only_the_branches_of_a_lost_coordinator_are_resolved_at_once(doubts: Do
 
 @pytest.mark.parametrize("seed", range(20))
 def test_every_node_is_asked_before_a_transaction_is_resolved(seed: int) -> None:
-    """The branch was prepared before a restart. If a node that was not asked runs the transaction, a resolve would abort it."""
-    doubts = Doubts(random.Random(seed))
+    """The branch was prepared before a restart. If a node that was not asked runs the transaction, a resolve would
+    abort it.
+    """
+    doubts = InDoubtBranches(random.Random(seed))
     doubts.add(T[0], resolve_at=worker.RESTORED_GRACE_S, ask_at=0.0)
     asked = []
     while not asked or not asked[-1].resolve:
@@ -129,7 +131,7 @@ def test_every_node_is_asked_before_a_transaction_is_resolved(seed: int) -> None
 
 def test_a_silent_node_does_not_count_as_all_nodes() -> None:
     """The first node is paused, and the next one runs the transaction. It used to be aborted after 5 s."""
-    doubts = Doubts(random.Random(1))
+    doubts = InDoubtBranches(random.Random(1))
     doubts.add(T[0], resolve_at=worker.RESTORED_GRACE_S, ask_at=0.0)
     assert [query.resolve for query in doubts.take(0.0)] == [False]
     assert [query.resolve for query in doubts.take(ANSWER_S_MAX)] == [False]
@@ -140,7 +142,7 @@ def test_a_branch_waits_for_its_coordinator_only_while_that_answers(
     answers_s: float,
 ) -> None:
     """A process that is paused after its answer keeps its connection. The branch used to wait for it permanently."""
-    doubts, now, node = Doubts(random.Random(1)), 0.0, object()
+    doubts, now, node = InDoubtBranches(random.Random(1)), 0.0, object()
     doubts.add(T[0], resolve_at=worker.RESTORED_GRACE_S, ask_at=0.0)
     while True:
         at = doubts.next_at()

@@ -19,7 +19,7 @@ from raftcoord import COMMIT, TxId, limits
 from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
-from raftcoord.core.tables.lost_range import LostSpan
+from raftcoord.core.tables.lost_range import LostRange
 from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
 from raftcoord.databases.owners import Owner
@@ -296,7 +296,7 @@ def test_a_commit_restored_from_a_backup_of_the_cluster_is_not_damage(bank: Bank
     """
     name, now_ms = new_name(), int(time.time() * 1000)
     older, back = (TxId.new(now_ms - limits.RETENTION_MS_MIN - ms) for ms in (9_000, 6_000))
-    with running(LostSpan(1, 0, now_ms)) as nodes:
+    with running(LostRange(1, 0, now_ms)) as nodes:
         bank.commit_by_hand(leave(bank, nodes.gid(name, older), -1))
         nodes.client.record_outcome(back, COMMIT, [name], "ann", "as in the backup")
         resolver = looking(bank, name, nodes=nodes.client)
@@ -839,7 +839,7 @@ def test_a_forgotten_commit_that_a_node_still_lists_as_open_is_not_damage(bank: 
 def test_markers_that_an_operator_may_still_need_are_not_deleted(bank: Bank, looking: Look) -> None:
     """One is from a time whose decisions may be lost. The other belongs to damage that nobody has acknowledged."""
     name, now_ms = new_name(), int(time.time() * 1000) - 3_600_000
-    with running(LostSpan(1, 0, now_ms - 8000)) as nodes:
+    with running(LostRange(1, 0, now_ms - 8000)) as nodes:
         lost, old, damaged, new = (nodes.gid(name, TxId.new(now_ms - ago)) for ago in (9000, 7000, 6000, 5000))
         for gid in (lost, old, damaged, new):
             session = prepare(bank, gid, -1)
@@ -863,7 +863,7 @@ def test_a_branch_is_finished_right_after_an_operator_has_recorded_its_outcome(
     """Its decision was lost. The resolver asks about it in each sweep, however long it has waited."""
     bank = bank_of("postgresql", request, tmp_path)
     now = 1_000.0
-    with running(gap=LostSpan(1, 0, TxId.new().ms + 60_000)) as nodes:
+    with running(gap=LostRange(1, 0, TxId.new().ms + 60_000)) as nodes:
         gid = leave(bank, nodes.gid(new_name()))
         config = ResourceConfig(Branch(gid.branch), bank.url)
         named = frozenset({gid.branch})

@@ -25,7 +25,7 @@ from raftcoord._internal import permissions
 from raftcoord.api.times import clock_text
 from raftcoord.config import Address, Config
 from raftcoord.core.tables.decision import ROWS, decisions_in
-from raftcoord.core.tables.lost_range import LostSpan, widened
+from raftcoord.core.tables.lost_range import LostRange, extend_range
 from raftcoord.core.tables.members import Member, Members
 from raftcoord.core.tables.table import NO_CHANGES
 from raftcoord.core.tables.version import NEWEST, ClusterVersion
@@ -73,7 +73,7 @@ class RecoveredCluster(NamedTuple):
     node: str
     directory: Path
     members: Members
-    gap: LostSpan
+    gap: LostRange
     moved: Path | None
 
 
@@ -199,7 +199,7 @@ def _beginning(
     past = [*known.past, *dict.fromkeys((known.names, names))] if known.members else [names]
     others = tuple(each for each in past if each != (place.name,))[-limits.MEMBERS_PAST_MAX :]
     members = Members(known.epoch + 1, known.next_id + 1, (member,), others)
-    gap = widened(before.fields["gap"], _since_ms(before.fields["horizon_ms"], until_ms), until_ms, now_ms)
+    gap = extend_range(before.fields["gap"], _since_ms(before.fields["horizon_ms"], until_ms), until_ms, now_ms)
     # No earlier node returns, and the commands that record lost outcomes need this release.
     fields = {**before.fields, "members": members, "gap": gap, ClusterVersion.name: NEWEST}
     index = max(before.index + 1, max(until_ms, latest_lost_ms(now_ms)) * _ENTRIES_PER_MS)

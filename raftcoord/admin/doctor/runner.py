@@ -21,7 +21,7 @@ from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.config import Config, NodeConfig
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import RaftcoordError, Unavailable
-from raftcoord.node.preflight import LISTEN, only_local
+from raftcoord.node.preflight import LISTEN, why_local_only
 from raftcoord.rpc.destination import LOOKUP_S_MAX
 from raftcoord.types import State, TxId
 
@@ -213,7 +213,7 @@ async def listening(config: Config) -> list[Row]:
 
     async def judge(node: NodeConfig) -> list[Row]:
         try:
-            what = await in_thread(lambda: only_local(node), LOOKUP_S_MAX)
+            what = await in_thread(lambda: why_local_only(node), LOOKUP_S_MAX)
         except TimeoutError:  # another row reports the name server
             return []
         fix = f"add {LISTEN} to node {node.name} in cluster.yaml"

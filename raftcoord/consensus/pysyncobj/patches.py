@@ -1,4 +1,4 @@
-"""Corrections of how PySyncObj handles messages. For each one, a test fails without it.
+"""Patches for defects in PySyncObj's message handling. Each has a test that fails without it.
 
     H1   _verified            truncate only at a real conflict; commit only what this message has verified
     H2   _on_acknowledgement  move nextIndex back only after a rejection (``reset``)

@@ -27,7 +27,7 @@ from raftcoord.core.tables.version import ClusterVersion
 from raftcoord.types import TxId
 
 
-class OperatorAct(NamedTuple):
+class AuditEntry(NamedTuple):
     """An action of an operator. ``key``: a txid made at that time, so keys sort by time; ``why``: "" if no reason was
     given.
     """
@@ -53,7 +53,7 @@ class OperatorAct(NamedTuple):
         return None
 
 
-class Acts(Table):
+class AuditLog(Table):
     """The audit log, ordered by the clocks of the nodes that recorded the entries."""
 
     name = "acts"
@@ -62,23 +62,23 @@ class Acts(Table):
         ("key",),
         key=lambda key: (key,),
         write=lambda act: ((act.key,), act[1:]),
-        read=lambda key, fields: OperatorAct(TxId(key), *fields),
+        read=lambda key, fields: AuditEntry(TxId(key), *fields),
         called=lambda key, *_: f"the act {hex_of(key)} of an operator",
         since=4,
     )
 
     def __init__(self, ledger: Tables, stored: Part) -> None:
         super().__init__(ledger, stored)
-        self._acts: dict[TxId, OperatorAct] = {act.key: act for act in stored.rows}
+        self._acts: dict[TxId, AuditEntry] = {act.key: act for act in stored.rows}
 
     def __len__(self) -> int:
         return len(self._acts)
 
-    def newest(self) -> Iterator[OperatorAct]:
+    def newest(self) -> Iterator[AuditEntry]:
         """The entries, newest first."""
         return iter(sorted(self._acts.values(), reverse=True))
 
-    def _act(self, command: OperatorAct, term: int, index: int) -> Done:
+    def _act(self, command: AuditEntry, term: int, index: int) -> Done:
         if command.key in self._acts or self.ledger[ClusterVersion].number < self.rows.since:
             return UNCHANGED
         self._acts[command.key] = self.pending.puts[command.key] = command
@@ -89,4 +89,4 @@ class Acts(Table):
                 self.pending.deletes[oldest] = None
         return CHANGED
 
-    commands: ClassVar[dict[int, CommandKind]] = {15: CommandKind(OperatorAct, _act, since=4)}
+    commands: ClassVar[dict[int, CommandKind]] = {15: CommandKind(AuditEntry, _act, since=4)}

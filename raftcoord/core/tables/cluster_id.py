@@ -1,4 +1,4 @@
-"""The cluster's id, and node identities that older releases recorded before members had a table."""
+"""The table with the cluster's id. It also has the node identities that releases without a member table recorded."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class SetClusterId(NamedTuple):
         return None
 
 
-class Enroll(NamedTuple):
+class ReplaceIdentity(NamedTuple):
     """Replace the ``identity`` (32 hex digits) of node ``name``. The last one wins."""
 
     name: str
@@ -54,7 +54,7 @@ class Enroll(NamedTuple):
         return None
 
 
-class Founding(Table):
+class ClusterIdTable(Table):
     """``cluster``: the cluster's id, "" before it is founded; ``enrolled``: node name -> identity."""
 
     name = "founding"
@@ -71,7 +71,7 @@ class Founding(Table):
         self.cluster = self.pending.fields["cluster"] = command.cluster
         return CHANGED
 
-    def _enroll(self, command: Enroll, term: int, index: int) -> Done:
+    def _enroll(self, command: ReplaceIdentity, term: int, index: int) -> Done:
         full = len(self.enrolled) >= max(limits.NODES_ALLOWED) and command.name not in self.enrolled
         if full or self.enrolled.get(command.name) == command.identity:
             return UNCHANGED
@@ -85,4 +85,7 @@ class Founding(Table):
         new = change.fields.get("cluster", old)
         check(old in ("", new), f"the cluster's id would change from {old} to {new}")
 
-    commands: ClassVar[dict[int, CommandKind]] = {4: CommandKind(SetClusterId, _found), 7: CommandKind(Enroll, _enroll)}
+    commands: ClassVar[dict[int, CommandKind]] = {
+        4: CommandKind(SetClusterId, _found),
+        7: CommandKind(ReplaceIdentity, _enroll),
+    }

@@ -1,8 +1,8 @@
 """The horizon: finished transactions before it are forgotten.
 
-It moves forwards. Only an operator can lower it (Lower), after wrong clocks have moved it into the future. The new
-horizon is still above every txid that was made, so everything that was forgotten or answered with FORGOTTEN
-stays forgotten.
+It moves forwards. Only an operator can lower it (LowerHorizon), after wrong clocks have moved it into the future. The
+new horizon is still above every txid that was made, so everything that was forgotten or answered with FORGOTTEN stays
+forgotten.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ class Horizon(Table):
 
     @classmethod
     def check_change(cls, before: Mapping[str, Any], change: TableChange) -> None:
-        """The horizon moves back only with a Lower command."""
+        """The horizon moves back only with a LowerHorizon command."""
         old = before["horizon_ms"]
         new = change.fields.get("horizon_ms", old)
         check(new >= old or change.before is not None, f"the horizon would move back from {old} to {new} ms")

@@ -1,12 +1,12 @@
-"""The gap: the range of txids whose decisions may have been lost with the disks that held them.
+"""The lost range: the txids whose decisions may have been lost in a recovery. Its stored name is "gap".
 
 A cluster that has lost a majority of its nodes, or was restored from a backup, lacks the latest decisions. A
-transaction without a decision may have been committed, and to abort it now could contradict a database. So the ledger
-decides nothing for a txid in the gap. A branch that asks gets no outcome, and stays prepared until an operator has
-found out the outcome and recorded it (Fill).
+transaction without a decision may have been committed, and an abort could contradict a database. So the ledger decides
+nothing for a txid in this range. Its branches stay prepared until an operator has determined the outcome and recorded
+it (RecordLostOutcome).
 
-The gap begins at the horizon of the lost cluster and ends at the time of the recovery. It is written into the copy of
-the ledger from which the new cluster is founded (raftcoord/admin/backup). No command changes it, and further recoveries
+The range begins at the horizon of the lost cluster and ends at the time of the recovery. It is written into the
+snapshot from which the new cluster starts (admin/backup/recovery.py). No command changes it, and further recoveries
 only extend it.
 """
 
@@ -33,10 +33,11 @@ from raftcoord.types import VERDICTS, TxId, Verdict, first_txid_of
 
 
 class RecordLostOutcome(NamedTuple):
-    """Record the outcome of a transaction in the gap, which operator ``who`` has found out. ``why``: how it is known.
+    """Record the outcome of a transaction in the lost range, which operator ``who`` has found out. ``why``: how it is
+    known.
 
-    ``branches``: those that must still be told a COMMIT. The first outcome for a txid wins. Outside the gap this does
-    nothing.
+    ``branches``: those that must still be told a COMMIT. The first outcome for a txid wins. Outside the lost range this
+    does nothing.
     """
 
     txid: TxId
@@ -69,7 +70,7 @@ class RecordLostOutcome(NamedTuple):
         return None
 
 
-class LostSpan(NamedTuple):
+class LostRange(NamedTuple):
     """The txids that were made from ``since_ms`` until before ``until_ms`` (Unix time).
 
     ``number``: of the recovery; later ones have higher numbers.
@@ -80,27 +81,27 @@ class LostSpan(NamedTuple):
     until_ms: int
 
 
-def widened(gap: LostSpan | None, since_ms: int, until_ms: int, now_ms: int = 0) -> LostSpan:
-    """The gap after another recovery, at ``now_ms``.
+def extend_range(gap: LostRange | None, since_ms: int, until_ms: int, now_ms: int = 0) -> LostRange:
+    """The lost range after another recovery, at ``now_ms``.
 
     Nodes of the lost cluster are recognised by the number (consensus/peers.py). It is the time, because the same backup
-    may be restored twice. Earlier releases compare the ends of the gap, so these grow as well.
+    may be restored twice. Earlier releases compare the ends of the lost range, so these grow as well.
     """
     if gap is None:
-        return LostSpan(max(1, now_ms), since_ms, until_ms)
-    return LostSpan(max(gap.number + 1, now_ms), min(gap.since_ms, since_ms), max(gap.until_ms + 1, until_ms))
+        return LostRange(max(1, now_ms), since_ms, until_ms)
+    return LostRange(max(gap.number + 1, now_ms), min(gap.since_ms, since_ms), max(gap.until_ms + 1, until_ms))
 
 
-def _read(value: Any) -> LostSpan | None:
+def _read(value: Any) -> LostRange | None:
     match value:
         case None:
             return None
         case [int(number), int(since_ms), int(until_ms)] if number > 0 and 0 <= since_ms <= until_ms < 1 << 48:
-            return LostSpan(number, since_ms, until_ms)
+            return LostRange(number, since_ms, until_ms)
     raise ValueError("not a gap")
 
 
-class Gap(Table):
+class LostRangeTable(Table):
     """``extent`` None: no decision was ever lost."""
 
     name = "gap"
@@ -110,7 +111,7 @@ class Gap(Table):
 
     def __init__(self, ledger: Tables, stored: Part) -> None:
         super().__init__(ledger, stored)
-        self.extent: LostSpan | None = stored.fields.get("gap")
+        self.extent: LostRange | None = stored.fields.get("gap")
         if self.extent is not None:
             ledger[Decisions].gap = (first_txid_of(self.extent.since_ms), first_txid_of(self.extent.until_ms))
 
@@ -119,7 +120,7 @@ class Gap(Table):
 
     @classmethod
     def check_change(cls, before: Mapping[str, Any], change: TableChange) -> None:
-        """No command changes the gap."""
-        check(not change.fields, "the gap would be changed while the cluster runs")
+        """No command changes the lost range."""
+        check(not change.fields, "the lost range would be changed while the cluster runs")
 
     commands: ClassVar[dict[int, CommandKind]] = {13: CommandKind(RecordLostOutcome, _fill, since=4)}

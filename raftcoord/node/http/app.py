@@ -92,16 +92,16 @@ class NodeGate:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
 
-    async def ask(self, question: Callable[[OnAnswer], None], patience_s: float) -> Any:
-        """Call ``question(answer)`` in the node's event loop, and return or raise the answer.
+    async def ask(self, query: Callable[[OnAnswer], None], patience_s: float) -> Any:
+        """Call ``query(answer)`` in the node's event loop, and return or raise the answer.
 
         Raises Unanswered if there is no answer within ``patience_s``, or Unavailable if the node had not started. Then
         it never will.
         """
         here = asyncio.get_running_loop()
         came: asyncio.Future[Any] = here.create_future()
-        # The node takes the question out, or the caller does when it gives up. Only the first of them gets it.
-        unasked = [question]
+        # The node takes the query out, or the caller does when it gives up. Only the first of them gets it.
+        unasked = [query]
 
         def settle(value: Any) -> None:
             if not came.done():
@@ -256,24 +256,24 @@ class _HttpHandlers:
 
     async def _operate(self, request: Request) -> Response:
         """Handle an operation until it is done or the client disconnects."""
-        operation, given = await given_in(request, self._operations)
+        operation, arguments = await arguments_in(request, self._operations)
         self._check_may(request, operation)
         if operation is operations.WATCH and KIND in request.headers.get("accept", ""):
-            return await _awaited(request, self._stream(request, given))
+            return await _awaited(request, self._stream(request, arguments))
         try:
-            return await _awaited(request, self._answer(operation, given, principal_of(request)))
+            return await _awaited(request, self._answer(operation, arguments, principal_of(request)))
         except asyncio.CancelledError:
             if operation.settles:
-                raise InDoubt(request_of(operation, given).txid, "its node is stopping") from None
+                raise InDoubt(request_of(operation, arguments).txid, "its node is stopping") from None
             if not operation.repeatable:
                 raise NotKnown from None
             raise
 
     async def _answer(
-        self, operation: Operation[Any, Any], given: dict[str, Any], principal: Principal | None
+        self, operation: Operation[Any, Any], arguments: dict[str, Any], principal: Principal | None
     ) -> Response:
         """Call the handler, and return its answer as JSON."""
-        asked = operations.digested(request_of(operation, given))
+        asked = operations.digested(request_of(operation, arguments))
         if operation in QUESTIONS:
             return JSONResponse(of_answer(operation, asked, await self._cluster().served[operation](asked)))
         try:
@@ -282,7 +282,7 @@ class _HttpHandlers:
             return _error_response(error, 409)
         return JSONResponse(of_answer(operation, asked, answer))
 
-    async def _stream(self, request: Request, given: dict[str, Any]) -> Response:
+    async def _stream(self, request: Request, arguments: dict[str, Any]) -> Response:
         """Stream outcomes from now on, or after the last event id that the client received.
 
         Ends if its credentials expire.
@@ -292,8 +292,8 @@ class _HttpHandlers:
         if not cluster:
             raise Unavailable("the cluster is not founded yet: a majority of the nodes must be up")
         if last_id:
-            given = {**given, "after": index_in(last_id, cluster)}
-        asked = request_of(operations.WATCH, given)
+            arguments = {**arguments, "after": index_in(last_id, cluster)}
+        asked = request_of(operations.WATCH, arguments)
 
         async def ask(after: int, timeout_ms: int = _ROUND_MS) -> Any:
             wanted = asked._replace(after=after, timeout_ms=timeout_ms)
@@ -309,19 +309,19 @@ class _HttpHandlers:
     ) -> Any:
         caller, handle = HttpCaller(principal), self._served[operation.name].handle
 
-        def question(answer: OnAnswer) -> None:
-            def told(value: Any) -> None:
+        def query(answer: OnAnswer) -> None:
+            def on_answer(value: Any) -> None:
                 if isinstance(value, Exception):
                     self._handlers.refused(operation, value)
                 answer(value)
 
             try:
-                handle(request, caller, told)
+                handle(request, caller, on_answer)
             except RaftcoordError as error:
-                told(error)
+                on_answer(error)
 
         try:
-            return await self._gate.ask(question, patience_s)
+            return await self._gate.ask(query, patience_s)
         except Unanswered:
             if operation.settles:
                 raise InDoubt(request.txid, "the node has not answered in time") from None
@@ -353,7 +353,7 @@ async def _awaited(request: Request, answering: Coroutine[Any, Any, Response]) -
         leaving.cancel()
 
 
-async def given_in(
+async def arguments_in(
     request: Request, served: Mapping[str, Operation[Any, Any]]
 ) -> tuple[Operation[Any, Any], dict[str, Any]]:
     """The operation that was requested, out of ``served``, and its parameters."""
@@ -379,16 +379,16 @@ async def _failed(request: Request, error: Any) -> Response:
 
 
 def _error_response(error: Any, status: int = 0) -> Response:
-    known = codes.to_rpc(error)
-    told = {"error": known.code, "message": known.message}
+    rpc_error = codes.to_rpc(error)
+    body = {"error": rpc_error.code, "message": rpc_error.message}
     if (txid := getattr(error, "txid", None)) is not None:
-        told["txid"] = str(txid)
-    if codes.needs_action_first(known):
+        body["txid"] = str(txid)
+    if codes.needs_action_first(rpc_error):
         status = 409  # retrying does not help
     if isinstance(error, ForgottenTxid):  # it may have run before, so this must not look like a refusal
-        told["error"], status = "forgotten", 410
-    status = status or _STATUS.get(known.code, 500)
-    return JSONResponse(told, status, {"Retry-After": "1"} if status == 503 else None)
+        body["error"], status = "forgotten", 410
+    status = status or _STATUS.get(rpc_error.code, 500)
+    return JSONResponse(body, status, {"Retry-After": "1"} if status == 503 else None)
 
 
 async def _bug(request: Request, error: Any) -> Response:

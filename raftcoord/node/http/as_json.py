@@ -77,24 +77,24 @@ def _marks(text: bytes) -> int:
 
 
 def _each_once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    made: dict[str, Any] = {}
+    members: dict[str, Any] = {}
     for name, value in pairs:
-        if name in made:
+        if name in members:
             raise LocalProtocolError(f"{name[:60]!r} appears twice in one object")
-        made[name] = value
-    return made
+        members[name] = value
+    return members
 
 
 def _no_number(text: str) -> None:
     raise LocalProtocolError(f"{text} is not a JSON number")
 
 
-def of_text(operation: Operation[Any, Any], given: Iterable[tuple[str, str]]) -> dict[str, Any]:
+def of_text(operation: Operation[Any, Any], pairs: Iterable[tuple[str, str]]) -> dict[str, Any]:
     """The parameters of a query. A list is written as repeated parameters: ``?branches=a&branches=b``."""
     hints = get_type_hints(operation.request)
     lists: dict[str, list[str]] = {}
     others = []
-    for name, text in given:
+    for name, text in pairs:
         if get_origin(hints.get(name)) is tuple:
             lists.setdefault(name, []).append(text)
         else:
@@ -109,25 +109,25 @@ def _number(name: str, text: str) -> int:
         raise LocalProtocolError(f"{name} {text[:60]!r}: give a whole number") from None
 
 
-def request_of(operation: Operation[Any, Any], given: Mapping[str, Any]) -> Any:
+def request_of(operation: Operation[Any, Any], arguments: Mapping[str, Any]) -> Any:
     """Create the request from its parameters. Raises LocalProtocolError if they are not valid."""
     names = operation.names
-    for name in given:
+    for name in arguments:
         if name not in names:
             takes = f"it takes {', '.join(names)}" if names else "it takes none"
             raise LocalProtocolError(
                 f"{operation.name} has no parameter {name[:60]!r}; {takes}{did_you_mean(name[:60], names)}"
             )
     defaults = operation.request._field_defaults
-    known = {**_LEFT_OUT.get(operation.request, {}), **given}
-    if missing := [name for name in names if name not in known and name not in defaults]:
+    values = {**_LEFT_OUT.get(operation.request, {}), **arguments}
+    if missing := [name for name in names if name not in values and name not in defaults]:
         raise LocalProtocolError(f"{operation.name} needs {', '.join(missing)}")
     hints = get_type_hints(operation.request)
-    for name, value in given.items():
+    for name, value in arguments.items():
         if type(value) is float and value.is_integer() and hints[name] in _WHOLE:
-            known[name] = int(value)  # in JSON, 5.0 and 5 are the same number
-    count = max((names.index(name) + 1 for name in known), default=0)  # the parameters after these have defaults
-    return operation.given(*(_value(name, known.get(name, defaults.get(name))) for name in names[:count]))
+            values[name] = int(value)  # in JSON, 5.0 and 5 are the same number
+    count = max((names.index(name) + 1 for name in values), default=0)  # the parameters after these have defaults
+    return operation.given(*(_value(name, values.get(name, defaults.get(name))) for name in names[:count]))
 
 
 def _value(name: str, value: Any) -> Any:
@@ -150,10 +150,10 @@ def timeout_s_of(operation: Operation[Any, Any], request: Any, otherwise: float)
 def of_answer(operation: Operation[Any, Any], request: Any, answer: Any) -> Any:
     """The answer of a handler as JSON. An outcome also gets its txid, and an abort its cause."""
     if isinstance(answer, TxnStatus):
-        made = {"txid": str(request.txid), **_plain(answer)}
+        outcome = {"txid": str(request.txid), **_plain(answer)}
         if answer.cause is None and answer.code is None:
-            del made["cause"], made["code"]
-        return made
+            del outcome["cause"], outcome["code"]
+        return outcome
     if isinstance(answer, Vote):
         return _plain(answer._asdict() | ({"cause": None} if answer else {}))
     return _plain(answer if isinstance(answer, (tuple, dict)) else operation.write(answer))
@@ -205,11 +205,11 @@ def described(served: Iterable[Operation[Any, Any]]) -> dict[str, Any]:
 
 def _path(operation: Operation[Any, Any]) -> dict[str, Any]:
     about = " ".join((operation.request.__doc__ or "").split())
-    given = _parameters(operation)
-    needed = [name for name in given if name not in left_out(operation)]
+    properties = _parameters(operation)
+    needed = [name for name in properties if name not in left_out(operation)]
     answers = {"200": _DONE, "default": _ERROR}
-    body = {"type": "object", "properties": given, "additionalProperties": False, "required": needed}
-    made: dict[str, Any] = {
+    body = {"type": "object", "properties": properties, "additionalProperties": False, "required": needed}
+    path_item: dict[str, Any] = {
         "post": {
             "operationId": operation.name,
             "summary": about,
@@ -218,16 +218,16 @@ def _path(operation: Operation[Any, Any]) -> dict[str, Any]:
         }
     }
     if operation.reads:
-        made["get"] = {
+        path_item["get"] = {
             "operationId": f"read_{operation.name}",
             "summary": about,
             "parameters": [
                 {"name": name, "in": "query", "required": name in needed, "schema": _bare(schema)}
-                for name, schema in given.items()
+                for name, schema in properties.items()
             ],
             "responses": answers,
         }
-    return made
+    return path_item
 
 
 def _parameters(operation: Operation[Any, Any]) -> dict[str, Any]:

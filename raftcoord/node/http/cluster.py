@@ -102,18 +102,20 @@ class ClusterHandlers:
         await self.client.close()
 
     async def _look(self, request: operations.EmptyRequest) -> dict[str, Any]:
-        told = await self.client.nodes(timeout=_LOOK_S)
-        leader = leader_among(told)
+        statuses = await self.client.nodes(timeout=_LOOK_S)
+        leader = leader_among(statuses)
         return {
             "cluster": self._nodes.name,
             "leader": leader.name if leader else None,
             "term": leader.term if leader else None,
-            "nodes": {name: said if isinstance(said, dict) else {"why": str(said)} for name, said in told.items()},
+            "nodes": {
+                name: status if isinstance(status, dict) else {"why": str(status)} for name, status in statuses.items()
+            },
             "pages": dict(self._nodes.pages),
             "resources": list(self._nodes.resources),
-            "voters": voters(told),
-            "not_voting": not_voting(told),
-            "problems": [problem.to_json() for problem in problems_of(told)],
+            "voters": voters(statuses),
+            "not_voting": not_voting(statuses),
+            "problems": [problem.to_json() for problem in problems_of(statuses)],
         }
 
     async def _why(self, request: operations.TxidRequest) -> dict[str, Any]:

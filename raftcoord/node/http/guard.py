@@ -100,9 +100,9 @@ class AuthenticatedApp:
                 scope[_PROVEN] = self._prove(scope)
                 scope[_PROVE] = partial(self._prove, scope)
             except NotTrusted as error:
-                told = {"error": "not_trusted", "message": str(error)}
+                body = {"error": "not_trusted", "message": str(error)}
                 asked = {"WWW-Authenticate": 'Basic realm="raftcoord: any name, and a token as the password"'}
-                await JSONResponse(told, 401, asked)(scope, receive, send)
+                await JSONResponse(body, 401, asked)(scope, receive, send)
                 return
         await self._app(scope, receive, send)
 
@@ -127,12 +127,12 @@ def check_still_proven(request: Request) -> None:
 
 def _token_in(header: bytes) -> Any:
     """The token in the header, or None."""
-    kind, _, given = header.decode("latin-1").partition(" ")
+    kind, _, token = header.decode("latin-1").partition(" ")
     if kind.lower() == "bearer":
-        return given.strip()
+        return token.strip()
     if kind.lower() != "basic":
         return None
     try:
-        return base64.b64decode(given, validate=True).decode().partition(":")[2]
+        return base64.b64decode(token, validate=True).decode().partition(":")[2]
     except ValueError:
         return ""

@@ -95,13 +95,13 @@ class Metrics(Collector):
 
     def __init__(
         self,
-        agreement: ReplicatedLedger,
+        replica: ReplicatedLedger,
         queues: Callable[[], Mapping[str, tuple[int, int]]],
         clock: Callable[[], float],
         data_dir: Path,
     ) -> None:
         disable_created_metrics()  # type: ignore[no-untyped-call]
-        self._agreement = agreement
+        self._replica = replica
         self._queues = queues
         self._data_dir = data_dir
         self._facts = Facts({}, (0, 0), {}, (), {})
@@ -173,17 +173,17 @@ class Metrics(Collector):
         for collector in (ProcessCollector, PlatformCollector, GCCollector):
             collector(registry=registry)
         # Counting is quick. Without ``holds``, a pause of the process would look like a slow observer and lose counts.
-        agreement.events.attach(self._observe, holds=True, decisions=False)
+        replica.events.attach(self._observe, holds=True, decisions=False)
 
     def facts(self, status: NodeStatus) -> Facts:
         """Collect the state of the node.
 
         Must be called in the node's event loop. ``status``: the node's current status.
         """
-        ledger = self._agreement.ledger
+        ledger = self._replica.ledger
         looked = islice(ledger.open_decisions(), limits.METRICS_OPEN_MAX)
         ages_s = [(status["wall_ms"] - each.at_ms) / 1000 for each in looked]
-        return Facts(status, ledger.recorded, self._agreement.clock_offsets(), ages_s, self._queues())
+        return Facts(status, ledger.recorded, self._replica.clock_offsets(), ages_s, self._queues())
 
     def text(self, facts: Facts) -> bytes:
         """All metrics in the text format of Prometheus."""
@@ -327,7 +327,7 @@ class Metrics(Collector):
         status = self._facts.status
         found = {(name, each.kind) for each in problems_of({status["node"]: status}) for name in each.branches}
         participants = islice(sorted({*status["participants"], *status["absent"]}), limits.METRICS_PARTICIPANTS_MAX)
-        known = [
+        possible_problems = [
             *product(status["resources"], (kind for kind in ProblemKind if kind is not ProblemKind.NOT_CONNECTED)),
             *product(participants, (ProblemKind.UNREACHABLE, ProblemKind.NOT_CONNECTED)),
         ]
@@ -336,7 +336,7 @@ class Metrics(Collector):
             "1 if the database or participant has this problem (raftcoord status)",
             labels=["branch", "problem"],
         )
-        for name, kind in known:
+        for name, kind in possible_problems:
             problems.add_metric([name, kind.value], (name, kind) in found)
         return problems
 

@@ -111,17 +111,17 @@ class BoundedProtocol(H11Protocol):
 
 def _plain_text_answer(error: NotTrusted) -> bytes:
     """The answer to a plain-text request on a port with TLS."""
-    said = "this port only speaks HTTPS: write https:// instead of http://\n"
-    return f"HTTP/1.1 400 Bad Request\r\nContent-Length: {len(said)}\r\nConnection: close\r\n\r\n{said}".encode()
+    text = "this port only speaks HTTPS: write https:// instead of http://\n"
+    return f"HTTP/1.1 400 Bad Request\r\nContent-Length: {len(text)}\r\nConnection: close\r\n\r\n{text}".encode()
 
 
 def bounded_server(app: Starlette, *, lifespan: Literal["auto", "off"], trust: Trust | None = None) -> Server:
     """A server for ``app``. ``lifespan``: see uvicorn. ``trust``: checks callers over TLS; None for plain HTTP."""
 
-    def secured(**given: Any) -> TlsTransport:
+    def secured(**options: Any) -> TlsTransport:
         assert trust is not None
-        made = cast("SecuredProtocol", BoundedProtocol(**given))  # uvicorn narrows the type of the transport
-        return TlsTransport(made, trust.keyring.accept(), accepts=True, in_plain=_plain_text_answer)
+        protocol = cast("SecuredProtocol", BoundedProtocol(**options))  # uvicorn narrows the type of the transport
+        return TlsTransport(protocol, trust.keyring.accept(), accepts=True, in_plain=_plain_text_answer)
 
     config = Config(
         app if trust is None else AuthenticatedApp(app, trust),
@@ -186,18 +186,18 @@ class HttpPort:
 
 
 def _listening(address: Address) -> socket.socket:
-    made = None
+    listener = None
     try:
         family, place = to_bind(address.host, address.port)
-        made = socket.socket(family, socket.SOCK_STREAM)
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        made.bind(place)
-        made.listen(limits.HTTP_CONNECTIONS_MAX)
+        listener = socket.socket(family, socket.SOCK_STREAM)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind(place)
+        listener.listen(limits.HTTP_CONNECTIONS_MAX)
     except OSError as error:
-        if made is not None:
-            made.close()
+        if listener is not None:
+            listener.close()
         raise ConfigError(
             f"the HTTP port {address} cannot be opened: {error.strerror}; free it, or set another one in cluster.yaml"
         ) from None
-    made.setblocking(False)
-    return made
+    listener.setblocking(False)
+    return listener

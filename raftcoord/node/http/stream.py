@@ -76,10 +76,10 @@ async def _events(
         try:
             page = await ask(watched.after)
         except RaftcoordError as error:
-            told = json.dumps({"error": codes.to_rpc(error).code, "message": str(error)})
+            body = json.dumps({"error": codes.to_rpc(error).code, "message": str(error)})
             # EventSource also raises "error" when a connection is lost, so this event is called "failed". Older clients
             # expect "error".
-            yield f"event: failed\ndata: {told}\n\nevent: error\ndata: {told}\n\n"
+            yield f"event: failed\ndata: {body}\n\nevent: error\ndata: {body}\n\n"
             return
         yield written(watched, page, cluster)
         await asyncio.sleep(_PAUSE_S)

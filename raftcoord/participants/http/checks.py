@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from raftcoord.participants.http.protocol import ServiceState, has_reason, join_service, read_vote, send_prepare
 from raftcoord.participants.http.service import CALL_S, Service, ServiceFailed
-from raftcoord.participants.http.service_under_test import ObligationBroken, ServiceUnderCheck, must
+from raftcoord.participants.http.service_under_test import ObligationBroken, ServiceUnderTest, require
 from raftcoord.participants.participant_under_test import CLUSTER
 from raftcoord.types import Payload, TxId, VoteKind
 
@@ -42,7 +42,7 @@ class Obligation(NamedTuple):
 
     claim: str
     fix: str
-    check: Callable[[ServiceUnderCheck], None]
+    check: Callable[[ServiceUnderTest], None]
 
 
 class CheckedObligation(NamedTuple):
@@ -54,7 +54,7 @@ class CheckedObligation(NamedTuple):
     fix: str
 
 
-def check_all(service: ServiceUnderCheck) -> Iterator[CheckedObligation]:
+def check_all(service: ServiceUnderTest) -> Iterator[CheckedObligation]:
     """Check the obligations one at a time.
 
     Raises ConfigError if the service votes no to the payload, or does not start again.
@@ -75,72 +75,74 @@ def check_all(service: ServiceUnderCheck) -> Iterator[CheckedObligation]:
 # -- each obligation ----------------------------------------------------------------------------------------------
 
 
-def _check_join(service: ServiceUnderCheck) -> None:
+def _check_join(service: ServiceUnderTest) -> None:
     first = join_service(service.service, {"identity": "a" * 32}, CALL_S)
     cluster = join_service(service.service, {"cluster": CLUSTER}, CALL_S).cluster
-    must(bool(cluster), 'POST join with a "cluster" was answered without one')
+    require(bool(cluster), 'POST join with a "cluster" was answered without one')
     service.restart()
     again = join_service(service.service, {"identity": "b" * 32, "cluster": "00000000000000c2"}, CALL_S)
-    must(again.identity == first.identity, "the first identity was lost, or POST join has replaced it by a second one")
-    must(again.cluster == cluster, "the first cluster was lost, or POST join has replaced it by a second one")
+    require(
+        again.identity == first.identity, "the first identity was lost, or POST join has replaced it by a second one"
+    )
+    require(again.cluster == cluster, "the first cluster was lost, or POST join has replaced it by a second one")
 
 
-def _check_yes(service: ServiceUnderCheck) -> None:
+def _check_yes(service: ServiceUnderTest) -> None:
     done, undone = service.prepare_new(), service.prepare_new()
     killed = service.restart()
     lost = {done, undone} - service.prepared()
-    must(not lost, f"GET prepared does not list {min(lost, default='')}, which got a yes{killed}")
-    must(service.commit(done) is COMMITTED, "a branch that got a yes could not be committed")
-    must(service.abort(undone) is ABORTED, "a branch that got a yes could not be aborted")
-    must(not {done, undone} & service.prepared(), "GET prepared still lists a branch after its outcome")
+    require(not lost, f"GET prepared does not list {min(lost, default='')}, which got a yes{killed}")
+    require(service.commit(done) is COMMITTED, "a branch that got a yes could not be committed")
+    require(service.abort(undone) is ABORTED, "a branch that got a yes could not be aborted")
+    require(not {done, undone} & service.prepared(), "GET prepared still lists a branch after its outcome")
 
 
-def _check_commit(service: ServiceUnderCheck) -> None:
+def _check_commit(service: ServiceUnderTest) -> None:
     before, txid = service.page(), service.prepare_new()
-    must(service.page() == before, "the page of --watch shows a branch that is not committed yet")
-    must(service.commit(txid) is COMMITTED, "a prepared branch is not committed after POST commit")
+    require(service.page() == before, "the page of --watch shows a branch that is not committed yet")
+    require(service.commit(txid) is COMMITTED, "a prepared branch is not committed after POST commit")
     after = service.page()
-    must(not service.watch or after != before, "the page of --watch does not show committed work")
+    require(not service.watch or after != before, "the page of --watch does not show committed work")
     for restart in (False, True):
         killed = service.restart() if restart else ""
-        must(service.commit(txid) is COMMITTED, f"a repeated POST commit was not answered committed{killed}")
-        must(service.page() == after, f"a repeated POST commit has changed the page of --watch{killed}")
+        require(service.commit(txid) is COMMITTED, f"a repeated POST commit was not answered committed{killed}")
+        require(service.page() == after, f"a repeated POST commit has changed the page of --watch{killed}")
 
 
-def _check_abort(service: ServiceUnderCheck) -> None:
+def _check_abort(service: ServiceUnderTest) -> None:
     before, txid = service.page(), service.prepare_new()
     for restart in (False, False, True):
         killed = service.restart() if restart else ""
-        must(service.abort(txid) is ABORTED, f"POST abort was not answered aborted{killed}")
-        must(service.page() == before, f"an aborted branch has changed the page of --watch{killed}")
+        require(service.abort(txid) is ABORTED, f"POST abort was not answered aborted{killed}")
+        require(service.page() == before, f"an aborted branch has changed the page of --watch{killed}")
 
 
-def _check_commit_of_unprepared(service: ServiceUnderCheck) -> None:
+def _check_commit_of_unprepared(service: ServiceUnderTest) -> None:
     state = service.commit(TxId.new())
-    must(state is UNKNOWN, f"POST commit of a txid that was never prepared was answered {state}, not unknown")
+    require(state is UNKNOWN, f"POST commit of a txid that was never prepared was answered {state}, not unknown")
     txid = service.prepare_new()
     service.abort(txid)
     state = service.commit(txid)
-    must(state is ABORTED, f"POST commit of an aborted txid was answered {state}, not aborted")
+    require(state is ABORTED, f"POST commit of an aborted txid was answered {state}, not aborted")
 
 
-def _check_abort_of_committed(service: ServiceUnderCheck) -> None:
+def _check_abort_of_committed(service: ServiceUnderTest) -> None:
     txid = service.prepare_new()
     service.commit(txid)
     after = service.page()
     state = service.abort(txid)
-    must(state is COMMITTED, f"POST abort of a committed txid was answered {state}, not committed")
-    must(service.page() == after, "POST abort of a committed txid has changed the page of --watch")
+    require(state is COMMITTED, f"POST abort of a committed txid was answered {state}, not committed")
+    require(service.page() == after, "POST abort of a committed txid has changed the page of --watch")
 
 
-def _check_late_prepare(service: ServiceUnderCheck) -> None:
+def _check_late_prepare(service: ServiceUnderTest) -> None:
     txid = TxId.new()
     state = service.abort(txid)
-    must(state is ABORTED, f"POST abort of an unknown txid was answered {state}, not aborted")
+    require(state is ABORTED, f"POST abort of an unknown txid was answered {state}, not aborted")
     _must_refuse(service, txid, f"was aborted before{service.restart()}")
 
 
-def _check_finished(service: ServiceUnderCheck) -> None:
+def _check_finished(service: ServiceUnderTest) -> None:
     done, undone = service.prepare_new(), service.prepare_new()
     service.commit(done)
     service.abort(undone)
@@ -149,28 +151,28 @@ def _check_finished(service: ServiceUnderCheck) -> None:
     _must_refuse(service, undone, "is aborted")
 
 
-def _check_repeated_prepare(service: ServiceUnderCheck) -> None:
+def _check_repeated_prepare(service: ServiceUnderTest) -> None:
     txid, payload = TxId.new(), service.payload()
     with ThreadPoolExecutor(_THREADS) as threads:
         votes = list(threads.map(lambda _: service.prepare(txid, payload), range(_THREADS)))
     votes.append(service.prepare(txid, payload))
-    must(
+    require(
         all(vote.kind is VoteKind.YES for vote in votes),
         f"the same prepare was sent {_THREADS} times at once, and once more: "
         f"{', '.join(vote.kind.name for vote in votes)}",
     )
-    must(
+    require(
         all(vote.result == votes[0].result for vote in votes),
         "the same prepare got different results: store the result with the branch, and answer with that one",
     )
     other = service.payload()
     if other != payload:
         vote = service.prepare(txid, other)
-        must(vote.kind is VoteKind.NO, f"a prepared txid with another payload was answered {vote.kind.name}, not no")
+        require(vote.kind is VoteKind.NO, f"a prepared txid with another payload was answered {vote.kind.name}, not no")
     service.abort(txid)
 
 
-def _check_abort_during_prepare(service: ServiceUnderCheck) -> None:
+def _check_abort_during_prepare(service: ServiceUnderTest) -> None:
     for _ in range(_THREADS):
         txid, payload = TxId.new(), service.payload()
         with ThreadPoolExecutor(2) as threads:
@@ -178,27 +180,27 @@ def _check_abort_during_prepare(service: ServiceUnderCheck) -> None:
             aborting = threads.submit(service.abort, txid)
             preparing.result()
             state = aborting.result()
-        must(state is ABORTED, f"POST abort at the same time as POST prepare was answered {state}")
-        must(
+        require(state is ABORTED, f"POST abort at the same time as POST prepare was answered {state}")
+        require(
             txid not in service.prepared(),
             "a branch is still prepared after POST abort at the same time as POST prepare",
         )
 
 
-def _check_invalid_payload(service: ServiceUnderCheck) -> None:
+def _check_invalid_payload(service: ServiceUnderTest) -> None:
     for junk in _JUNK:
         txid = TxId.new()
         answer = send_prepare(service.service, txid, junk, CALL_S)
         vote = read_vote(service.service, answer)
         if vote.kind is VoteKind.YES:
             service.abort(txid)
-        must(
+        require(
             vote.kind is not VoteKind.NO or has_reason(answer),
             f'the payload {junk!r} was answered no without a "reason"',
         )
 
 
-def _check_kills(service: ServiceUnderCheck) -> None:
+def _check_kills(service: ServiceUnderTest) -> None:
     if not service.can_restart:
         raise NotChecked("give --run, so that it can be killed")
     for _ in range(_ROUNDS):
@@ -209,7 +211,7 @@ def _check_kills(service: ServiceUnderCheck) -> None:
             _check_branch(service, each, prepared)
 
 
-def _check_signatures(service: ServiceUnderCheck) -> None:
+def _check_signatures(service: ServiceUnderTest) -> None:
     if not service.service.is_signed:
         raise NotChecked("there is no secret, which is only acceptable on one machine: give --secret-file")
     for secret, what in ((b"another secret of some length", "with another secret"), (b"", "without a signature")):
@@ -217,7 +219,7 @@ def _check_signatures(service: ServiceUnderCheck) -> None:
         try:
             join_service(other, {}, CALL_S)
         except ServiceFailed as error:
-            must(error.status in (401, 403), f"a request {what} was not answered 401: {error}")
+            require(error.status in (401, 403), f"a request {what} was not answered 401: {error}")
         else:
             raise ObligationBroken(f"a request {what} was accepted")
         finally:
@@ -238,7 +240,7 @@ class _LoadBranch:
     is_done: bool = False
 
 
-def _load_until_killed(service: ServiceUnderCheck) -> list[_LoadBranch]:
+def _load_until_killed(service: ServiceUnderTest) -> list[_LoadBranch]:
     branches: list[_LoadBranch] = []
     over = threading.Event()
 
@@ -252,7 +254,9 @@ def _load_until_killed(service: ServiceUnderCheck) -> list[_LoadBranch]:
                     continue
                 branch.outcome = random.choice(("commit", "commit", "abort"))
                 state = service.commit(branch.txid) if branch.outcome == "commit" else service.abort(branch.txid)
-                must(state is _END[branch.outcome], f"POST {branch.outcome} of a prepared branch was answered {state}")
+                require(
+                    state is _END[branch.outcome], f"POST {branch.outcome} of a prepared branch was answered {state}"
+                )
                 branch.is_done = True
             except ServiceFailed:
                 if over.wait(0.01):
@@ -273,21 +277,21 @@ def _load_until_killed(service: ServiceUnderCheck) -> list[_LoadBranch]:
 _END: Final = {"commit": COMMITTED, "abort": ABORTED}
 
 
-def _check_branch(service: ServiceUnderCheck, branch: _LoadBranch, prepared: frozenset[TxId]) -> None:
+def _check_branch(service: ServiceUnderTest, branch: _LoadBranch, prepared: frozenset[TxId]) -> None:
     """Compare the state after the kill with the answers before it, then end the branch."""
     txid = branch.txid
     if branch.is_done:
-        must(txid not in prepared, f"{txid} was answered {_END[branch.outcome]}, but is prepared after kill -9")
+        require(txid not in prepared, f"{txid} was answered {_END[branch.outcome]}, but is prepared after kill -9")
     elif branch.is_yes and not branch.outcome:
-        must(txid in prepared, f"{txid} got a yes, but GET prepared does not list it after kill -9")
+        require(txid in prepared, f"{txid} got a yes, but GET prepared does not list it after kill -9")
     outcome = branch.outcome or "abort"
     state = service.commit(txid) if outcome == "commit" else service.abort(txid)
-    must(state is _END[outcome], f"{txid} should be {_END[outcome]} after kill -9, and is {state}")
+    require(state is _END[outcome], f"{txid} should be {_END[outcome]} after kill -9, and is {state}")
 
 
-def _must_refuse(service: ServiceUnderCheck, txid: TxId, why: str) -> None:
+def _must_refuse(service: ServiceUnderTest, txid: TxId, why: str) -> None:
     vote = service.prepare(txid, service.payload())
-    must(vote.kind is VoteKind.NO, f"POST prepare of a txid that {why} was answered {vote.kind.name}, not no")
+    require(vote.kind is VoteKind.NO, f"POST prepare of a txid that {why} was answered {vote.kind.name}, not no")
 
 
 OBLIGATIONS: Final = (

@@ -45,13 +45,13 @@ class ObligationBroken(Exception):
     """The service has broken a rule; the message says how."""
 
 
-def must(condition: bool, what: str) -> None:
+def require(condition: bool, what: str) -> None:
     """Raise ObligationBroken with ``what`` unless the condition holds."""
     if not condition:
         raise ObligationBroken(what)
 
 
-class ServiceUnderCheck:
+class ServiceUnderTest:
     """``payload``: JSON that the service votes yes to; each "{n}" in it becomes a new number each time.
 
     ``command`` starts the service. If it is "", the service is already running, and is never killed. ``watch``: the URL
@@ -181,7 +181,7 @@ class ServiceUnderCheck:
         """Prepare a new branch, which must get a yes."""
         txid = TxId.new()
         vote = self.prepare(txid, self.payload())
-        must(
+        require(
             vote.kind is VoteKind.YES,
             f"--payload got a yes before, and now {vote.kind.name} ({vote.reason or 'without a reason'}): undo aborted "
             "branches, and let there be enough for a few hundred",

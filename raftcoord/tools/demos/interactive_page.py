@@ -21,7 +21,7 @@ from starlette.routing import Route
 from raftcoord.api import answers, fields, operations
 from raftcoord.api.operations import Operation
 from raftcoord.node.http import dashboard
-from raftcoord.node.http.app import ERRORS, given_in
+from raftcoord.node.http.app import ERRORS, arguments_in
 from raftcoord.node.http.as_json import of_answer, request_of
 from raftcoord.node.http.cluster import CLUSTER, QUESTIONS, ClusterHandlers, ClusterNodes
 from raftcoord.node.http.port import bounded_server
@@ -59,7 +59,7 @@ class _DashboardHandler:
             await self._cluster.close()
 
     async def operate(self, request: Request) -> JSONResponse:
-        operation, given = await given_in(request, _SERVED)
+        operation, given = await arguments_in(request, _SERVED)
         asked = request_of(operation, given)
         if operation is ACT:
             acting = asyncio.run_coroutine_threadsafe(self._controls.act(*asked), self._loop)

@@ -17,13 +17,13 @@ from raftcoord.consensus import engine
 from raftcoord.consensus.entries import members_in
 from raftcoord.core.commands import SINCE, open_entry
 from raftcoord.core.ledger import TABLES, Ledger
-from raftcoord.core.tables.audit_log import Acts, OperatorAct
-from raftcoord.core.tables.cluster_id import Enroll, SetClusterId
+from raftcoord.core.tables.audit_log import AuditEntry, AuditLog
+from raftcoord.core.tables.cluster_id import ReplaceIdentity, SetClusterId
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.locks import Acquire, Break, Expire, LockTable, Release, Renew
-from raftcoord.core.tables.lost_range import Gap
+from raftcoord.core.tables.lost_range import LostRangeTable
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Command
@@ -83,7 +83,7 @@ class FoundingModel(TableModel):
         match command:
             case SetClusterId(cluster):
                 self.cluster = self.cluster or cluster
-            case Enroll(name, identity):
+            case ReplaceIdentity(name, identity):
                 self.enrolled[name] = identity
 
     def expected(self) -> Any:
@@ -162,17 +162,17 @@ class ActsModel(TableModel):
 
     def __init__(self, models: LedgerModel) -> None:
         super().__init__(models)
-        self.acts: set[OperatorAct] = set()
+        self.acts: set[AuditEntry] = set()
 
     def apply(self, command: Command, term: int, index: int) -> None:
-        if isinstance(command, OperatorAct):
+        if isinstance(command, AuditEntry):
             self.acts.add(command)
 
     def expected(self) -> Any:
         return sorted(self.acts)[-limits.ACTS_MAX :]
 
     def found(self, ledger: Ledger) -> Any:
-        return list(ledger[Acts].newest())[::-1]
+        return list(ledger[AuditLog].newest())[::-1]
 
 
 class DamagesModel(TableModel):
@@ -216,7 +216,7 @@ class GapModel(TableModel):
         return {"gap": None}
 
     def found(self, ledger: Ledger) -> Any:
-        return {"gap": ledger[Gap].extent}
+        return {"gap": ledger[LostRangeTable].extent}
 
 
 class HorizonModel(TableModel):

@@ -19,7 +19,7 @@ from raftcoord.consensus.peers import Peers
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.releases import NodeRelease, release_of
 from raftcoord.core.tables.cluster_id import SetClusterId
-from raftcoord.core.tables.lost_range import LostSpan
+from raftcoord.core.tables.lost_range import LostRange
 from raftcoord.core.tables.table import Part
 from raftcoord.errors import Superseded
 from raftcoord.storage.node_db import NodeDb
@@ -90,7 +90,7 @@ def test_nodes_of_the_first_recovery_stop_after_the_second(tmp_path: Path) -> No
 
 def ledger(*recovery: int) -> Ledger:
     """The ledger of a cluster after these recoveries."""
-    gap = Part({"gap": LostSpan(*recovery)}) if recovery else Part()
+    gap = Part({"gap": LostRange(*recovery)}) if recovery else Part()
     return Ledger({"founding": Part({"cluster": CLUSTER}), "gap": gap})
 
 

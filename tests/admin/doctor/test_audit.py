@@ -16,7 +16,7 @@ from raftcoord.admin.doctor.audit import Audit, AuditFinding, AuditReport, audit
 from raftcoord.admin.doctor.branch_readers import AccountsReader, BranchReader, ResourceReader, Unreadable
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
-from raftcoord.core.tables.lost_range import LostSpan
+from raftcoord.core.tables.lost_range import LostRange
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.resource_config import ResourceConfig
@@ -114,7 +114,7 @@ def test_transactions_from_a_restored_backup_are_not_contradictions(bank: Bank) 
     """
     name, now_ms = new_name(), int(time.time() * 1000)
     older, complete, still_open = (TxId.new(now_ms - limits.RETENTION_MS_DEFAULT - ms) for ms in (9_000, 6_000, 3_000))
-    with running(LostSpan(1, 0, now_ms)) as nodes:
+    with running(LostRange(1, 0, now_ms)) as nodes:
         looked = witness(bank, name)
         committed(bank, nodes.gid(name, older))
         for txid in (complete, still_open):
@@ -157,7 +157,7 @@ def test_a_branch_without_records_does_not_count_as_not_committed() -> None:
 
 def test_a_lost_decision_is_reported_with_the_state_of_other_branches(bank: Bank, tmp_path: Path) -> None:
     name, now_ms = new_name(), int(time.time() * 1000)
-    with running(LostSpan(1, 0, now_ms + 60_000)) as nodes:
+    with running(LostRange(1, 0, now_ms + 60_000)) as nodes:
         paid, nobody = nodes.gid(name), nodes.gid(name)
         committed(bank, paid)
         file = tmp_path / "till.db"
@@ -206,7 +206,7 @@ def test_each_cluster_sees_its_own_branches_in_a_file_of_several(tmp_path: Path)
 def test_the_advice_is_never_a_command_that_would_be_refused(tmp_path: Path) -> None:
     """Transactions that are older than the horizon cannot be recorded."""
     now_ms = int(time.time() * 1000)
-    with running(LostSpan(1, 0, now_ms)) as nodes:
+    with running(LostRange(1, 0, now_ms)) as nodes:
         till = SqliteParticipant(file := tmp_path / "till.db")
         till.join(CLUSTER)
         old = TxId.new(now_ms - 9000)

@@ -32,7 +32,7 @@ from raftcoord.core.tables.table import Command
 from raftcoord.errors import CorruptionError, Overloaded, Unavailable
 from raftcoord.node import handlers, main
 from raftcoord.node.delivery import Delivery
-from raftcoord.node.retention import Retirement
+from raftcoord.node.retention import HorizonAdvancer
 from raftcoord.node.transactions import RunningTransaction
 from raftcoord.storage import files
 from raftcoord.storage.journal import JournalDisk
@@ -223,8 +223,8 @@ def refuse_changes() -> None:
 
 def believe_its_own_clock() -> None:
     """The leader uses only its own clock to decide what may be forgotten."""
-    Retirement.clock_agrees = lambda self: True  # type: ignore[method-assign]
-    Retirement._offsets = lambda self: [0]  # type: ignore[method-assign]
+    HorizonAdvancer.clock_agrees = lambda self: True  # type: ignore[method-assign]
+    HorizonAdvancer._offsets = lambda self: [0]  # type: ignore[method-assign]
 
 
 def give_all_one_token() -> None:

@@ -20,9 +20,9 @@ _propose = LeaseExpiry._propose
 
 def _by_its_own_clock(self: Any, command: Any) -> None:
     """The node that leads ends them, and the log hears nothing of it."""
-    agreement = self._agreement
+    replica = self._replica
     if isinstance(command, Expire):
-        agreement.ledger.apply(command, agreement.term, agreement.applied_index)
+        replica.ledger.apply(command, replica.term, replica.applied_index)
     else:
         _propose(self, command)
 
@@ -40,7 +40,7 @@ _wait = LockQueue._wait
 def _only_the_first_leader(self: Any, key: Any, *how: Any) -> None:
     """Who waits when another node leads is told nothing before its question ends."""
     _wait(self, key, *how)
-    if self._agreement.term > 1:
+    if self._replica.term > 1:
         self._waiting.pop(key, None)
 
 
@@ -52,7 +52,7 @@ def _whom_this_node_likes(self: LockTable, circle: set[int], index: int) -> None
 
 def _after_half_of_its_time(self: Any) -> None:
     """The leader counts from the renewal before the last, perhaps."""
-    leases = self._agreement.ledger[LockTable].leases
+    leases = self._replica.ledger[LockTable].leases
     whole = dict(leases)
     leases.update((name, lease._replace(ttl_ms=lease.ttl_ms // 2)) for name, lease in whole.items())
     _look(self)
@@ -114,7 +114,7 @@ def _no_longer_than_undecided_in_the_model(self: LocksModel) -> None:
 def _ends_like_a_programs(self: Any, command: Any) -> None:
     """The lease ends, and nobody hears of it."""
     if isinstance(command, Decide):
-        lease = self._agreement.ledger[LockTable].transactions[command.txid]
+        lease = self._replica.ledger[LockTable].transactions[command.txid]
         command = Expire(((lease.id, lease.renewed),))
     _propose(self, command)
 

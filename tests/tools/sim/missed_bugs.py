@@ -158,43 +158,48 @@ _EARLY_MS: Final = 50
 def _final_a_little_early(txid: TxId, applied: Any) -> Any:
     known = _final(txid, applied)
     early = known is None and txid.ms < applied.ledger.horizon_ms + _EARLY_MS
-    return outcome_queries.forgotten(txid, applied) if early else known
+    return outcome_queries.forgotten_status(txid, applied) if early else known
 
 
-_final = outcome_queries.final
-plant("FORGOTTEN is told 50 ms early", (outcome_queries, "final", _final_a_little_early))
+_final = outcome_queries.final_status
+plant("FORGOTTEN is told 50 ms early", (outcome_queries, "final_status", _final_a_little_early))
 
 
 def _recorded_or_below_the_horizon(txid: TxId, applied: Any) -> Any:
     below = txid.ms < applied.ledger.horizon_ms
-    return _recorded(txid, applied) or (outcome_queries.forgotten(txid, applied) if below else None)
+    return _recorded(txid, applied) or (outcome_queries.forgotten_status(txid, applied) if below else None)
 
 
-_recorded = outcome_queries.recorded
-plant("a horizon is believed that was not confirmed", (outcome_queries, "recorded", _recorded_or_below_the_horizon))
+_recorded = outcome_queries.recorded_status
+plant(
+    "a horizon is believed that was not confirmed", (outcome_queries, "recorded_status", _recorded_or_below_the_horizon)
+)
 
 
 def _looked_without_a_majority(applied: Any, txid: TxId, branch: str | None = None) -> Any:
-    known = outcome_queries.final(txid, applied)
+    known = outcome_queries.final_status(txid, applied)
     if known is None:
         try:
             term, index = yield ReadBarrier()
         except Unavailable:
             term, index = applied.applied_term, applied.applied_index
-        known = outcome_queries.final(txid, applied) or outcome_queries.undecided(term, index)
+        known = outcome_queries.final_status(txid, applied) or outcome_queries.undecided_status(term, index)
     return outcome_queries.as_seen_by(branch, known, txid, applied)
 
 
 plant("UNDECIDED when the barrier fails", (outcome_queries, "status", _looked_without_a_majority))
 plant("a decided or running txid runs again", (outcome_queries, "check_new", lambda *_: None))
-plant("the commit of another transaction is told", (outcome_queries, "is_same", lambda decision, digest, applied: True))
+plant(
+    "the commit of another transaction is told",
+    (outcome_queries, "is_same_transaction", lambda decision, digest, applied: True),
+)
 
 
 def _past_with_the_horizon(txid: TxId, applied: Any) -> bool:
     return txid.ms <= applied.ledger.horizon_ms or applied.ledger.in_gap(txid)
 
 
-plant("the horizon is off by a millisecond", (outcome_queries, "is_past", _past_with_the_horizon))
+plant("the horizon is off by a millisecond", (outcome_queries, "is_expired", _past_with_the_horizon))
 
 # -- two-phase commit -------------------------------------------------------------------------------------------------
 

@@ -37,7 +37,7 @@ from raftcoord.node import port_rpc
 from raftcoord.node.admission import Admission
 from raftcoord.node.completion import Completion
 from raftcoord.node.recovery import Recovery
-from raftcoord.node.retention import Retirement
+from raftcoord.node.retention import HorizonAdvancer
 from raftcoord.node.transactions import RunningTransaction
 from raftcoord.participants import accounts
 from raftcoord.participants.accounts import AccountsFile
@@ -67,10 +67,10 @@ def deciding(name: str, rule: Any) -> None:
     MUTATIONS[name] = both(MUTATIONS[name], replacing((Decisions, "_decide", rule)))
 
 
-def _decision(txid: Any, proposal: Any, agreement: Any) -> Decision:
+def _decision(txid: Any, proposal: Any, replica: Any) -> Decision:
     """What a node in a hurry believes to be decided."""
     verdict, branches = proposal.verdict, proposal.branches
-    at = (0, 0) if agreement is None else (agreement.term, agreement.position().log_last)
+    at = (0, 0) if replica is None else (replica.term, replica.position().log_last)
     return Decision(txid, verdict, branches, branches, proposal.reason, proposal.branch, 0, *at)
 
 
@@ -163,7 +163,7 @@ table(
 def _taken_for_abort(self: Any, proposal: ProposeDecide, result: Any) -> None:
     if not isinstance(result, DecideResult):
         proposal = ProposeDecide(Verdict.ABORT, (), "no majority confirmed it in time", "")
-        made = _decision(self._request.txid, proposal, self._owner.agreement)
+        made = _decision(self._request.txid, proposal, self._owner.replica)
         result = DecideResult(State.ABORTED, made, True)
     _decided(self, proposal, result)
 
@@ -178,7 +178,7 @@ def _unrecorded(which: Callable[[ProposeDecide], bool]) -> Callable[[Any, Propos
         if not which(proposal):
             _run_propose(self, proposal)
             return
-        made = _decision(self._request.txid, proposal, self._owner.agreement)
+        made = _decision(self._request.txid, proposal, self._owner.replica)
         self._decided(proposal, DecideResult(made.state, made, True))  # as if the ledger had said so
 
     return propose
@@ -221,7 +221,7 @@ def _settled_here(
 ) -> Any:
     yield from ()
     presumed = TxnStatus(State.ABORTED, "presumed abort", "", applied.applied_term, applied.applied_index)
-    return outcome_queries.as_seen_by(branch, outcome_queries.final(txid, applied) or presumed, txid, applied)
+    return outcome_queries.as_seen_by(branch, outcome_queries.final_status(txid, applied) or presumed, txid, applied)
 
 
 plant("resolve without proposing", (outcome_queries, "resolve", _settled_here))
@@ -239,8 +239,10 @@ def _as_of_now(txid: Any, applied: Any) -> Any:
     return known and known._replace(term=applied.applied_term, index=applied.applied_index)
 
 
-_recorded = outcome_queries.recorded
-plant("an answer names the last applied entry instead of the decision's", (outcome_queries, "recorded", _as_of_now))
+_recorded = outcome_queries.recorded_status
+plant(
+    "an answer names the last applied entry instead of the decision's", (outcome_queries, "recorded_status", _as_of_now)
+)
 
 # -- the ledger -------------------------------------------------------------------------------------------------------
 
@@ -270,27 +272,27 @@ deciding("a forgotten txid is decided anew", _decided_anew)
 plant("an open commit is forgotten", (Decision, "retirable", property(lambda self: True)))
 
 
-def _in_seconds(self: Any, agreement: Any, alarms: Any, env: Any, retention_ms: int, stored: Any, bounds: Any) -> None:
-    _retirement(self, agreement, alarms, env, retention_ms // 1000, stored, bounds)
+def _in_seconds(self: Any, replica: Any, timers: Any, env: Any, retention_ms: int, stored: Any, bounds: Any) -> None:
+    _retirement(self, replica, timers, env, retention_ms // 1000, stored, bounds)
 
 
-_retirement = Retirement.__init__
-plant("the horizon moved too early", (Retirement, "__init__", _in_seconds))
+_retirement = HorizonAdvancer.__init__
+plant("the horizon moved too early", (HorizonAdvancer, "__init__", _in_seconds))
 plant(
     "the horizon moved by a wrong clock",
-    (Retirement, "clock_agrees", lambda self: True),
-    (Retirement, "_next_ms", lambda self: self._env.wall_ms() - self._retention_ms),
+    (HorizonAdvancer, "clock_agrees", lambda self: True),
+    (HorizonAdvancer, "_next_ms", lambda self: self._env.wall_ms() - self._retention_ms),
 )
 
 
 def _all_at_the_first(self: Any, txid: Any, branch: str) -> None:
-    decision = self._agreement.ledger.decision(txid)
+    decision = self._replica.ledger.decision(txid)
     for each in decision.outstanding if decision is not None else ():
         _add(self, txid, each)
 
 
 def _of_another(self: Any, txid: Any, branch: str) -> None:
-    decision = self._agreement.ledger.decision(txid)
+    decision = self._replica.ledger.decision(txid)
     others = [name for name in decision.outstanding if name != branch] if decision is not None else []
     _add(self, txid, others[0] if others else branch)
 

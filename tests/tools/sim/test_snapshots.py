@@ -32,12 +32,12 @@ async def _taken_as_they_are(self: Any, wanted: Any) -> Any:
 
 def _nothing_is_open(self: Any, names: Any) -> Any:
     yield from ()
-    return WatchPage(self._agreement.applied_index, self._agreement.applied_index, [])
+    return WatchPage(self._replica.applied_index, self._replica.applied_index, [])
 
 
 def _nothing_was_decided_since(self: Any, after: int, names: Any) -> Any:
     yield from ()
-    return WatchPage(after, self._agreement.applied_index, [])
+    return WatchPage(after, self._replica.applied_index, [])
 
 
 PLANTS: dict[str, tuple[int, Plant]] = {
