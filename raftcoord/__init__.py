@@ -58,10 +58,11 @@ if TYPE_CHECKING:
     from raftcoord.api.watches import OutcomesMissed, WatchedOutcome
     from raftcoord.client.asynchronous import AsyncClient
     from raftcoord.client.clusters import AsyncClusters, Clusters
+    from raftcoord.client.decorator import transactional
     from raftcoord.client.keys import txid_for
     from raftcoord.client.locks import AsyncLock, Lock
     from raftcoord.client.synchronous import Client
-    from raftcoord.client.txn.retry import AsyncAttempt, Attempt, transactional
+    from raftcoord.client.txn.retry import AsyncAttempt, Attempt
     from raftcoord.client.txn.snapshots import AsyncSnapshot, Snapshot
     from raftcoord.client.txn.transaction import AsyncTransaction, Transaction
     from raftcoord.config import Config
@@ -151,7 +152,7 @@ _LAZY: Final = {
     "Participant": "raftcoord.participants.interface",
     "WatchedOutcome": "raftcoord.api.watches",
     "WrongCluster": "raftcoord.participants.interface",
-    "transactional": "raftcoord.client.txn.retry",
+    "transactional": "raftcoord.client.decorator",
     "txid_for": "raftcoord.client.keys",
 }
 

@@ -114,6 +114,14 @@ _Lease = Annotated[str, fields.IDENTITY]
 # -- requests -----------------------------------------------------------------------------------------------------
 
 
+class SubmittedLocks(NamedTuple):
+    """The locks that a submitted transaction holds; see SubmitRequest."""
+
+    names: tuple[str, ...]
+    program: str
+    flow: int
+
+
 class LockRequest(NamedTuple):
     """Take locks together, or keep waiting for them. ``lease``, ``number``: of the ticket; ``flow``: the thread or task
     that waits.

@@ -1,1 +1,5 @@
-"""The client: asynchronous.AsyncClient and synchronous.Client, by the same rules."""
+"""The client.
+
+``Client`` and ``AsyncClient`` are facades. ``txn`` coordinates transactions over the application's connections, and
+``transport`` sends requests to the nodes. Imports point from the facades to ``txn``, and from there to ``transport``.
+"""

@@ -8,19 +8,17 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from raftcoord.api import fields
+from raftcoord.client.locks import ClientLocks
+from raftcoord.client.transport.background import BackgroundLoop
 from raftcoord.client.txn.locks import LockOwner
 from raftcoord.errors import LocalProtocolError, RaftcoordError
 from raftcoord.types import NoOutcome, Outcome, Payload, TxId
-
-if TYPE_CHECKING:
-    from raftcoord.client.asynchronous import AsyncClient
-    from raftcoord.client.background import Background
 
 CONCURRENCY: Final = 64
 CONCURRENCY_MAX: Final = 1000
@@ -33,23 +31,34 @@ Transactions = Iterable[
 ]
 
 
-class _Begun(Protocol):
+class Submitter(Protocol):
+    """The methods of AsyncClient that run one transaction."""
+
+    @property
+    def submit(self) -> Callable[..., Awaitable[Outcome]]: ...
+
+    @property
+    def saga(self) -> Callable[..., Awaitable[Outcome]]: ...
+
+
+class _Pending(Protocol):
     def done(self) -> bool:
         """Whether it has ended."""
 
 
-_B = TypeVar("_B", bound=_Begun)
+_B = TypeVar("_B", bound=_Pending)
 
 
 class Submissions:
     """Submits transactions, at most ``concurrency`` at a time. Checks its arguments."""
 
-    def __init__(self, client: AsyncClient, concurrency: int, timeout: float, wait: str) -> None:
+    def __init__(self, client: Submitter, locks: ClientLocks, concurrency: int, timeout: float, wait: str) -> None:
         if type(concurrency) is not int or not 1 <= concurrency <= CONCURRENCY_MAX:
             raise LocalProtocolError(
                 f"concurrency is {concurrency!r:.60}; give a whole number from 1 to {CONCURRENCY_MAX}"
             )
         self._client = client
+        self._locks = locks
         self._concurrency = concurrency
         self._timeout = fields.seconds(timeout)
         self._wait = fields.WAIT.give(wait)
@@ -57,7 +66,7 @@ class Submissions:
     async def results(self, transactions: Transactions) -> AsyncIterator[Outcome | NoOutcome]:
         """The results, for the asynchronous client."""
         begun: deque[asyncio.Task[Outcome | NoOutcome]] = deque()
-        flow = self._client._locking.flow()
+        flow = self._locks.flow()
         try:
             for task in self._in_order(transactions, lambda each: asyncio.create_task(self._submit(each, flow)), begun):
                 yield await task
@@ -67,7 +76,7 @@ class Submissions:
             await asyncio.gather(*begun, return_exceptions=True)
 
     def results_from(
-        self, background: Background, transactions: Transactions, flow: LockOwner
+        self, background: BackgroundLoop, transactions: Transactions, flow: LockOwner
     ) -> Iterator[Outcome | NoOutcome]:
         """The results, for the synchronous client. ``flow``: that of the calling thread."""
         begun: deque[Future[Outcome | NoOutcome]] = deque()
@@ -100,7 +109,7 @@ class Submissions:
     async def _submit(self, item: Any, flow: LockOwner) -> Outcome | NoOutcome:
         """``flow``: the thread or task that waits for the result."""
         txid, payloads, *locks = item if isinstance(item, tuple) and len(item) in (2, 3) else (None, item)
-        submit: Any = self._client.saga if isinstance(payloads, list) else self._client.submit
+        submit = self._client.saga if isinstance(payloads, list) else self._client.submit
         named = {"locks": locks[0]} if locks and locks[0] else {}
         try:
             if named and isinstance(payloads, list):
@@ -108,9 +117,8 @@ class Submissions:
                     "a saga holds no locks; take them around it, with client.locks(), and wait until it is completed"
                 )
             if named:
-                self._client._locking.work_for(flow, named["locks"])
-            outcome: Outcome = await submit(payloads, txid=txid, timeout=self._timeout, wait=self._wait, **named)
-            return outcome
+                self._locks.work_for(flow, named["locks"])
+            return await submit(payloads, txid=txid, timeout=self._timeout, wait=self._wait, **named)
         except RaftcoordError as error:
             return NoOutcome(error)
 

@@ -273,10 +273,10 @@ class _Lease:
             await asyncio.sleep(0)
             self._leaving = None
             with contextlib.suppress(RaftcoordError):
-                told: list[LockAnswer] = await self._locking.ask(
+                answers: list[LockAnswer] = await self._locking.ask(
                     operations.UNLOCK, self.id, tuple(leaving.numbers), timeout=_RELEASE_S
                 )
-                lost = {answer.number: answer.why for answer in told}
+                lost = {answer.number: answer.why for answer in answers}
         finally:
             if self._leaving is leaving:
                 self._leaving = None
@@ -322,7 +322,7 @@ class _Lease:
     async def _renew(self) -> None:
         every_s, now = self.ttl_ms / 3000, self._locking.now
         try:
-            await self._rest(every_s)
+            await self._pause(every_s)
             while self._named() or now() < self._clear_until:
                 sent_at, clear_until, numbers = now(), self._clear_until, self._named()
                 held = {number for number, lock in self._locks.items() if lock.held}
@@ -337,7 +337,7 @@ class _Lease:
                     self._clear_until = 0.0
                 self._renewed(sent_at, numbers, held, {answer.number: answer.why for answer in lost})
                 if self._named():
-                    await self._rest(sent_at + every_s - now())
+                    await self._pause(sent_at + every_s - now())
         finally:
             self._renewing = None
 
@@ -350,7 +350,7 @@ class _Lease:
             elif lock is not None and number in held:
                 lock.lose(lost[number])
 
-    async def _rest(self, seconds: float) -> None:
+    async def _pause(self, seconds: float) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, seconds)):
                 await self._hurry.wait()

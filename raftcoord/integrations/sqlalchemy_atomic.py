@@ -18,22 +18,25 @@ import contextlib
 import enum
 import sys
 from collections.abc import Callable, Iterator
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from sqlalchemy.engine import Connection, Dialect, RootTransaction, TwoPhaseTransaction
 from sqlalchemy.exc import MissingGreenlet
 from sqlalchemy.orm.session import SessionTransaction
 from sqlalchemy.util import await_only
 
-from raftcoord.api.operations import A, Operation, R
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
+from raftcoord.client.transport.cluster_requests import ClusterRequests, Request
+from raftcoord.client.txn.services import ClientServices
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.session import DriverSession
-from raftcoord.errors import AbortCause, LocalProtocolError
+from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations import sqlalchemy_branches
 from raftcoord.integrations.common import CallLog, roll_back
-from raftcoord.types import Branch, Outcome, Payload, TxId, Verdict
+from raftcoord.types import Branch, Outcome, Payload, TxId
+
+_T = TypeVar("_T")
 
 _ATTACHED: Final = "raftcoord_attached"
 """The attribute of a dialect that holds the Attached of its engine."""
@@ -338,10 +341,10 @@ class Atomic:
         client = self.client
         # Not client.transaction(), which warns inside another block: a program may use several sessions at a time.
         blocking = _InGreenlet(client) if isinstance(client, AsyncClient) else client
-        made = Transaction(blocking, self._timeout, client._complete_later, wait=self._wait)
+        transaction = Transaction(blocking, self._timeout, wait=self._wait)
         self._handled = sys.exception()
-        self._transaction = self._last = made.__enter__()
-        return made
+        self._transaction = self._last = transaction.__enter__()
+        return transaction
 
 
 def _is_in_greenlet() -> bool:
@@ -377,43 +380,20 @@ def _in_two_phases(transaction: SessionTransaction, connection: Connection) -> T
     return made
 
 
-class _InGreenlet:
-    """An AsyncClient for code that SQLAlchemy runs in its greenlet."""
+class _InGreenlet(ClusterRequests):
+    """An AsyncClient for a synchronous Transaction that SQLAlchemy runs in its greenlet."""
 
     def __init__(self, client: AsyncClient) -> None:
-        self._client = client
-        self.resources = client.resources
-        self.events = client.events
-        self._side_channel = client._side_channel
+        self._async = client._services()
 
-    @property
-    def grace(self) -> float:
-        return self._client.grace
+    def _services(self) -> ClientServices:
+        return self._async._replace(requests=self)
 
-    def admit(self, txid: TxId, timeout: float) -> str:
-        return await_only(self._client.admit(txid, timeout))
+    async def send(self, request: Request[_T]) -> _T:
+        return await_only(self._async.requests.send(request))
 
-    def decide(
-        self,
-        txid: TxId,
-        verdict: Verdict,
-        branches: tuple[str, ...],
-        reason: str,
-        *,
-        timeout: float,
-        cause: AbortCause | None = None,
-        branch: str | None = None,
-        code: str | None = None,
-    ) -> Outcome:
-        return await_only(
-            self._client.decide(txid, verdict, branches, reason, timeout=timeout, cause=cause, branch=branch, code=code)
-        )
-
-    def ask(self, operation: Operation[R, A], *given: Any, timeout: float) -> A:
-        return await_only(self._client.ask(operation, *given, timeout=timeout))
-
-    def pause_commits(self, reader: str, branches: tuple[str, ...]) -> None:
-        await_only(self._client.pause_commits(reader, branches))
+    async def decide(self, *args: Any, **why: Any) -> Outcome:
+        return await_only(self._async.requests.decide(*args, **why))  # the program may have overridden it
 
 
 def replace_steps(dialect: Dialect, attached: Attached) -> None:

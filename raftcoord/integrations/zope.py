@@ -71,7 +71,8 @@ def join(client: Client, manager: Any = None, *, timeout: float = 10.0, wait: st
     with contextlib.suppress(KeyError):
         found: DataManager = current.data(client)
         if not found.is_over:
-            found._transaction._committing._waits_for_all |= wait == fields.COMPLETED
+            if wait == fields.COMPLETED:
+                found._transaction.wait_for_completion()
             return found
     made = DataManager(chosen, client.transaction(timeout=timeout, wait=wait))
     current.join(made)
@@ -155,11 +156,11 @@ class DataManager:
         """
         self.is_over = True
         tx, error = self._transaction, sys.exception()
-        if not tx._committing.is_over:
+        if not tx.is_over:
             roll_back(tx, None if error is self._handled else error)
         if self._is_retried:  # otherwise the next attempt could find the reservations of this one
             self._is_retried = False
-            tx._io.drive(tx._committing.wait_until_released())
+            tx.wait_until_released()
 
     def should_retry(self, error: Exception) -> bool:
         """For ``manager.attempts()``: whether ``Client.run`` would retry after ``error``. False for InDoubt."""

@@ -7,9 +7,14 @@ from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+from raftcoord._internal.env import Env
+from raftcoord.client.transport.cluster_requests import ClusterRequests
+from raftcoord.client.transport.deadlines import GRACE_S
 from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.transport.settings import ClientSettings, ClusterIdentity
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.io import BlockIO
+from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import BranchStatus, CannotPrepare, Result, Statement
 from raftcoord.errors import RaftcoordError
@@ -20,7 +25,9 @@ CLUSTER = "00000000000000aa"
 
 
 class Step(NamedTuple):
-    """``kind``: the method of BlockIO. ``what``: the name of the SQL protocol, the verdict, or the operation."""
+    """``kind``: the method of BlockIO or ClusterRequests. ``what``: the name of the SQL protocol, the verdict, or the
+    operation.
+    """
 
     kind: str
     session: Any = None
@@ -79,6 +86,25 @@ class ScriptedSideChannel:
         self.beating.add(txid)
 
 
+class ScriptedRequests(ClusterRequests):
+    """Admits every transaction, and passes decisions and other requests to ``step``."""
+
+    def __init__(self, step: Callable[[Step], Any]) -> None:
+        self._step = step
+
+    async def send(self, request: Any) -> Any:
+        raise AssertionError
+
+    async def admit(self, txid: TxId, seconds: float) -> str:
+        return CLUSTER
+
+    async def decide(self, txid: TxId, verdict: Verdict, *args: Any, **why: Any) -> Any:
+        return self._step(Step("decide", None, verdict))
+
+    async def ask(self, operation: Any, *args: Any, seconds: float) -> Any:
+        return self._step(Step("ask", None, operation))
+
+
 class ScriptedIO(BlockIO):
     """Records each step in ``done``, and answers it with ``answer``."""
 
@@ -87,7 +113,16 @@ class ScriptedIO(BlockIO):
         self.now = 0.0
         self.time = lambda: self.now
         self.done: list[Step] = []
-        self.side_channel = self.background = ScriptedSideChannel()  # type: ignore[assignment]
+        self.background = ScriptedSideChannel()
+        self.events = Observers(lambda: 0.0)
+        settings = ClientSettings((), ClusterIdentity(""), "test", frozenset(), GRACE_S, False, None, Env.real())
+        self.services = ClientServices(
+            settings,
+            ScriptedRequests(self.step),
+            self.background,  # type: ignore[arg-type]
+            self.events,
+            lambda txid, branches: self.step(Step("complete_later")),
+        )
 
     def step(self, step: Step) -> Any:
         self.done.append(step)
@@ -114,9 +149,6 @@ class ScriptedIO(BlockIO):
     async def check_fit(self, session: Any) -> None:
         pass
 
-    async def admit(self, txid: TxId, seconds: float) -> str:
-        return CLUSTER
-
     async def enter(self, session: Any) -> None:
         self.step(Step("enter", session))
 
@@ -135,23 +167,8 @@ class ScriptedIO(BlockIO):
     async def close(self, session: Any) -> None:
         self.step(Step("close", session))
 
-    async def rest(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         self.now += seconds
-
-    async def decide(
-        self, txid: TxId, verdict: Verdict, branches: tuple[str, ...], reason: str, seconds: float, **why: Any
-    ) -> Outcome:
-        outcome: Outcome = self.step(Step("decide", None, verdict))
-        return outcome
-
-    async def ask(self, operation: Any, *given: Any, seconds: float) -> Any:
-        return self.step(Step("ask", None, operation))
-
-    async def pause_commits(self, reader: str, branches: tuple[str, ...]) -> None:
-        raise AssertionError
-
-    def complete_later(self, txid: TxId, branches: tuple[str, ...]) -> None:
-        self.step(Step("complete_later"))
 
 
 class Course(ScriptedIO):
@@ -181,11 +198,10 @@ class Course(ScriptedIO):
         pool: Mapping[str, object] | None = None,
     ) -> None:
         super().__init__()
-        self.events = Observers(lambda: 0.0)
-        self.committing = ClientCoordinator(self, TxId.new(), 10.0, frozenset(), events=self.events)
+        self.coordinator = ClientCoordinator(self, self.services, 10.0)
         self.reading = reading or ""
         if read:
-            assert self.committing.txid is not None
+            assert self.coordinator.txid is not None
         self.sessions = [
             Session(
                 name,
@@ -202,13 +218,13 @@ class Course(ScriptedIO):
         for session in self.sessions:
             if pool is not None:
                 session.connection = pool[session.branch]
-            self.drive(self.committing.enlist(session))
+            self.drive(self.coordinator.enlist(session))
         self.done, self._left = [], at
 
     @property
     def is_local(self) -> bool:
         """Whether a database commits it alone."""
-        return self.committing._is_local
+        return self.coordinator._is_local
 
     def drive(self, work: Coroutine[Any, Any, Any], interrupt: BaseException | None = None) -> None:
         self._interrupt = interrupt
@@ -236,7 +252,7 @@ class Course(ScriptedIO):
             case Step("run", session, "prepare") if self._refused and session is self.sessions[-1]:
                 raise CannotPrepare("it cannot be")
             case Step("decide", _, verdict):
-                return Outcome(self.committing.minted, bool(verdict) and self._decided, "resolved", 1, 1)
+                return Outcome(self.coordinator.minted, bool(verdict) and self._decided, "resolved", 1, 1)
         return super().answer(step)
 
     def endings(self, session: Session) -> list[str]:

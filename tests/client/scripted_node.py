@@ -140,7 +140,7 @@ async def client_of(
     before = asyncio.all_tasks()
     async with AsyncClient.from_addresses([node.address for node in nodes], grace=grace, prefer=prefer) as client:
         if first is not None:
-            client._nodes.in_use = client._nodes.links[nodes.index(first)]
+            client._requests.nodes.in_use = client._requests.nodes.links[nodes.index(first)]
         yield client
     assert asyncio.all_tasks() == before, "the client left a task"
 
@@ -168,7 +168,7 @@ async def blocking_client_of(
     """The same of the synchronous client."""
     client = Client.from_addresses([node.address for node in nodes], grace=grace, prefer=prefer)
     if first is not None:
-        client._nodes.in_use = client._nodes.links[nodes.index(first)]
+        client._requests.nodes.in_use = client._requests.nodes.links[nodes.index(first)]
     with ThreadPoolExecutor(64) as pool:
         try:
             yield Awaited(client, pool)

@@ -318,7 +318,9 @@ def test_a_node_that_comes_back_is_found_again(client_of: ClientOf) -> None:
         async with client_of(nodes) as client:
             await client.decide(TxId.new(), COMMIT)
             await n1.stop()
-            await async_until(lambda: is_down(client._nodes.links[0]), "the client's notice that its node is gone")
+            await async_until(
+                lambda: is_down(client._requests.nodes.links[0]), "the client's notice that its node is gone"
+            )
             assert isinstance(await caught(client.decide(TxId.new(), COMMIT, timeout=0.5)), Unavailable)
             await n1.start()
             assert (await client.decide(TxId.new(), COMMIT)).committed
@@ -335,7 +337,7 @@ def test_a_node_that_has_hung_up_meanwhile_is_dialed_again_and_leaves_no_doubt(c
         async with client_of(nodes, n1) as client:
             for _ in range(2):
                 await client.decide(TxId.new(), COMMIT)
-            link = client._nodes.links[0]
+            link = client._requests.nodes.links[0]
             for conn in tuple(n1.conns):
                 conn.close("quiet for too long")
             await async_until(lambda: not n1.conns and (isinstance(link, BlockingLink) or link.conn is None))
@@ -678,14 +680,14 @@ def test_a_close_that_is_cancelled_leaves_no_task_and_renews_no_lock() -> None:
             await client.lock("kept").acquire()
             left_behind = await client.lock("left behind").acquire()
             left_behind._lease.abandon(left_behind._number, left_behind._flow)
-            client._complete_later(TxId.new(), ("bank-a",))
+            client._requests.complete_later(TxId.new(), ("bank-a",))
             closing = asyncio.create_task(client.close())
             await async_until(lambda: "renew" in n1.methods)
             closing.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await closing
             assert asyncio.all_tasks() == before
-            assert not any(link.conn for link in client._links)
+            assert not any(link.conn for link in client._requests._links)
 
     on_cluster(script)
 
@@ -700,7 +702,7 @@ def test_a_cancelled_call_leaves_the_client_usable() -> None:
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
-            assert not client._deadlines._waiting
+            assert not client._requests._deadlines._waiting
             assert (await client.decide(TxId.new(), COMMIT)).committed
 
     on_cluster(script)

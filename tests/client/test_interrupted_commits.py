@@ -13,10 +13,11 @@ import pytest
 
 import raftcoord.client
 from raftcoord.client.transport.runtime import run_now
-from raftcoord.client.txn.branches import Savepoints
 from raftcoord.client.txn.calls import Calls
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.locks import LockOwner, TransactionLocks
+from raftcoord.client.txn.rollback_only import RollbackOnly
+from raftcoord.client.txn.savepoints import Savepoints
 from raftcoord.errors import (
     Aborted,
     ForgottenTxid,
@@ -54,7 +55,7 @@ def points() -> Iterator[Any]:
     for course, (names, options) in courses.items():
         whole = Course(names, **options)
         try:
-            whole.drive(whole.committing.commit())
+            whole.drive(whole.coordinator.commit())
         except Aborted:
             assert course in ("resolved to abort", "refused", "refused at once")
         for at in range(1, len(whole.done) + 1):
@@ -69,9 +70,9 @@ def test_an_interruption_goes_on_with_a_note_and_every_connection_ends_once(
 ) -> None:
     course = Course(names, at=at, behind=behind, **options)
     with pytest.raises(kind) as raised:
-        course.drive(course.committing.commit(), kind())
+        course.drive(course.coordinator.commit(), kind())
     (note,) = raised.value.__notes__
-    assert note.startswith("this transaction: " if course.is_local else f"transaction {course.committing.txid}: ")
+    assert note.startswith("this transaction: " if course.is_local else f"transaction {course.coordinator.txid}: ")
     assert truth(course) in note
     for session in course.sessions:
         assert len(course.endings(session)) == 1
@@ -86,10 +87,10 @@ def test_second_interrupt_during_close_closes_all_connections_and_keeps_the_note
 ) -> None:
     course = Course(names, at=at, closing=closing, **options)
     with pytest.raises(kind) as raised:
-        course.drive(course.committing.commit(), kind())
+        course.drive(course.coordinator.commit(), kind())
     (note,) = raised.value.__notes__
     assert truth(course) in note
-    assert course.is_local or str(course.committing.txid) in note
+    assert course.is_local or str(course.coordinator.txid) in note
     for session in course.sessions:
         assert len(course.endings(session)) == 1
 
@@ -98,7 +99,7 @@ def test_second_interrupt_during_close_closes_all_connections_and_keeps_the_note
 def test_interrupted_while_it_is_rolled_back_all_are_closed_and_the_note_says_so(times: int) -> None:
     course = Course("abc", at=1, closing=times)
     with pytest.raises(KeyboardInterrupt) as raised:
-        course.drive(course.committing.abandon(), KeyboardInterrupt())
+        course.drive(course.coordinator.abandon(), KeyboardInterrupt())
     assert any("it is not committed" in note for note in raised.value.__notes__)
     for session in course.sessions:
         assert len(course.endings(session)) == 1
@@ -117,7 +118,7 @@ def truth(course: Course) -> str:
         return "it is not committed"
     if interrupted is proposed[0]:
         return "is not known; resolve it"
-    outcome = course.committing.outcome
+    outcome = course.coordinator.outcome
     return "it is committed" if outcome is not None and outcome.committed else "it is aborted"
 
 
@@ -128,7 +129,7 @@ def test_the_courses_have_every_kind_of_step() -> None:
         names, options, at = parameters.values
         course = Course(names, at=at, **options)
         with pytest.raises(KeyboardInterrupt):
-            course.drive(course.committing.commit(), KeyboardInterrupt())
+            course.drive(course.coordinator.commit(), KeyboardInterrupt())
         kinds.add(course.broken[0].kind)
     assert kinds == {"run", "start", "finish", "restore", "decide", "complete_later"}
 
@@ -144,7 +145,7 @@ def test_ctrl_c_at_any_line_ends_every_connection_and_its_note_is_true(options: 
         course, interrupt, notes = Course("ab", **options), InterruptAtLine(line), []
         try:
             with interrupt:
-                course.drive(course.committing.commit())
+                course.drive(course.coordinator.commit())
         except KeyboardInterrupt as error:
             notes = getattr(error, "__notes__", [])
         except Aborted:
@@ -169,7 +170,7 @@ def check_note(course: Course, note: str) -> None:
     is_committed = any(
         step.what == "commit_one_phase" and step.session.branch not in course.reading for step in course.done
     )
-    outcome = course.committing.outcome
+    outcome = course.coordinator.outcome
     if "is not known" in note or "may or may not" in note:
         return  # true at any time
     if "it is not committed" in note:
@@ -223,14 +224,14 @@ class Refusing(Course):
 def test_a_definite_refusal_of_the_decision_is_an_abort_and_rolls_back(error: RaftcoordError) -> None:
     course = Refusing(error)
     with pytest.raises(Aborted, match="no node took the decision"):
-        course.drive(course.committing.commit())
+        course.drive(course.coordinator.commit())
     assert [step.session for step in course.done if step.what == "rollback"] == course.sessions
 
 
 def test_a_refusal_that_is_not_definite_touches_nothing() -> None:
     course = Refusing(LocalProtocolError("a COMMIT with other branches stands"))
     with pytest.raises(InDoubt):
-        course.drive(course.committing.commit())
+        course.drive(course.coordinator.commit())
     assert not [step for step in course.done if step.what == "rollback"]
     assert all(course.endings(session) == ["close"] for session in course.sessions)
 
@@ -238,8 +239,8 @@ def test_a_refusal_that_is_not_definite_touches_nothing() -> None:
 def test_each_step_of_a_commit_is_given_to_the_observers() -> None:
     course, seen = Course("ab"), list[Any]()
     course.events.attach(seen.append)
-    course.drive(course.committing.commit())
-    txid = course.committing.minted
+    course.drive(course.coordinator.commit())
+    txid = course.coordinator.minted
     assert seen == [
         Asking(txid, "a"),
         Asking(txid, "b"),
@@ -264,7 +265,7 @@ def test_two_interrupts_while_taking_locks_cause_no_later_self_deadlock() -> Non
     flow, io = LockOwner(1), LocksRefused()
     locks = TransactionLocks(["order"], "shop", flow, lambda: 2)
     with pytest.raises(KeyboardInterrupt):
-        run_now(ClientCoordinator(io, TxId.new(), 10.0, frozenset(), locks=locks).take_locks())
+        run_now(ClientCoordinator(io, io.services, 10.0, locks=locks).take_locks())
     assert [step.kind for step in io.done] == ["ask", "decide"]
     assert flow.number == 2
 
@@ -275,10 +276,11 @@ def test_ctrl_c_between_calls_and_branches_of_a_savepoint_ends_the_transaction(
     def interrupted() -> None:
         raise KeyboardInterrupt
 
-    calls = Calls(ScriptedIO(), TxId.new())
+    io, rollback_only = ScriptedIO(), RollbackOnly()
+    calls = Calls(io, io.services, TxId.new(), rollback_only)
     monkeypatch.setattr(calls, "mark", lambda: interrupted)
-    savepoints = Savepoints(ScriptedIO(), [], calls)
+    savepoints = Savepoints(io, [], calls, rollback_only)
     name = run_now(savepoints.set())
     with pytest.raises(KeyboardInterrupt):
-        run_now(savepoints.go_back(name))
-    assert savepoints.failure() is not None
+        run_now(savepoints.rollback_to(name))
+    assert rollback_only.failure() is not None

@@ -9,7 +9,6 @@ import pytest
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.errors import Aborted
-from raftcoord.types import TxId
 from tests.client.scripted_io import ScriptedIO, Session, Step
 
 NAMES = ("ledger", "orders", "audit")
@@ -31,11 +30,11 @@ def commit(*, slow: str, seconds: float, before: float = 0.0, overlap: bool = Fa
     """A commit over NAMES with 10 s, of which ``before`` pass in the block, and ``seconds`` in the prepare of ``slow``."""
     io = Slow()
     io.slow, io.seconds = slow, seconds
-    committing = ClientCoordinator(io, TxId.new(), 10.0, frozenset())
+    coordinator = ClientCoordinator(io, io.services, 10.0)
     for name in NAMES:
-        run_now(committing.enlist(Session(name, overlaps=overlap)))
+        run_now(coordinator.enlist(Session(name, overlaps=overlap)))
     io.now += before
-    run_now(committing.commit())
+    run_now(coordinator.commit())
 
 
 @pytest.mark.parametrize("overlap", [False, True])

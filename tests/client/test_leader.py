@@ -8,11 +8,11 @@ import pytest
 
 from raftcoord import COMMIT, AsyncClient, Client, LocalProtocolError, TxId, limits
 from raftcoord.api.leader import LEADING
-from raftcoord.client import synchronous
 from raftcoord.client.transport import leader as following
+from raftcoord.client.transport import thread_requests
 from raftcoord.client.transport.async_link import AsyncLink
-from raftcoord.client.transport.link import ClusterIdentity, Link, NodeAddress
-from raftcoord.limits import ClockBounds
+from raftcoord.client.transport.link import Link
+from raftcoord.client.transport.settings import NodeAddress
 from tests.client.scripted_node import SILENCE, ClientOf, ScriptedNode, blocking_client_of, cluster, committed, is_down
 from tests.support.until import async_until
 
@@ -92,9 +92,10 @@ def test_the_next_leader_is_followed_though_the_last_one_is_silent_and_connected
             n2.answers["decide"] = n2.answers["node"] = SILENCE
             for other in (n1, n3):
                 other.say("n3", 2)
-            links = client._nodes.links
+            links = client._requests.nodes.links
             await async_until(
-                lambda: list(map(is_down, links)) and client._nodes.in_use is not links[1], "a move away from n2"
+                lambda: list(map(is_down, links)) and client._requests.nodes.in_use is not links[1],
+                "a move away from n2",
             )
             await follows(client, nodes, "n3")
 
@@ -105,15 +106,15 @@ def test_leader_hint_that_arrives_with_the_hello_reply_is_handled() -> None:
     """A node says once who leads, so that its client would stay at one that leads no more."""
     heard: list[object] = []
 
-    class Follower:
-        def heard(self, link: Link, said: object) -> None:
+    class Listener:
+        def leader_reported(self, link: Link, said: object) -> None:
             heard.append(said)
 
-        def look(self) -> None:
+        def reconsider(self) -> None:
             """Nothing was lost."""
 
-    identity = ClusterIdentity("", "0" * 16)
-    link = AsyncLink(NodeAddress("n1", 1), identity, ClockBounds(), Follower(), None, None, "client")  # type: ignore[arg-type]
+    settings = AsyncClient([NodeAddress("n1", 1)], cluster_id="0" * 16)._settings
+    link = AsyncLink(NodeAddress("n1", 1), settings, Listener(), None)  # type: ignore[arg-type]
     conn, stranger = SimpleNamespace(closed=False), SimpleNamespace(closed=False)
     link.on_notify(stranger, LEADING, ["n9", 9, False])
     link.on_notify(conn, LEADING, ["n3", 2, False])
@@ -152,7 +153,7 @@ def test_requests_are_spread_over_all_nodes_while_the_leader_is_overloaded(clien
 
 def test_while_requests_are_dealt_none_goes_to_a_node_that_has_hung_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """A submit that may have arrived there is not sent again, so its transaction would be aborted or in doubt for nothing."""
-    monkeypatch.setattr(synchronous, "_NOTICE_S", 3600.0)
+    monkeypatch.setattr(thread_requests, "_POLL_S", 3600.0)
 
     async def script(nodes: list[ScriptedNode]) -> None:
         async with blocking_client_of(nodes, nodes[1]) as client:
@@ -178,8 +179,8 @@ def test_a_client_that_is_told_nothing_stays_where_it_is(client_of: ClientOf) ->
     async def script(nodes: list[ScriptedNode]) -> None:
         async with client_of(nodes, nodes[0]) as client:
             await client.nodes()  # every node has said hello
-            assert client._following is not None
-            assert client._following._due is None
+            assert client._requests._leader_tracker is not None
+            assert client._requests._leader_tracker._timer is None
             assert await decide(client, nodes, 5) == ["n1"] * 5
 
     on_cluster(script, leader="")
@@ -192,8 +193,8 @@ def test_malformed_leader_hint_is_ignored(client_of: ClientOf, said: object) -> 
             node.leading = said
         async with client_of(nodes, nodes[0]) as client:
             assert await decide(client, nodes) == ["n1"]
-            assert client._following is not None
-            assert client._following._due is None
+            assert client._requests._leader_tracker is not None
+            assert client._requests._leader_tracker._timer is None
 
     on_cluster(script)
 
@@ -204,7 +205,7 @@ def test_uses_follower_when_leader_unreachable(client_of: ClientOf) -> None:
         await n2.stop()
         async with client_of(nodes, n1) as client:
             assert await decide(client, nodes, 5) == ["n1"] * 5
-            link = client._nodes.links[1]
+            link = client._requests.nodes.links[1]
             await async_until(lambda: link.why != "not tried", "a try to reach the leader")
             assert await decide(client, nodes, 5) == ["n1"] * 5
             await n2.start()
@@ -232,7 +233,7 @@ def test_prefer_any_keeps_the_first_node_and_gets_no_hints(client_of: ClientOf) 
             assert await decide(client, nodes, 5) == ["n1"] * 5
             assert n1.conns
             assert not n1.readers
-            assert client._following is None
+            assert client._requests._leader_tracker is None
 
     on_cluster(script)
 

@@ -29,7 +29,7 @@ class Spoken(Course):
         match step:
             case Step("start", session, protocol):
                 if protocol == "prepare":
-                    assert all(branch.touched for branch in self.committing._branches)
+                    assert all(branch.touched for branch in self.coordinator._branches)
                 self.said.append(f"start {protocol} {session.branch}")
             case Step("finish", session):
                 self.said.append(f"finish {session.started} {session.branch}")
@@ -47,7 +47,7 @@ class Spoken(Course):
 
 def test_all_are_told_before_anybody_is_waited_for() -> None:
     course = Spoken("ab", overlap="ab")
-    course.drive(course.committing.commit())
+    course.drive(course.coordinator.commit())
     assert course.said == [
         *("start prepare a", "start prepare b", "finish prepare a", "finish prepare b"),
         "COMMIT",
@@ -58,7 +58,7 @@ def test_all_are_told_before_anybody_is_waited_for() -> None:
 
 def test_blocking_branch_overlaps_others_and_sqlite_prepares_last_commits_first() -> None:
     course = Spoken("fab", overlap="a", freezing="f")
-    course.drive(course.committing.commit())
+    course.drive(course.coordinator.commit())
     assert course.said == [
         *("start prepare a", "prepare b", "finish prepare a", "prepare f"),
         "COMMIT",
@@ -69,7 +69,7 @@ def test_blocking_branch_overlaps_others_and_sqlite_prepares_last_commits_first(
 
 def test_one_alone_is_not_started_but_run() -> None:
     course = Course("a", read=True, overlap="a")
-    course.drive(course.committing.commit())
+    course.drive(course.coordinator.commit())
     assert [step.kind for step in course.done] == ["run", "decide", "run", "restore", "complete_later"]
 
 
@@ -77,7 +77,7 @@ def test_one_alone_is_not_started_but_run() -> None:
 def test_failed_prepare_is_blamed_and_the_others_finish_before_rollback(error: Exception) -> None:
     course = Spoken("abcf", overlap="abc", freezing="f", failing={"b": error, "c": CannotPrepare("neither can this")})
     with pytest.raises(Aborted, match=str(error)) as raised:
-        course.drive(course.committing.commit())
+        course.drive(course.coordinator.commit())
     assert raised.value.branch == "b"
     rolled_back = [said for said in course.said if said.startswith("rollback")]
     assert rolled_back == [f"rollback {name}" for name in ("abcf" if isinstance(error, CannotPrepare) else "acf")]

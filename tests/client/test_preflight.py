@@ -116,7 +116,7 @@ def test_a_node_whose_clock_is_half_an_hour_behind_does_not_stop_a_program(on_no
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         nodes[0].ahead_ms = -HOUR_MS // 2
         assert await client.admit(TxId.new(), 5)
-        assert client._nodes.in_use is not client._nodes.links[0]
+        assert client._requests.nodes.in_use is not client._requests.nodes.links[0]
 
     on_nodes(script)
 
@@ -199,7 +199,7 @@ def test_nothing_begins_while_no_node_could_decide_it(on_nodes: OnNodes, how: st
                 node.answers["node"] = SILENCE
             elif how == "down":
                 await node.stop()
-        client._nodes.failing = True
+        client._requests.nodes.failing = True
         with took(0.4, 0.5), pytest.raises(Unavailable, match="nothing was begun"):
             await client.admit(TxId.new(), 5)
 
@@ -229,12 +229,12 @@ def test_a_leader_that_is_elected_meanwhile_is_waited_for(on_nodes: OnNodes) -> 
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:
             node.leader = None
-        client._nodes.failing = True
+        client._requests.nodes.failing = True
         admitted = asyncio.ensure_future(client.admit(TxId.new(), 5))
         await async_until(lambda: all("node" in node.methods for node in nodes))
         nodes[2].leader = "n2"
         assert await admitted
-        assert client._nodes.in_use is client._nodes.links[2]
+        assert client._requests.nodes.in_use is client._requests.nodes.links[2]
 
     on_nodes(script)
 

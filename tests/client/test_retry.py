@@ -133,7 +133,7 @@ def test_work_that_was_aborted_is_done_again_under_a_new_txid(client_of: ClientO
 class SlowProgram(Program):
     def _add(self, tx: Any, connection: Any) -> None:
         super()._add(tx, connection)
-        tx._committing._deadline = tx._io.time()
+        tx._coordinator._deadline = tx._io.time()
 
 
 def test_a_function_that_takes_longer_than_its_timeout_is_not_repeated(client_of: ClientOf, tmp_path: Path) -> None:

@@ -45,7 +45,7 @@ def test_it_rides_with_the_next_request() -> None:
         client.decide(TxId.new(), COMMIT)
         txids = [TxId.new() for _ in range(2)]
         for txid in txids:
-            client._complete_later(txid, ("a", "b"))
+            client._requests.complete_later(txid, ("a", "b"))
         assert node.methods == ["decide"]
         client.decide(TxId.new(), COMMIT)
         assert node.methods == ["decide", "complete", "complete", "decide"]
@@ -59,7 +59,7 @@ def test_if_no_request_comes_it_is_reported_all_the_same(monkeypatch: pytest.Mon
     with a_node() as node, Client.from_addresses([node.address]) as client:
         all_heard = heard(node, 3)
         for _ in range(3):
-            client._complete_later(TxId.new(), ("a",))
+            client._requests.complete_later(TxId.new(), ("a",))
         assert all_heard()
 
 
@@ -75,7 +75,7 @@ def test_where_no_thread_can_be_made_the_program_does_not_wait_for_more_to_repor
     with a_node() as node, Client.from_addresses([node.address]) as client:
         heard(node, 1)
         client.nodes()
-        client._complete_later(TxId.new(), ("a",))
+        client._requests.complete_later(TxId.new(), ("a",))
         assert len(reported(node)) == 1
 
 
@@ -84,7 +84,7 @@ def test_closing_reports_what_is_left_and_waits_for_the_answers() -> None:
         heard(node, 3)
         with Client.from_addresses([node.address]) as client:
             for _ in range(3):
-                client._complete_later(TxId.new(), ("a",))
+                client._requests.complete_later(TxId.new(), ("a",))
             assert not node.asked
         assert len(reported(node)) == 3
 
@@ -94,14 +94,14 @@ def test_closing_does_not_wait_for_a_node_that_is_silent(monkeypatch: pytest.Mon
     with a_node() as node:
         heard(node, 1, SILENCE)
         client = Client.from_addresses([node.address])
-        client._complete_later(TxId.new(), ("a",))
-        report, waited_s = client._completing._report, []
+        client._requests.complete_later(TxId.new(), ("a",))
+        report, waited_s = client._requests._acks._report, []
 
         def noted(done: acks.Ack, seconds: float) -> None:
             waited_s.append(seconds)
             report(done, seconds)
 
-        monkeypatch.setattr(client._completing, "_report", noted)
+        monkeypatch.setattr(client._requests._acks, "_report", noted)
         client.close()
         assert 0 < sum(waited_s) <= 0.1
 
@@ -112,7 +112,7 @@ def test_unconfirmed_ack_is_sent_again(first: object) -> None:
         heard(node, 2, in_turn(first, True))
         client.decide(TxId.new(), COMMIT)
         txid = TxId.new()
-        client._complete_later(txid, ("a",))
+        client._requests.complete_later(txid, ("a",))
         for _ in range(3):
             client.decide(TxId.new(), COMMIT)
         assert reported(node) == [raw(txid)] * 2
@@ -121,7 +121,7 @@ def test_unconfirmed_ack_is_sent_again(first: object) -> None:
 def test_refused_ack_is_not_sent_again() -> None:
     with a_node() as node, Client.from_addresses([node.address]) as client:
         heard(node, 1, RpcError("bad_request", "no such branch"))
-        client._complete_later(TxId.new(), ("a",))
+        client._requests.complete_later(TxId.new(), ("a",))
         for _ in range(3):
             client.decide(TxId.new(), COMMIT)
         assert len(reported(node)) == 1

@@ -252,7 +252,7 @@ def test_a_finalizer_may_use_it_in_the_midst_of_what_its_own_threads_do(where: s
     with a_node() as node, Client.from_addresses([node.address]) as client:
         node.answers["decide"] = committed()
         assert client.decide(TxId.new(), COMMIT).committed
-        (link,), runtime, decided = client._links, client._nodes.runtime, SimpleQueue[bool]()
+        (link,), runtime, decided = client._requests._links, client._requests.nodes.runtime, SimpleQueue[bool]()
 
         async def ask() -> object:
             return await link.put(link.conn, "node", (), monotonic() + 5)
@@ -262,14 +262,14 @@ def test_a_finalizer_may_use_it_in_the_midst_of_what_its_own_threads_do(where: s
 
         link.conn._roles = Collecting(lambda: decided.put(client.decide(TxId.new(), COMMIT).committed))
         if where == "a timer":
-            runtime.later(0, ask_in_a_while)
+            runtime.call_later(0, ask_in_a_while)
         elif where == "a look at a node":
-            look = runtime.together([ask()], bool)
+            look = runtime.gather_until([ask()], bool)
             threading.Thread(target=lambda: run_now(look), daemon=True).start()
         else:
             done = Ack(TxId.new(), ("a",), monotonic())
-            client._completing._sent.append(Sent(link.conn, PendingCall(), monotonic() + 0.5, done))
-            threading.Thread(target=client._completing._push, args=(0.1,), daemon=True).start()
+            client._requests._acks._sent.append(Sent(link.conn, PendingCall(), monotonic() + 0.5, done))
+            threading.Thread(target=client._requests._acks._push, args=(0.1,), daemon=True).start()
         assert decided.get(timeout=10)
 
 
@@ -278,7 +278,7 @@ def test_a_signal_handler_may_close_it_in_the_midst_of_a_request() -> None:
         client = Client.from_addresses([node.address])
         main = threading.get_ident()
         node.answers["complete"] = True
-        client._complete_later(TxId.new(), ("a",))
+        client._requests.complete_later(TxId.new(), ("a",))
         node.answers["submit"] = lambda method, params: signal.pthread_kill(main, signal.SIGALRM) or SILENCE
         with on_alarm(client.close), pytest.raises(InDoubt):
             client.submit({"bank-a": []}, timeout=60)
@@ -287,16 +287,16 @@ def test_a_signal_handler_may_close_it_in_the_midst_of_a_request() -> None:
 def test_a_signal_handler_may_close_it_while_its_thread_is_started() -> None:
     program = """
 import signal, sys, raftcoord
-from raftcoord.client.background import Background
+from raftcoord.client.transport.background import BackgroundLoop
 
-client, started = raftcoord.Client.from_addresses(["127.0.0.1:PORT"]), Background._started
+client, started = raftcoord.Client.from_addresses(["127.0.0.1:PORT"]), BackgroundLoop._started
 
 def interrupted(self):
     loop = started(self)
     signal.raise_signal(signal.SIGTERM)
     return loop
 
-Background._started = interrupted
+BackgroundLoop._started = interrupted
 signal.signal(signal.SIGTERM, lambda *_: client.close())
 try:
     client.lock("one").acquire()

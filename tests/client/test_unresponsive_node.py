@@ -104,7 +104,7 @@ def test_with_too_many_open_requests_to_ask_nobody_is_mute(client_of: ClientOf) 
         async with client_of(nodes, n1) as client:
             deciding = [asyncio.ensure_future(client.decide(TxId.new(), COMMIT, timeout=LONG_S)) for _ in range(2)]
             await async_until(lambda: n1.conns and len(next(iter(n1.conns))._serving) == 2, "the requests")
-            mine = client._nodes.links[0].conn
+            mine = client._requests.nodes.links[0].conn
             setattr(mine, "bounds" if isinstance(mine, Connection) else "_bounds", ConnectionBounds(requests_max=2))
             await asyncio.sleep(1.0)
             (conn,) = n1.conns

@@ -19,7 +19,7 @@ from raftcoord.api import answers
 from raftcoord.api.explain import explained
 from raftcoord.api.tracing import TRACE, StepKind, Trace
 from raftcoord.client.asynchronous import AsyncClient
-from raftcoord.client.transport.link import NodeAddress
+from raftcoord.client.transport.settings import NodeAddress
 from raftcoord.config import Address
 from raftcoord.errors import RaftcoordError
 from raftcoord.participants.interface import WrongCluster

@@ -49,7 +49,7 @@ def stop_before(stop: str) -> None:
         return enter(tx)
 
     def look(step: str, *given: Any) -> None:
-        if blocks[-1]._committing.is_over and name(step, *given) == stop:
+        if blocks[-1]._coordinator.is_over and name(step, *given) == stop:
             txid = blocks[-1].txid
             assert txid is not None
             print("there", txid.hex(), flush=True)

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import httpx
 
-from raftcoord.client.transport.link import NodeAddress
+from raftcoord.client.transport.settings import NodeAddress
 from raftcoord.config import Address
 from raftcoord.node.http.cluster import ClusterNodes
 from raftcoord.node.http.port import HttpPort

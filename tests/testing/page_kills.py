@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from raftcoord import Client, TxId, testing
+from raftcoord.client.transport.thread_requests import ThreadRequests
 from raftcoord.client.txn.io import ThreadIO
 from raftcoord.participants.sqlite import SqliteParticipant
 from tests.support import forking
@@ -116,21 +117,21 @@ def kill_before(step: int) -> None:
 
         return counted
 
-    carry: Any = Client._carry
+    carry: Any = ThreadRequests._execute
 
-    def asked(client: Client, wanted: Any) -> Any:
+    async def asked(requests: ThreadRequests, wanted: Any) -> Any:
         reached()
         is_last = next(steps) == step
         if is_last:
             threading.Timer(random.uniform(0.0, 0.005), die).start()
-        answer = carry(client, wanted)
+        answer = await carry(requests, wanted)
         if is_last:
-            time.sleep(10)
+            time.sleep(10)  # noqa: ASYNC251 - no loop runs it
         return answer
 
     for name in ("run", "start", "finish"):
         setattr(ThreadIO, name, counting(getattr(ThreadIO, name)))
-    Client._carry = asked  # type: ignore[method-assign]
+    ThreadRequests._execute = asked  # type: ignore[method-assign]
     sys.settrace(trace)
 
 

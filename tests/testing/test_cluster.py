@@ -285,7 +285,7 @@ def test_a_transaction_that_fails_keeps_no_connection_alive(
             time.sleep(0.5 if is_late else 0.0)
         for connection in connections:
             connection.close()
-        return [weakref.ref(each) for each in (*connections, *(link.conn for link in client._links))]
+        return [weakref.ref(each) for each in (*connections, *(link.conn for link in client._requests._links))]
 
     gc.collect()
     gc.disable()

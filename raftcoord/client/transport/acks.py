@@ -94,7 +94,7 @@ class AsyncAckBatcher:
 
 # -- the synchronous client -------------------------------------------------------------------------------------------
 
-RIDERS_MAX: Final = 64
+PIGGYBACKED_MAX: Final = 64
 """Reports that are sent together with one request."""
 
 ANSWER_S: Final = 1.0
@@ -116,9 +116,9 @@ class Sent(NamedTuple):
     """A report that was sent, and the deadline for its answer."""
 
     conn: SharedConnection
-    waiting: PendingCall
+    call: PendingCall
     until: float
-    done: Ack
+    ack: Ack
 
 
 class AckBatcher:
@@ -136,7 +136,7 @@ class AckBatcher:
         self._listen = listen
         self._gathered: deque[Ack] = deque()
         self._sent: deque[Sent] = deque()
-        self._looking = threading.Lock()  # held by the thread that sends them
+        self._sending = threading.Lock()  # held by the thread that sends them
         self._open = threading.Lock()  # held until ``close``
         self._open.acquire()
         self._thread: threading.Thread | None = None
@@ -144,18 +144,18 @@ class AckBatcher:
     def add(self, txid: TxId, branches: tuple[str, ...]) -> None:
         """Report that ``branches`` have committed."""
         self._gathered.append(Ack(txid, branches, monotonic() + TIMEOUT_S))
-        if not self._looking.locked():
+        if not self._sending.locked():
             asker = threading.get_ident()
-            self._thread = spawn(lambda: self._look_after(asker), "raftcoord complete")
+            self._thread = spawn(lambda: self._send_until_idle(asker), "raftcoord complete")
 
     def send_along(self, conn: SharedConnection) -> None:
         """Add them to the next packet on ``conn``."""
         if self._sent:
             self._sort()
-        for _ in range(min(len(self._gathered), RIDERS_MAX)):
-            if done := _first(self._gathered):
-                waiting = conn.put(COMPLETE.method, COMPLETE.encode(CompleteRequest(done.txid, done.branches)))
-                self._sent.append(Sent(conn, waiting, monotonic() + ANSWER_S, done))
+        for _ in range(min(len(self._gathered), PIGGYBACKED_MAX)):
+            if ack := _first(self._gathered):
+                waiting = conn.put(COMPLETE.method, COMPLETE.encode(CompleteRequest(ack.txid, ack.branches)))
+                self._sent.append(Sent(conn, waiting, monotonic() + ANSWER_S, ack))
 
     def close(self, *, may_wait: bool) -> None:
         """Send the remaining reports now, for at most CLOSE_S. Call it once. ``may_wait``: also wait for the answers."""
@@ -169,13 +169,13 @@ class AckBatcher:
         if self._thread is not None:
             self._thread.join(CLOSE_S)
 
-    def _look_after(self, asker: int) -> None:
+    def _send_until_idle(self, asker: int) -> None:
         """Send the reports that no request has taken along, until there are none for IDLE_S.
 
         ``asker``: the thread that called ``add``.
         """
         idle_s = 0.0 if threading.get_ident() == asker else IDLE_S  # no thread could be started, and the program waits
-        while not self._is_done() and self._looking.acquire(blocking=False):
+        while not self._is_done() and self._sending.acquire(blocking=False):
             try:
                 ends_at = monotonic() + idle_s
                 while True:
@@ -188,12 +188,12 @@ class AckBatcher:
                         self._push(TIMEOUT_S)
                         ends_at = monotonic() + idle_s
             finally:
-                self._looking.release()
+                self._sending.release()
 
     def _push(self, seconds: float) -> None:
         """Send one and wait for its answer, or wait for the answers to earlier ones."""
-        if done := _first(self._gathered):
-            self._report(done, seconds)
+        if ack := _first(self._gathered):
+            self._report(ack, seconds)
         elif sent := _first(self._sent):
             self._sent.appendleft(sent)
             self._listen(sent.conn, seconds)
@@ -206,15 +206,15 @@ class AckBatcher:
         """Remove the confirmed reports, and queue those that failed again."""
         now = monotonic()
         while sent := _first(self._sent):
-            reply, done = sent.waiting.reply, sent.done
-            if not sent.waiting.is_answered:
+            reply, ack = sent.call.reply, sent.ack
+            if not sent.call.is_answered:
                 if now < sent.until:
                     self._sent.appendleft(sent)
                     return
             elif not isinstance(reply, RpcError) or reply.code == codes.BAD_REQUEST:
                 continue
-            if now < done.until:
-                self._gathered.append(done)
+            if now < ack.until:
+                self._gathered.append(ack)
 
 
 _D = TypeVar("_D", Ack, Sent)

@@ -7,13 +7,12 @@ from typing import Any
 
 from raftcoord import limits
 from raftcoord.client.transport.deadlines import Deadlines
-from raftcoord.client.transport.link import CONNECT_S_MAX, MUTE_S, ClusterIdentity, LeaderListener, Link, NodeAddress
+from raftcoord.client.transport.link import CONNECT_S_MAX, MUTE_S, LeaderListener, Link
+from raftcoord.client.transport.settings import ClientSettings, NodeAddress
 from raftcoord.errors import RaftcoordError
-from raftcoord.limits import ClockBounds
 from raftcoord.rpc import codes, dial
 from raftcoord.rpc.codes import SILENT
 from raftcoord.rpc.connection import Connection
-from raftcoord.tls.keyring import Keyring
 
 
 class AsyncLink(Link):
@@ -22,16 +21,12 @@ class AsyncLink(Link):
     def __init__(
         self,
         endpoint: NodeAddress,
-        cluster: ClusterIdentity,
-        clocks: ClockBounds,
-        follower: LeaderListener | None,
-        keyring: Keyring | None,
+        settings: ClientSettings,
+        listener: LeaderListener | None,
         deadlines: Deadlines,
-        client_name: str,
     ) -> None:
-        super().__init__(endpoint, cluster, clocks, follower, keyring)
+        super().__init__(endpoint, settings, listener)
         self._deadlines = deadlines
-        self._client_name = client_name
         self._dialing: asyncio.Task[None] | None = None
 
     async def put(
@@ -76,7 +71,7 @@ class AsyncLink(Link):
                 self.endpoint.port,
                 self,
                 role="client",
-                details=self.introduction(self._client_name),
+                details=self.introduction(),
                 max_frame_bytes=limits.CLIENT_FRAME_BYTES_MAX,
                 label=f"node {self}",
                 timeout=CONNECT_S_MAX,

@@ -17,14 +17,13 @@ from typing import Any, TypeVar, cast
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.signal_safe import holding
-from raftcoord.client.transport.link import CONNECT_S_MAX, MUTE_S, ClusterIdentity, LeaderListener, Link, NodeAddress
+from raftcoord.client.transport.link import CONNECT_S_MAX, MUTE_S, LeaderListener, Link
 from raftcoord.client.transport.runtime import Timer, run_now
+from raftcoord.client.transport.settings import ClientSettings, NodeAddress
 from raftcoord.errors import RaftcoordError
-from raftcoord.limits import ClockBounds
 from raftcoord.rpc import blocking
 from raftcoord.rpc.blocking import SharedConnection
 from raftcoord.rpc.codes import SILENT
-from raftcoord.tls.keyring import Keyring
 
 _T = TypeVar("_T")
 
@@ -38,16 +37,12 @@ class BlockingLink(Link):
     def __init__(
         self,
         endpoint: NodeAddress,
-        cluster: ClusterIdentity,
-        clocks: ClockBounds,
-        follower: LeaderListener | None,
-        keyring: Keyring | None,
+        settings: ClientSettings,
+        listener: LeaderListener | None,
         send_along: Callable[[SharedConnection], None],
-        client_name: str,
     ) -> None:
-        super().__init__(endpoint, cluster, clocks, follower, keyring)
+        super().__init__(endpoint, settings, listener)
         self._send_along = send_along
-        self._client_name = client_name
         self._lock = threading.Lock()
         self._dialed: threading.Event | None = None
 
@@ -104,7 +99,7 @@ class BlockingLink(Link):
                 self.endpoint.host,
                 self.endpoint.port,
                 role="client",
-                details=self.introduction(self._client_name),
+                details=self.introduction(),
                 max_frame_bytes=limits.CLIENT_FRAME_BYTES_MAX,
                 label=f"node {self}",
                 timeout=CONNECT_S_MAX,
@@ -125,21 +120,21 @@ class BlockingLink(Link):
 
 def spawn(work: Callable[[], None], name: str) -> threading.Thread | None:
     """Run ``work`` in a new thread; in this one if the interpreter is ending and starts no more threads."""
-    made = threading.Thread(target=work, name=name, daemon=True)
+    thread = threading.Thread(target=work, name=name, daemon=True)
     try:
-        made.start()
+        thread.start()
     except RuntimeError:
         work()
         return None
-    return made
+    return thread
 
 
 class ThreadRuntime:
-    """See Runtime. Its coroutines block, and so end in their first step. ``busily``: see Client."""
+    """See Runtime. Its coroutines block, and so end in their first step. ``mark_busy``: see ThreadRequests."""
 
-    def __init__(self, busily: Callable[[Callable[[], Any]], Any] = call) -> None:
+    def __init__(self, mark_busy: Callable[[Callable[[], Any]], Any] = call) -> None:
         self.time = monotonic
-        self._busily = busily
+        self._mark_busy = mark_busy
         self._open = threading.Lock()  # held until ``close``; unlike an Event, a signal handler may release it
         self._open.acquire()
 
@@ -148,24 +143,24 @@ class ThreadRuntime:
         with suppress(RuntimeError):
             self._open.release()
 
-    async def rest(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         if self._open.acquire(timeout=seconds):
             self.close()
 
-    def later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> Timer:
-        timer = threading.Timer(seconds, lambda: self._busily(lambda: run_now(work())))
+    def call_later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> Timer:
+        timer = threading.Timer(seconds, lambda: self._mark_busy(lambda: run_now(work())))
         timer.daemon = True
         with suppress(RuntimeError):  # the interpreter ends and makes no more threads
             timer.start()
         return timer
 
-    async def together(self, each: Sequence[Coroutine[Any, Any, _T]], is_enough: Callable[[_T], bool]) -> list[_T]:
+    async def gather_until(self, each: Sequence[Coroutine[Any, Any, _T]], is_enough: Callable[[_T], bool]) -> list[_T]:
         """Each runs in a thread. Those that are not waited for end at their own deadlines."""
         ended: SimpleQueue[tuple[_T | None, BaseException | None]] = SimpleQueue()
 
         def run(one: Coroutine[Any, Any, _T]) -> None:
             try:
-                ended.put((self._busily(lambda: run_now(one)), None))
+                ended.put((self._mark_busy(lambda: run_now(one)), None))
             except BaseException as error:
                 ended.put((None, error))
 

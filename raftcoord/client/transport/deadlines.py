@@ -73,13 +73,13 @@ class Deadlines:
     def exchange(self, conn: Connection, deadline: float, mute_s: float) -> Exchange:
         """A new exchange over ``conn`` that ends at ``deadline`` (loop.time())."""
         loop = self._loop
-        made = Exchange(loop.create_future(), conn, loop.time(), deadline, mute_s, self)
-        self._waiting[made] = None
+        exchange = Exchange(loop.create_future(), conn, loop.time(), deadline, mute_s, self)
+        self._waiting[exchange] = None
         if deadline < self._due:
             self._arm(deadline)
         if self._listener is None:
             self._listener = loop.call_later(QUIET_S, self._listen)
-        return made
+        return exchange
 
     def discard(self, exchange: Exchange) -> None:
         """It is answered."""

@@ -21,6 +21,7 @@ import itertools
 from typing import Any, Final, Generic
 
 from raftcoord import limits
+from raftcoord._internal.backoff import backoff
 from raftcoord.api.answers import UnreadableAnswer
 from raftcoord.api.fields import milliseconds
 from raftcoord.api.operations import DECIDE, A, Operation, R
@@ -101,7 +102,7 @@ def share_of(call: Call[Any], remaining: float, left: int) -> float:
     return min(share, _REQUEST_S_MAX)
 
 
-def said(failure: RpcError) -> str:
+def reason_of(failure: RpcError) -> str:
     """The reason in ``failure`` without its advice, which may not apply after other tries."""
     why = failure.detail.get("why")
     return why if failure.code == codes.IN_DOUBT and isinstance(why, str) and why else failure.message
@@ -111,7 +112,7 @@ class FateUnknown(RaftcoordError):
     """A request that must not be repeated may have been carried out. ``link``: the node that received it."""
 
     def __init__(self, link: Link, failure: RpcError) -> None:
-        super().__init__(said(failure))
+        super().__init__(reason_of(failure))
         self.failure = failure
         self.link = link
 
@@ -127,7 +128,7 @@ class Failover:
         self._untouched_until = deadline
         self._grace = grace
         self._rng = nodes.rng
-        self._advice = nodes.cluster.advice
+        self._advice = nodes.advice
         self._runtime = nodes.runtime
         self._time = nodes.runtime.time
         self._began = self._time()
@@ -139,8 +140,8 @@ class Failover:
         self.fate_unknown = False
         """Whether a node may have carried out one of the tries."""
         self._overloads = 0
-        self._pause_s = PAUSE_S_MIN
-        self._tired = False
+        self._pauses = 0
+        self._must_pause = False
 
     @property
     def _deadline(self) -> float:
@@ -155,8 +156,8 @@ class Failover:
         """The link that answered, and the result. Otherwise raises the error that is certain, or FateUnknown."""
         for tried in itertools.count():
             position = tried % len(self._links)
-            if self._tired or (tried and position == 0):
-                await self._rest()
+            if self._must_pause or (tried and position == 0):
+                await self._pause()
             link = self._links[position]
             if link.closed or self._time() >= self._deadline:
                 break
@@ -172,7 +173,7 @@ class Failover:
         Returns if another try is allowed. Otherwise raises the error that is certain, or FateUnknown.
         """
         name = str(link)
-        self._why[name] = said(failure)
+        self._why[name] = reason_of(failure)
         (self._overloaded.add if failure.code == codes.OVERLOADED else self._overloaded.discard)(name)
         match failure.code:
             case codes.UNAVAILABLE:
@@ -181,7 +182,7 @@ class Failover:
                     raise codes.to_error(failure)
             case codes.OVERLOADED:
                 self._overloads += 1
-                self._tired = True
+                self._must_pause = True
                 if self._overloads > limits.CLIENT_OVERLOAD_RETRIES_MAX and not self.fate_unknown:
                     raise codes.to_error(failure)
             case codes.BAD_REQUEST if codes.is_clock_error(failure):
@@ -227,14 +228,14 @@ class Failover:
         if codes.is_decision_lost(failure):  # no other node has more information
             raise codes.to_error(failure)
         if self._call.txid is not None:
-            self.touched(link, said(failure))
+            self.touched(link, reason_of(failure))
 
-    async def _rest(self) -> None:
+    async def _pause(self) -> None:
         """A growing pause with jitter, so that many clients do not retry at the same moment."""
-        self._tired = False
-        pause = self._pause_s * (0.5 + self._rng.random() / 2)
-        self._pause_s = min(self._pause_s * 2, PAUSE_S_MAX)
-        await self._runtime.rest(max(0.0, min(pause, self._deadline - self._time())))
+        self._must_pause = False
+        pause = backoff(self._pauses, PAUSE_S_MIN, PAUSE_S_MAX) * (0.5 + self._rng.random() / 2)
+        self._pauses += 1
+        await self._runtime.sleep(max(0.0, min(pause, self._deadline - self._time())))
 
     def _failure(self) -> RaftcoordError:
         each = _listed(self._why) or "the client is closed"

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftcoord import limits
+from raftcoord._internal.backoff import backoff
 from raftcoord._internal.signal_safe import holding
 from raftcoord.api.leader import Leader, read_hint
 from raftcoord.api.operations import NODE
@@ -40,64 +41,64 @@ class LeaderTracker:
         self._nodes = nodes
         self._changing = threading.RLock()
         self._leader: Leader | None = None
-        self._within_ms = limits.FOLLOW_MS
-        self._due: Timer | None = None
-        self._is_going = False
+        self._attempts = 0
+        self._timer: Timer | None = None
+        self._is_switching = False
         self._closed = False
-        nodes.on_change = self.look
+        nodes.on_change = self.reconsider
 
-    def heard(self, link: Link, said: object) -> None:
+    def leader_reported(self, link: Link, report: object) -> None:
         """The node at ``link`` has reported a leader. An invalid report is ignored."""
-        hint = read_hint(said)
+        hint = read_hint(report)
         if hint is None or hint.leader is None:
             return
         link.is_full = hint.is_full
         holding(self._changing, partial(self._note, hint.leader, link))
-        self.look()
+        self.reconsider()
 
     def _note(self, leader: Leader, link: Link) -> None:
         if self._leader is None or leader.term > self._leader.term:
             self._turn_to(leader, link)
-        if link.node == leader.name and (self._nodes.is_dealing or link is self._nodes.in_use):
+        if link.node == leader.name and (self._nodes.is_round_robin or link is self._nodes.in_use):
             self._take(link)
 
-    def look(self) -> None:
+    def reconsider(self) -> None:
         """Schedule a switch to the leader, if one is needed. The delay is shortest for a new leader."""
         if self._closed:  # by a signal handler, for example, which must not wait for another thread
             return
         holding(self._changing, self._schedule)
 
     def _schedule(self) -> None:
-        if self._due is None and not self._is_going and not self._is_there:
-            within_s = self._within_ms / 1000 * self._nodes.rng.random()
-            self._due = self._nodes.runtime.later(within_s, self._set_out)
-            self._within_ms = min(2 * self._within_ms, limits.FOLLOW_MS_MAX)
+        if self._timer is None and not self._is_switching and not self._is_settled:
+            within_s = backoff(self._attempts, limits.FOLLOW_MS, limits.FOLLOW_MS_MAX) / 1000 * self._nodes.rng.random()
+            self._timer = self._nodes.runtime.call_later(within_s, self._switch)
+            self._attempts += 1
 
     def close(self) -> None:
         """Stop."""
         self._closed = True
-        self._wait_no_more()
+        self._cancel_timer()
 
     def _turn_to(self, leader: Leader, link: Link) -> None:
         """There is a new leader. Use ``link`` until it is reached, because the previous leader may have failed."""
         if self._leader is not None and link.ready is not None:
-            self._nodes.is_dealing, self._nodes.in_use = False, link
+            self._nodes.is_round_robin, self._nodes.in_use = False, link
         self._leader = leader
-        self._within_ms = limits.FOLLOW_MS
-        self._wait_no_more()
+        self._attempts = 0
+        self._cancel_timer()
 
     def _take(self, link: Link) -> None:
         """The leader has just answered: send new requests there, or to all nodes in turn."""
-        self._nodes.is_dealing, self._nodes.in_use = link.is_full, link
+        self._nodes.is_round_robin, self._nodes.in_use = link.is_full, link
 
     @property
-    def _is_there(self) -> bool:
+    def _is_settled(self) -> bool:
         """Whether new requests go to the right node, and enough other nodes are connected."""
         nodes = self._nodes
         if self._leader is None:
             return True
         leading = nodes.named(self._leader.name)
-        if leading is None or (leading.ready is None if nodes.is_dealing else leading is not nodes.in_use):
+        if leading is None or (leading.ready is None if nodes.is_round_robin else leading is not nodes.in_use):
             return False
         return not self._missing(leading)
 
@@ -105,25 +106,25 @@ class LeaderTracker:
         """Other nodes to connect to: all if requests go to all nodes, otherwise any one, which would report a new leader."""
         others = [link for link in self._nodes.links if link is not leading]
         missing = [link for link in others if link.ready is None]
-        return missing if self._nodes.is_dealing or len(missing) == len(others) else []
+        return missing if self._nodes.is_round_robin or len(missing) == len(others) else []
 
-    def _wait_no_more(self) -> None:
-        due, self._due = self._due, None
-        if due is not None:
-            due.cancel()
+    def _cancel_timer(self) -> None:
+        timer, self._timer = self._timer, None
+        if timer is not None:
+            timer.cancel()
 
-    def _mark_going(self) -> None:
-        self._due, self._is_going = None, True
+    def _mark_switching(self) -> None:
+        self._timer, self._is_switching = None, True
 
-    async def _set_out(self) -> None:
-        holding(self._changing, self._mark_going)
+    async def _switch(self) -> None:
+        holding(self._changing, self._mark_switching)
         try:
-            await self._go()
+            await self._connect_to_leader()
         finally:
-            self._is_going = False
-            self.look()
+            self._is_switching = False
+            self.reconsider()
 
-    async def _go(self) -> None:
+    async def _connect_to_leader(self) -> None:
         """Switch to the leader if it answers, then connect to the other nodes that are needed."""
         leader = self._leader
         assert leader is not None

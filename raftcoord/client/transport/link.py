@@ -7,89 +7,35 @@ committed could be resolved at another one, which would record an abort.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Protocol
 
 from raftcoord import limits
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api import leader
 from raftcoord.api.operations import NODE
+from raftcoord.client.transport.settings import ClientSettings, NodeAddress
 from raftcoord.core.tables.version import NEWEST, OLDEST
 from raftcoord.errors import ConfigError
-from raftcoord.limits import ClockBounds
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import SILENT, RpcError
 from raftcoord.rpc.destination import destination
-from raftcoord.tls.keyring import Keyring
 from raftcoord.types import TxId
 
 NOT_TRIED: Final = "not tried"
 
-_OURS: Final = "ours"
 CONNECT_S_MAX = 1.0
 MUTE_S: Final = limits.CLIENT_MUTE_MS / 1000
 SUSPECT_S = 2.0
 """How long a node that did not answer is tried after all others (s)."""
 
 
-class NodeAddress(NamedTuple):
-    """The address of a node's client port. ``node``: its name, or "" if only the hello will tell it."""
-
-    host: str
-    port: int
-    node: str = ""
-
-    def __str__(self) -> str:
-        address = f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
-        return f"{self.node} ({address})" if self.node else address
-
-
-class ClusterIdentity:
-    """The cluster of this client: its name, if the caller has given it, and its id.
-
-    ``cluster_id``: the id in ``source``, the data of this machine. "": the id comes from the first node that answers.
-    ``advice``: returns the next step if no node can be reached, where the general advice does not apply; otherwise "".
-    """
-
-    def __init__(self, name: str, cluster_id: str = "", source: str = "") -> None:
-        self.name = name
-        self.advice: Callable[[], str] = lambda: ""
-        self._source = source
-        self._ids = {_OURS: cluster_id} if cluster_id else {}
-
-    @property
-    def id(self) -> str:
-        """16 hex digits; "": not known yet."""
-        return self._ids.get(_OURS, "")
-
-    def check(self, name: object, cluster_id: object) -> None:
-        """Raise ConfigError for a node of another cluster.
-
-        The first of several threads sets the id. It takes no lock, because a finalizer may run this method in the same thread.
-        """
-        if self.name and name != self.name:
-            raise ConfigError(f"it is a node of cluster {name!r}, not of {self.name!r}; check the addresses")
-        if not isinstance(cluster_id, str):
-            raise ConfigError("its hello has no cluster id; use the same raftcoord release on both ends")
-        if cluster_id and cluster_id != self._ids.setdefault(_OURS, cluster_id):
-            if self._source:
-                raise ConfigError(
-                    f"it is a node of another cluster of that name: its id is {cluster_id}, and the data in {self._source} is of "
-                    f"{self.id}; "
-                    "correct the addresses in cluster.yaml, or move that directory away"
-                )
-            raise ConfigError(
-                f"its cluster has the id {cluster_id}, and that of the other nodes {self.id}; check the addresses"
-            )
-
-
 class LeaderListener(Protocol):
     """Receives what the nodes report about the leader."""
 
-    def heard(self, link: Link, said: object) -> None:
+    def leader_reported(self, link: Link, report: object) -> None:
         """The node at ``link`` has reported a leader."""
 
-    def look(self) -> None:
+    def reconsider(self) -> None:
         """A connection was lost."""
 
 
@@ -103,14 +49,13 @@ class Link(ABC):
     def __init__(
         self,
         endpoint: NodeAddress,
-        cluster: ClusterIdentity,
-        clocks: ClockBounds,
-        follower: LeaderListener | None,
-        keyring: Keyring | None,
+        settings: ClientSettings,
+        listener: LeaderListener | None,
     ) -> None:
         self.endpoint = endpoint
         self.destination: Final = destination(endpoint.host, endpoint.port)
-        self._keyring = keyring
+        self._keyring = keyring = settings.keyring
+        self._client_name = settings.name
         self.tls: Final = None if keyring is None else keyring.dialer(endpoint.node)
         """Starts a TLS session with the node; None: plain text."""
         self.node = endpoint.node
@@ -123,30 +68,30 @@ class Link(ABC):
         """Whether it did not answer the last request."""
         self.is_full = False
         """Whether its node leads and is overloaded."""
-        self.clocks = clocks
-        self._follower = follower
+        self.clocks = settings.env.clocks
+        self._listener = listener
         self._early: tuple[Any, list[Any]] | None = None
         """A connection, and a notification that arrived before ``greeted``."""
         self.lost_until_ms = 0
-        """Transactions with an older txid are refused, because the cluster was recovered (backup/). 0: it never was."""
+        """Transactions with an older txid are refused, because the cluster was recovered (admin/backup/). 0: it never was."""
         self.version = OLDEST
         """The newest cluster version that its node supports."""
         self._clock: tuple[float, int, int] | None = None  # the time of its hello, and its clock and horizon in it (ms)
-        self._said_why = False  # whether ``why`` comes from a node that has no cluster yet
-        self._cluster = cluster
+        self._is_unfounded = False  # whether ``why`` comes from a node that has no cluster yet
+        self._cluster = settings.cluster
 
     def __str__(self) -> str:
         return str(self.endpoint)
 
-    def introduction(self, client_name: str) -> dict[str, Any]:
+    def introduction(self) -> dict[str, Any]:
         """The details in the hello of a client."""
-        said = {
-            "name": client_name,
+        hello = {
+            "name": self._client_name,
             "cluster": self._cluster.id,
-            leader.FOLLOWS: self._follower is not None,
+            leader.FOLLOWS: self._listener is not None,
             "newest_version": NEWEST,
         }
-        return said if self._keyring is None else said | self._keyring.introduction
+        return hello if self._keyring is None else hello | self._keyring.introduction
 
     def greeted(self, conn: Any, hello: dict[str, Any], now: float) -> None:
         """The node has answered the hello on ``conn``. Raises ConfigError if it is another node than expected."""
@@ -166,18 +111,18 @@ class Link(ABC):
         self._learn_lost(hello)
         if hello["cluster"]:
             self.ready = conn
-        if self._follower is not None:
-            self._follower.heard(self, hello.get(leader.LEADING))
+        if self._listener is not None:
+            self._listener.leader_reported(self, hello.get(leader.LEADING))
             early, self._early = self._early, None
             if early is not None and early[0] is conn:
-                self._follower.heard(self, early[1])
+                self._listener.leader_reported(self, early[1])
 
     def on_notify(self, conn: Any, method: str, params: list[Any]) -> None:
         """A notification about the leader. No other is expected."""
-        if method != leader.LEADING or self._follower is None:
+        if method != leader.LEADING or self._listener is None:
             raise codes.unknown_method(method)
         if conn is self.conn:
-            self._follower.heard(self, params)
+            self._listener.leader_reported(self, params)
         elif self.conn is None:  # it arrived together with the answer to our hello, and is not repeated
             self._early = conn, params
 
@@ -186,22 +131,22 @@ class Link(ABC):
         if conn is self.conn:
             self.conn = self.ready = None
             self.why = why
-            if self._follower is not None:
-                self._follower.look()
+            if self._listener is not None:
+                self._listener.reconsider()
 
-    def _learn_lost(self, said: dict[str, Any]) -> None:
-        lost_until_ms = said.get("lost_until_ms")
+    def _learn_lost(self, status: dict[str, Any]) -> None:
+        lost_until_ms = status.get("lost_until_ms")
         self.lost_until_ms = lost_until_ms if type(lost_until_ms) is int else 0
 
-    def learn_clock(self, said: dict[str, Any], now: float) -> None:
+    def learn_clock(self, status: dict[str, Any], now: float) -> None:
         """Remember the clock and the horizon that its node has just reported."""
-        match said:
+        match status:
             case {"wall_ms": int(wall_ms), "horizon_ms": int(horizon_ms)}:
                 self._clock = now, wall_ms, horizon_ms
             case _:  # an earlier release
                 self._clock = None
 
-    def finds_fit(self, txid: TxId, now: float) -> bool:
+    def accepts_txid(self, txid: TxId, now: float) -> bool:
         """Whether the node would accept the txid, by its clock and its horizon at the hello."""
         if self._clock is None:
             return False
@@ -249,7 +194,7 @@ class Link(ABC):
     def _learn_cluster(self, conn: Any, reply: Any) -> None:
         """Evaluate the answer to NODE, which was sent because the hello had no cluster id."""
         if (
-            reply is SILENT and self._said_why
+            reply is SILENT and self._is_unfounded
         ):  # the reason of an earlier try is more useful than that of an unfinished one
             return
         if isinstance(reply, RpcError) or not isinstance(reply, dict):
@@ -266,12 +211,12 @@ class Link(ABC):
             self._clock = None
             self.ready = conn
         else:
-            self.why, self._said_why = of_no_cluster(reply), True
+            self.why, self._is_unfounded = of_no_cluster(reply), True
 
 
-def of_no_cluster(said: dict[str, Any]) -> str:
+def of_no_cluster(status: dict[str, Any]) -> str:
     """Why the node does not know the id of its cluster: it waits to be added, or the nodes have not all met yet."""
-    peers = said.get("peers")
+    peers = status.get("peers")
     links = (
         {sanitize(name): link for name, link in peers.items() if isinstance(link, dict)}
         if isinstance(peers, dict)

@@ -5,18 +5,19 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 
-from raftcoord.client.transport.link import ClusterIdentity, Link
+from raftcoord.client.transport.link import Link
 from raftcoord.client.transport.runtime import Runtime
+from raftcoord.client.transport.settings import ClientSettings
 
 
-def _nobody_follows() -> None:
+def _ignore_change() -> None:
     """The ``on_change`` of a client that does not follow the leader."""
 
 
 class Nodes:
     """``links``: one for each address; none before ``begin``. ``in_use``: gets new requests.
 
-    ``failing``: whether the last request that was tried at several nodes found none. ``is_dealing``: whether each new request
+    ``failing``: whether the last request that was tried at several nodes found none. ``is_round_robin``: whether each new request
     goes to the next node. ``on_change``: called after a request was answered by another node than the one in use. ``runtime``:
     the client's.
     """
@@ -24,13 +25,14 @@ class Nodes:
     in_use: Link
     runtime: Runtime
 
-    def __init__(self, cluster: ClusterIdentity, rng: random.Random) -> None:
-        self.cluster = cluster
+    def __init__(self, settings: ClientSettings, rng: random.Random | None = None) -> None:
+        self.cluster = settings.cluster
+        self.advice = settings.advice
         self.links: Sequence[Link] = ()
         self.failing = False
-        self.is_dealing = False
-        self.on_change: Callable[[], None] = _nobody_follows
-        self.rng = rng
+        self.is_round_robin = False
+        self.on_change: Callable[[], None] = _ignore_change
+        self.rng = rng or settings.env.rng
 
     def begin(self, links: Sequence[Link], runtime: Runtime) -> None:
         """Start with a random one of ``links``."""
@@ -45,7 +47,7 @@ class Nodes:
             self.in_use = link
             self.on_change()
 
-    def deal(self, now: float) -> Link:
+    def next_round_robin(self, now: float) -> Link:
         """Switch to the next node that is connected and answers, and return it."""
         at = self.links.index(self.in_use) + 1
         for link in (*self.links[at:], *self.links[:at]):
@@ -53,6 +55,10 @@ class Nodes:
                 self.in_use = link
                 break
         return self.in_use
+
+    def lost_until_ms(self) -> int:
+        """The time (Unix, ms) before which a recovery of the cluster may have lost decisions; 0 if no node reports one."""
+        return max((link.lost_until_ms for link in self.links), default=0)
 
     def named(self, node_name: str) -> Link | None:
         """The link to the node of that name, which is learned from its hello."""

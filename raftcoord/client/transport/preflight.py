@@ -26,19 +26,19 @@ def admitted(nodes: Nodes, txid: TxId) -> str:
     """The id of the cluster if the node in use seems healthy and would accept ``txid``; otherwise ""."""
     if nodes.links and not nodes.failing:
         link = nodes.in_use
-        if link.ready is not None and not link.silent and link.finds_fit(txid, nodes.runtime.time()):
+        if link.ready is not None and not link.silent and link.accepts_txid(txid, nodes.runtime.time()):
             return nodes.cluster.id
     return ""
 
 
 async def admit(nodes: Nodes, txid: TxId, timeout: float) -> str:
     """The id of the cluster. Raises Unavailable, FutureTxid or ForgottenTxid if ``txid`` could not be decided now."""
-    if known := admitted(nodes, txid):
-        return known
+    if cluster_id := admitted(nodes, txid):
+        return cluster_id
     deadline = nodes.runtime.time() + min(timeout, REACH_S)
     earlier: list[RaftcoordError] = []
     while True:
-        refusals = await _look(nodes, txid, deadline)
+        refusals = await _probe_all(nodes, txid, deadline)
         if not refusals:
             return nodes.cluster.id
         wrong = next((each for each in refusals if not isinstance(each, Unavailable)), None)
@@ -48,22 +48,22 @@ async def admit(nodes: Nodes, txid: TxId, timeout: float) -> str:
             raise Unavailable("this client was closed before the transaction had begun; make a new one")
         if nodes.runtime.time() + _PAUSE_S >= deadline:
             # The last round may have had no time for an answer.
-            raise _nobody(earlier or refusals, nodes.cluster.advice())
+            raise _unavailable(earlier or refusals, nodes.advice())
         earlier = refusals
-        await nodes.runtime.rest(_PAUSE_S)
+        await nodes.runtime.sleep(_PAUSE_S)
 
 
-async def _look(nodes: Nodes, txid: TxId, deadline: float) -> list[RaftcoordError]:
+async def _probe_all(nodes: Nodes, txid: TxId, deadline: float) -> list[RaftcoordError]:
     """Ask all nodes, and use the first one that serves. Returns the errors if none does, otherwise []."""
-    looks = [_look_at(link, txid, deadline, nodes.runtime) for link in nodes.links]
-    found = await nodes.runtime.together(looks, lambda each: isinstance(each, Link))
+    probes = [_probe(link, txid, deadline, nodes.runtime) for link in nodes.links]
+    found = await nodes.runtime.gather_until(probes, lambda each: isinstance(each, Link))
     if isinstance(found[-1], Link):
         nodes.use(found[-1])
         return []
     return [each for each in found if isinstance(each, RaftcoordError)]
 
 
-async def _look_at(link: Link, txid: TxId, deadline: float, runtime: Runtime) -> Link | RaftcoordError:
+async def _probe(link: Link, txid: TxId, deadline: float, runtime: Runtime) -> Link | RaftcoordError:
     """The link if its node could have the transaction decided, otherwise the error."""
     conn = await link.open(deadline)
     if conn is None:
@@ -105,11 +105,11 @@ def _too_early(link: Link, txid: TxId, wall_ms: int) -> RaftcoordError:
 
 async def _is_forgotten(link: Link, conn: Any, txid: TxId, deadline: float) -> bool:
     """Whether the horizon has passed it: a node may lag, and show the horizon of before it was lowered."""
-    known = await link.put(conn, STATUS.method, STATUS.encode(TxidRequest(txid)), deadline)
-    return type(known) is list and known[:1] == [State.FORGOTTEN]
+    status = await link.put(conn, STATUS.method, STATUS.encode(TxidRequest(txid)), deadline)
+    return type(status) is list and status[:1] == [State.FORGOTTEN]
 
 
-def _nobody(refusals: list[RaftcoordError], advice: str) -> Unavailable:
+def _unavailable(refusals: list[RaftcoordError], advice: str) -> Unavailable:
     each = "; ".join(dict.fromkeys(map(str, refusals)))
     advice = advice or "try again when a majority of the nodes runs: raftcoord doctor shows which do not"
     return Unavailable(f"no node could decide a transaction now, and nothing was begun ({each}); {advice}")

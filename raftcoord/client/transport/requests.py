@@ -13,12 +13,12 @@ from typing import Any, Final
 from raftcoord import limits
 from raftcoord._internal.abort_reasons import LOST_CODE, cause_of
 from raftcoord.api import fields, operations
+from raftcoord.api.locks import SubmittedLocks
 from raftcoord.api.operations import A, Operation, R
-from raftcoord.client.transport import failover, preflight
-from raftcoord.client.transport.failover import Call, Failover, FateUnknown, share_of
+from raftcoord.client.transport import preflight
+from raftcoord.client.transport.failover import PATIENCE_S, Call, Failover, FateUnknown, share_of
 from raftcoord.client.transport.link import Link
 from raftcoord.client.transport.nodes import Nodes
-from raftcoord.client.txn.locks import SubmittedLocks
 from raftcoord.errors import (
     AbortCause,
     DecisionLost,
@@ -52,11 +52,11 @@ RECOVERED: Final = (
 
 
 class RequestExecutor:
-    """``mint``: creates a txid for a submit without one."""
+    """``new_txid``: creates a txid for a submit without one."""
 
-    def __init__(self, nodes: Nodes, mint: Callable[[], TxId]) -> None:
+    def __init__(self, nodes: Nodes, new_txid: Callable[[], TxId]) -> None:
         self._nodes = nodes
-        self._mint = mint
+        self._new_txid = new_txid
 
     async def submit(
         self,
@@ -70,28 +70,28 @@ class RequestExecutor:
     ) -> Outcome:
         """``operation``: SUBMIT, or SAGA with its steps as ``payloads``."""
         seconds = fields.seconds(timeout)
-        made = self._mint() if txid is None else fields.txid(txid)
-        request = operation.given(made, payloads, fields.milliseconds(seconds), wait)
+        checked = self._new_txid() if txid is None else fields.txid(txid)
+        request = operation.given(checked, payloads, fields.milliseconds(seconds), wait)
         if locks is not None:
             request = request._replace(locks=locks.names, program=locks.program, flow=locks.flow)
         if txid is not None:
             request = operations.digested(request)
         deadline = self._nodes.runtime.time() + seconds
-        with tracing.asking(operation.name, made):
+        with tracing.asking(operation.name, checked):
             try:
                 try:
-                    known = await self._answer(operation, request, deadline)
+                    status = await self._answer(operation, request, deadline)
                 except TxidUsed:
-                    known = await self._submitted_before(operation, request, deadline + grace)
+                    status = await self._submitted_before(operation, request, deadline + grace)
             except FateUnknown as lost:
                 if txid is None and codes.is_decision_lost(
                     lost.failure
                 ):  # it is new, so no decision for it can be lost
                     raise Unavailable(RECOVERED) from None
-                return await self._settle(made, request.digest, lost, deadline + grace)
-            if known.state is State.FORGOTTEN:  # from a node of an earlier release: it may have been committed before
-                raise _unknown(made, known)
-            return _outcome(made, known)
+                return await self._settle(checked, request.digest, lost, deadline + grace)
+            if status.state is State.FORGOTTEN:  # from a node of an earlier release: it may have been committed before
+                raise _unknown(checked, status)
+            return _outcome(checked, status)
 
     async def _submitted_before(self, operation: Operation[Any, TxnStatus], request: Any, until: float) -> TxnStatus:
         """The outcome of a txid that was submitted before, and may still be running. TxidUsed if the payloads differ."""
@@ -117,29 +117,29 @@ class RequestExecutor:
             raise InDoubt(request.txid, why) from None
 
     async def status(self, txid: TxId | str, timeout: float) -> Answer:
-        made = fields.txid(txid)
-        return as_answer(made, await self.ask(operations.STATUS, (made,), timeout))
+        checked = fields.txid(txid)
+        return as_answer(checked, await self.ask(operations.STATUS, (checked,), timeout))
 
     async def resolve(self, txid: TxId | str, branch: str | None, timeout: float) -> Answer:
-        made = fields.txid(txid)
+        checked = fields.txid(txid)
         if branch is None:
-            return as_answer(made, await self.ask(operations.RESOLVE, (made,), timeout))
-        return as_answer(made, await self.ask(operations.RESOLVE_BRANCH, (made, branch), timeout))
+            return as_answer(checked, await self.ask(operations.RESOLVE, (checked,), timeout))
+        return as_answer(checked, await self.ask(operations.RESOLVE_BRANCH, (checked, branch), timeout))
 
     async def outcome(self, txid: TxId | str, timeout: float) -> Answer:
-        made, deadline = fields.txid(txid), self._nodes.runtime.time() + fields.seconds(timeout)
-        known: TxnStatus | None = None
-        while known is None or known.state is State.UNDECIDED:
+        checked, deadline = fields.txid(txid), self._nodes.runtime.time() + fields.seconds(timeout)
+        status: TxnStatus | None = None
+        while status is None or status.state is State.UNDECIDED:
             left = deadline - self._nodes.runtime.time()
-            if known is not None and left <= 0:
+            if status is not None and left <= 0:
                 break
             try:
-                known = await self.ask(operations.AWAIT, (made,), max(left, limits.TIMEOUT_MS_MIN / 1000))
+                status = await self.ask(operations.AWAIT, (checked,), max(left, limits.TIMEOUT_MS_MIN / 1000))
             except (Unavailable, Overloaded):
-                if known is None:
+                if status is None:
                     raise
                 break  # it was undecided in the last answer
-        return as_answer(made, known)
+        return as_answer(checked, status)
 
     async def decide(
         self,
@@ -197,26 +197,26 @@ class RequestExecutor:
             raise Unavailable("no node has told the cluster's id; try again when a majority of the nodes runs")
         return self._nodes.cluster.id
 
-    async def ask(self, operation: Operation[R, A], given: tuple[Any, ...], timeout: float) -> A:
+    async def ask(self, operation: Operation[R, A], args: tuple[Any, ...], timeout: float) -> A:
         """Send any operation to the nodes."""
         seconds = fields.seconds(timeout)
         at = operation.timeout_at
-        values = given if at < 0 else (*given[:at], fields.milliseconds(seconds), *given[at:])
+        values = args if at < 0 else (*args[:at], fields.milliseconds(seconds), *args[at:])
         request: Any = operation.given(*values)
         try:
             return await self._answer(operation, request, self._nodes.runtime.time() + seconds)
         except FateUnknown as lost:
             if lost.failure is codes.SILENT:  # the caller may repeat it, and should reach another node
-                self._nodes.deal(self._nodes.runtime.time())
+                self._nodes.next_round_robin(self._nodes.runtime.time())
             if operation.settles:
                 raise _in_doubt(request, lost) from None
             raise Unavailable(
                 f"whether it was done is not known: {lost.link} was asked ({lost}); look, and ask again only if it was not"
             ) from None
 
-    async def ask_at(self, link: Link, deadline: float, operation: Operation[R, A], *given: Any) -> A:
+    async def ask_at(self, link: Link, deadline: float, operation: Operation[R, A], *args: Any) -> A:
         """Send it to one node, without a retry."""
-        call = Call(operation, operation.given(*given))
+        call = Call(operation, operation.given(*args))
         conn = await link.open(deadline, any_cluster=operation.any_cluster)
         if conn is None:
             raise Unavailable(link.why)
@@ -232,44 +232,44 @@ class RequestExecutor:
         nodes = self._nodes
         call = Call(operation, request)
         now = nodes.runtime.time()
-        link = nodes.deal(now) if nodes.is_dealing else nodes.in_use
+        link = nodes.next_round_robin(now) if nodes.is_round_robin else nodes.in_use
         conn = link.ready
         try:
             if conn is None:
-                return call.read(await self._persist(Failover(call, nodes, deadline, grace)))
+                return call.read(await self._send_with_failover(Failover(call, nodes, deadline, grace)))
             share = share_of(call, deadline - now, len(nodes.links))
             reply = await link.put(
-                conn, operation.method, call.params(share, link.version), now + share + failover.PATIENCE_S, call.mute_s
+                conn, operation.method, call.params(share, link.version), now + share + PATIENCE_S, call.mute_s
             )
             if type(reply) is not RpcError:
                 return call.read(reply)
-            tries = Failover(call, nodes, deadline, grace, last=link)
-            tries.judge(link, reply)
-            return call.read(await self._persist(tries))
+            failover = Failover(call, nodes, deadline, grace, last=link)
+            failover.judge(link, reply)
+            return call.read(await self._send_with_failover(failover))
         except (Unavailable, ForgottenTxid) as error:
             error.txid = getattr(request, "txid", None)
             raise
 
-    async def _persist(self, tries: Failover) -> Any:
+    async def _send_with_failover(self, failover: Failover) -> Any:
         try:
-            link, result = await tries.run()
+            link, result = await failover.run()
         except (Unavailable, InDoubt):
             self._nodes.failing = True
             raise
         self._nodes.use(link)
-        if tries.fate_unknown:
-            tries.check_known(result)
+        if failover.fate_unknown:
+            failover.check_known(result)
         return result
 
     async def _settle(self, txid: TxId, digest: str, lost: FateUnknown, deadline: float) -> Outcome:
         """Resolve a submit whose fate is unknown, at the other nodes first. TxidUsed if the payloads differ."""
         call = Call(operations.RESOLVE, operations.ResolveRequest(txid, limits.TIMEOUT_MS_MAX, digest))
-        tries = Failover(call, self._nodes, deadline, last=lost.link)
-        tries.touched(lost.link, str(lost))
-        known = call.read(await self._persist(tries))
-        if known.state is State.FORGOTTEN:
-            raise _unknown(txid, known)
-        found = _outcome(txid, known)
+        failover = Failover(call, self._nodes, deadline, last=lost.link)
+        failover.touched(lost.link, str(lost))
+        status = call.read(await self._send_with_failover(failover))
+        if status.state is State.FORGOTTEN:
+            raise _unknown(txid, status)
+        found = _outcome(txid, status)
         if found.committed:
             return found
         why = f"resolved after {lost.link} was lost ({lost}): {found.reason}"
@@ -292,16 +292,16 @@ def _unknown(txid: TxId, forgotten: TxnStatus) -> InDoubt:
     return DecisionLost(txid, forgotten.reason) if forgotten.code == LOST_CODE else InDoubt(txid, _OLDER)
 
 
-def as_answer(txid: TxId, known: TxnStatus) -> Answer:
+def as_answer(txid: TxId, status: TxnStatus) -> Answer:
     """The status of ``txid`` as a program gets it."""
     return Answer(
-        txid, known.state, known.reason, known.term, known.index, known.branch or None, known.cause, known.code
+        txid, status.state, status.reason, status.term, status.index, status.branch or None, status.cause, status.code
     )
 
 
-def _outcome(txid: TxId, known: TxnStatus) -> Outcome:
+def _outcome(txid: TxId, status: TxnStatus) -> Outcome:
     """The outcome of a settled transaction. Raises ForgottenTxid if it is neither COMMITTED nor ABORTED."""
-    if known.state is State.FORGOTTEN:
+    if status.state is State.FORGOTTEN:
         raise ForgottenTxid(
             f"txid {txid} is older than what the cluster remembers: nothing was recorded, and an earlier outcome is no longer "
             "known; use a new txid only if you know that it was not committed. If this txid is new, run raftcoord doctor",
@@ -309,11 +309,11 @@ def _outcome(txid: TxId, known: TxnStatus) -> Outcome:
         )
     return Outcome(
         txid,
-        known.state is State.COMMITTED,
-        known.reason,
-        known.term,
-        known.index,
-        known.branch or None,
-        known.cause,
-        known.code,
+        status.state is State.COMMITTED,
+        status.reason,
+        status.term,
+        status.index,
+        status.branch or None,
+        status.cause,
+        status.code,
     )

@@ -28,13 +28,13 @@ class Runtime(Protocol):
     def time(self) -> float:
         """Seconds, monotonic."""
 
-    async def rest(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         """Wait."""
 
-    def later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> Timer:
+    def call_later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> Timer:
         """Run ``work`` after that time, in the background."""
 
-    async def together(self, each: Sequence[Coroutine[Any, Any, _T]], is_enough: Callable[[_T], bool]) -> list[_T]:
+    async def gather_until(self, each: Sequence[Coroutine[Any, Any, _T]], is_enough: Callable[[_T], bool]) -> list[_T]:
         """Run all concurrently. Returns the results in the order in which they end, up to the first that ``is_enough``."""
 
 

@@ -11,17 +11,20 @@ SQLite transaction blocks the event loop, and a cancellation does not reach them
 
 from __future__ import annotations
 
+import random
 import threading
-from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord.api.operations import ALIVE
+from raftcoord.client.transport.blocking_link import BlockingLink, ThreadRuntime
+from raftcoord.client.transport.cluster_requests import Request
 from raftcoord.client.transport.link import Link
 from raftcoord.client.transport.nodes import Nodes
 from raftcoord.client.transport.requests import RequestExecutor
+from raftcoord.client.transport.settings import ClientSettings
 from raftcoord.errors import RaftcoordError
 from raftcoord.types import TxId
 
@@ -40,11 +43,18 @@ class _Period(NamedTuple):
 
 
 class SideChannel:
-    """The background requests of one client, to ``nodes``. Any thread may call its methods, and none of them blocks."""
+    """The background requests of one client. Any thread may call its methods, and none of them blocks.
 
-    def __init__(self, nodes: Nodes) -> None:
-        self._nodes = nodes
-        self._rules = RequestExecutor(nodes, TxId.new)
+    ``loop_nodes``: the connections of the event loop. Only a simulation uses them, because it has no threads.
+    """
+
+    def __init__(self, settings: ClientSettings, loop_nodes: Nodes) -> None:
+        self._runtime = ThreadRuntime()
+        self._links = [BlockingLink(each, settings, None, lambda conn: None) for each in settings.endpoints]
+        own_nodes = Nodes(settings, random.Random())
+        own_nodes.begin(self._links, self._runtime)
+        self._nodes = loop_nodes if settings.is_simulated else own_nodes
+        self._executor = RequestExecutor(self._nodes, TxId.new)
         self._periods: dict[TxId, _Period] = {}
         self._beating = threading.Lock()  # held by the loop that sends heartbeats
         self._waiting_for: set[Link] = set()
@@ -55,18 +65,24 @@ class SideChannel:
         """Whether a request of ``send`` is unfinished."""
         return bool(self._requests)
 
+    def close(self) -> None:
+        """Close the connections, and end the threads."""
+        for link in self._links:
+            link.close()
+        self._runtime.close()
+
     def start_heartbeats(self, txid: TxId, seconds: float) -> None:
         """Report that the program of ``txid`` is alive, until ``stop_heartbeats`` or for ``seconds``."""
         now = self._nodes.runtime.time()
         self._periods.setdefault(txid, _Period(now + _EVERY_S, now + seconds))
         if not self._beating.locked():
-            self._nodes.runtime.later(0, self._beat)
+            self._nodes.runtime.call_later(0, self._beat)
 
     def stop_heartbeats(self, txid: TxId) -> None:
         """The transaction has ended, or is left to the resolver."""
         self._periods.pop(txid, None)
 
-    def send(self, request: Callable[[RequestExecutor], Coroutine[Any, Any, object]]) -> None:
+    def send(self, request: Request[object]) -> None:
         """Run ``request`` in the background. If it fails, or too many are open, the reservations end at their timeout."""
         if len(self._requests) >= limits.BACKGROUND_REQUESTS_MAX:
             return
@@ -74,12 +90,12 @@ class SideChannel:
         async def run() -> None:
             try:
                 with suppress(RaftcoordError):
-                    await request(self._rules)
+                    await request(self._executor)
             finally:
                 self._requests.discard(run)
 
         self._requests.add(run)
-        self._nodes.runtime.later(0, run)
+        self._nodes.runtime.call_later(0, run)
 
     async def _beat(self) -> None:
         # The periods are checked again after the release, because ``start_heartbeats`` may have found the lock held.
@@ -92,7 +108,7 @@ class SideChannel:
     async def _beat_until_idle(self) -> None:
         runtime, idle_ticks, next_at = self._nodes.runtime, 0, 0.0
         while idle_ticks < _IDLE_TICKS and not self._is_closed:
-            await runtime.rest(_TICK_S)
+            await runtime.sleep(_TICK_S)
             now = runtime.time()
             idle_ticks = 0 if self._periods else idle_ticks + 1
             if now >= next_at and (due := self._due(now)):
@@ -100,7 +116,7 @@ class SideChannel:
                 for link in self._nodes.links:
                     if link not in self._waiting_for:  # a node that hangs must not delay the others
                         self._waiting_for.add(link)
-                        runtime.later(0, partial(self._report, link, due))
+                        runtime.call_later(0, partial(self._report, link, due))
 
     def _due(self, now: float) -> list[TxId]:
         """The transactions to report. Those that have reached their timeout are dropped."""
@@ -117,7 +133,7 @@ class SideChannel:
             with suppress(RaftcoordError):  # the node is down, or runs a release without heartbeats
                 for at in range(0, len(txids), limits.HEARTBEAT_TXIDS_MAX):
                     deadline = self._nodes.runtime.time() + _ANSWER_S
-                    await self._rules.ask_at(link, deadline, ALIVE, txids[at : at + limits.HEARTBEAT_TXIDS_MAX])
+                    await self._executor.ask_at(link, deadline, ALIVE, txids[at : at + limits.HEARTBEAT_TXIDS_MAX])
         finally:
             self._waiting_for.discard(link)
 

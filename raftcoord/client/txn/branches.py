@@ -1,4 +1,4 @@
-"""The branches of a transaction over databases: running a protocol on all of them, savepoints, and which of them have only read.
+"""The branches of a transaction over databases: running a protocol on all of them, and which of them have only read.
 
 Nothing else is sent to a branch while a protocol runs on it: the protocol is finished, or the connection is closed.
 """
@@ -9,24 +9,21 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from raftcoord.client.txn.calls import Calls
 from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.session import BaseSession
-from raftcoord.databases.steps import CannotPrepare, ConnectionLost, Statement, Steps
-from raftcoord.errors import AbortCause, RaftcoordError
+from raftcoord.databases.steps import CannotPrepare, ConnectionLost, Steps
+from raftcoord.errors import RaftcoordError
 
 
 class Enlisted:
     """A branch. ``place``: the schema of the resource's tables (Dialect.place)."""
 
-    def __init__(self, session: BaseSession, gid: Gid, place: str, known: KnownConnection) -> None:
+    def __init__(self, session: BaseSession, gid: Gid, place: str, facts: ConnectionFacts) -> None:
         self.session = session
         self.gid = gid
         self.place = place
-        self.known = known
-        self.fences: str | None = None
-        """The schema of the table of fences, once this branch has passed one."""
+        self.facts = facts
         self.touched = False
         """PREPARE was sent to it, or is about to be."""
         self.prepared = False
@@ -101,98 +98,15 @@ def files_first(branches: Sequence[Enlisted]) -> list[Enlisted]:
     return sorted(branches, key=lambda branch: (not branch.session.freezes, branch.started))
 
 
-# -- savepoints -------------------------------------------------------------------------------------------------------
-
-
-class Savepoints:
-    """The savepoints of one transaction. Each is set in every branch, under the same name.
-
-    A branch that begins later gets the open ones, so that its work is undone with the others'. If a savepoint was not set or
-    undone everywhere, the transaction cannot be committed: the branches would disagree.
-    """
-
-    def __init__(self, io: BlockIO, branches: Sequence[Enlisted], calls: Calls) -> None:
-        """``branches``: a list that grows."""
-        self._io = io
-        self._branches = branches
-        self._calls = calls
-        self._open: dict[str, Callable[[], None]] = {}
-        """By name: what takes back the calls of participants since then."""
-        self._count = 0
-        self._failed: tuple[Enlisted, RaftcoordError] | None = None
-        self._unfinished = 0
-        """Statements to all branches that have begun and not ended. An interrupted one stays in the count."""
-
-    async def set(self) -> str:
-        """Set one more, and return its name."""
-        self._count += 1
-        name = f"raftcoord_savepoint_{self._count}"
-        await self._execute(f"SAVEPOINT {name}")
-        self._open[name] = self._calls.mark()
-        return name
-
-    async def release(self, name: str) -> None:
-        """Keep the work since then."""
-        self._close(name)
-        await self._execute(f"RELEASE SAVEPOINT {name}")
-
-    async def go_back(self, name: str) -> None:
-        """Undo the work since then."""
-        self._unfinished += 1  # Ctrl-C may come after the calls are undone and before the branches are
-        if name in self._open:
-            self._open[name]()
-        self._close(name)
-        await self._execute(f"ROLLBACK TO SAVEPOINT {name}", f"RELEASE SAVEPOINT {name}")
-        self._unfinished -= 1
-
-    async def catch_up(self, session: BaseSession) -> None:
-        """Set the open savepoints in a branch that has just begun."""
-        for name in self._open:
-            await self._io.run(session, _statements(f"SAVEPOINT {name}"))
-
-    def failure(self) -> tuple[Enlisted | None, RaftcoordError] | None:
-        """Why the transaction cannot be committed, and which branch is to blame. None: it can."""
-        if self._unfinished:
-            return None, CannotPrepare(
-                "a savepoint of it was interrupted, so that the branches may not agree", AbortCause.OTHER
-            )
-        return self._failed
-
-    def spoil(self, branch: Enlisted, error: RaftcoordError) -> None:
-        """The transaction cannot be committed any more, even if the program catches that error."""
-        self._failed = self._failed or (branch, error)
-
-    def _close(self, name: str) -> None:
-        """Forget it, and those that were set after it."""
-        names = list(self._open)
-        for inner in names[names.index(name) :] if name in names else ():
-            del self._open[inner]
-
-    async def _execute(self, *statements: str) -> None:
-        """In every branch, even if one refuses."""
-        self._unfinished += 1
-        for branch in self._branches:
-            try:
-                await self._io.run(branch.session, _statements(*statements))
-            except BRANCH_ERRORS as error:
-                self.spoil(branch, error)
-        self._unfinished -= 1
-
-
-def _statements(*statements: str) -> Steps[None]:
-    for sql in statements:
-        yield Statement(sql, given=True)
-
-
 # -- what is remembered about connections -----------------------------------------------------------------------------
 #
 # Asking a branch whether it has only read costs a round trip, and mostly it has written. So a connection is asked in its first
-# transaction, again as long as it answers yes, and otherwise every LOOKS_EVERY-th time. A branch that is not asked is prepared.
+# transaction, again as long as it answers yes, and otherwise every ASK_EVERY-th time. A branch that is not asked is prepared.
 
-LOOKS_EVERY: Final = 16
+ASK_EVERY: Final = 16
 
 
-class KnownConnection:
+class ConnectionFacts:
     """Facts about a connection that its next transactions use again. They are valid while the connection lives."""
 
     __slots__ = ("always_ask", "places", "writes")
@@ -213,28 +127,28 @@ class KnownConnection:
         return False
 
 
-_known: weakref.WeakKeyDictionary[Any, KnownConnection] = weakref.WeakKeyDictionary()
+_facts: weakref.WeakKeyDictionary[Any, ConnectionFacts] = weakref.WeakKeyDictionary()
 
 
-def known(session: BaseSession) -> KnownConnection:
+def connection_facts(session: BaseSession) -> ConnectionFacts:
     """The record of its connection. A connection without weak references gets a new one each time."""
     try:
-        found = _known.get(session.lasting)
+        found = _facts.get(session.lasting)
         if found is None:
-            found = _known[session.lasting] = KnownConnection()
+            found = _facts[session.lasting] = ConnectionFacts()
     except TypeError:
-        return KnownConnection()
+        return ConnectionFacts()
     return found
 
 
 def worth_asking(branches: Sequence[Enlisted]) -> list[Enlisted]:
     """The branches to ask whether they have only read: all that can answer, or none."""
     telling = [branch for branch in branches if branch.session.dialect.tells_reads]
-    due = [branch for branch in telling if branch.known.is_due()]
+    due = [branch for branch in telling if branch.facts.is_due()]
     return telling if due else []
 
 
 def remember_readers(asked: Sequence[Enlisted], readers: Sequence[Enlisted]) -> None:
     """Note the answers."""
     for branch in asked:
-        branch.known.writes = 0 if branch in readers else LOOKS_EVERY - 1
+        branch.facts.writes = 0 if branch in readers else ASK_EVERY - 1

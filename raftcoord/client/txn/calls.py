@@ -13,14 +13,19 @@ The nodes do not know the other participants that hold a reservation, so the pro
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from raftcoord import limits
 from raftcoord.api import operations
 from raftcoord.api.fields import milliseconds, seconds
+from raftcoord.client.transport.cluster_requests import bounded
 from raftcoord.client.transport.requests import RequestExecutor
-from raftcoord.client.txn.io import BlockIO, bounded
+from raftcoord.client.txn.abort_reason import AbortReason
+from raftcoord.client.txn.io import BlockIO
+from raftcoord.client.txn.rollback_only import RollbackOnly
+from raftcoord.client.txn.services import ClientServices
 from raftcoord.errors import (
     AbortCause,
     Aborted,
@@ -45,8 +50,11 @@ _REPEAT_PAUSE_S: Final = 0.02
 class Calls:
     """The calls of one transaction. ``prepared``: participants that have voted yes. ``unsure``: those that may be prepared."""
 
-    def __init__(self, io: BlockIO, txid: TxId) -> None:
+    def __init__(self, io: BlockIO, services: ClientServices, txid: TxId, rollback_only: RollbackOnly) -> None:
         self._io = io
+        self._requests = services.requests
+        self._side_channel = services.side_channel
+        self._rollback_only = rollback_only
         self._txid = txid
         self.called: set[str] = set()
         self.prepared: list[str] = []
@@ -57,7 +65,6 @@ class Calls:
         """The recorded decision is the proposed one, so the nodes deliver it to ``names``."""
         self._taken_back: list[str] = []
         self._finished: set[str] = set()
-        self._failure: tuple[str, str | None, AbortCause, str | None] | None = None
 
     def __bool__(self) -> bool:
         """Whether a participant may be prepared."""
@@ -76,20 +83,20 @@ class Calls:
         """Those of ``unfinished`` to which no node delivers an outcome by itself."""
         return tuple(name for name in self.unfinished() if not self.are_named or name in self._taken_back)
 
-    def failure(self) -> Aborted | None:
-        """The reason if this transaction can only be aborted.
-
-        A new exception each time, because a raised one keeps its frames alive.
-        """
-        self._note_unfinished()
-        return None if self._failure is None else Aborted(self._txid, *self._failure)
-
-    def _note_unfinished(self) -> None:
-        """Note a call without a vote: it was interrupted, or another task still waits for it."""
-        if self.unsure and self._failure is None:
+    def note_unfinished(self) -> None:
+        """Allow only a rollback if a call has no vote: it was interrupted, or another task still waits for it."""
+        if self.unsure:
             name = self.unsure[0]
             reason = f"the call of participant {name!r} was interrupted or has not ended, and it may have prepared"
-            self._failure = reason, name, AbortCause.NO_ANSWER, None
+            self._abort(reason, name, AbortCause.NO_ANSWER)
+
+    def _abort(self, reason: str, branch: str | None, cause: AbortCause, code: str | None = None) -> Aborted:
+        """Allow only a rollback, and return the exception to raise.
+
+        The stored exception is another one, because a raised one keeps its frames alive.
+        """
+        self._rollback_only.set(Aborted(self._txid, reason, branch, cause, code))
+        return Aborted(self._txid, reason, branch, cause, code)
 
     # -- calling --------------------------------------------------------------------------------------------------
 
@@ -111,8 +118,7 @@ class Calls:
         except InDoubt as error:
             cause = error.cause if isinstance(error, VoteMissing) else AbortCause.CONNECTION_LOST
             reason = f"{error.why}; it may have prepared, so this transaction can only be aborted"
-            self._failure = reason, name, cause, None
-            raise Aborted(self._txid, *self._failure) from None
+            raise self._abort(reason, name, cause) from None
         except RaftcoordError as error:
             self.unsure.remove(name)  # it was not asked
             self.called.discard(name)
@@ -139,14 +145,16 @@ class Calls:
             used_s = io.time() - began if lost else 0.0
             held_ms = milliseconds(bounded(left - used_s))
             try:
-                vote = await io.ask(operations.CALL, self._txid, name, payload, held_ms, seconds=patience_s - used_s)
+                vote = await self._requests.ask(
+                    operations.CALL, self._txid, name, payload, held_ms, seconds=patience_s - used_s
+                )
             except (VoteMissing, DecisionLost):
                 raise
             except InDoubt as error:
                 lost.append(error.why)
                 if len(lost) > limits.MEMBERS_MAX or io.time() + _REPEAT_PAUSE_S >= began + patience_s:
                     raise
-                await io.rest(_REPEAT_PAUSE_S)
+                await io.sleep(_REPEAT_PAUSE_S)
             except RaftcoordError:
                 if lost:
                     raise InDoubt(self._txid, lost[0]) from None
@@ -158,15 +166,16 @@ class Calls:
 
     async def _aborted_elsewhere(self, used: TxidUsed) -> Aborted:
         """The exception for a txid that has a decision. Only this block can propose COMMIT, so the decision is ABORT."""
-        self._failure = str(used), None, AbortCause.DECIDED_ELSEWHERE, None
-        try:
-            known = await self._io.ask(operations.STATUS, self._txid, seconds=limits.RELEASE_WAIT_MS / 1000)
-        except RaftcoordError:
-            pass
-        else:
-            if known.state is State.ABORTED and known.cause is not None:
-                self._failure = known.reason, known.branch or None, known.cause, known.code
-        return Aborted(self._txid, *self._failure)
+        unexplained = Aborted(self._txid, str(used), None, AbortCause.DECIDED_ELSEWHERE)
+        self._rollback_only.begin(unexplained)
+        reason = AbortReason(str(used), AbortCause.DECIDED_ELSEWHERE)
+        with suppress(RaftcoordError):
+            status = await self._requests.ask(operations.STATUS, self._txid, seconds=limits.RELEASE_WAIT_MS / 1000)
+            if status.state is State.ABORTED and status.cause is not None:
+                reason = AbortReason(status.reason, status.cause, status.branch or None, status.code)
+        error = self._abort(reason.reason, reason.branch, reason.cause, reason.code)
+        self._rollback_only.end(unexplained)
+        return error
 
     # -- releasing ------------------------------------------------------------------------------------------------
 
@@ -177,7 +186,7 @@ class Calls:
         def take_back() -> None:
             if self.is_closed or self._io.is_child():
                 return
-            self._note_unfinished()  # otherwise a yes that arrives later would count, although the call was undone
+            self.note_unfinished()  # otherwise a yes that arrives later would count, although the call was undone
             undone = self.prepared[kept:]
             del self.prepared[kept:]  # first: a participant must not be released while a COMMIT could name it
             if undone:
@@ -187,10 +196,10 @@ class Calls:
 
     def _release_later(self, names: Sequence[str]) -> None:
         self._taken_back += names
-        self._io.side_channel.send(partial(self._take_back, tuple(names)))
+        self._side_channel.send(partial(self._take_back, tuple(names)))
 
-    async def _take_back(self, names: tuple[str, ...], rules: RequestExecutor) -> None:
-        await rules.ask(operations.TAKE_BACK, (self._txid, names), BACKGROUND_S)
+    async def _take_back(self, names: tuple[str, ...], executor: RequestExecutor) -> None:
+        await executor.ask(operations.TAKE_BACK, (self._txid, names), BACKGROUND_S)
         self._finished.update(names)
 
     async def finish(self, names: tuple[str, ...], seconds: float) -> None:
@@ -198,5 +207,5 @@ class Calls:
 
         Raises LocalProtocolError if the node runs a release without this request, and another RaftcoordError after ``seconds``.
         """
-        await self._io.ask(operations.FINISH, self._txid, names, seconds=seconds)
+        await self._requests.ask(operations.FINISH, self._txid, names, seconds=seconds)
         self._finished.update(names)

@@ -22,8 +22,8 @@ _block: Final[ContextVar[ref[TransactionBlock] | None]] = ContextVar("raftcoord_
 class TransactionBlock:
     """A ``with`` block around one transaction."""
 
-    def __init__(self, client: object, committing: ClientCoordinator) -> None:
-        self._committing = committing
+    def __init__(self, client: object, coordinator: ClientCoordinator) -> None:
+        self._coordinator = coordinator
         self._entered = False
         self._owner = client
         self._token: Token[ref[TransactionBlock] | None] | None = None
@@ -33,16 +33,25 @@ class TransactionBlock:
         """The transaction's id. After you have read it, the nodes decide the transaction, even over one database, so that
         ``client.resolve(txid)`` returns the outcome after any crash. None: a single database had already committed it.
         """
-        return self._committing.txid
+        return self._coordinator.txid
 
     @property
     def outcome(self) -> Outcome | None:
         """The outcome that the ledger has recorded. None: it has recorded none, or the block has not ended."""
-        return self._committing.outcome
+        return self._coordinator.outcome
 
     def mark_calls(self) -> Callable[[], None]:
         """For integrations that undo their own savepoints: returns a function that takes back the calls made from here on."""
-        return self._committing.mark_calls()
+        return self._coordinator.mark_calls()
+
+    @property
+    def is_over(self) -> bool:
+        """For integrations: whether the commit or the rollback has begun."""
+        return self._coordinator.is_over
+
+    def wait_for_completion(self) -> None:
+        """For integrations: end this block as if it had been created with ``wait="completed"``."""
+        self._coordinator.wait_for_completion()
 
     def _enter(self) -> None:
         if self._entered:
@@ -61,7 +70,7 @@ class TransactionBlock:
 
     def _check_open(self) -> None:
         """Raise LocalProtocolError outside of the block."""
-        if not self._entered or self._committing.is_over:
+        if not self._entered or self._coordinator.is_over:
             raise LocalProtocolError("this is only possible inside the block: with client.transaction() as tx: ...")
 
     def _check_enlistment(self, connection: Any, branch: object) -> Branch:
@@ -70,14 +79,14 @@ class TransactionBlock:
             raise LocalProtocolError(
                 "enlist connections inside the block: with client.transaction() as tx: tx.enlist(...)"
             )
-        return self._committing.check_enlistment(connection, branch)
+        return self._coordinator.check_enlistment(connection, branch)
 
 
 def warn_inside(client: object, method: str) -> None:
     """Warn if ``client.method`` is called inside a block of the same client."""
     found = _block.get()
     block = None if found is None else found()
-    if block is not None and block._owner is client and not block._committing.is_over:
+    if block is not None and block._owner is client and not block.is_over:
         warnings.warn(
             f"{method}() inside a transaction() block is a separate transaction: it is committed even if the block is rolled "
             "back. Call it after the block, if the block has succeeded",

@@ -24,7 +24,7 @@ committed.
 After Ctrl-C or a cancellation nothing more is sent to any database: the connections are closed. The exception gets a note that
 says whether the transaction is committed. Called participants and locks are then released in the background.
 
-From the first call or prepare until the end of the block, the nodes get heartbeats (client/transport/side_channel.py).
+From the first call or prepare until the end of the block, the nodes get heartbeats (transport/side_channel.py).
 So the resolver aborts the transaction only if the program is dead or paused, or its timeout has passed.
 """
 
@@ -37,25 +37,28 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from raftcoord import limits
+from raftcoord._internal.backoff import backoff
 from raftcoord.api import fields, operations
 from raftcoord.api.payloads import payload_with_token
 from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.client.txn.abort_reason import AbortReason, explained
 from raftcoord.client.txn.branches import (
     Enlisted,
-    Savepoints,
     ask_all,
+    connection_facts,
     files_first,
-    known,
     remember_readers,
     result_of,
     start_all,
     worth_asking,
 )
 from raftcoord.client.txn.calls import BACKGROUND_S, Calls
+from raftcoord.client.txn.fences import Fences
 from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
 from raftcoord.client.txn.locks import HeldLocks, TransactionLocks, names_of
-from raftcoord.databases.fences import moved, place_of, still_passed
+from raftcoord.client.txn.rollback_only import RollbackOnly
+from raftcoord.client.txn.savepoints import Savepoints
+from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Marks
 from raftcoord.databases.session import BaseSession
@@ -85,13 +88,11 @@ from raftcoord.errors import (
     RaftcoordError,
     Unavailable,
 )
-from raftcoord.telemetry.events import Acknowledged, Asking, Decided, Deciding, Delivering, Observers
+from raftcoord.telemetry.events import Acknowledged, Asking, Decided, Deciding, Delivering
 from raftcoord.types import Branch, Outcome, Payload, State, TxId, Verdict, checked_branch
 
-_GRACE_S: Final = limits.GRACE_MS_DEFAULT / 1000
-
-_LOOK_S_MIN: Final = 0.002
-_LOOK_S_MAX: Final = 0.05
+_POLL_S_MIN: Final = 0.002
+_POLL_S_MAX: Final = 0.05
 """Pause before a branch begins again in a database that another transaction uses (s)."""
 
 REPORT_S: Final = 1.0
@@ -106,10 +107,6 @@ _INTERRUPTED: Final = AbortReason("rolled back by the application: its commit di
 
 _log: Final = logging.getLogger("raftcoord.client")
 
-_TAKEN_BACK: Final = (
-    "its fence was taken back by a rollback inside the block, or was interrupted; pass it before any savepoint"
-)
-
 
 class CommitStage(enum.Enum):
     """How far the commit has come, in the words of the note that an interrupting exception gets."""
@@ -123,20 +120,16 @@ class CommitStage(enum.Enum):
 
 
 class ClientCoordinator:
-    """One transaction. ``timeout``: seconds from now.
+    """Coordinates one transaction. ``timeout``: seconds from now.
 
-    ``resources``: the names that branches may have; none: any. ``grace``: seconds after ``timeout`` in which a decided
-    transaction is still finished. ``locks``: held until the transaction is complete. ``wait``: see Client.transaction.
+    ``locks``: held until the transaction is complete. ``wait``: see Client.transaction.
     """
 
     def __init__(
         self,
         io: BlockIO,
-        txid: TxId,
+        services: ClientServices,
         timeout: float,
-        resources: frozenset[str],
-        grace: float = _GRACE_S,
-        events: Observers | None = None,
         locks: TransactionLocks | None = None,
         wait: str = fields.DECIDED,
     ) -> None:
@@ -147,13 +140,17 @@ class ClientCoordinator:
         self.timeout = timeout
         self.locks = locks
         self._io = io
-        self._txid = txid
-        self._events = Observers(io.time) if events is None else events
-        self._resources = resources
+        self._services = services
+        self._requests = services.requests
+        self._side_channel = services.side_channel
+        self._events = services.events
+        self._txid = txid = services.settings.new_txid()
+        self._resources = services.settings.resources
         self._deadline = io.time() + timeout
-        io.answer_by = self._deadline + grace
+        io.answer_by = self._deadline + services.settings.grace
         self._stage = CommitStage.OPEN
-        self._was_read = False
+        self._must_record = False
+        """The nodes must record the outcome: the txid was read, a participant was called, or locks are held."""
         self._was_refused = False
         """The program got an error with the txid. If it continues, that counts as reading the txid."""
         self._is_local = False
@@ -163,14 +160,14 @@ class ClientCoordinator:
         self._branches: list[Enlisted] = []
         self._readers: list[Enlisted] = []
         """The branches that were found to have only read."""
-        self._calls = Calls(io, txid)
+        self._rollback_only = RollbackOnly()
+        self._calls = Calls(io, services, txid, self._rollback_only)
         self._why = _INTERRUPTED
         """The reason to record if it is aborted."""
         self._left_to_resolver: tuple[str, ...] = ()
         """The databases that this program could not commit after the decision."""
-        self.savepoints = Savepoints(io, self._branches, self._calls)
-        self._fences: dict[Enlisted, dict[str, int]] = {}
-        """The fences that it has passed or was about to pass: the token of each lock, by branch."""
+        self.savepoints = Savepoints(io, self._branches, self._calls, self._rollback_only)
+        self._fences = Fences(io, txid, self._rollback_only)
 
     @property
     def txid(self) -> TxId | None:
@@ -178,7 +175,7 @@ class ClientCoordinator:
 
         Another thread may read it while ``commit`` begins. Each side sets its own flag before it reads the other's.
         """
-        self._was_read = True
+        self._must_record = True
         return None if self._is_local else self._txid
 
     @property
@@ -190,6 +187,10 @@ class ClientCoordinator:
         """The exception for this transaction if nothing of it is committed."""
         return Aborted(self._txid, reason, branch, cause)
 
+    def wait_for_completion(self) -> None:
+        """Behave as with ``wait="completed"``."""
+        self._waits_for_all = True
+
     def left(self) -> float:
         """Seconds until the timeout."""
         return self._deadline - self._io.time()
@@ -200,10 +201,10 @@ class ClientCoordinator:
         """Before the first branch. Raises NotLocked or Deadlock, or Unavailable; nothing was begun then."""
         if self.locks is None:
             return
-        self._was_read = True  # the nodes release the locks when the outcome is recorded, so it has to be
-        self._cluster = await self._io.admit(self._txid, self.left())
+        self._must_record = True  # the nodes release the locks when the outcome is recorded, so it has to be
+        self._cluster = await self._requests.admit(self._txid, self.left())
         try:
-            await self.locks.take(self._io, self._txid, self.left)
+            await self.locks.take(self._requests, self._txid, self.left)
         except GeneratorExit:
             raise
         except BaseException as error:
@@ -233,10 +234,10 @@ class ClientCoordinator:
         """
         name = checked_branch(branch)
         if self._resources and name not in self._resources:
-            known = ", ".join(sorted(self._resources))
+            names = ", ".join(sorted(self._resources))
             raise ConfigError(
                 f"cluster.yaml names no resource {name!r}, so no resolver would finish that branch after a crash; its resources "
-                f"are {known}"
+                f"are {names}"
             )
         if self.is_over:
             raise LocalProtocolError("this transaction is over; begin a new one")
@@ -261,11 +262,11 @@ class ClientCoordinator:
         await self._io.check_fit(session)
         if not self._cluster:
             try:
-                self._cluster = await self._io.admit(self._txid, self.left())
+                self._cluster = await self._requests.admit(self._txid, self.left())
             except (Unavailable, ForgottenTxid):
                 self._was_refused = True
                 raise
-            self._was_read |= self._was_refused
+            self._must_record |= self._was_refused
             if session.is_closed():  # it was lost while the nodes were asked
                 session.check_fit()
         try:
@@ -282,7 +283,7 @@ class ClientCoordinator:
 
     async def _enlist(self, session: BaseSession, cluster: str) -> None:
         gid = Gid(cluster, self._txid, session.branch)
-        connection, leads_to = known(session), (cluster, session.branch)
+        connection, leads_to = connection_facts(session), (cluster, session.branch)
         place = connection.places.get(leads_to)
         marks = await self._begin(session, gid, checked=place is not None)
         if marks and place is None and session.database.joins and not session.joined:
@@ -307,8 +308,8 @@ class ClientCoordinator:
 
         That is not left to SQLite: in an event loop, a statement that blocks would also stop the transaction that uses the file.
         """
-        until, pause_s = self._io.time() + min(session.lock_wait_s, self.left()), _LOOK_S_MIN
-        has_entered = False
+        until = self._io.time() + min(session.lock_wait_s, self.left())
+        has_entered, failures = False, 0
         while True:
             try:
                 if not has_entered:
@@ -318,10 +319,11 @@ class ClientCoordinator:
             except (Occupied, SqlError) as error:
                 if not isinstance(error, Occupied) and error.code not in session.database.transient:
                     raise
+                pause_s = backoff(failures, _POLL_S_MIN, _POLL_S_MAX)
                 if self._io.time() + pause_s > until:
                     raise Occupied(str(error)) from None
-            await self._io.rest(pause_s)
-            pause_s = min(2 * pause_s, _LOOK_S_MAX)
+            await self._io.sleep(pause_s)
+            failures += 1
 
     async def name_again(self, session: BaseSession) -> None:
         """Set the name of a branch again, in a database where a branch may begin inside a transaction."""
@@ -337,10 +339,10 @@ class ClientCoordinator:
                 f"{participant!r} is a database and no participant: enlist a connection to it, and work on that"
             )
         self._check_room()
-        self._was_read = True  # the participant asks the nodes for the outcome, so it has to be recorded
+        self._must_record = True  # the participant asks the nodes for the outcome, so it has to be recorded
         if self.locks is not None:
             payload = payload_with_token(payload, self.locks.token)
-        self._io.side_channel.start_heartbeats(self._txid, self.left())
+        self._side_channel.start_heartbeats(self._txid, self.left())
         return await self._calls.call(participant, payload, timeout, self.left())
 
     def mark_calls(self) -> Callable[[], None]:
@@ -362,51 +364,13 @@ class ClientCoordinator:
             )
         try:
             for lock in names:
-                await self._pass(branch, lock, held.token)
+                await self._fences.pass_fence(branch, lock, held.token)
         except LockLost as error:
-            self.savepoints.spoil(branch, CannotPrepare(str(error), AbortCause.LOCKED))
+            self._rollback_only.set(CannotPrepare(str(error), AbortCause.LOCKED), branch)
             raise LockLost(f"{error}; nothing of this transaction is committed") from None
         except BRANCH_ERRORS as error:
-            self.savepoints.spoil(branch, error)
+            self._rollback_only.set(error, branch)
             raise self._reason(error, branch) from error.__cause__
-
-    async def _pass(self, branch: Enlisted, lock: str, token: int) -> None:
-        """Pass the fence of one lock, once per transaction: the commit checks that this was never undone."""
-        passed = self._fences.setdefault(branch, {})
-        if lock in passed:
-            if passed[lock] != token:
-                raise LockLost(f"the lock {lock!r} was given up or lost after this transaction had passed its fence")
-            return
-        passed[lock] = token
-        name, database = branch.gid.branch, branch.session.database
-        if branch.fences is None:
-            branch.fences = branch.place or await self._io.run(branch.session, place_of(database))
-        newest = await self._io.run(branch.session, moved(database, lock, token, self._mark, branch.fences))
-        if newest > token:
-            raise LockLost(
-                f"a later holder of the lock {lock!r} has worked in {name} (token {newest}, and this one has {token})"
-            )
-
-    @property
-    def _mark(self) -> int:
-        """The number that identifies this transaction in its fences: the random bits of the txid, which fit into a BIGINT."""
-        return int.from_bytes(self._txid[8:]) % (1 << 62)
-
-    async def _check_fences(self) -> None:
-        """A rollback to a savepoint, also a framework's, undoes the fences passed since, so a later holder may have passed."""
-        for branch, tokens in self._fences.items():
-            if branch.session.is_failed():
-                continue  # it cannot be committed, and its database gives the reason
-            database = branch.session.database
-            try:
-                stand = await self._io.run(
-                    branch.session, still_passed(database, tokens, self._mark, branch.fences or "")
-                )
-            except BRANCH_ERRORS as error:
-                await self._give_up(branch, error)
-            else:
-                if not stand:
-                    await self._give_up(branch, CannotPrepare(_TAKEN_BACK))
 
     # -- the end of the block -----------------------------------------------------------------------------------------
 
@@ -429,26 +393,26 @@ class ClientCoordinator:
                 try:
                     await work
                 finally:
-                    self._io.side_channel.stop_heartbeats(self._txid)
+                    self._side_channel.stop_heartbeats(self._txid)
             except GeneratorExit:
                 raise
             except BaseException as error:
-                await self._let_go()
+                await self._close_branches()
                 if isinstance(error, RaftcoordError):
                     await self._release()
                 raise
-            await self._let_go()
+            await self._close_branches()
             await self._release()
         except (GeneratorExit, RaftcoordError):
             raise
         except BaseException as error:
-            self._io.side_channel.stop_heartbeats(self._txid)  # again, in case Ctrl-C has interrupted that
+            self._side_channel.stop_heartbeats(self._txid)  # again, in case Ctrl-C has interrupted that
             self._release_later()
             branch = next((each.gid.branch for each in self._writers()), "")
             error.add_note(f"{self._name()}: {self._stage.value.format(branch=branch)}")
             raise
 
-    async def _let_go(self) -> None:
+    async def _close_branches(self) -> None:
         """Close the connections that are still open, and release the locks unless the transaction may be committed."""
         try:
             await self._io.close_all(branch.session for branch in self._branches if not branch.ended)
@@ -469,7 +433,7 @@ class ClientCoordinator:
 
     async def _commit(self) -> None:
         self._is_local = _can_commit_alone(self._branches)
-        if self._was_read:
+        if self._must_record:
             self._is_local = False
         for branch in self._branches:
             branch.session.taken_back()
@@ -477,13 +441,10 @@ class ClientCoordinator:
                 branch.session.check_held()
             except BranchEnded as error:
                 await self._give_up(branch, error)
-        if failure := self.savepoints.failure():
+        self._calls.note_unfinished()
+        await self._fences.verify()
+        if failure := self._rollback_only.failure():
             await self._give_up(*failure)
-        if failed := self._calls.failure():
-            self._why = explained(failed)
-            await self._abandon()
-            raise failed
-        await self._check_fences()
         await self._find_readers()
         if not self._is_local:
             await self._prepare_all()
@@ -498,7 +459,7 @@ class ClientCoordinator:
         The abort is recorded if a participant waits for it, or if the program has read the txid and may resolve it.
         """
         await self._roll_back_all()
-        if self._calls.unfinished() or (self._was_read and not _is_outage(because)):
+        if self._calls.unfinished() or (self._must_record and not _is_outage(because)):
             await self._record_abort()
 
     async def _record_abort(self) -> None:
@@ -508,8 +469,9 @@ class ClientCoordinator:
 
     async def _propose_abort(self) -> None:
         reason, cause, branch, code = self._why
-        outcome = self.outcome = await self._io.decide(
-            self._txid, Verdict.ABORT, self._calls.names, reason, RECORD_ABORT_S, cause=cause, branch=branch, code=code
+        names, grace = self._calls.names, self._services.settings.grace
+        outcome = self.outcome = await self._requests.decide(
+            self._txid, Verdict.ABORT, names, reason, RECORD_ABORT_S, grace, cause=cause, branch=branch, code=code
         )
         self._calls.are_named = outcome.reason == reason  # otherwise another ABORT came first
 
@@ -522,13 +484,13 @@ class ClientCoordinator:
         if self._is_local:  # there is one branch at most
             return
         if asked := worth_asking(self._branches):
-            self._readers = await self._ask_all(asked, self._look)
+            self._readers = await self._ask_all(asked, self._has_only_read)
             remember_readers(asked, self._readers)
             self._is_local = _can_commit_alone(self._writers())
-            if self._was_read:
+            if self._must_record:
                 self._is_local = False
 
-    def _look(self, branch: Enlisted) -> Steps[bool]:
+    def _has_only_read(self, branch: Enlisted) -> Steps[bool]:
         branch.session.check_work()
         return branch.session.dialect.has_only_read(branch.gid)
 
@@ -537,7 +499,7 @@ class ClientCoordinator:
         for branch in self._readers:
             try:
                 await self._io.run(
-                    branch.session, branch.session.dialect.commit_one_phase(branch.gid, self._io.patience_s())
+                    branch.session, branch.session.dialect.commit_one_phase(branch.gid, self._io.time_limit_s())
                 )
             except BRANCH_ERRORS:
                 await self._close(branch)
@@ -546,7 +508,7 @@ class ClientCoordinator:
 
     async def _commit_alone(self, branch: Enlisted) -> None:
         session = branch.session
-        patience_s = self._io.patience_s()
+        patience_s = self._io.time_limit_s()
         try:
             self._check_time()
             self._stage = CommitStage.COMMITTING_ALONE
@@ -568,7 +530,7 @@ class ClientCoordinator:
         await self._clean(branch)
 
     async def _prepare_all(self) -> None:
-        self._io.side_channel.start_heartbeats(self._txid, self.left())
+        self._side_channel.start_heartbeats(self._txid, self.left())
         for branch in self._writers():
             branch.touched = True
         await self._ask_all(self._writers(), self._prepare)
@@ -598,7 +560,9 @@ class ClientCoordinator:
             self._events.tell(Deciding(self._txid, Verdict.COMMIT, names))
         try:
             self._stage = CommitStage.PROPOSED
-            outcome = self.outcome = await self._io.decide(self._txid, Verdict.COMMIT, names, "", self.left())
+            outcome = self.outcome = await self._requests.decide(
+                self._txid, Verdict.COMMIT, names, "", self.left(), self._services.settings.grace
+            )
         except (Unavailable, Overloaded, FutureTxid, ForgottenTxid) as error:  # it was certainly not proposed
             self._stage = CommitStage.OPEN
             await self._roll_back_all()
@@ -648,25 +612,25 @@ class ClientCoordinator:
         """Report the branches complete: in the background, or now if that releases locks."""
         if self.locks is not None:
             try:
-                await self._io.ask(operations.COMPLETE, self._txid, done, seconds=REPORT_S)
+                await self._requests.ask(operations.COMPLETE, self._txid, done, seconds=REPORT_S)
             except RaftcoordError:
                 pass
             else:
                 return
-        self._io.complete_later(self._txid, done)
+        self._services.complete_later(self._txid, done)
 
     # -- rolling back -------------------------------------------------------------------------------------------------
 
     async def _give_up(self, failed: Enlisted | None, error: RaftcoordError) -> None:
         """COMMIT was not proposed: roll back, record the abort if a branch may be prepared, and raise the reason."""
         if failed is not None and isinstance(error, Unpreparable):
-            failed.known.always_ask = True
+            failed.facts.always_ask = True
         left_over = any(branch.prepared for branch in self._branches)
         if failed is not None and isinstance(error, ConnectionLost):
             await self._close(failed)
         self._why = explained(self._reason(error, failed))
         await self._roll_back_all()
-        if left_over or self._was_read:
+        if left_over or self._must_record:
             await self._record_abort()
         raise self._reason(error, failed) from error.__cause__
 
@@ -711,10 +675,10 @@ class ClientCoordinator:
         waiting = {*self._left_to_resolver, *self._calls.unfinished()}
         while waiting and self.left() > 0:
             with contextlib.suppress(RaftcoordError):
-                row = await self._io.ask(operations.SHOW, self._txid, seconds=self.left())
+                row = await self._requests.ask(operations.SHOW, self._txid, seconds=self.left())
                 if row is not None:
                     waiting.intersection_update(row["outstanding"])
-            await self._io.rest(_LOOK_S_MAX if waiting else 0)
+            await self._io.sleep(_POLL_S_MAX if waiting else 0)
         if waiting:
             _log.warning(
                 "transaction %s is decided, but %s had not carried out the outcome at its timeout; see raftcoord txn why %s",
@@ -741,15 +705,15 @@ class ClientCoordinator:
         holds_locks = self.locks is not None and self._stage is not CommitStage.PROPOSED
         must_abort = self.outcome is None and bool(left or holds_locks)
 
-        async def release(rules: RequestExecutor) -> None:
+        async def release(executor: RequestExecutor) -> None:
             if must_abort:
                 with contextlib.suppress(ForgottenTxid):
-                    await rules.decide(txid, Verdict.ABORT, names, reason, BACKGROUND_S, 0.0, cause, branch, code)
+                    await executor.decide(txid, Verdict.ABORT, names, reason, BACKGROUND_S, 0.0, cause, branch, code)
             if left:
-                await rules.ask(operations.FINISH, (txid, left), BACKGROUND_S)
+                await executor.ask(operations.FINISH, (txid, left), BACKGROUND_S)
 
         if must_abort or left:
-            self._io.side_channel.send(release)
+            self._side_channel.send(release)
 
     # -- texts --------------------------------------------------------------------------------------------------------
 
@@ -766,6 +730,8 @@ class ClientCoordinator:
     def _reason(self, error: RaftcoordError, branch: Enlisted | None) -> RaftcoordError:
         """The exception for the program if COMMIT was not proposed because of ``error``."""
         name = None if branch is None else branch.gid.branch
+        if isinstance(error, Aborted):
+            return Aborted(self._txid, error.reason, error.branch, error.cause, error.code)
         if isinstance(error, BranchEnded):
             return LocalProtocolError(
                 f"branch {name!r} of {self._name()}: {error}. The other branches were rolled back; what the block "

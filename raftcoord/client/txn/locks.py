@@ -13,17 +13,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 from raftcoord import limits
 from raftcoord.api import operations
 from raftcoord.api.fields import milliseconds
-from raftcoord.api.locks import LockAnswer, lock_names
+from raftcoord.api.locks import LockAnswer, SubmittedLocks, lock_names
+from raftcoord.client.transport.cluster_requests import ClusterRequests
 from raftcoord.errors import Deadlock, InDoubt, LocalProtocolError, NotLocked, RaftcoordError
 from raftcoord.types import TicketState, TxId
-
-if TYPE_CHECKING:
-    from raftcoord.client.txn.io import BlockIO
 
 
 @dataclass
@@ -54,14 +52,6 @@ def names_of(held: HeldLocks) -> tuple[str, ...]:
     return held.names
 
 
-class SubmittedLocks(NamedTuple):
-    """The part of a submit request about locks; see SubmitRequest."""
-
-    names: tuple[str, ...]
-    program: str
-    flow: int
-
-
 class TransactionLocks:
     """The locks ``names`` for one transaction of ``program``.
 
@@ -90,13 +80,13 @@ class TransactionLocks:
                 self.forget()
             raise
 
-    async def take(self, io: BlockIO, txid: TxId, left: Callable[[], float]) -> None:
+    async def take(self, requests: ClusterRequests, txid: TxId, left: Callable[[], float]) -> None:
         """Take them for a transaction that this program decides. Raises NotLocked if they are not free in the time ``left``."""
         ttl_ms = min(milliseconds(max(left(), 0.0)) + limits.LOCK_TTL_MS_MIN, limits.LOCK_TTL_MS_MAX)
         lease, flow, called = str(txid), self._flow.number, ", ".join(self.names)
-        given = (lease, self._new_number(), self.names, False, self._program, flow, ttl_ms, False, True)
+        args = (lease, self._new_number(), self.names, False, self._program, flow, ttl_ms, False, True)
         while True:
-            answer: LockAnswer = await io.ask(operations.LOCK, *given, seconds=left())
+            answer: LockAnswer = await requests.ask(operations.LOCK, *args, seconds=left())
             match answer.state:
                 case TicketState.HELD:
                     self.token = answer.token

@@ -1,4 +1,4 @@
-"""``client.run(work)`` and ``@transactional``: run a function in a transaction, and again if nothing was committed.
+"""``client.run(work)``: runs a function in a transaction, and again if nothing was committed.
 
 The end of the transaction decides whether the function is repeated:
 
@@ -22,15 +22,15 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack, contextmanager
-from functools import partial, wraps
 from inspect import isasyncgen, isawaitable, isgenerator
 from time import sleep
-from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Final, TypeVar
 
+from raftcoord._internal.backoff import backoff
 from raftcoord._internal.user_code import await_result, call_blocking, check_signature, name_of
 from raftcoord.api.fields import DECIDED
-from raftcoord.client.transport.deadlines import ATTEMPTS, TIMEOUT_S
 from raftcoord.client.txn.coordinator import ClientCoordinator
+from raftcoord.client.txn.services import BlockClient
 from raftcoord.client.txn.transaction import AsyncTransaction, Transaction
 from raftcoord.databases.failures import transient_cause
 from raftcoord.errors import (
@@ -46,10 +46,6 @@ from raftcoord.errors import (
 )
 from raftcoord.types import Answer, State
 
-if TYPE_CHECKING:
-    from raftcoord.client.asynchronous import AsyncClient
-    from raftcoord.client.synchronous import Client
-
 log: Final = logging.getLogger("raftcoord.client")
 
 PAUSE_S_MIN: Final = 0.05
@@ -58,29 +54,26 @@ PAUSE_S_MAX: Final = 2.0
 _T = TypeVar("_T")
 
 
-class Attempts:
-    """The attempts of one call, at most ``count``."""
+class RetryPolicy:
+    """Decides whether to repeat a function, and when. It allows at most ``count`` attempts."""
 
     def __init__(self, count: int, rng: random.Random) -> None:
         if type(count) is not int or count < 1:
             raise LocalProtocolError(f"attempts is {count!r:.60}; give a whole number from 1 on")
         self._count = count
-        self._made = 0
-        self._longest_s = PAUSE_S_MIN
+        self._failures = 0
         self._rng = rng
 
     def pause_after(self, error: Exception) -> float | None:
         """Seconds until the next attempt, after one that was not committed; None: do not repeat it."""
-        self._made += 1
+        self._failures += 1
         if not is_retryable(error):
             return None
-        if self._made == self._count:
+        if self._failures == self._count:
             error.add_note(f"given up after {self._count} attempts")
             return None
-        longest_s, self._longest_s = self._longest_s, min(2 * self._longest_s, PAUSE_S_MAX)
-        return longest_s * (
-            0.5 + self._rng.random() / 2
-        )  # jitter, so that many programs do not retry at the same moment
+        jitter = 0.5 + self._rng.random() / 2  # so that many programs do not retry at the same moment
+        return backoff(self._failures - 1, PAUSE_S_MIN, PAUSE_S_MAX) * jitter
 
     async def pause_when_released(self, error: Exception, attempt: ClientCoordinator) -> float | None:
         """The same, after the participants of ``attempt`` have released their reservations."""
@@ -94,13 +87,13 @@ class TookTooLong(Aborted):
     """The function returned after the timeout of its transaction."""
 
 
-def check_in_time(committing: ClientCoordinator) -> None:
+def check_in_time(coordinator: ClientCoordinator) -> None:
     """Raise TookTooLong if the function has used up the time of its transaction."""
-    late_s = -committing.left()
+    late_s = -coordinator.left()
     if late_s >= 0:
-        took_s, timeout_s = committing.timeout + late_s, committing.timeout
+        took_s, timeout_s = coordinator.timeout + late_s, coordinator.timeout
         why = f"the function took {took_s:.3g} s, and the timeout is {timeout_s:.3g} s; give it more with timeout=..."
-        raise TookTooLong(committing.minted, why, cause=AbortCause.TIMEOUT)
+        raise TookTooLong(coordinator.minted, why, cause=AbortCause.TIMEOUT)
 
 
 def is_retryable(error: Exception) -> bool:
@@ -133,9 +126,8 @@ def giving_back(branch: str) -> Iterator[None]:
 class Attempt(Transaction):
     """The transaction that ``Client.run`` gives to the function: one attempt."""
 
-    def __init__(self, client: Client, timeout: float, wait: str = DECIDED) -> None:
-        super().__init__(client, timeout, client._complete_later, wait=wait)
-        self._resolve = partial(client.resolve, timeout=timeout)
+    def __init__(self, client: BlockClient, timeout: float, wait: str = DECIDED) -> None:
+        super().__init__(client, timeout, wait=wait)
         self._borrowed = ExitStack()
 
     def borrow(self, source: AbstractContextManager[_T], branch: str) -> _T:
@@ -164,7 +156,7 @@ class Attempt(Transaction):
         try:
             with self._borrowed, self:
                 result = _carried_out(call_blocking(work, self, advice="use AsyncClient"))
-                check_in_time(self._committing)
+                check_in_time(self._coordinator)
                 has_returned = True
         except InDoubt as doubt:
             if not has_returned:
@@ -175,7 +167,7 @@ class Attempt(Transaction):
     def _settled(self, doubt: InDoubt) -> Answer:
         """The recorded outcome. If no node answers, raise ``doubt``: Unavailable would mean that nothing has happened."""
         try:
-            return self._resolve(doubt.txid)
+            return self._io.drive(self._services.requests.resolve(doubt.txid, self._coordinator.timeout))
         except RaftcoordError:
             raise doubt from None
 
@@ -192,10 +184,10 @@ def _carried_out(result: _T) -> _T:
 Work = Callable[[Attempt], _T]
 
 
-def run(client: Client, work: Work[_T], attempts: int, timeout: float, rng: random.Random, wait: str = DECIDED) -> _T:
+def run(client: BlockClient, work: Work[_T], attempts: int, timeout: float, wait: str = DECIDED) -> _T:
     """See AsyncClient.run."""
     check_signature(work, ["tx"])
-    tried = Attempts(attempts, rng)
+    policy = RetryPolicy(attempts, client._services().settings.env.rng)
     while True:
         attempt = Attempt(client, timeout, wait)
         try:
@@ -203,7 +195,7 @@ def run(client: Client, work: Work[_T], attempts: int, timeout: float, rng: rand
         except Exception as error:
             if attempt._io.is_child():
                 raise
-            pause_s = attempt._io.drive(tried.pause_when_released(error, attempt._committing))
+            pause_s = attempt._io.drive(policy.pause_when_released(error, attempt._coordinator))
             if pause_s is None:
                 raise
         sleep(pause_s)
@@ -215,9 +207,8 @@ def run(client: Client, work: Work[_T], attempts: int, timeout: float, rng: rand
 class AsyncAttempt(AsyncTransaction):
     """The transaction that ``AsyncClient.run`` gives to the function: one attempt."""
 
-    def __init__(self, client: AsyncClient, timeout: float, wait: str = DECIDED) -> None:
+    def __init__(self, client: BlockClient, timeout: float, wait: str = DECIDED) -> None:
         super().__init__(client, timeout, wait=wait)
-        self._resolve = partial(client.resolve, timeout=timeout)
         self._borrowed = AsyncExitStack()
 
     async def borrow(self, source: AbstractAsyncContextManager[_T], branch: str) -> _T:
@@ -244,7 +235,7 @@ class AsyncAttempt(AsyncTransaction):
         try:
             async with self._borrowed, self:
                 result: _T = _carried_out(await await_result(_started, work, self))
-                check_in_time(self._committing)
+                check_in_time(self._coordinator)
                 has_returned = True
         except InDoubt as doubt:
             if not has_returned:
@@ -254,7 +245,7 @@ class AsyncAttempt(AsyncTransaction):
 
     async def _settled(self, doubt: InDoubt) -> Answer:
         try:
-            return await self._resolve(doubt.txid)
+            return await self._services.requests.resolve(doubt.txid, self._coordinator.timeout)
         except RaftcoordError:
             raise doubt from None
 
@@ -270,83 +261,16 @@ def _started(work: Callable[[AsyncAttempt], Awaitable[_T]], attempt: AsyncAttemp
 AsyncWork = Callable[[AsyncAttempt], Awaitable[_T]]
 
 
-async def run_async(
-    client: AsyncClient, work: AsyncWork[_T], attempts: int, timeout: float, rng: random.Random, wait: str = DECIDED
-) -> _T:
+async def run_async(client: BlockClient, work: AsyncWork[_T], attempts: int, timeout: float, wait: str = DECIDED) -> _T:
     """See AsyncClient.run."""
     check_signature(work, ["tx"])
-    tried = Attempts(attempts, rng)
+    policy = RetryPolicy(attempts, client._services().settings.env.rng)
     while True:
         attempt = AsyncAttempt(client, timeout, wait)
         try:
             return await attempt.carry_out(work)
         except Exception as error:
-            pause_s = await tried.pause_when_released(error, attempt._committing)
+            pause_s = await policy.pause_when_released(error, attempt._coordinator)
             if pause_s is None:
                 raise
         await asyncio.sleep(pause_s)
-
-
-# -- the decorator ----------------------------------------------------------------------------------------------------
-
-_P = ParamSpec("_P")
-
-
-class Transactional(Protocol):
-    """The type of the decorator: a function of an Attempt becomes one of a Client, and the same for the asynchronous client."""
-
-    @overload
-    def __call__(
-        self, work: Callable[Concatenate[AsyncAttempt, _P], Awaitable[_T]], /
-    ) -> Callable[Concatenate[AsyncClient, _P], Awaitable[_T]]: ...
-
-    @overload
-    def __call__(self, work: Callable[Concatenate[Attempt, _P], _T], /) -> Callable[Concatenate[Client, _P], _T]: ...
-
-
-@overload
-def transactional(
-    work: Callable[Concatenate[AsyncAttempt, _P], Awaitable[_T]], /
-) -> Callable[Concatenate[AsyncClient, _P], Awaitable[_T]]: ...
-
-
-@overload
-def transactional(work: Callable[Concatenate[Attempt, _P], _T], /) -> Callable[Concatenate[Client, _P], _T]: ...
-
-
-@overload
-def transactional(*, attempts: int = ATTEMPTS, timeout: float = TIMEOUT_S, wait: str = DECIDED) -> Transactional: ...
-
-
-def transactional(
-    work: Callable[..., Any] | None = None,
-    /,
-    *,
-    attempts: int = ATTEMPTS,
-    timeout: float = TIMEOUT_S,
-    wait: str = DECIDED,
-) -> Any:
-    """Run a function in a transaction, and again if nothing was committed and another attempt can succeed.
-
-        @transactional
-        def buy(tx, item):
-            ...
-
-        buy(client, "tea")
-
-    The caller passes a Client, and the function receives the transaction in its place. A coroutine function takes an AsyncClient
-    and is awaited. With options: ``@transactional(attempts=3)``; they are those of AsyncClient.run.
-    """
-
-    def decorate(work: Callable[..., Any]) -> Callable[..., Any]:
-        @wraps(work)
-        def begin(client: Any, /, *args: Any, **kwargs: Any) -> Any:
-            def attempt(tx: Any) -> Any:
-                return work(tx, *args, **kwargs)
-
-            attempt.__qualname__ = name_of(work)  # for error messages
-            return client.run(attempt, attempts=attempts, timeout=timeout, wait=wait)
-
-        return begin
-
-    return decorate if work is None else decorate(work)

@@ -22,22 +22,21 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 
+from raftcoord._internal.backoff import backoff
 from raftcoord.api import fields, operations
 from raftcoord.api.watches import WatchPage
+from raftcoord.client.transport.cluster_requests import ClusterRequests
 from raftcoord.client.txn.coordinator import refusal
-from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO, LoopIO, ThreadIO, bounded
+from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO, LoopIO, ThreadIO
+from raftcoord.client.txn.services import BlockClient
 from raftcoord.databases import drivers
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.session import BaseSession
 from raftcoord.databases.steps import BranchEnded, Occupied, Steps
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable
 from raftcoord.types import Branch, State, TxId, checked_branch
-
-if TYPE_CHECKING:
-    from raftcoord.client.asynchronous import AsyncClient
-    from raftcoord.client.synchronous import Client
 
 _T = TypeVar("_T")
 
@@ -64,9 +63,15 @@ class SnapshotCoordinator:
     """
 
     def __init__(
-        self, io: BlockIO, sessions: Sequence[BaseSession], timeout: float, lost_until_ms: Callable[[], int]
+        self,
+        io: BlockIO,
+        requests: ClusterRequests,
+        sessions: Sequence[BaseSession],
+        timeout: float,
+        lost_until_ms: Callable[[], int],
     ) -> None:
         self._io = io
+        self._requests = requests
         self._sessions = sessions
         self._names = tuple(str(session.branch) for session in sessions)
         self._cluster = ""
@@ -78,12 +83,11 @@ class SnapshotCoordinator:
         """Seconds until the timeout."""
         return self._deadline - self._io.time()
 
-    async def begin(self, cluster: str) -> None:
+    async def begin(self) -> None:
         """Take snapshots until they agree. Raises Unavailable if they do not within the timeout."""
-        self._cluster = cluster
-        for session in (
-            self._sessions
-        ):  # all, before any of them can be rolled back: the program may have a transaction open there
+        self._cluster = await self._requests.cluster_id(self.left())
+        # Check all before any can be rolled back: the program may have a transaction open there.
+        for session in self._sessions:
             await self._io.check_fit(session)
             session.taken_back()
         await self._ending(self._agree())
@@ -115,15 +119,16 @@ class SnapshotCoordinator:
             raise
 
     async def _agree(self) -> None:
-        torn_before, pause, reader = None, _PAUSE_S_MIN, str(TxId.new())
+        torn_before, repeats, reader = None, 0, str(TxId.new())
         for tries in itertools.count(1):
             torn, why = await self._take()
             if not why:
                 if tries > _TRIES_ALONE:
-                    await self._io.pause_commits(reader, ())
+                    await self._requests.pause_commits(reader, ())
                 return
             await self._clean()
-            pause = min(2 * pause, _PAUSE_S_MAX) if torn == torn_before else _PAUSE_S_MIN
+            repeats = repeats + 1 if torn == torn_before else 0
+            pause = backoff(repeats, _PAUSE_S_MIN, _PAUSE_S_MAX)
             if self.left() <= pause:
                 raise Unavailable(
                     f"{', '.join(self._names)} did not agree at any moment of {self._timeout:g} s, and nothing was read: "
@@ -131,9 +136,9 @@ class SnapshotCoordinator:
                     "too many commits at a time: try again with a longer timeout"
                 )
             if torn == torn_before:
-                await self._io.rest(pause)
+                await self._io.sleep(pause)
             elif tries >= _TRIES_ALONE:  # while it is the same one, to hold others back is of no use
-                await self._io.pause_commits(reader, self._names)
+                await self._requests.pause_commits(reader, self._names)
             torn_before = torn
 
     async def _take(self) -> tuple[TxId | None, str]:
@@ -151,7 +156,7 @@ class SnapshotCoordinator:
         return await self._compare(wanted) if wanted else (None, "")
 
     async def _in_flight(self, after: int | None) -> WatchPage:
-        return await self._io.ask(operations.IN_FLIGHT, after, self._names, seconds=self.left())
+        return await self._requests.ask(operations.IN_FLIGHT, after, self._names, seconds=self.left())
 
     async def _see(self, session: BaseSession) -> None:
         try:
@@ -239,8 +244,8 @@ def checked(connections: Mapping[str, Any], resources: frozenset[str]) -> dict[B
         raise LocalProtocolError("one connection was given under two names; give each resource its own")
     for name in connections:
         if resources and name not in resources:
-            known = ", ".join(sorted(resources))
-            raise ConfigError(f"cluster.yaml names no resource {name!r}; its resources are {known}")
+            names = ", ".join(sorted(resources))
+            raise ConfigError(f"cluster.yaml names no resource {name!r}; its resources are {names}")
     return {checked_branch(name): connection for name, connection in connections.items()}
 
 
@@ -248,48 +253,46 @@ class Snapshot:
     """Reads several databases as of one moment. ``Client.snapshot()`` makes it; use it with ``with``, in one thread."""
 
     def __init__(
-        self, client: Client, connections: Mapping[str, Any], timeout: float, lost_until_ms: Callable[[], int]
+        self, client: BlockClient, connections: Mapping[str, Any], timeout: float, lost_until_ms: Callable[[], int]
     ) -> None:
-        found = checked(connections, client.resources)
+        found = checked(connections, client._services().settings.resources)
         sessions = [drivers.session(connection, name) for name, connection in found.items()]
-        self._client = client
-        self._io = ThreadIO(client, client._complete_later)
-        self._seeing = SnapshotCoordinator(self._io, sessions, fields.seconds(timeout), lost_until_ms)
+        self._io = ThreadIO()
+        self._coordinator = SnapshotCoordinator(
+            self._io, client._services().requests, sessions, fields.seconds(timeout), lost_until_ms
+        )
 
     def __enter__(self) -> Self:
-        cluster = self._client.cluster_id(timeout=bounded(self._seeing.left()))
-        self._io.drive(self._seeing.begin(cluster))
+        self._io.drive(self._coordinator.begin())
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is not None and self._io.is_child():
             return
-        self._io.drive(self._seeing.end() if kind is None else self._seeing.abandon())
+        self._io.drive(self._coordinator.end() if kind is None else self._coordinator.abandon())
 
 
 class AsyncSnapshot:
     """As Snapshot, with ``async with``, in one task. It accepts asynchronous connections and those of sqlite3."""
 
     def __init__(
-        self, client: AsyncClient, connections: Mapping[str, Any], timeout: float, lost_until_ms: Callable[[], int]
+        self, client: BlockClient, connections: Mapping[str, Any], timeout: float, lost_until_ms: Callable[[], int]
     ) -> None:
-        found = checked(connections, client.resources)
+        found = checked(connections, client._services().settings.resources)
         sessions = [drivers.async_session(connection, name) for name, connection in found.items()]
         self._begin(client, sessions, fields.seconds(timeout), lost_until_ms)
 
     def _begin(
-        self, client: AsyncClient, sessions: Sequence[BaseSession], timeout: float, lost_until_ms: Callable[[], int]
+        self, client: BlockClient, sessions: Sequence[BaseSession], timeout: float, lost_until_ms: Callable[[], int]
     ) -> None:
-        self._client = client
-        self._io = LoopIO(client)
-        self._seeing = SnapshotCoordinator(self._io, sessions, timeout, lost_until_ms)
+        self._io = LoopIO()
+        self._coordinator = SnapshotCoordinator(self._io, client._services().requests, sessions, timeout, lost_until_ms)
 
     async def __aenter__(self) -> Self:
-        cluster = await self._client.cluster_id(timeout=bounded(self._seeing.left()))
-        await self._io.drive(self._seeing.begin(cluster))
+        await self._io.drive(self._coordinator.begin())
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is not None and self._io.is_child():
             return
-        await self._io.drive(self._seeing.end() if kind is None else self._seeing.abandon())
+        await self._io.drive(self._coordinator.end() if kind is None else self._coordinator.abandon())

@@ -18,15 +18,15 @@ from typing import TYPE_CHECKING, Self, TypeVar
 from raftcoord.api import fields
 from raftcoord.client.txn.context import TransactionBlock
 from raftcoord.client.txn.coordinator import ClientCoordinator
-from raftcoord.client.txn.io import BlockClient, LoopIO, ThreadIO
+from raftcoord.client.txn.io import LoopIO, ThreadIO
 from raftcoord.client.txn.locks import TransactionLocks
+from raftcoord.client.txn.services import BlockClient
 from raftcoord.databases import drivers
 from raftcoord.databases.session import AsyncDriverSession, DriverSession
 from raftcoord.errors import Aborted
 from raftcoord.types import Payload, TxId
 
 if TYPE_CHECKING:
-    from raftcoord.client.asynchronous import AsyncClient
     from raftcoord.client.locks import AsyncLock, Lock
 
 _T = TypeVar("_T")
@@ -52,20 +52,20 @@ class Transaction(TransactionBlock):
         self,
         client: BlockClient,
         timeout: float,
-        complete_later: Callable[[TxId, tuple[str, ...]], None],
+        complete_later: Callable[[TxId, tuple[str, ...]], None] | None = None,
         locks: TransactionLocks | None = None,
         wait: str = fields.DECIDED,
     ) -> None:
-        self._io = ThreadIO(client, complete_later)
-        of_client = client.resources, client.grace, client.events
-        super().__init__(
-            client, ClientCoordinator(self._io, TxId.new(), fields.seconds(timeout), *of_client, locks, wait)
-        )
+        self._io = ThreadIO()
+        self._services = client._services()
+        if complete_later is not None:
+            self._services = self._services._replace(complete_later=complete_later)
+        super().__init__(client, ClientCoordinator(self._io, self._services, fields.seconds(timeout), locks, wait))
 
     def __enter__(self) -> Self:
         self._enter()
-        if self._committing.locks is not None:
-            self._io.drive(self._committing.take_locks())
+        if self._coordinator.locks is not None:
+            self._io.drive(self._coordinator.take_locks())
         self._open()
         return self
 
@@ -81,9 +81,9 @@ class Transaction(TransactionBlock):
         """
         name = self._check_enlistment(connection, branch)
         session = drivers.session(connection, name)
-        self._io.drive(self._committing.enlist(session))
-        given: _T = session.given
-        return given
+        self._io.drive(self._coordinator.enlist(session))
+        enlisted: _T = session.given
+        return enlisted
 
     def call(self, participant: str, payload: Payload, timeout: float | None = None) -> Payload:
         """Let ``participant`` do ``payload`` as a part of this transaction; what it returns with its yes.
@@ -96,7 +96,7 @@ class Transaction(TransactionBlock):
         savepoint is rolled back, the calls made after it are aborted at once.
         """
         self._check_open()
-        return self._io.drive(self._committing.call(participant, payload, timeout))
+        return self._io.drive(self._coordinator.call(participant, payload, timeout))
 
     @contextmanager
     def savepoint(self) -> Iterator[None]:
@@ -107,13 +107,13 @@ class Transaction(TransactionBlock):
         whole transaction is aborted.
         """
         self._check_open()
-        savepoints = self._committing.savepoints
+        savepoints = self._coordinator.savepoints
         name = self._io.drive(savepoints.set())
         try:
             yield
         except BaseException:
             if not self._io.is_child():
-                self._io.drive(savepoints.go_back(name))
+                self._io.drive(savepoints.rollback_to(name))
             raise
         self._io.drive(savepoints.release(name))
 
@@ -127,26 +127,30 @@ class Transaction(TransactionBlock):
         you read what you will change, and outside of savepoints. ``raftcoord lock init`` creates the table that it needs.
         Transactions with the same fence run one after another.
         """
-        self._io.drive(self._committing.fence(branch, lock))
+        self._io.drive(self._coordinator.fence(branch, lock))
 
     def enlist_session(self, session: DriverSession) -> None:
         """For integrations: let a session over a connection of your own kind take part. See ``enlist``."""
         self._check_enlistment(session.connection, session.branch)
-        self._io.drive(self._committing.enlist(session))
+        self._io.drive(self._coordinator.enlist(session))
 
     def name_again(self, session: DriverSession) -> None:
         """For integrations: set the name of a branch again, after a ROLLBACK TO a savepoint that is older than the branch."""
-        self._io.drive(self._committing.name_again(session))
+        self._io.drive(self._coordinator.name_again(session))
 
     def aborted(self, reason: str, branch: str) -> Aborted:
         """For integrations: the exception to raise after the block was rolled back because of ``branch``."""
-        return self._committing.aborted(reason, branch)
+        return self._coordinator.aborted(reason, branch)
+
+    def wait_until_released(self) -> bool:
+        """For integrations, after an abort: whether the called participants release their reservations in time."""
+        return self._io.drive(self._coordinator.wait_until_released())
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None = None, *_: object) -> None:
         self._leave()
         if kind is not None and self._io.is_child():
             return
-        self._io.drive(self._committing.commit() if kind is None else self._committing.abandon(error))
+        self._io.drive(self._coordinator.commit() if kind is None else self._coordinator.abandon(error))
 
 
 class AsyncTransaction(TransactionBlock):
@@ -158,18 +162,16 @@ class AsyncTransaction(TransactionBlock):
     """
 
     def __init__(
-        self, client: AsyncClient, timeout: float, locks: TransactionLocks | None = None, wait: str = fields.DECIDED
+        self, client: BlockClient, timeout: float, locks: TransactionLocks | None = None, wait: str = fields.DECIDED
     ) -> None:
-        self._io = LoopIO(client)
-        of_client = client.resources, client.grace, client.events
-        super().__init__(
-            client, ClientCoordinator(self._io, client._mint(), fields.seconds(timeout), *of_client, locks, wait)
-        )
+        self._io = LoopIO()
+        self._services = client._services()
+        super().__init__(client, ClientCoordinator(self._io, self._services, fields.seconds(timeout), locks, wait))
 
     async def __aenter__(self) -> Self:
         self._enter()
-        if self._committing.locks is not None:
-            await self._io.drive(self._committing.take_locks())
+        if self._coordinator.locks is not None:
+            await self._io.drive(self._coordinator.take_locks())
         self._open()
         return self
 
@@ -177,40 +179,40 @@ class AsyncTransaction(TransactionBlock):
         """See Transaction.enlist."""
         name = self._check_enlistment(connection, branch)
         session = drivers.async_session(connection, name)
-        await self._io.drive(self._committing.enlist(session))
-        given: _T = session.given
-        return given
+        await self._io.drive(self._coordinator.enlist(session))
+        enlisted: _T = session.given
+        return enlisted
 
     async def call(self, participant: str, payload: Payload, timeout: float | None = None) -> Payload:
         """See Transaction.call."""
         self._check_open()
-        return await self._io.drive(self._committing.call(participant, payload, timeout))
+        return await self._io.drive(self._coordinator.call(participant, payload, timeout))
 
     @asynccontextmanager
     async def savepoint(self) -> AsyncIterator[None]:
         """See Transaction.savepoint."""
         self._check_open()
-        savepoints = self._committing.savepoints
+        savepoints = self._coordinator.savepoints
         name = await self._io.drive(savepoints.set())
         try:
             yield
         except BaseException:
             if not self._io.is_child():
-                await self._io.drive(savepoints.go_back(name))
+                await self._io.drive(savepoints.rollback_to(name))
             raise
         await self._io.drive(savepoints.release(name))
 
     async def fence(self, branch: str, lock: AsyncLock | None = None) -> None:
         """See Transaction.fence."""
-        await self._io.drive(self._committing.fence(branch, lock))
+        await self._io.drive(self._coordinator.fence(branch, lock))
 
     async def enlist_session(self, session: AsyncDriverSession) -> None:
         """See Transaction.enlist_session."""
         self._check_enlistment(session.connection, session.branch)
-        await self._io.drive(self._committing.enlist(session))
+        await self._io.drive(self._coordinator.enlist(session))
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None = None, *_: object) -> None:
         self._leave()
         if kind is not None and self._io.is_child():
             return
-        await self._io.drive(self._committing.commit() if kind is None else self._committing.abandon(error))
+        await self._io.drive(self._coordinator.commit() if kind is None else self._coordinator.abandon(error))

@@ -19,7 +19,7 @@ from raftcoord.api.operations import Operation
 from raftcoord.api.problems import problems_of
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.overdue import ROWS, waiting
-from raftcoord.client.transport.link import NodeAddress
+from raftcoord.client.transport.settings import NodeAddress
 from raftcoord.config import Config
 from raftcoord.errors import LocalProtocolError
 from raftcoord.tls.keyring import Keyring

@@ -183,7 +183,7 @@ def _committing(clients: Sequence[AsyncClient]) -> Callable[[], Coroutine[Any, A
         outcome = await client.decide(txid, Verdict.COMMIT, branches, timeout=CALL_TIMEOUT_MS / 1000)
         if not outcome:
             raise RaftcoordError(f"not committed: {outcome.reason}; run it again")
-        client._complete_later(txid, branches)
+        client._requests.complete_later(txid, branches)
 
     return commit
 

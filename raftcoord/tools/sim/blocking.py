@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar, cast
 
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
-from raftcoord.client.transport.requests import RequestExecutor
+from raftcoord.client.transport.cluster_requests import Request
 from raftcoord.tools.sim.loop import Killed
 
 _T = TypeVar("_T")
@@ -137,8 +137,8 @@ class BlockingClient(Client):
         self._client = asynchronous
         self._blocking = blocking
 
-    def _bring(self, wanted: Callable[[RequestExecutor], Coroutine[Any, Any, _T]]) -> _T:
-        return self._run(lambda: self._client._bring(wanted))
+    def _request(self, request: Request[_T]) -> _T:
+        return self._run(lambda: self._client._requests.send(request))
 
     def _run(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
         return self._blocking.wait(call())

@@ -134,13 +134,13 @@ class Program:
         while not self._databases.stopped:
             await asyncio.sleep(self._rng.expovariate(1 / _GAP_S))
             tx = self._client.transaction(timeout=self._rng.choice((0.3, 1.0, 3.0)))
-            txid = tx._committing.minted  # not through tx.txid: reading that changes how the block commits
-            self._databases.living.begun(txid, tx._committing.timeout)
+            txid = tx._coordinator.minted  # not through tx.txid: reading that changes how the block commits
+            self._databases.living.begun(txid, tx._coordinator.timeout)
             block = asyncio.create_task(self._transaction(tx, txid))
             await asyncio.wait((block,))
             outcome = "cancelled" if block.cancelled() else block.result()
             if outcome not in ("committed", "InDoubt"):
-                self._databases.living.given_up(txid, sorted(tx._committing._calls.called))
+                self._databases.living.given_up(txid, sorted(tx._coordinator._calls.called))
             self._databases.living.ended(txid)
             self._databases.counted(self._process.name, txid, outcome)
 
@@ -234,7 +234,7 @@ class _Snapshot(AsyncSnapshot):
     """A snapshot over sessions, where a real program has connections."""
 
     def __init__(self, client: AsyncClient, sessions: Sequence[ReaderSession], timeout: float) -> None:
-        self._begin(client, sessions, timeout, client._lost_until_ms)
+        self._begin(client, sessions, timeout, client._requests.nodes.lost_until_ms)
 
 
 class SnapshotReader:

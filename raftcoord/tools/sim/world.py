@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn
 from raftcoord import limits
 from raftcoord._internal.env import Env
 from raftcoord.client.asynchronous import AsyncClient
-from raftcoord.client.transport.link import NodeAddress
+from raftcoord.client.transport.settings import NodeAddress
 from raftcoord.config import Address, Config, NodeConfig, Timing
 from raftcoord.errors import CorruptionError, RaftcoordError, StorageError
 from raftcoord.node.node import Node

@@ -20,7 +20,7 @@ pytest.importorskip("prometheus_client")
 
 import httpx
 
-from raftcoord.client.transport.link import NodeAddress
+from raftcoord.client.transport.settings import NodeAddress
 from raftcoord.node.http.cluster import ClusterNodes
 from raftcoord.processes.ports import free_ports
 from raftcoord.tools.database_servers import children_of

@@ -49,7 +49,7 @@ _LONG_MS: Final = 30_000
 
 
 def _old_by_its_clock(self: Any, gid: Gid, *, final: bool) -> Answer:
-    old = self._ledger._client._wall_ms() - gid.txid.ms > _LONG_MS
+    old = self._ledger._client._settings.env.wall_ms() - gid.txid.ms > _LONG_MS
     return Answer(gid.txid, State.ABORTED, "it is old", 0, 0) if old else _ask(self, gid, final=final)
 
 

@@ -1,4 +1,4 @@
-"""An AsyncClient that runs in a background thread, for the rare requests of the synchronous client.
+"""An event loop in a background thread, for the rare requests of the synchronous client.
 
 The thread starts with the first request, and ends with ``close``.
 """
@@ -15,17 +15,19 @@ from typing import Any, TypeVar
 
 from raftcoord._internal import loops
 from raftcoord._internal.signal_safe import holding
-from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.errors import LocalProtocolError
 
 _T = TypeVar("_T")
 
 
-class Background:
-    """``run`` may be called in any thread except ``thread``, which would wait for itself."""
+class BackgroundLoop:
+    """``run`` may be called in any thread except ``thread``, which would wait for itself.
 
-    def __init__(self, client: AsyncClient) -> None:
-        self._client = client
+    ``on_close``: runs in the loop before it ends.
+    """
+
+    def __init__(self, on_close: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        self._on_close = on_close
         self._lock = threading.RLock()  # a signal handler may call its methods while this thread holds the lock
         self._closed = False
         self.loop: asyncio.AbstractEventLoop | None = None
@@ -80,7 +82,7 @@ class Background:
 
     async def _shut(self) -> None:
         """Close the client, and wait until the calls of other threads have ended."""
-        await self._client.close()
+        await self._on_close()
         await asyncio.gather(*(asyncio.all_tasks() - {asyncio.current_task()}), return_exceptions=True)
 
 

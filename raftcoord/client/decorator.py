@@ -1,0 +1,77 @@
+"""The decorator ``@transactional``, which calls a function through ``client.run``."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
+
+from raftcoord._internal.user_code import name_of
+from raftcoord.api.fields import DECIDED
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.client.synchronous import Client
+from raftcoord.client.transport.deadlines import ATTEMPTS, TIMEOUT_S
+from raftcoord.client.txn.retry import AsyncAttempt, Attempt
+
+_T = TypeVar("_T")
+_P = ParamSpec("_P")
+
+
+class Transactional(Protocol):
+    """The type of the decorator: a function of an Attempt becomes one of a Client, and the same for the asynchronous client."""
+
+    @overload
+    def __call__(
+        self, work: Callable[Concatenate[AsyncAttempt, _P], Awaitable[_T]], /
+    ) -> Callable[Concatenate[AsyncClient, _P], Awaitable[_T]]: ...
+
+    @overload
+    def __call__(self, work: Callable[Concatenate[Attempt, _P], _T], /) -> Callable[Concatenate[Client, _P], _T]: ...
+
+
+@overload
+def transactional(
+    work: Callable[Concatenate[AsyncAttempt, _P], Awaitable[_T]], /
+) -> Callable[Concatenate[AsyncClient, _P], Awaitable[_T]]: ...
+
+
+@overload
+def transactional(work: Callable[Concatenate[Attempt, _P], _T], /) -> Callable[Concatenate[Client, _P], _T]: ...
+
+
+@overload
+def transactional(*, attempts: int = ATTEMPTS, timeout: float = TIMEOUT_S, wait: str = DECIDED) -> Transactional: ...
+
+
+def transactional(
+    work: Callable[..., Any] | None = None,
+    /,
+    *,
+    attempts: int = ATTEMPTS,
+    timeout: float = TIMEOUT_S,
+    wait: str = DECIDED,
+) -> Any:
+    """Run a function in a transaction, and again if nothing was committed and another attempt can succeed.
+
+        @transactional
+        def buy(tx, item):
+            ...
+
+        buy(client, "tea")
+
+    The caller passes a Client, and the function receives the transaction in its place. A coroutine function takes an AsyncClient
+    and is awaited. With options: ``@transactional(attempts=3)``; they are those of AsyncClient.run.
+    """
+
+    def decorate(work: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(work)
+        def begin(client: Any, /, *args: Any, **kwargs: Any) -> Any:
+            def attempt(tx: Any) -> Any:
+                return work(tx, *args, **kwargs)
+
+            attempt.__qualname__ = name_of(work)  # for error messages
+            return client.run(attempt, attempts=attempts, timeout=timeout, wait=wait)
+
+        return begin
+
+    return decorate if work is None else decorate(work)

@@ -1,0 +1,65 @@
+"""The interface through which transactions and snapshots send requests to the nodes.
+
+An implementation only decides where a request runs: in the calling thread (thread_requests.py), in the event loop
+(loop_requests.py), or in SQLAlchemy's greenlet. The requests themselves are written once, in requests.py.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+from raftcoord import limits
+from raftcoord.api.operations import A, Operation, R
+from raftcoord.client.transport.requests import RequestExecutor
+from raftcoord.types import Answer, Outcome, TxId, Verdict
+
+_T = TypeVar("_T")
+
+Request = Callable[[RequestExecutor], Coroutine[Any, Any, _T]]
+
+
+def bounded(seconds: float) -> float:
+    """``seconds``, moved into the range of valid timeouts."""
+    return min(max(seconds, limits.TIMEOUT_MS_MIN / 1000), limits.TIMEOUT_MS_MAX / 1000)
+
+
+class ClusterRequests(ABC):
+    """The methods are documented at AsyncClient. ``seconds`` is the time that the caller has left, and may be negative.
+
+    Ctrl-C or a cancellation can end any request. Whether a node has carried it out is then unknown.
+    """
+
+    @abstractmethod
+    def send(self, request: Request[_T]) -> Coroutine[Any, Any, _T]:
+        """Run ``request`` on the client's connections. Raises LocalProtocolError if the client cannot be used here."""
+
+    def admit(self, txid: TxId, seconds: float) -> Coroutine[Any, Any, str]:
+        return self.send(lambda executor: executor.admit(txid, seconds))
+
+    def decide(
+        self,
+        txid: TxId,
+        verdict: Verdict,
+        branches: tuple[str, ...],
+        reason: str,
+        seconds: float,
+        grace: float,
+        **why: Any,
+    ) -> Coroutine[Any, Any, Outcome]:
+        """``why``: the ``cause``, ``branch`` and ``code`` of an abort."""
+        timeout = bounded(seconds)
+        return self.send(lambda executor: executor.decide(txid, verdict, branches, reason, timeout, grace, **why))
+
+    def resolve(self, txid: TxId, seconds: float) -> Coroutine[Any, Any, Answer]:
+        return self.send(lambda executor: executor.resolve(txid, None, bounded(seconds)))
+
+    def ask(self, operation: Operation[R, A], *args: Any, seconds: float) -> Coroutine[Any, Any, A]:
+        return self.send(lambda executor: executor.ask(operation, args, bounded(seconds)))
+
+    def cluster_id(self, seconds: float) -> Coroutine[Any, Any, str]:
+        return self.send(lambda executor: executor.cluster_id(bounded(seconds)))
+
+    def pause_commits(self, reader: str, branches: tuple[str, ...]) -> Coroutine[Any, Any, None]:
+        return self.send(lambda executor: executor.pause_commits(reader, branches))

@@ -1,0 +1,132 @@
+"""The connections of the asynchronous client. They belong to the event loop in which they are first used."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, TypeVar
+
+from raftcoord.api.operations import COMPLETE
+from raftcoord.client.transport.acks import AsyncAckBatcher
+from raftcoord.client.transport.async_link import AsyncLink
+from raftcoord.client.transport.cluster_requests import ClusterRequests, Request
+from raftcoord.client.transport.deadlines import TIMEOUT_S, Deadlines
+from raftcoord.client.transport.leader import LeaderTracker
+from raftcoord.client.transport.nodes import Nodes
+from raftcoord.client.transport.requests import RequestExecutor
+from raftcoord.client.transport.runtime import Timer
+from raftcoord.client.transport.settings import ClientSettings
+from raftcoord.errors import LocalProtocolError
+from raftcoord.types import TxId
+
+_T = TypeVar("_T")
+
+
+class LoopRequests(ClusterRequests):
+    """Runs requests in an event loop. ``loop``: None before the first request, and after ``close``."""
+
+    acks: AsyncAckBatcher
+    _links: Sequence[AsyncLink]
+    _runtime: _LoopRuntime
+    _deadlines: Deadlines
+
+    def __init__(self, settings: ClientSettings) -> None:
+        self._settings = settings
+        self.nodes = Nodes(settings)
+        self.loop: asyncio.AbstractEventLoop | None = None
+        self._executor = RequestExecutor(self.nodes, settings.new_txid)
+        self._leader_tracker: LeaderTracker | None = None
+        self._is_closed = False
+
+    async def send(self, request: Request[_T]) -> _T:
+        return await request(self.executor())
+
+    def executor(self) -> RequestExecutor:
+        """The executor for requests in the running loop. Raises the errors of ``bind``."""
+        self.bind()
+        return self._executor
+
+    def bind(self) -> asyncio.AbstractEventLoop:
+        """Return the running loop. Raises LocalProtocolError if the client is closed or belongs to another loop."""
+        loop, settings = asyncio.get_running_loop(), self._settings
+        if self.loop is loop:
+            return loop
+        if self._is_closed:
+            raise LocalProtocolError("this client is closed; make a new one")
+        if self.loop is not None:
+            raise LocalProtocolError("this client belongs to another event loop; make one for each loop")
+        self.loop = loop
+        if settings.supervisor is not None:
+            settings.supervisor.start()  # the client may have been made before a fork
+        self._deadlines = Deadlines(loop)
+        self.acks = AsyncAckBatcher(loop, self._complete)
+        self._runtime = _LoopRuntime(loop)
+        self._leader_tracker = LeaderTracker(self.nodes) if settings.follows_leader else None
+        self._links = [AsyncLink(each, settings, self._leader_tracker, self._deadlines) for each in settings.endpoints]
+        self.nodes.begin(self._links, self._runtime)
+        return loop
+
+    def time(self) -> float:
+        """The clock of the loop (s); 0 without a loop."""
+        return 0.0 if self.loop is None else self.loop.time()
+
+    def complete_later(self, txid: TxId, branches: tuple[str, ...]) -> None:
+        """Report in the background that ``branches`` have committed."""
+        self.acks.add(txid, branches)
+
+    async def _complete(self, txid: TxId, branches: tuple[str, ...]) -> None:
+        await self.executor().ask(COMPLETE, (txid, branches), TIMEOUT_S)
+
+    async def close(self) -> None:
+        """Close the connections. Open requests end at once."""
+        self._is_closed = True
+        if self.loop is None:
+            return
+        self.loop = None
+        if self._leader_tracker is not None:
+            self._leader_tracker.close()
+        await self._runtime.close()
+        for link in self._links:
+            await link.close()
+        self._deadlines.close()
+        await asyncio.sleep(0)  # the sockets are closed in the loop's next pass
+
+
+class _LoopRuntime:
+    """See Runtime."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.time = loop.time
+        self._loop = loop
+        self._begun: set[asyncio.Task[None]] = set()
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def call_later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> Timer:
+        return self._loop.call_later(seconds, self._begin, work)
+
+    def _begin(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        task = self._loop.create_task(work())
+        self._begun.add(task)
+        task.add_done_callback(self._begun.discard)
+
+    async def close(self) -> None:
+        """Cancel all tasks."""
+        for task in self._begun:
+            task.cancel()
+        await asyncio.gather(*self._begun, return_exceptions=True)
+
+    async def gather_until(self, each: Sequence[Coroutine[Any, Any, _T]], is_enough: Callable[[_T], bool]) -> list[_T]:
+        tasks = [asyncio.ensure_future(one) for one in each]
+        found: list[_T] = []
+        try:
+            for ended in asyncio.as_completed(tasks):
+                found.append(await ended)
+                if is_enough(found[-1]):
+                    break
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        return found

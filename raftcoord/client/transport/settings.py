@@ -1,0 +1,107 @@
+"""The settings of a client. The synchronous and the asynchronous client, and all their connections, share one value."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple, Protocol
+
+from raftcoord._internal.env import Env
+from raftcoord.errors import ConfigError
+from raftcoord.tls.keyring import Keyring
+from raftcoord.types import TxId
+
+_OURS: Final = "ours"
+
+
+class NodeAddress(NamedTuple):
+    """The address of a node's client port. ``node``: its name, or "" if only the hello will tell it."""
+
+    host: str
+    port: int
+    node: str = ""
+
+    def __str__(self) -> str:
+        address = f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return f"{self.node} ({address})" if self.node else address
+
+
+class ClusterIdentity:
+    """The cluster of this client: its name, if the caller has given it, and its id.
+
+    ``cluster_id``: the id in ``source``, the data of this machine. "": the id comes from the first node that answers.
+    """
+
+    def __init__(self, name: str, cluster_id: str = "", source: str = "") -> None:
+        self.name = name
+        self._source = source
+        self._ids = {_OURS: cluster_id} if cluster_id else {}
+
+    @property
+    def id(self) -> str:
+        """16 hex digits; "": not known yet."""
+        return self._ids.get(_OURS, "")
+
+    def check(self, name: object, cluster_id: object) -> None:
+        """Raise ConfigError for a node of another cluster.
+
+        The first of several threads sets the id. It takes no lock, because a finalizer may run this method in the same thread.
+        """
+        if self.name and name != self.name:
+            raise ConfigError(f"it is a node of cluster {name!r}, not of {self.name!r}; check the addresses")
+        if not isinstance(cluster_id, str):
+            raise ConfigError("its hello has no cluster id; use the same raftcoord release on both ends")
+        if cluster_id and cluster_id != self._ids.setdefault(_OURS, cluster_id):
+            if self._source:
+                raise ConfigError(
+                    f"it is a node of another cluster of that name: its id is {cluster_id}, and the data in {self._source} is of "
+                    f"{self.id}; "
+                    "correct the addresses in cluster.yaml, or move that directory away"
+                )
+            raise ConfigError(
+                f"its cluster has the id {cluster_id}, and that of the other nodes {self.id}; check the addresses"
+            )
+
+
+class Supervisor(Protocol):
+    """Restarts the processes of ``Client.local``."""
+
+    def start(self) -> None:
+        """Start to watch them, unless this process does that already."""
+
+    def close(self) -> None:
+        """Stop watching them."""
+
+    def advice(self) -> str:
+        """The next step if no node can be reached."""
+
+
+@dataclass
+class ClientSettings:
+    """See the arguments of AsyncClient. ``is_simulated``: ``env`` belongs to the simulator, which has no threads."""
+
+    endpoints: Sequence[NodeAddress]
+    cluster: ClusterIdentity
+    name: str
+    resources: frozenset[str]
+    grace: float
+    follows_leader: bool
+    keyring: Keyring | None
+    env: Env
+    is_simulated: bool = False
+    supervisor: Supervisor | None = None
+
+    def new_txid(self) -> TxId:
+        """A new txid. In a simulation it depends only on the seed."""
+        if self.is_simulated:
+            return TxId.new(self.env.wall_ms(), self.env.rng.randbytes(10))
+        return TxId.new()
+
+    def advice(self) -> str:
+        """The next step if no node can be reached; "" if the general advice applies."""
+        return "" if self.supervisor is None else self.supervisor.advice()
+
+    def stop_supervisor(self) -> None:
+        """Stop restarting the processes of ``Client.local``, if this client does."""
+        if self.supervisor is not None:
+            self.supervisor.close()

@@ -1,0 +1,137 @@
+"""The connections of the synchronous client. All its threads share them (rpc/blocking.py).
+
+Ctrl-C ends the wait of one thread, and the others keep their connections. Over TLS one connection may be closed, and
+their requests are then sent again.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+from raftcoord._internal.env import monotonic
+from raftcoord.api.operations import COMPLETE
+from raftcoord.client.transport.acks import Ack, AckBatcher
+from raftcoord.client.transport.background import BackgroundLoop
+from raftcoord.client.transport.blocking_link import BlockingLink, ThreadRuntime
+from raftcoord.client.transport.cluster_requests import ClusterRequests, Request
+from raftcoord.client.transport.leader import LeaderTracker
+from raftcoord.client.transport.nodes import Nodes
+from raftcoord.client.transport.requests import RequestExecutor
+from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.transport.settings import ClientSettings
+from raftcoord.errors import LocalProtocolError, RaftcoordError
+from raftcoord.rpc.blocking import SharedConnection
+from raftcoord.types import TxId
+
+_T = TypeVar("_T")
+
+_POLL_S: Final = 0.05
+"""How often the unused connections are checked (s). Each check is a system call, and lets other threads run."""
+
+
+class ThreadRequests(ClusterRequests):
+    """Runs requests in the calling thread. Its coroutines block, so ``run_now`` can run them.
+
+    A signal handler or a finalizer can send a request while it interrupts another one of the same thread. That request
+    cannot use the shared connections, so it goes to ``fallback``, which runs in ``background``.
+    """
+
+    def __init__(self, settings: ClientSettings, background: BackgroundLoop, fallback: ClusterRequests) -> None:
+        self._background = background
+        self._fallback = fallback
+        self._pid = os.getpid()
+        self._is_closed = False
+        self._busy: set[int] = set()  # threads that use the shared connections
+        self._poll_at = 0.0
+        self._acks = AckBatcher(self._send_ack, self._listen)
+        self.nodes = Nodes(settings)
+        self._leader_tracker = LeaderTracker(self.nodes) if settings.follows_leader else None
+        self._links = [
+            BlockingLink(each, settings, self._leader_tracker, self._acks.send_along) for each in settings.endpoints
+        ]
+        self.nodes.begin(self._links, ThreadRuntime(self._mark_busy))
+        self._executor = RequestExecutor(self.nodes, settings.new_txid)
+
+    def send(self, request: Request[_T]) -> Coroutine[Any, Any, _T]:
+        self.check_usable()
+        return self._execute(request)
+
+    def is_forked(self) -> bool:
+        """Whether the caller is a fork of the process that opened the connections."""
+        return os.getpid() != self._pid
+
+    def check_usable(self) -> None:
+        """Raise LocalProtocolError after a fork, after ``stop``, and in the client's background thread."""
+        if self.is_forked():
+            raise LocalProtocolError(
+                "this client was made before a fork, in another process; make a new one in this process"
+            )
+        if self._is_closed:
+            raise LocalProtocolError("this client is closed; make a new one")
+        if self._background.thread is not None and threading.current_thread() is self._background.thread:
+            raise LocalProtocolError("the synchronous client is used from its own thread; use AsyncClient there")
+
+    def complete_later(self, txid: TxId, branches: tuple[str, ...]) -> None:
+        """Report that ``branches`` have committed: with the next request, or soon if there is none."""
+        if not self._is_closed:
+            self._acks.add(txid, branches)
+
+    def stop(self) -> None:
+        """Refuse new requests, and send the remaining acknowledgements. Call it once, before ``close``."""
+        self._is_closed = True
+        # A signal handler may have stopped the thread that reads the answers.
+        self._acks.close(may_wait=threading.get_ident() not in self._busy)
+
+    def close(self) -> None:
+        """Close the connections. Open requests of other threads end at once."""
+        if self._leader_tracker is not None:
+            self._leader_tracker.close()
+        for link in self._links:
+            link.close()
+        self._acks.join()
+
+    async def _execute(self, request: Request[_T]) -> _T:
+        me = threading.get_ident()
+        if me in self._busy:
+            return self._background.run(lambda: self._fallback.send(request))
+        try:
+            self._busy.add(me)
+            self._poll()
+            return await request(self._executor)
+        finally:
+            self._busy.discard(me)
+
+    def _mark_busy(self, work: Callable[[], _T]) -> _T:
+        """Run ``work``, which uses the shared connections, and record that this thread does."""
+        me = threading.get_ident()
+        if me in self._busy:  # no thread could be started, so this one does its work
+            return work()
+        try:
+            self._busy.add(me)
+            return work()
+        finally:
+            self._busy.discard(me)
+
+    def _poll(self) -> None:
+        """Read what the node in use has sent, and from time to time the others: one may report a new leader.
+
+        While requests go to all nodes in turn, all are read each time.
+        """
+        now = monotonic()
+        is_due = now >= self._poll_at or self.nodes.is_round_robin
+        if is_due:
+            self._poll_at = now + _POLL_S
+        for link in self._links:
+            if is_due or link is self.nodes.in_use:
+                link.notice()
+
+    def _listen(self, conn: SharedConnection, seconds: float) -> None:
+        self._mark_busy(lambda: conn.listen(seconds))
+
+    def _send_ack(self, ack: Ack, seconds: float) -> None:
+        with suppress(RaftcoordError):  # the transaction stays open, and the resolver completes it
+            run_now(self._execute(lambda executor: executor.ask(COMPLETE, (ack.txid, ack.branches), seconds)))

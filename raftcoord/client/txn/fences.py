@@ -1,0 +1,69 @@
+"""The fences of a transaction block: ``tx.fence``. The SQL is in databases/fences.py."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftcoord.client.txn.branches import Enlisted
+from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
+from raftcoord.client.txn.rollback_only import RollbackOnly
+from raftcoord.databases.fences import moved, place_of, still_passed
+from raftcoord.databases.steps import CannotPrepare
+from raftcoord.errors import LockLost
+from raftcoord.types import TxId
+
+_TAKEN_BACK: Final = (
+    "its fence was taken back by a rollback inside the block, or was interrupted; pass it before any savepoint"
+)
+
+
+class Fences:
+    """The fences that one transaction has passed, or was about to pass."""
+
+    def __init__(self, io: BlockIO, txid: TxId, rollback_only: RollbackOnly) -> None:
+        self._io = io
+        self._txid = txid
+        self._rollback_only = rollback_only
+        self._tokens: dict[Enlisted, dict[str, int]] = {}
+        """By branch: the token of each lock."""
+        self._schemas: dict[Enlisted, str] = {}
+        """By branch: the schema of the fence table."""
+
+    async def pass_fence(self, branch: Enlisted, lock: str, token: int) -> None:
+        """Pass the fence of one lock, once per transaction. Raises LockLost, or one of BRANCH_ERRORS."""
+        passed = self._tokens.setdefault(branch, {})
+        if lock in passed:
+            if passed[lock] != token:
+                raise LockLost(f"the lock {lock!r} was given up or lost after this transaction had passed its fence")
+            return
+        passed[lock] = token
+        name, database = branch.gid.branch, branch.session.database
+        if branch not in self._schemas:
+            self._schemas[branch] = branch.place or await self._io.run(branch.session, place_of(database))
+        newest = await self._io.run(branch.session, moved(database, lock, token, self._mark, self._schemas[branch]))
+        if newest > token:
+            raise LockLost(
+                f"a later holder of the lock {lock!r} has worked in {name} (token {newest}, and this one has {token})"
+            )
+
+    async def verify(self) -> None:
+        """Before the commit: make the transaction rollback-only if a fence was undone.
+
+        A rollback to a savepoint, including a framework's, undoes the fences passed since. A later holder may then have
+        passed.
+        """
+        for branch, tokens in self._tokens.items():
+            session = branch.session
+            if self._rollback_only.failure() or session.is_failed():
+                continue  # it cannot be committed anyway, and the commit reports the reason
+            steps = still_passed(session.database, tokens, self._mark, self._schemas.get(branch, ""))
+            try:
+                if not await self._io.run(session, steps):
+                    self._rollback_only.set(CannotPrepare(_TAKEN_BACK), branch)
+            except BRANCH_ERRORS as error:
+                self._rollback_only.set(error.with_traceback(None), branch)
+
+    @property
+    def _mark(self) -> int:
+        """The number that identifies this transaction in its fences: random bits of the txid that fit into a BIGINT."""
+        return int.from_bytes(self._txid[8:]) % (1 << 62)

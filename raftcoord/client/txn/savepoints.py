@@ -1,0 +1,87 @@
+"""The savepoints of a transaction block: ``with tx.savepoint()``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from raftcoord.client.txn.branches import Enlisted
+from raftcoord.client.txn.calls import Calls
+from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
+from raftcoord.client.txn.rollback_only import RollbackOnly
+from raftcoord.databases.session import BaseSession
+from raftcoord.databases.steps import CannotPrepare, Statement, Steps
+from raftcoord.errors import AbortCause
+
+_INTERRUPTED: Final = CannotPrepare(
+    "a savepoint of it was interrupted, so that the branches may not agree", AbortCause.OTHER
+)
+"""Never raised: the coordinator creates the exception from it."""
+
+
+class Savepoints:
+    """The savepoints of one transaction. Each is set in every branch, under the same name.
+
+    A branch that begins later gets the open ones, so that its work is undone with the others'. If a savepoint was not set or
+    undone everywhere, the transaction cannot be committed: the branches would disagree.
+    """
+
+    def __init__(self, io: BlockIO, branches: Sequence[Enlisted], calls: Calls, rollback_only: RollbackOnly) -> None:
+        """``branches``: a list that grows."""
+        self._io = io
+        self._branches = branches
+        self._calls = calls
+        self._rollback_only = rollback_only
+        self._open: dict[str, Callable[[], None]] = {}
+        """By name: what takes back the calls of participants since then."""
+        self._count = 0
+
+    async def set(self) -> str:
+        """Set one more, and return its name."""
+        self._count += 1
+        name = f"raftcoord_savepoint_{self._count}"
+        await self._execute(f"SAVEPOINT {name}")
+        self._open[name] = self._calls.mark()
+        return name
+
+    async def release(self, name: str) -> None:
+        """Keep the work since then."""
+        self._close(name)
+        await self._execute(f"RELEASE SAVEPOINT {name}")
+
+    async def rollback_to(self, name: str) -> None:
+        """Undo the work since then."""
+        self._rollback_only.begin(
+            _INTERRUPTED
+        )  # Ctrl-C may come after the calls are undone and before the branches are
+        if name in self._open:
+            self._open[name]()
+        self._close(name)
+        await self._execute(f"ROLLBACK TO SAVEPOINT {name}", f"RELEASE SAVEPOINT {name}")
+        self._rollback_only.end(_INTERRUPTED)
+
+    async def catch_up(self, session: BaseSession) -> None:
+        """Set the open savepoints in a branch that has just begun."""
+        for name in self._open:
+            await self._io.run(session, _statements(f"SAVEPOINT {name}"))
+
+    def _close(self, name: str) -> None:
+        """Forget it, and those that were set after it."""
+        names = list(self._open)
+        for inner in names[names.index(name) :] if name in names else ():
+            del self._open[inner]
+
+    async def _execute(self, *statements: str) -> None:
+        """In every branch, even if one refuses."""
+        self._rollback_only.begin(_INTERRUPTED)
+        for branch in self._branches:
+            try:
+                await self._io.run(branch.session, _statements(*statements))
+            except BRANCH_ERRORS as error:
+                self._rollback_only.set(error, branch)
+        self._rollback_only.end(_INTERRUPTED)
+
+
+def _statements(*statements: str) -> Steps[None]:
+    for sql in statements:
+        yield Statement(sql, given=True)
