@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftcoord import AbortCause, Aborted, AsyncClient, Client, LocalProtocolError, LockLost
-from raftcoord.client.txn import coordinator
+from raftcoord.client.txn import fences as block_fences
 from raftcoord.config import Config
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.fences import make_table, moved
@@ -108,7 +108,7 @@ def test_a_program_that_continues_after_an_interrupted_fence_commits_nothing(
     first, second = tokens(client)
     with contextlib.closing(driver[1](fenced)) as connection:
         work(client, connection, second, 1)
-        monkeypatch.setattr(coordinator, "moved", interrupted)
+        monkeypatch.setattr(block_fences, "moved", interrupted)
         with pytest.raises(Aborted, match="was interrupted"):
             goes_on()
     assert fenced.balance() == 101

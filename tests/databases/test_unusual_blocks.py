@@ -298,12 +298,13 @@ def test_a_commit_that_timed_out_is_not_executed_later(config: Config, pg: Postg
 
 def test_the_grace_limits_the_wait_for_all_databases_together() -> None:
     io = ScriptedIO()
-    ClientCoordinator(io, TxId.new(), 2.0, frozenset(), 1.0)
-    assert io.patience_s() == 3.0
+    io.services.settings.grace = 1.0
+    ClientCoordinator(io, io.services, 2.0)
+    assert io.time_limit_s() == 3.0
     io.now = 2.5
-    assert io.patience_s() == 0.5
+    assert io.time_limit_s() == 0.5
     io.now = 9.0
-    assert io.patience_s() == 0.25
+    assert io.time_limit_s() == 0.25
 
 
 # -- tasks ------------------------------------------------------------------------------------------------------------

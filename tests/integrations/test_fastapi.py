@@ -83,7 +83,7 @@ async def test_no_node_is_503(the_site: Site) -> None:
         async def nobody(*_: Any) -> None:
             raise Unavailable("no node answers")
 
-        site.app.state.client._requests.admit = nobody
+        site.app.state.client._requests.send = nobody
         assert (await site.http.post("/users", params=ALICE)).status_code == 503
         assert site.rows == [(0, 0)]
 

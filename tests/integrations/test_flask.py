@@ -63,7 +63,7 @@ def test_no_node_is_503(site: Any, shop: Shop) -> None:
     def nobody(*_: Any) -> None:
         raise Unavailable("no node answers")
 
-    site.client._requests.admit = nobody
+    site.client._requests.send = nobody
     assert site.http.post("/users", data=ALICE).status_code == 503
     assert shop.rows() == (0, 0)
 

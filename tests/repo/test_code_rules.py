@@ -8,6 +8,7 @@ import inspect
 import re
 from collections.abc import Callable, Iterator
 from functools import cache
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import click
@@ -109,6 +110,47 @@ def test_imports_point_downwards() -> None:
                 yield f"{location(path, node)}: {package} imports {name}"
 
     assert_no_violations(violations)
+
+
+def client_imports() -> dict[str, set[str]]:
+    """For each module of the client, the others that it imports, including imports for annotations and in functions."""
+    paths = {".".join(path.relative_to(ROOT).with_suffix("").parts): path for path in sources()}
+    modules = {name: path for name, path in paths.items() if name.startswith("raftcoord.client.")}
+    return {
+        name: {
+            imported
+            for node in nodes_of(path)
+            if isinstance(node, ast.ImportFrom)
+            for imported in (node.module, *(f"{node.module}.{alias.name}" for alias in node.names))
+            if imported in modules
+        }
+        for name, path in modules.items()
+    }
+
+
+def test_the_client_has_no_import_cycle() -> None:
+    order = list(TopologicalSorter(client_imports()).static_order())  # raises CycleError, which names the modules
+    assert order.index("raftcoord.client.txn.coordinator") < order.index("raftcoord.client.synchronous")
+
+
+def test_the_transport_imports_nothing_else_of_the_client() -> None:
+    for name, imported in client_imports().items():
+        if ".transport." in name:
+            assert all(".transport." in each for each in imported), name
+
+
+def test_every_source_file_that_a_text_names_exists() -> None:
+    """A path is relative to a folder of the package, so it must be the end of a real path."""
+    named = re.compile(r"(?<![\w/.-])(?:[a-z_]+/)+[a-z_]+\.py\b")
+    folders = {part for path in sources() for part in path.relative_to(ROOT).parts[:-1]}
+    existing = "".join(f"/{path.relative_to(ROOT)}\n" for path in sources())
+    missing = [
+        f"{path.relative_to(ROOT)}: {name}"
+        for path in (*sources(), *sorted((ROOT / "docs").glob("*.md")))
+        for name in named.findall(path.read_text(encoding="utf-8"))
+        if name.partition("/")[0] in folders and f"/{name}\n" not in existing
+    ]
+    assert not missing
 
 
 def test_the_core_imports_nothing_with_a_side_effect() -> None:

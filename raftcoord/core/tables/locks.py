@@ -10,7 +10,7 @@ takes a ticket. All tickets have one order, which is that of the log:
     deadlock  a flow (one thread or task of a program) waits for the flows whose tickets are before its own. If they
               also wait for it, the flow that began last loses its place, and the others continue
     lost      when a lease ends, all its tickets end. The leader proposes that (Expire) if the lease was not renewed in
-              time (node/leases.py). The command names the last renewal that the leader has applied, so a later
+              time (node/locks.py). The command names the last renewal that the leader has applied, so a later
               renewal wins
 
 A transaction that names locks also has a lease, whose id is its txid, with one ticket. It does not expire, and no

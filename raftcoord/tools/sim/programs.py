@@ -94,7 +94,7 @@ class ResolverSession(_Base, DriverSession):
         return True
 
     def execute(self, statement: Statement) -> Result:
-        """See DriverSession. A silent database is hung up on, as patience.py does it for a real one."""
+        """See DriverSession. A silent database is hung up on, as timeouts.py does it for a real one."""
         return self._blocking.wait(self._ask(statement))
 
     async def _ask(self, statement: Statement) -> Result:

@@ -1,6 +1,6 @@
 """Faults inside a node: it kills itself at a point of a transaction, its clock is wrong, its disk is slow.
 
-The nodes run rigged_node.py, which carries out the wishes that these faults write (rigging.py).
+The nodes run failpoint_node.py, which carries out the wishes that these faults write (drills/failpoints.py).
 """
 
 from __future__ import annotations

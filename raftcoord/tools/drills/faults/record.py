@@ -59,7 +59,7 @@ class DrillFault:
     ``breaks_links``: the nodes are connected through network.py. Only one such fault can be active.
     ``needs_running_node``: it cannot begin while all nodes are down.
     ``needs_peers``: it is not possible with one node. Faults that break links need not say so.
-    ``rigged``: the nodes carry out wishes (rigging.py).
+    ``rigged``: the nodes carry out wishes (drills/failpoints.py).
     ``lacks``: returns why it is not possible on this machine, or "".
     """
 
