@@ -27,7 +27,7 @@ from raftcoord.client.transport.loop_requests import LoopRequests
 from raftcoord.client.transport.settings import ClientSettings, ClusterIdentity, NodeAddress
 from raftcoord.client.transport.side_channel import SideChannel
 from raftcoord.client.txn.context import warn_inside
-from raftcoord.client.txn.services import ClientServices, with_decide
+from raftcoord.client.txn.services import ClientServices, deciding
 from raftcoord.errors import AbortCause, ConfigError, LocalProtocolError
 from raftcoord.telemetry.events import Observers
 from raftcoord.tls.keyring import Keyring, keyring_for
@@ -403,6 +403,8 @@ class AsyncClient(AsyncAdmin):
         Raises Unavailable or Overloaded if nothing was attempted within ``timeout`` seconds, and InDoubt if no node confirms
         the outcome within the client's ``grace`` after that. Raises LocalProtocolError if a COMMIT with other branches is
         recorded, or the txid is older than the horizon.
+
+        If you override this method, transaction blocks call it for their decisions.
         """
         return await self._requests.executor().decide(
             txid, verdict, branches, reason, timeout, self.grace, cause, branch, code
@@ -528,8 +530,11 @@ class AsyncClient(AsyncAdmin):
         return AsyncLock(self._locking, names, shared, timeout, ttl, wound)
 
     def _services(self) -> ClientServices:
-        requests = with_decide(self._requests, self.decide, _DECIDE)
-        return ClientServices(self._settings, requests, self._side_channel, self.events, self._requests.complete_later)
+        requests = self._requests
+        decide = deciding(self, _DECIDE, requests)
+        return ClientServices(
+            self._settings, requests, decide, self._side_channel, self.events, requests.complete_later
+        )
 
 
 _DECIDE: Final = AsyncClient.decide

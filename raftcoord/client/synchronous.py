@@ -30,7 +30,7 @@ from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.transport.thread_requests import ThreadRequests
 from raftcoord.client.txn.context import warn_inside
 from raftcoord.client.txn.locks import TransactionLocks
-from raftcoord.client.txn.services import ClientServices, with_decide
+from raftcoord.client.txn.services import ClientServices, deciding
 from raftcoord.errors import AbortCause
 from raftcoord.telemetry.events import Observers
 from raftcoord.types import Answer, NoOutcome, Outcome, Payload, TxId, Verdict
@@ -296,6 +296,8 @@ class Client(Admin):
         Raises Unavailable or Overloaded if nothing was attempted within ``timeout`` seconds, and InDoubt if no node confirms
         the outcome within the client's ``grace`` after that. Raises LocalProtocolError if a COMMIT with other branches is
         recorded, or the txid is older than the horizon.
+
+        If you override this method, transaction blocks call it for their decisions.
         """
         return self._request(
             lambda executor: executor.decide(txid, verdict, branches, reason, timeout, self.grace, cause, branch, code)
@@ -441,8 +443,11 @@ class Client(Admin):
         return self._background.run(call)
 
     def _services(self) -> ClientServices:
-        requests = with_decide(self._requests, self.decide, _DECIDE)
-        return ClientServices(self._settings, requests, self._side_channel, self._events, self._requests.complete_later)
+        requests = self._requests
+        decide = deciding(self, _DECIDE, requests)
+        return ClientServices(
+            self._settings, requests, decide, self._side_channel, self._events, requests.complete_later
+        )
 
 
 _DECIDE: Final = Client.decide

@@ -105,6 +105,8 @@ class ServerPlace(Place):
             return "has the port 0", ""
         if not all(host for host, _ in places) and (len(places) > 1 or not _socket(read.query)):
             return "names no host", ""
+        if not all(host.isprintable() for host, _ in places):
+            return "has a control character in its host", ""
         if len(places) > 1 and not self.several:
             return "names several hosts; write only that of the primary", ""
         if "@" in read.path + read.query + read.fragment:

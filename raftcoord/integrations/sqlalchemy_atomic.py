@@ -387,13 +387,13 @@ class _InGreenlet(ClusterRequests):
         self._async = client._services()
 
     def _services(self) -> ClientServices:
-        return self._async._replace(requests=self)
+        return self._async._replace(requests=self, decide=self._decide)
 
     async def send(self, request: Request[_T]) -> _T:
         return await_only(self._async.requests.send(request))
 
-    async def decide(self, *args: Any, **why: Any) -> Outcome:
-        return await_only(self._async.requests.decide(*args, **why))  # the program may have overridden it
+    async def _decide(self, *args: Any, **why: Any) -> Outcome:
+        return await_only(self._async.decide(*args, **why))
 
 
 def replace_steps(dialect: Dialect, attached: Attached) -> None:

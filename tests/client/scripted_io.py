@@ -116,9 +116,11 @@ class ScriptedIO(BlockIO):
         self.background = ScriptedSideChannel()
         self.events = Observers(lambda: 0.0)
         settings = ClientSettings((), ClusterIdentity(""), "test", frozenset(), GRACE_S, False, None, Env.real())
+        requests = ScriptedRequests(self.step)
         self.services = ClientServices(
             settings,
-            ScriptedRequests(self.step),
+            requests,
+            requests.decide,
             self.background,  # type: ignore[arg-type]
             self.events,
             lambda txid, branches: self.step(Step("complete_later")),

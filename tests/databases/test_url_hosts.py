@@ -6,8 +6,10 @@ import pytest
 
 from raftcoord.databases.hosts import in_order, parse_hosts
 from raftcoord.databases.options import Options
+from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.urls import ServerPlace
 from raftcoord.errors import ConfigError
+from raftcoord.types import Branch
 
 
 @pytest.mark.parametrize(
@@ -42,3 +44,8 @@ def test_invalid_host_raises_config_error_without_the_url(hosts: str) -> None:
 def test_locations_ignore_spelling(one: str, other: str, is_same: bool) -> None:
     place = ServerPlace(("postgresql",), 5432, several=True)
     assert (place.locations(f"postgresql://{one}/shop") == place.locations(f"postgresql://{other}/shop")) is is_same
+
+
+def test_encoded_control_character_in_a_host_is_refused() -> None:
+    with pytest.raises(ConfigError, match="control character"):
+        ResourceConfig(Branch("shop"), "postgresql://a%0Ab/shop").shown()

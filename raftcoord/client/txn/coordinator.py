@@ -469,9 +469,9 @@ class ClientCoordinator:
 
     async def _propose_abort(self) -> None:
         reason, cause, branch, code = self._why
-        names, grace = self._calls.names, self._services.settings.grace
-        outcome = self.outcome = await self._requests.decide(
-            self._txid, Verdict.ABORT, names, reason, RECORD_ABORT_S, grace, cause=cause, branch=branch, code=code
+        names = self._calls.names
+        outcome = self.outcome = await self._services.decide(
+            self._txid, Verdict.ABORT, names, reason, RECORD_ABORT_S, cause=cause, branch=branch, code=code
         )
         self._calls.are_named = outcome.reason == reason  # otherwise another ABORT came first
 
@@ -560,9 +560,7 @@ class ClientCoordinator:
             self._events.tell(Deciding(self._txid, Verdict.COMMIT, names))
         try:
             self._stage = CommitStage.PROPOSED
-            outcome = self.outcome = await self._requests.decide(
-                self._txid, Verdict.COMMIT, names, "", self.left(), self._services.settings.grace
-            )
+            outcome = self.outcome = await self._services.decide(self._txid, Verdict.COMMIT, names, "", self.left())
         except (Unavailable, Overloaded, FutureTxid, ForgottenTxid) as error:  # it was certainly not proposed
             self._stage = CommitStage.OPEN
             await self._roll_back_all()

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from inspect import isawaitable
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
-from raftcoord.client.transport.cluster_requests import ClusterRequests, Request, bounded
+from raftcoord.client.transport.cluster_requests import ClusterRequests, bounded
 from raftcoord.client.transport.settings import ClientSettings
 from raftcoord.client.transport.side_channel import SideChannel
 from raftcoord.telemetry.events import Observers
 from raftcoord.types import Outcome, TxId, Verdict
 
-_T = TypeVar("_T")
+Decide = Callable[..., Coroutine[Any, Any, Outcome]]
+"""Takes the arguments of ClusterRequests.decide, except ``grace``."""
 
 
 class ClientServices(NamedTuple):
@@ -20,6 +21,7 @@ class ClientServices(NamedTuple):
 
     settings: ClientSettings
     requests: ClusterRequests
+    decide: Decide
     side_channel: SideChannel
     events: Observers
     complete_later: Callable[[TxId, tuple[str, ...]], None]
@@ -31,32 +33,32 @@ class BlockClient(Protocol):
     def _services(self) -> ClientServices: ...
 
 
-def with_decide(requests: ClusterRequests, decide: Callable[..., Any], original: object) -> ClusterRequests:
-    """``requests``, with decisions sent through the client's method ``decide`` if the program has replaced ``original``.
+def deciding(client: Any, original: object, requests: ClusterRequests) -> Decide:
+    """``requests.decide``, which goes through ``client.decide`` while the program has replaced ``original``.
 
     Programs override that method, for example to test a crash at the decision, and expect it to see every block.
     """
-    return requests if getattr(decide, "__func__", None) is original else _OverriddenDecide(requests, decide)
+
+    def decide(
+        txid: TxId, verdict: Verdict, branches: tuple[str, ...], reason: str, seconds: float, **why: Any
+    ) -> Coroutine[Any, Any, Outcome]:
+        method = client.decide
+        if getattr(method, "__func__", None) is original:
+            return requests.decide(txid, verdict, branches, reason, seconds, client.grace, **why)
+        return _call_override(method, txid, verdict, branches, reason, seconds, **why)
+
+    return decide
 
 
-class _OverriddenDecide(ClusterRequests):
-    def __init__(self, requests: ClusterRequests, decide: Callable[..., Any]) -> None:
-        self._requests = requests
-        self._decide = decide
-
-    def send(self, request: Request[_T]) -> Coroutine[Any, Any, _T]:
-        return self._requests.send(request)
-
-    async def decide(
-        self,
-        txid: TxId,
-        verdict: Verdict,
-        branches: tuple[str, ...],
-        reason: str,
-        seconds: float,
-        grace: float,
-        **why: Any,
-    ) -> Outcome:
-        result = self._decide(txid, verdict, branches, reason, timeout=bounded(seconds), **why)
-        outcome: Outcome = await result if isawaitable(result) else result
-        return outcome
+async def _call_override(
+    method: Callable[..., Any],
+    txid: TxId,
+    verdict: Verdict,
+    branches: tuple[str, ...],
+    reason: str,
+    seconds: float,
+    **why: Any,
+) -> Outcome:
+    result = method(txid, verdict, branches, reason, timeout=bounded(seconds), **why)
+    outcome: Outcome = await result if isawaitable(result) else result
+    return outcome
