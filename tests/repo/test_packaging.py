@@ -1,4 +1,4 @@
-"""The wheel and the source distribution contain every file, and the project's metadata matches the docs."""
+"""The wheel and the source distribution are complete and can be installed, and the metadata matches the docs."""
 
 from __future__ import annotations
 
@@ -17,10 +17,8 @@ from typing import Any
 import pytest
 
 ROOT = Path(__file__).parents[2]
-COPIED = (
-    *(".ci", ".gitignore", "LICENSE", "README.md", "cli", "cluster.yaml", "docs", "pyproject.toml", "raftcoord"),
-    *("scripts", "tests"),
-)
+SOURCES = (".ci", "cli", "docs", "raftcoord", "scripts", "tests")
+TOP_FILES = (".gitignore", "LICENSE", "README.md", "cluster.yaml", "pyproject.toml")
 
 
 def project() -> dict[str, Any]:
@@ -55,33 +53,35 @@ def test_each_dependency_is_explained_with_its_licence() -> None:
         assert licence in licence_of(package), package
 
 
+def run(*command: str | Path, cwd: Path) -> str:
+    """Run a command without the variables that let Python find this checkout, and return its output."""
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "RAFTCOORD", "GIT_"))}
+    done = subprocess.run(command, env=env, cwd=cwd, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
 @pytest.fixture(scope="module")
 def sources(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A copy to build from, because a build leaves files next to the sources."""
+    """A git repository with the files of this checkout, including uncommitted changes."""
     copy = tmp_path_factory.mktemp("sources")
-    for name in COPIED:
-        subprocess.run(["cp", "-R", str(ROOT / name), str(copy)], check=True)
+    run("cp", "-R", *SOURCES, *TOP_FILES, copy, cwd=ROOT)
+    git = ("git", "-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false")
+    for arguments in (["init"], ["add", "."], ["commit", "--message", "Add the sources"]):
+        run(*git, *arguments, cwd=copy)
     return copy
 
 
-def environment() -> dict[str, str]:
-    """This environment without variables that let Python or pip find the sources."""
-    return {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "RAFTCOORD"))}
-
-
-def pip(*arguments: str) -> None:
-    command = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", *arguments]
-    done = subprocess.run(command, env=environment(), cwd="/", capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-
-
 @pytest.fixture(scope="module")
-def wheel(sources: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The wheel of this version."""
-    directory = tmp_path_factory.mktemp("wheel")
-    pip("wheel", "--no-deps", "--wheel-dir", str(directory), str(sources))
-    (built,) = directory.glob("raftcoord-*.whl")
-    return built
+def dist(sources: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with the source distribution, and the wheel that was built from it."""
+    directory = tmp_path_factory.mktemp("dist")
+    run(sys.executable, "-m", "build", "--outdir", directory, cwd=sources)
+    return directory
+
+
+def tracked(sources: Path, *paths: str) -> set[str]:
+    return set(run("git", "ls-files", *paths, cwd=sources).splitlines())
 
 
 def test_the_changelog_describes_this_version() -> None:
@@ -91,72 +91,41 @@ def test_the_changelog_describes_this_version() -> None:
 
 
 @pytest.mark.nightly
-def test_the_wheel_has_every_file(wheel: Path) -> None:
-    names = set(zipfile.ZipFile(wheel).namelist())
-    modules = {str(path.relative_to(ROOT)) for path in (ROOT / "raftcoord").rglob("*.py")}
-    modules |= {str(path.relative_to(ROOT / "cli")) for path in (ROOT / "cli").rglob("*.py")}
-    assert {name for name in names if name.endswith(".py")} == modules
-    assert {"raftcoord/py.typed", "raftcoord_cli/py.typed"} <= names
+def test_the_wheel_has_every_file(sources: Path, dist: Path) -> None:
+    with zipfile.ZipFile(next(dist.glob("*.whl"))) as wheel:
+        names = set(wheel.namelist())
+    packages = {name.removeprefix("cli/") for name in tracked(sources, "raftcoord", "cli")}
+    assert {name for name in names if ".dist-info/" not in name} == packages
+    assert {"raftcoord/py.typed", "raftcoord_cli/py.typed", "raftcoord/node/http/page/dashboard.html"} <= names
     assert any(name.endswith("/licenses/LICENSE") for name in names)
-    assert {name.partition("/")[0] for name in names if ".dist-info/" not in name} == {"raftcoord", "raftcoord_cli"}
 
 
 @pytest.mark.nightly
-def test_the_source_distribution_has_every_file(sources: Path, tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "build", "--sdist", "--outdir", str(tmp_path)]
-    done = subprocess.run(command, cwd=sources, env=environment(), capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    (built,) = tmp_path.glob("raftcoord-*.tar.gz")
-    with tarfile.open(built) as archive:
-        files = [Path(name.partition("/")[2]) for name in archive.getnames()]
-    names = {str(path) for file in files for path in (file, *file.parents)}
-    tracked = [
-        *COPIED,
-        "docs/databases.md",
-        "scripts/demo",
-        "scripts/test",
-        "tests/conftest.py",
-        "tests/storage/sample_data.py",
-    ]
-    assert set(tracked) <= names
-    here = {str(path.relative_to(ROOT)) for name in ("docs", "scripts") for path in (ROOT / name).iterdir()}
-    assert here <= names
-    assert not [name for name in names if "__pycache__" in name]
-    subprocess.run(["tar", "-xf", str(built), "-C", str(tmp_path)], check=True)
-    unpacked = next(path for path in tmp_path.iterdir() if path.is_dir())
-    pip("wheel", "--no-deps", "--wheel-dir", str(tmp_path), str(unpacked))
-    assert list(tmp_path.glob("raftcoord-*.whl"))
+def test_the_source_distribution_has_every_file(sources: Path, dist: Path) -> None:
+    with tarfile.open(next(dist.glob("*.tar.gz"))) as archive:
+        names = {name.partition("/")[2] for name in archive.getnames()}
+    assert names == {*tracked(sources), "PKG-INFO"}
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("way", ["wheel", "editable"])
-def test_every_installation_has_the_command(way: str, wheel: Path, sources: Path, tmp_path: Path) -> None:
-    """Into a virtual environment that borrows the dependencies of this one and sees neither this raftcoord nor its directory."""
-    subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(tmp_path / "venv")], check=True)
-    python = tmp_path / "venv" / "bin" / "python"
-    what = [str(wheel)] if way == "wheel" else ["--editable", str(sources)]
-    borrow_dependencies(python)
-    pip("--python", str(python), "install", "--no-deps", *what)
+@pytest.mark.cluster
+@pytest.mark.parametrize("way", ["wheel", "sdist", "git", "editable"])
+def test_a_fresh_installation_runs_the_demo(way: str, sources: Path, dist: Path, tmp_path: Path) -> None:
+    """Needs a package index, because the new environment gets its own dependencies."""
+    what: dict[str, list[str | Path]] = {
+        "wheel": [*dist.glob("*.whl")],
+        "sdist": [*dist.glob("*.tar.gz")],
+        "git": [f"git+{sources.as_uri()}"],
+        "editable": ["--editable", sources],
+    }
+    programs = tmp_path / "venv" / "bin"
+    run(sys.executable, "-m", "venv", "venv", cwd=tmp_path)
+    run(programs / "pip", "install", "--quiet", "--disable-pip-version-check", *what[way], cwd=tmp_path)
 
-    program = "import raftcoord.config, raftcoord_cli.main"
-    for command, expected in (
-        ([str(python), "-c", program], ""),
-        ([str(tmp_path / "venv" / "bin" / "raftcoord"), "--version"], f"raftcoord {project()['project']['version']}"),
-    ):
-        done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, check=False)
-        assert (done.returncode, done.stdout.strip()) == (0, expected), done.stderr
-
-
-def borrow_dependencies(python: Path) -> None:
-    """Link this environment's packages into the new one, except those of raftcoord."""
-    show = "import sysconfig; print(sysconfig.get_path('purelib'))"
-    here, there = (
-        Path(subprocess.run([which, "-c", show], capture_output=True, text=True, check=True).stdout.strip())
-        for which in (sys.executable, str(python))
-    )
-    for entry in here.iterdir():
-        if "raftcoord" not in entry.name and not (there / entry.name).exists():
-            (there / entry.name).symlink_to(entry)
+    found = run(programs / "python", "-c", "import raftcoord; print(raftcoord.__file__)", cwd=tmp_path)
+    assert Path(found.strip()).is_relative_to(sources if way == "editable" else tmp_path)
+    assert run(programs / "raftcoord", "--version", cwd=tmp_path).split()[1] == project()["project"]["version"]
+    run(programs / "raftcoord", "demo", cwd=tmp_path)  # exit code 0: every promise held
 
 
 def test_a_released_readme_links_to_the_repository(tmp_path: Path) -> None:
