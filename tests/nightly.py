@@ -122,9 +122,9 @@ class Night:
         if self.call(*command, **environment).code:
             self.failed.append(shown(command, environment))
 
-    def tests(self, kind: str, *options: str, **environment: str) -> None:
+    def tests(self, kind: str, *options: str, python: str = sys.executable, **environment: str) -> None:
         """Run pytest with several workers, and count the tests that passed as ``kind``. No test starts after the end."""
-        pytest = [sys.executable, "-m", "pytest"]
+        pytest = [python, "-m", "pytest"]
         more = ["-n", str(CORES + 1), "-o", "faulthandler_timeout=14400"]
         end = str(time.time() + self.left_s)
         done = self.call(*pytest, *more, *options, **environment, RAFTCOORD_TESTS_END=end)
@@ -156,6 +156,15 @@ class Night:
         """Run one drill with a new seed."""
         seed = random.SystemRandom().randrange(1 << 31)
         self.check("drills", RAFTCOORD, "drill", "run", name, *options, "--seed", str(seed))
+
+    def tests_with(self, versions: str, *options: str) -> None:
+        """Run the default tests in the environment that ``scripts/versions`` makes for ``versions``."""
+        command = ("scripts/versions", versions)
+        code = self.call(*command, RAFTCOORD_VENV=sys.prefix).code
+        if code == 0:
+            self.tests("tests", *options, python=str(Path(sys.prefix, versions, "bin", "python")))
+        elif code != 3:  # 3: there is no such Python, and the script has printed NOT TESTED
+            self.failed.append(shown(command))
 
     def with_packages(self, *packages: str) -> str:
         """Install packages into a temporary directory, for PYTHONPATH."""
@@ -247,6 +256,16 @@ def tests(night: Night) -> None:
     night.tests("tests", *measured, "--cov", COVERAGE_FILE=str(night.scratch / "coverage"))
 
 
+def lowest(night: Night) -> None:
+    """The default tests pass with the oldest Python and the lowest versions of the dependencies."""
+    night.tests_with("lowest", "--ignore=tests/repo/test_packaging.py")  # old packages spell their licences differently
+
+
+def newest(night: Night) -> None:
+    """The default tests pass with the newest Python and the newest versions of the dependencies."""
+    night.tests_with("newest")
+
+
 PARTS: Final[dict[str, tuple[Callable[[Night], None], int]]] = {
     "simulator": (simulator, 75),
     "bugs": (bugs, 45),
@@ -256,6 +275,8 @@ PARTS: Final[dict[str, tuple[Callable[[Night], None], int]]] = {
     "databases": (databases, 60),
     "fuzzing": (fuzzing, 45),
     "tests": (tests, 45),
+    "lowest": (lowest, 12),
+    "newest": (newest, 12),
 }
 """Each with its usual time on two cores (min)."""
 

@@ -82,6 +82,43 @@ def test_packages_are_installed_with_and_without_uv(
     assert done.stdout.splitlines() == installed
 
 
+INSTALLER = """#!/bin/sh
+while [ "$1" != --prefix ] && [ "$1" != --install-dir ]; do shift; done
+mkdir -p "$2/{folder}" && ln -s {python} "$2/{folder}/python3.14"
+"""
+
+
+@pytest.mark.parametrize(
+    ("working", "found"),
+    [
+        (["python3.14", "micromamba", "uv"], "bin/python3.14"),
+        (["micromamba", "uv"], "venv/python-3.14/bin/python3.14"),
+        (["uv"], "venv/python-3.14/cpython/bin/python3.14"),
+        ([], "none"),
+    ],
+    ids=["on PATH", "conda-forge", "uv", "nowhere"],
+)
+def test_a_missing_python_is_installed(tmp_path: Path, working: list[str], found: str) -> None:
+    programs = {
+        "python3.14": "#!/bin/sh\n",
+        "micromamba": INSTALLER.format(folder="bin", python=sys.executable),
+        "uv": INSTALLER.format(folder="cpython/bin", python=sys.executable),
+    }
+    for name, text in programs.items():
+        program(tmp_path / "bin" / name, text if name in working else "#!/bin/sh\nexit 1\n")
+    for name in ("dirname", "ln", "mkdir", "rm"):
+        (tmp_path / "bin" / name).symlink_to(str(shutil.which(name)))
+    script = f". {ROOT}/scripts/environment; obtain_python 3.14 && echo $python || echo none"
+    done = subprocess.run(
+        [str(shutil.which("bash")), "-euc", script],
+        capture_output=True,
+        text=True,
+        check=True,
+        env={"RAFTCOORD_VENV": str(tmp_path / "venv"), "PATH": str(tmp_path / "bin")},
+    )
+    assert done.stdout.strip().removeprefix(f"{tmp_path}/") == found
+
+
 def test_scripts_that_are_loaded_together_define_each_function_once() -> None:
     defined = [
         name
