@@ -22,6 +22,7 @@ from raftcoord import (
     TxId,
     Unavailable,
     Verdict,
+    testing,
 )
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.config import Config
@@ -308,3 +309,11 @@ def test_the_error_for_a_wrong_url_does_not_show_its_password(tmp_path: Path) ->
         with pytest.raises(ConnectionLost) as lost:
             drivers.connect(url)
         assert "secret" not in str(lost.value)
+
+
+def test_with_block_of_pymysql_does_not_hide_in_doubt(my: MariaDbBank) -> None:
+    with testing.cluster({"shop": my.url}) as cluster:
+        cluster.fail_next("after-decision")
+        with pytest.raises(InDoubt), my.connect() as connection, cluster.client().transaction() as tx:
+            tx.enlist(connection, "shop")
+        cluster.settle()

@@ -126,3 +126,7 @@ def test_data_that_a_release_has_stored_opens_whole(release: str, tmp_path: Path
     if (tmp_path / "ledger.backup").exists():
         done = CliRunner().invoke(main, ["restore", "--check", str(tmp_path / "ledger.backup"), "-c", str(config.path)])
         assert done.exit_code == 0, done.output
+
+
+def test_former_module_names_forward_names_that_are_not_exported() -> None:
+    assert importlib.import_module("raftcoord.sim.sagas").SteppingBank.__module__ == "raftcoord.tools.sim.sagas"

@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 
-from raftcoord.client import background, clusters
-from raftcoord.client.transport import blocking_link
+from raftcoord.client import clusters
+from raftcoord.client.transport import background, blocking_link
 from raftcoord.client.transport import leader as leader_tracking
 from raftcoord.errors import RemoteProtocolError, Unavailable
 from raftcoord.limits import ConnectionBounds

@@ -179,6 +179,11 @@ class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
         except Exception as error:
             raise _classified(error, self._code(error)) from error
 
+    def close(self) -> None:
+        """PyMySQL's ``with connection:`` raises for a closed connection, and that error would hide an InDoubt."""
+        super().close()
+        self.connection._closed = False
+
     def _cursor(self) -> Any:
         from pymysql.cursors import Cursor
 

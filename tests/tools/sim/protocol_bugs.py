@@ -203,7 +203,7 @@ plant(
     "absence read as abort",
     (
         outcome_queries,
-        "undecided",
+        "undecided_status",
         lambda term, index: TxnStatus(State.ABORTED, "nothing is recorded", "", term, index),
     ),
 )
