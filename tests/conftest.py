@@ -1,6 +1,7 @@
 """Settings and fixtures for the tests in every directory.
 
-A test that needs a missing database server is skipped. One line at the end of the run names each kind of test that did not run.
+A test that needs a missing database server is skipped. One line at the end of the run names each kind of test that
+did not run.
 """
 
 from __future__ import annotations
@@ -36,8 +37,8 @@ def pytest_configure() -> None:
     # Otherwise each process that a test starts compiles raftcoord again, for a second or more.
     sys.dont_write_bytecode = False
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    # PyMySQL reads the system's certificate authorities for every connection, which takes 50 ms. This file has only one, and
-    # its key was thrown away. No test connects to another host.
+    # PyMySQL reads the system's certificate authorities for every connection, which takes 50 ms. This file has only
+    # one, and its key was thrown away. No test connects to another host.
     os.environ["SSL_CERT_FILE"] = str(ROOT / "tests" / "support" / "unused_ca.pem")
     # A shell starts background jobs with SIGINT ignored, and child processes inherit that: Ctrl-C could not be tested.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -50,8 +51,8 @@ def _parse_without_collecting_garbage() -> None:
     """Switch the garbage collector off during ``ast.parse``, which is not reentrant in Python 3.11.
 
     The collector runs finalizers. pytest formats a traceback for each one that fails, and the traceback module calls
-    ``ast.parse`` too. The interrupted call then raises ``SystemError: AST constructor recursion depth mismatch``, in whichever
-    test made it. Python 3.12 collects garbage only between instructions.
+    ``ast.parse`` too. The interrupted call then raises ``SystemError: AST constructor recursion depth mismatch``, in
+    whichever test made it. Python 3.12 collects garbage only between instructions.
     """
     parse = ast.parse
 
@@ -76,7 +77,10 @@ def pytest_collection_finish() -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
-    """Exempt what a file has left too. Otherwise a test that collects garbage takes 50 times as long at the end as alone."""
+    """Exempt what a file has left too.
+
+    Otherwise a test that collects garbage takes 50 times as long at the end as alone.
+    """
     if nextitem is not None and nextitem.path != item.path:
         gc.collect()
         gc.freeze()
@@ -95,7 +99,10 @@ def _skipping() -> Iterator[Any]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_setup() -> Iterator[Any]:
-    """See ``_skipping``. Undo the umask of a command that was called in this process: a database server reads files of a test."""
+    """See ``_skipping``.
+
+    Undo the umask of a command that was called in this process: a database server reads files of a test.
+    """
     os.umask(0o022)
     return (yield from _skipping())
 

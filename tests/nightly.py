@@ -1,7 +1,8 @@
 """The tests that take hours, in parts.
 
-Without a name all parts run, one at a time, and a failure does not end them. The last lines say how much each part tested, and
-name the command that repeats each failure. Exit codes: 0 no failure, 1 a failure, 2 wrong usage, 130 Ctrl-C.
+Without a name all parts run, one at a time, and a failure does not end them. The last lines say how much each part
+tested, and name the command that repeats each failure. Exit codes: 0 no failure, 1 a failure, 2 wrong
+usage, 130 Ctrl-C.
 """
 
 from __future__ import annotations
@@ -61,8 +62,8 @@ class Done(NamedTuple):
 class Night:
     """Runs the commands of one part, and counts the tests.
 
-    ``minutes``: how long it may take. ``drill_s``: how long each drill makes faults, if the user has chosen that. ``scratch``: a
-    directory for files.
+    ``minutes``: how long it may take. ``drill_s``: how long each drill makes faults, if the user has chosen that.
+    ``scratch``: a directory for files.
     """
 
     def __init__(self, minutes: float, drill_s: float | None, scratch: Path) -> None:
@@ -123,7 +124,10 @@ class Night:
             self.failed.append(shown(command, environment))
 
     def tests(self, kind: str, *options: str, python: str = sys.executable, **environment: str) -> None:
-        """Run pytest with several workers, and count the tests that passed as ``kind``. No test starts after the end."""
+        """Run pytest with several workers, and count the tests that passed as ``kind``.
+
+        No test starts after the end.
+        """
         pytest = [python, "-m", "pytest"]
         more = ["-n", str(CORES + 1), "-o", "faulthandler_timeout=14400"]
         end = str(time.time() + self.left_s)
@@ -311,7 +315,9 @@ def main() -> int:
     """Read the command line."""
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell ignores it for background jobs
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    listed = "\n".join(f"  {name:10} {minutes} min  {part.__doc__}" for name, (part, minutes) in PARTS.items())
+    listed = "\n".join(
+        f"  {name:10} {minutes} min  {' '.join(str(part.__doc__).split())}" for name, (part, minutes) in PARTS.items()
+    )
     parser = argparse.ArgumentParser(
         prog="scripts/nightly",
         description=__doc__,

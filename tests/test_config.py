@@ -33,7 +33,8 @@ def refused(text: str, environ: dict[str, str] | None = None) -> str:
 
 def nodes(count: int, first_host: str = "127.0.0.1") -> str:
     rows = "".join(
-        f'  - {{name: n{n}, peer: "{first_host if n == 1 else "127.0.0.1"}:{7400 + n}", client: "127.0.0.1:{7500 + n}"}}\n'
+        f'  - {{name: n{n}, peer: "{first_host if n == 1 else "127.0.0.1"}:{7400 + n}", client: '
+        f'"127.0.0.1:{7500 + n}"}}\n'
         for n in range(1, count + 1)
     )
     return f"cluster: demo\ndata_dir: data\nnodes:\n{rows}"
@@ -305,7 +306,8 @@ def test_a_config_made_in_code_is_checked_as_a_file_is(tmp_path: Path) -> None:
 
 def test_a_variable_in_any_value_comes_from_the_environment() -> None:
     text = GOOD.replace("demo", "${NAME}").replace('"127.0.0.1:7401"', '"${HOST}:${PORT}"') + (
-        "timing:\n  heartbeat_ms: ${BEAT}\n  election_ms: ['${LEAST}', 900]\nretention_hours: ${HOURS}\nallow_remote: ${YES}\n"
+        "timing:\n  heartbeat_ms: ${BEAT}\n  election_ms: ['${LEAST}', 900]\nretention_hours: "
+        "${HOURS}\nallow_remote: ${YES}\n"
     )
     environ = {
         "NAME": "shop",

@@ -67,8 +67,9 @@ class AsyncAdmin:
     ) -> list[Row]:
         """Recorded decisions as one node has stored them, newest first. The latest changes can be missing.
 
-        ``state``: "committed", "aborted", "open" (a branch has not acknowledged), or None for all. ``limit``: 1 to 1000.
-        ``before``: only txids below this one, for the next page. ``timeout``: of each answer. Raises Unavailable.
+        ``state``: "committed", "aborted", "open" (a branch has not acknowledged), or None for all. ``limit``: 1
+        to 1000. ``before``: only txids below this one, for the next page. ``timeout``: of each answer. Raises
+        Unavailable.
         """
         wanted = operations.TRANSACTIONS.given(state, limit, before)
         rows, left, is_cut = list[Row](), wanted.limit, True
@@ -108,8 +109,8 @@ class AsyncAdmin:
     async def why(self, txid: TxId | str, *, timeout: float = 2.0) -> Why:
         """Explain a transaction from the histories of all nodes: sentences, and one timeline.
 
-        ``timeout``: of each node's answer. Nodes that do not answer are named in ``unknown``. Raises Unavailable if none
-        does.
+        ``timeout``: of each node's answer. Nodes that do not answer are named in ``unknown``. Raises Unavailable
+        if none does.
         """
         checked = fields.txid(txid)
         replies = await self.ask_each(operations.TRACE, checked, timeout=timeout)
@@ -134,23 +135,24 @@ class AsyncAdmin:
     async def add_node(self, node_name: str, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
         """Add the node ``node_name`` to the cluster. It gets the ledger, and votes when it has caught up.
 
-        It must run, in an empty data directory and with a cluster.yaml that names the members and itself. Returns ``node``,
-        ``step``, ``by`` (the leader), ``epoch`` and ``members``. ``why``: for the audit log. The call can be repeated. Raises
-        LocalProtocolError if the change is not possible, and Unavailable if it was not done within ``timeout`` seconds.
+        It must run, in an empty data directory and with a cluster.yaml that names the members and itself. Returns
+        ``node``, ``step``, ``by`` (the leader), ``epoch`` and ``members``. ``why``: for the audit log. The call can be
+        repeated. Raises LocalProtocolError if the change is not possible, and Unavailable if it was not done within
+        ``timeout`` seconds.
         """
         return await self._change_members("add", node_name, why, timeout)
 
     async def remove_node(self, node_name: str, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
-        """Remove the node ``node_name`` from the cluster. See ``add_node``. Refused if the other voters that run would have no
-        majority.
+        """Remove the node ``node_name`` from the cluster. See ``add_node``. Refused if the other voters that run would
+        have no majority.
         """
         return await self._change_members("remove", node_name, why, timeout)
 
     async def replace_node(self, node_name: str, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
         """Replace the node ``node_name``, whose data is lost, by the new one that runs under its name.
 
-        The old one must be stopped, and the new one must run in an empty data directory. See ``add_node``; the result also
-        has the new ``identity``, and ``enrolled_by``, the node that was asked.
+        The old one must be stopped, and the new one must run in an empty data directory. See ``add_node``; the result
+        also has the new ``identity``, and ``enrolled_by``, the node that was asked.
         """
         done = await self._change_members("replace", node_name, why, timeout)
         identity = next((each.get("identity", "") for each in done["members"] if each["name"] == node_name), "")
@@ -161,18 +163,19 @@ class AsyncAdmin:
     ) -> dict[str, Any]:
         """Lower a horizon that is in the future, so that new txids are accepted again in a few minutes.
 
-        Forgotten transactions stay forgotten. ``who``: your name. ``after_ms``: the latest time (Unix, ms) that the clock of
-        any client showed while the horizon was wrong, if it was ahead of the nodes. Returns ``was_ms``, ``horizon_ms``,
-        ``who`` and ``at_ms``. Raises Unavailable if a node does not run, a clock is wrong, or there is no leader.
+        Forgotten transactions stay forgotten. ``who``: your name. ``after_ms``: the latest time (Unix, ms) that the
+        clock of any client showed while the horizon was wrong, if it was ahead of the nodes. Returns ``was_ms``,
+        ``horizon_ms``, ``who`` and ``at_ms``. Raises Unavailable if a node does not run, a clock is wrong, or there
+        is no leader.
         """
         return await self._ask_leader(operations.LOWER_HORIZON, who, after_ms, why, timeout=timeout)
 
     async def raise_version(self, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
         """Let the cluster use the new features of the release that its leader runs. No node can go back after that.
 
-        Returns ``was`` and ``version``, which are equal if it was done before. Raises Unavailable if a member runs an earlier
-        release than the leader or does not answer; then nothing is changed. A leader that still runs the earlier release finds
-        nothing to do, and returns equal versions too.
+        Returns ``was`` and ``version``, which are equal if it was done before. Raises Unavailable if a member runs an
+        earlier release than the leader or does not answer; then nothing is changed. A leader that still runs the
+        earlier release finds nothing to do, and returns equal versions too.
         """
         return await self._ask_leader(operations.RAISE_VERSION, why, timeout=timeout)
 
@@ -197,11 +200,11 @@ class AsyncAdmin:
     ) -> dict[str, Any]:
         """Accept another state for a participant whose state is lost.
 
-        ``identity``: of the new state (32 hexadecimal digits). The default is the one that a node has refused under that
-        name, so start the participant on its new state first. ``who``: your name. Branches that were prepared in the old
-        state are recorded as damage. Returns ``name``, ``identity``, ``before``, ``who`` and ``at_ms``. The call can be
-        repeated. Raises LocalProtocolError if the old state is connected or the name is unknown, and Unavailable if no other
-        state was refused, or no node confirms the change within ``timeout`` seconds.
+        ``identity``: of the new state (32 hexadecimal digits). The default is the one that a node has refused under
+        that name, so start the participant on its new state first. ``who``: your name. Branches that were prepared in
+        the old state are recorded as damage. Returns ``name``, ``identity``, ``before``, ``who`` and ``at_ms``. The
+        call can be repeated. Raises LocalProtocolError if the old state is connected or the name is unknown, and
+        Unavailable if no other state was refused, or no node confirms the change within ``timeout`` seconds.
         """
         return await self.ask(operations.REPLACE_PARTICIPANT, name, identity, who, why, timeout=timeout)
 
@@ -226,17 +229,17 @@ class AsyncAdmin:
     async def report_damage(self, txid: TxId | str, branch: str, what: str, *, timeout: float = TIMEOUT_S) -> None:
         """Record that ``branch`` was finished outside the protocol. The first record for a branch is kept.
 
-        ``what``: what happened, in 1 to 500 characters. The call can be repeated. Raises Unavailable if no node confirms it
-        within ``timeout`` seconds.
+        ``what``: what happened, in 1 to 500 characters. The call can be repeated. Raises Unavailable if no node
+        confirms it within ``timeout`` seconds.
         """
         await self.ask(operations.REPORT_DAMAGE, txid, branch, what, timeout=timeout)
 
     async def acknowledge(self, txid: TxId | str, branch: str, who: str, *, timeout: float = TIMEOUT_S) -> DamageRow:
         """Record that ``who`` has corrected the damage of ``branch``. The ledger stops waiting for that branch.
 
-        Returns the recorded damage; ``acknowledged_by`` can be an earlier name. It stays in the list until it is older than
-        the horizon. The call can be repeated. Raises LocalProtocolError if there is no such damage, and Unavailable if no
-        node confirms it within ``timeout`` seconds.
+        Returns the recorded damage; ``acknowledged_by`` can be an earlier name. It stays in the list until it is older
+        than the horizon. The call can be repeated. Raises LocalProtocolError if there is no such damage, and
+        Unavailable if no node confirms it within ``timeout`` seconds.
         """
         return await self.ask(operations.ACKNOWLEDGE, txid, branch, who, timeout=timeout)
 
@@ -245,8 +248,8 @@ class AsyncAdmin:
     ) -> int:
         """Like ``acknowledge``, for all damage that is not acknowledged. Returns the number of branches.
 
-        ``upto_ms``: only damage that was reported until then (Unix time, ms): the ``at_ms`` of the newest that you have seen.
-        ``branch``: only of that name. ``timeout``: for each 500 of them.
+        ``upto_ms``: only damage that was reported until then (Unix time, ms): the ``at_ms`` of the newest that you have
+        seen. ``branch``: only of that name. ``timeout``: for each 500 of them.
         """
         count, left = 0, 1
         while left:
@@ -259,10 +262,10 @@ class AsyncAdmin:
     ) -> int:
         """Stop waiting for branches that will never come back, and free their locks. Returns how many were closed.
 
-        ``branches``: at most 500 in all, by txid. ``who`` and ``why``: for the audit log. Outcomes do not change: a branch
-        that comes back still gets COMMIT. The call can be repeated. Raises LocalProtocolError, and closes none, if a
-        transaction is not decided or a participant is connected, and Unavailable if no node confirms it within ``timeout``
-        seconds.
+        ``branches``: at most 500 in all, by txid. ``who`` and ``why``: for the audit log. Outcomes do not change: a
+        branch that comes back still gets COMMIT. The call can be repeated. Raises LocalProtocolError, and closes none,
+        if a transaction is not decided or a participant is connected, and Unavailable if no node confirms it within
+        ``timeout`` seconds.
         """
         return await self.ask(operations.CLOSE, branches, who, why, timeout=timeout)
 
@@ -278,9 +281,9 @@ class AsyncAdmin:
     ) -> Answer:
         """Record the outcome of a transaction whose decision was lost with the disks of the nodes.
 
-        ``branches``: those that are still prepared and must carry out the outcome. ``who`` and ``why``: for the audit log.
-        Returns the recorded outcome; the first one counts. The call can be repeated. Raises LocalProtocolError if no decision
-        of that time was lost, and InDoubt or Unavailable if no node confirms it within ``timeout`` seconds.
+        ``branches``: those that are still prepared and must carry out the outcome. ``who`` and ``why``: for the audit
+        log. Returns the recorded outcome; the first one counts. The call can be repeated. Raises LocalProtocolError if
+        no decision of that time was lost, and InDoubt or Unavailable if no node confirms it within ``timeout`` seconds.
         """
         checked = fields.txid(txid)
         status = await self.ask(operations.RECORD_OUTCOME, checked, verdict, branches, who, why, timeout=timeout)
@@ -296,10 +299,11 @@ class AsyncAdmin:
         return await self.ask(operations.LOCKS, limit, name, timeout=timeout)
 
     async def break_lock(self, name: str, who: str, why: str, *, timeout: float = TIMEOUT_S) -> None:
-        """Take a lock away from its holders, who notice it at their next renewal. ``who`` and ``why``: for the audit log.
+        """Take a lock away from its holders, who notice it at their next renewal. ``who`` and ``why``: for
+        the audit log.
 
-        Raises LocalProtocolError if no program holds it. After Unavailable, check ``held_locks`` before you repeat the call:
-        it would take the lock from the next holder.
+        Raises LocalProtocolError if no program holds it. After Unavailable, check ``held_locks`` before you repeat the
+        call: it would take the lock from the next holder.
         """
         await self.ask(operations.BREAK_LOCK, name, who, why, timeout=timeout)
 
@@ -352,8 +356,9 @@ class Admin(ABC):
     ) -> list[Row]:
         """Recorded decisions as one node has stored them, newest first. The latest changes can be missing.
 
-        ``state``: "committed", "aborted", "open" (a branch has not acknowledged), or None for all. ``limit``: 1 to 1000.
-        ``before``: only txids below this one, for the next page. ``timeout``: of each answer. Raises Unavailable.
+        ``state``: "committed", "aborted", "open" (a branch has not acknowledged), or None for all. ``limit``: 1
+        to 1000. ``before``: only txids below this one, for the next page. ``timeout``: of each answer. Raises
+        Unavailable.
         """
         return self._run(lambda: self._admin.transactions(state, limit=limit, before=before, timeout=timeout))
 
@@ -375,31 +380,32 @@ class Admin(ABC):
     def why(self, txid: TxId | str, *, timeout: float = 2.0) -> Why:
         """Explain a transaction from the histories of all nodes: sentences, and one timeline.
 
-        ``timeout``: of each node's answer. Nodes that do not answer are named in ``unknown``. Raises Unavailable if none
-        does.
+        ``timeout``: of each node's answer. Nodes that do not answer are named in ``unknown``. Raises Unavailable
+        if none does.
         """
         return self._run(lambda: self._admin.why(txid, timeout=timeout))
 
     def add_node(self, node_name: str, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
         """Add the node ``node_name`` to the cluster. It gets the ledger, and votes when it has caught up.
 
-        It must run, in an empty data directory and with a cluster.yaml that names the members and itself. Returns ``node``,
-        ``step``, ``by`` (the leader), ``epoch`` and ``members``. ``why``: for the audit log. The call can be repeated. Raises
-        LocalProtocolError if the change is not possible, and Unavailable if it was not done within ``timeout`` seconds.
+        It must run, in an empty data directory and with a cluster.yaml that names the members and itself. Returns
+        ``node``, ``step``, ``by`` (the leader), ``epoch`` and ``members``. ``why``: for the audit log. The call can be
+        repeated. Raises LocalProtocolError if the change is not possible, and Unavailable if it was not done within
+        ``timeout`` seconds.
         """
         return self._run(lambda: self._admin.add_node(node_name, why=why, timeout=timeout))
 
     def remove_node(self, node_name: str, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
-        """Remove the node ``node_name`` from the cluster. See ``add_node``. Refused if the other voters that run would have no
-        majority.
+        """Remove the node ``node_name`` from the cluster. See ``add_node``. Refused if the other voters that run would
+        have no majority.
         """
         return self._run(lambda: self._admin.remove_node(node_name, why=why, timeout=timeout))
 
     def replace_node(self, node_name: str, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
         """Replace the node ``node_name``, whose data is lost, by the new one that runs under its name.
 
-        The old one must be stopped, and the new one must run in an empty data directory. See ``add_node``; the result also
-        has the new ``identity``, and ``enrolled_by``, the node that was asked.
+        The old one must be stopped, and the new one must run in an empty data directory. See ``add_node``; the result
+        also has the new ``identity``, and ``enrolled_by``, the node that was asked.
         """
         return self._run(lambda: self._admin.replace_node(node_name, why=why, timeout=timeout))
 
@@ -408,18 +414,19 @@ class Admin(ABC):
     ) -> dict[str, Any]:
         """Lower a horizon that is in the future, so that new txids are accepted again in a few minutes.
 
-        Forgotten transactions stay forgotten. ``who``: your name. ``after_ms``: the latest time (Unix, ms) that the clock of
-        any client showed while the horizon was wrong, if it was ahead of the nodes. Returns ``was_ms``, ``horizon_ms``,
-        ``who`` and ``at_ms``. Raises Unavailable if a node does not run, a clock is wrong, or there is no leader.
+        Forgotten transactions stay forgotten. ``who``: your name. ``after_ms``: the latest time (Unix, ms) that the
+        clock of any client showed while the horizon was wrong, if it was ahead of the nodes. Returns ``was_ms``,
+        ``horizon_ms``, ``who`` and ``at_ms``. Raises Unavailable if a node does not run, a clock is wrong, or there
+        is no leader.
         """
         return self._run(lambda: self._admin.lower_horizon(who, after_ms=after_ms, why=why, timeout=timeout))
 
     def raise_version(self, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
         """Let the cluster use the new features of the release that its leader runs. No node can go back after that.
 
-        Returns ``was`` and ``version``, which are equal if it was done before. Raises Unavailable if a member runs an earlier
-        release than the leader or does not answer; then nothing is changed. A leader that still runs the earlier release finds
-        nothing to do, and returns equal versions too.
+        Returns ``was`` and ``version``, which are equal if it was done before. Raises Unavailable if a member runs an
+        earlier release than the leader or does not answer; then nothing is changed. A leader that still runs the
+        earlier release finds nothing to do, and returns equal versions too.
         """
         return self._run(lambda: self._admin.raise_version(why=why, timeout=timeout))
 
@@ -439,11 +446,11 @@ class Admin(ABC):
     ) -> dict[str, Any]:
         """Accept another state for a participant whose state is lost.
 
-        ``identity``: of the new state (32 hexadecimal digits). The default is the one that a node has refused under that
-        name, so start the participant on its new state first. ``who``: your name. Branches that were prepared in the old
-        state are recorded as damage. Returns ``name``, ``identity``, ``before``, ``who`` and ``at_ms``. The call can be
-        repeated. Raises LocalProtocolError if the old state is connected or the name is unknown, and Unavailable if no other
-        state was refused, or no node confirms the change within ``timeout`` seconds.
+        ``identity``: of the new state (32 hexadecimal digits). The default is the one that a node has refused under
+        that name, so start the participant on its new state first. ``who``: your name. Branches that were prepared in
+        the old state are recorded as damage. Returns ``name``, ``identity``, ``before``, ``who`` and ``at_ms``. The
+        call can be repeated. Raises LocalProtocolError if the old state is connected or the name is unknown, and
+        Unavailable if no other state was refused, or no node confirms the change within ``timeout`` seconds.
         """
         return self._run(
             lambda: self._admin.replace_participant(name, who, identity=identity, why=why, timeout=timeout)
@@ -466,25 +473,25 @@ class Admin(ABC):
     def report_damage(self, txid: TxId | str, branch: str, what: str, *, timeout: float = TIMEOUT_S) -> None:
         """Record that ``branch`` was finished outside the protocol. The first record for a branch is kept.
 
-        ``what``: what happened, in 1 to 500 characters. The call can be repeated. Raises Unavailable if no node confirms it
-        within ``timeout`` seconds.
+        ``what``: what happened, in 1 to 500 characters. The call can be repeated. Raises Unavailable if no node
+        confirms it within ``timeout`` seconds.
         """
         return self._run(lambda: self._admin.report_damage(txid, branch, what, timeout=timeout))
 
     def acknowledge(self, txid: TxId | str, branch: str, who: str, *, timeout: float = TIMEOUT_S) -> DamageRow:
         """Record that ``who`` has corrected the damage of ``branch``. The ledger stops waiting for that branch.
 
-        Returns the recorded damage; ``acknowledged_by`` can be an earlier name. It stays in the list until it is older than
-        the horizon. The call can be repeated. Raises LocalProtocolError if there is no such damage, and Unavailable if no
-        node confirms it within ``timeout`` seconds.
+        Returns the recorded damage; ``acknowledged_by`` can be an earlier name. It stays in the list until it is older
+        than the horizon. The call can be repeated. Raises LocalProtocolError if there is no such damage, and
+        Unavailable if no node confirms it within ``timeout`` seconds.
         """
         return self._run(lambda: self._admin.acknowledge(txid, branch, who, timeout=timeout))
 
     def acknowledge_all(self, who: str, *, upto_ms: int, branch: str | None = None, timeout: float = TIMEOUT_S) -> int:
         """Like ``acknowledge``, for all damage that is not acknowledged. Returns the number of branches.
 
-        ``upto_ms``: only damage that was reported until then (Unix time, ms): the ``at_ms`` of the newest that you have seen.
-        ``branch``: only of that name. ``timeout``: for each 500 of them.
+        ``upto_ms``: only damage that was reported until then (Unix time, ms): the ``at_ms`` of the newest that you have
+        seen. ``branch``: only of that name. ``timeout``: for each 500 of them.
         """
         return self._run(lambda: self._admin.acknowledge_all(who, upto_ms=upto_ms, branch=branch, timeout=timeout))
 
@@ -493,10 +500,10 @@ class Admin(ABC):
     ) -> int:
         """Stop waiting for branches that will never come back, and free their locks. Returns how many were closed.
 
-        ``branches``: at most 500 in all, by txid. ``who`` and ``why``: for the audit log. Outcomes do not change: a branch
-        that comes back still gets COMMIT. The call can be repeated. Raises LocalProtocolError, and closes none, if a
-        transaction is not decided or a participant is connected, and Unavailable if no node confirms it within ``timeout``
-        seconds.
+        ``branches``: at most 500 in all, by txid. ``who`` and ``why``: for the audit log. Outcomes do not change: a
+        branch that comes back still gets COMMIT. The call can be repeated. Raises LocalProtocolError, and closes none,
+        if a transaction is not decided or a participant is connected, and Unavailable if no node confirms it within
+        ``timeout`` seconds.
         """
         return self._run(lambda: self._admin.close_branches(branches, who, why, timeout=timeout))
 
@@ -512,9 +519,9 @@ class Admin(ABC):
     ) -> Answer:
         """Record the outcome of a transaction whose decision was lost with the disks of the nodes.
 
-        ``branches``: those that are still prepared and must carry out the outcome. ``who`` and ``why``: for the audit log.
-        Returns the recorded outcome; the first one counts. The call can be repeated. Raises LocalProtocolError if no decision
-        of that time was lost, and InDoubt or Unavailable if no node confirms it within ``timeout`` seconds.
+        ``branches``: those that are still prepared and must carry out the outcome. ``who`` and ``why``: for the audit
+        log. Returns the recorded outcome; the first one counts. The call can be repeated. Raises LocalProtocolError if
+        no decision of that time was lost, and InDoubt or Unavailable if no node confirms it within ``timeout`` seconds.
         """
         return self._run(lambda: self._admin.record_outcome(txid, verdict, branches, who, why, timeout=timeout))
 
@@ -526,9 +533,10 @@ class Admin(ABC):
         return self._run(lambda: self._admin.held_locks(name, limit=limit, timeout=timeout))
 
     def break_lock(self, name: str, who: str, why: str, *, timeout: float = TIMEOUT_S) -> None:
-        """Take a lock away from its holders, who notice it at their next renewal. ``who`` and ``why``: for the audit log.
+        """Take a lock away from its holders, who notice it at their next renewal. ``who`` and ``why``: for
+        the audit log.
 
-        Raises LocalProtocolError if no program holds it. After Unavailable, check ``held_locks`` before you repeat the call:
-        it would take the lock from the next holder.
+        Raises LocalProtocolError if no program holds it. After Unavailable, check ``held_locks`` before you repeat the
+        call: it would take the lock from the next holder.
         """
         return self._run(lambda: self._admin.break_lock(name, who, why, timeout=timeout))

@@ -82,8 +82,8 @@ class AsyncClient(AsyncAdmin):
         async with AsyncClient.from_config("cluster.yaml") as client:
             outcome = await client.submit({"stock": {"name": "tea", "amount": 1}})
 
-    ``async with`` closes it; otherwise call ``await client.close()``. A txid can be a TxId or 32 hexadecimal digits. Every
-    method raises LocalProtocolError for invalid arguments, before anything is sent.
+    ``async with`` closes it; otherwise call ``await client.close()``. A txid can be a TxId or 32 hexadecimal digits.
+    Every method raises LocalProtocolError for invalid arguments, before anything is sent.
     """
 
     def __init__(
@@ -100,16 +100,17 @@ class AsyncClient(AsyncAdmin):
         prefer: str = LEADER,
         keyring: Keyring | None = None,
     ) -> None:
-        """``cluster_name``: refuse nodes of any other; and of any other ``cluster_id``, if that is known from ``source``.
+        """``cluster_name``: refuse nodes of any other; and of any other ``cluster_id``, if that is known
+        from ``source``.
 
-        ``name``: of this program, for the nodes' logs, and for those who wait for its locks; "": as ``program_name`` says.
-        ``env``: a simulator's, or the real.
+        ``name``: of this program, for the nodes' logs, and for those who wait for its locks; "": as ``program_name``
+        says. ``env``: a simulator's, or the real.
         ``resources``: the names that connections may be enlisted by, because a resolver looks after them; none: by any.
-        ``grace``: seconds (0 to 600) after the timeout of a transaction in which its outcome is still asked for, if it may be
-        decided, and in which a database may finish what was decided.
-        ``prefer``: "leader": requests go to the node that leads, which saves work, and to all in turn when it is overloaded.
-        "any": they go to one node, chosen at random, as long as it serves. Either way the other nodes are asked when it does not.
-        ``keyring``: who this client is; None: the nodes speak plain text.
+        ``grace``: seconds (0 to 600) after the timeout of a transaction in which its outcome is still asked for, if it
+        may be decided, and in which a database may finish what was decided.
+        ``prefer``: "leader": requests go to the node that leads, which saves work, and to all in turn when it is
+        overloaded. "any": they go to one node, chosen at random, as long as it serves. Either way the other nodes are
+        asked when it does not. ``keyring``: who this client is; None: the nodes speak plain text.
         """
         if not endpoints:
             raise ConfigError("a client without an address; give at least one node's host:port")
@@ -160,13 +161,14 @@ class AsyncClient(AsyncAdmin):
         prefer: str = LEADER,
         credentials: str | Path | None = None,
     ) -> Self:
-        """A client of the cluster that cluster.yaml describes: its path, or the Config read from it. Raises ConfigError.
+        """A client of the cluster that cluster.yaml describes: its path, or the Config read from it. Raises
+        ConfigError.
 
         ``name``: of this program, for errors, logs and `raftcoord lock ls`. The default is its script and process:
-        ``shipping.py (4711)``. ``grace``: seconds after the timeout of a transaction in which the client still asks for its
-        outcome and carries it out. ``prefer``: "leader", or "any" to stay with a node that is chosen at random.
-        ``credentials``: for a cluster with TLS, the file with this program's certificate or token. The default is the file
-        that RAFTCOORD_CREDENTIALS names, or one next to the certificates of cluster.yaml.
+        ``shipping.py (4711)``. ``grace``: seconds after the timeout of a transaction in which the client still asks for
+        its outcome and carries it out. ``prefer``: "leader", or "any" to stay with a node that is chosen at random.
+        ``credentials``: for a cluster with TLS, the file with this program's certificate or token. The default is the
+        file that RAFTCOORD_CREDENTIALS names, or one next to the certificates of cluster.yaml.
         """
         from raftcoord.config import Config  # it brings PyYAML, which a client by addresses does not need
         from raftcoord.storage.files import founded_in
@@ -217,7 +219,10 @@ class AsyncClient(AsyncAdmin):
         *,
         name: str = "",
     ) -> Self:
-        """See Client.local. It takes up to a few seconds when it has to start the node: call it before the event loop runs."""
+        """See Client.local.
+
+        It takes up to a few seconds when it has to start the node: call it before the event loop runs.
+        """
         from raftcoord.processes.autostart import ensure_running
         from raftcoord.processes.supervisor import LocalSupervisor
 
@@ -273,16 +278,16 @@ class AsyncClient(AsyncAdmin):
             if not outcome:
                 print(outcome.cause, outcome.reason)
 
-        ``timeout``: seconds (0.001 to 600) until an undecided transaction is aborted. ``wait``: "decided", or "completed" to
-        return after every participant has carried out the outcome, or when ``timeout`` has passed.
+        ``timeout``: seconds (0.001 to 600) until an undecided transaction is aborted. ``wait``: "decided", or
+        "completed" to return after every participant has carried out the outcome, or when ``timeout`` has passed.
 
-        ``txid``: yours, so that you can submit the same transaction again, for example after a crash. It runs once, and each
-        call returns the recorded outcome. Other payloads under that txid raise LocalProtocolError. An aborted transaction
-        needs a new txid.
+        ``txid``: yours, so that you can submit the same transaction again, for example after a crash. It runs once, and
+        each call returns the recorded outcome. Other payloads under that txid raise LocalProtocolError. An aborted
+        transaction needs a new txid.
 
-        ``locks``: names of up to 64 locks that the transaction holds until every participant has carried out the outcome. If
-        one is not free in time, or this task holds it, the transaction is aborted, and ``Outcome.reason`` names the holder.
-        In payloads ``{"$lock": "token"}`` is replaced by their fencing token.
+        ``locks``: names of up to 64 locks that the transaction holds until every participant has carried out the
+        outcome. If one is not free in time, or this task holds it, the transaction is aborted, and ``Outcome.reason``
+        names the holder. In payloads ``{"$lock": "token"}`` is replaced by their fencing token.
 
         Raises InDoubt if the outcome is not known within the client's ``grace`` after ``timeout``, and Unavailable or
         Overloaded if nothing was attempted.
@@ -304,13 +309,15 @@ class AsyncClient(AsyncAdmin):
     ) -> Outcome:
         """Like ``submit``, but one participant after another, in the order of ``steps``. Each does its work at once.
 
-            await client.saga({"trips": {"guest": "alice"}, "flights": {"trip": {"$result": "trips.number"}}}, timeout=30)
+            await client.saga(
+                {"trips": {"guest": "alice"}, "flights": {"trip": {"$result": "trips.number"}}}, timeout=30
+            )
 
-        If a step says no, or does not answer, the earlier steps undo their work. ``{"$result": "trips.number"}`` is replaced
-        by the ``number`` that the step of ``trips`` returned.
+        If a step says no, or does not answer, the earlier steps undo their work. ``{"$result": "trips.number"}`` is
+        replaced by the ``number`` that the step of ``trips`` returned.
 
-        ``timeout``: seconds for all steps together. ``wait``: "completed" also waits until the steps are undone, if they must
-        be.
+        ``timeout``: seconds for all steps together. ``wait``: "completed" also waits until the steps are undone, if
+        they must be.
         """
         warn_inside(self, "saga")
         return await self._requests.executor().submit(steps, timeout, txid, wait, self.grace, operations.SAGA)
@@ -323,16 +330,17 @@ class AsyncClient(AsyncAdmin):
         timeout: float = TIMEOUT_S,
         wait: str = "decided",
     ) -> AsyncIterator[Outcome | NoOutcome]:
-        """Submit many transactions, ``concurrency`` (1 to 1000) at a time. Yields what ``submit`` returns or raises, in order.
+        """Submit many transactions, ``concurrency`` (1 to 1000) at a time. Yields what ``submit`` returns or
+        raises, in order.
 
             async for result in client.submit_many({"stock": {"name": name, "amount": 1}} for name in names):
                 print(bool(result))
 
-        Each transaction is what ``submit`` takes, or a tuple of a txid and that, or of a txid, that and the names of its
-        locks. A list of steps is a saga. With your own txids you can submit the same batch again after a crash.
+        Each transaction is what ``submit`` takes, or a tuple of a txid and that, or of a txid, that and the names of
+        its locks. A list of steps is a saga. With your own txids you can submit the same batch again after a crash.
 
-        The iterable is read only while there is room. If you stop before the end, up to ``concurrency`` transactions may be
-        decided without a result.
+        The iterable is read only while there is room. If you stop before the end, up to ``concurrency`` transactions
+        may be decided without a result.
         """
         return Submissions(self, self._locking, concurrency, timeout, wait).results(transactions)
 
@@ -358,12 +366,12 @@ class AsyncClient(AsyncAdmin):
             async for seen in client.watch():
                 print(seen)
 
-        ``after``: the log index after which to begin. Several outcomes can have the same ``index``, so continue after the
-        last ``index`` minus 1; some outcomes then come again. Without it, watching begins now.
+        ``after``: the log index after which to begin. Several outcomes can have the same ``index``, so continue after
+        the last ``index`` minus 1; some outcomes then come again. Without it, watching begins now.
 
-        The nodes keep their newest few thousand log entries. If older ones are needed, an OutcomesMissed is yielded. Raises
-        Unavailable if no node answers for 30 s. A program that may have got no outcome by then continues after the
-        ``applied_index`` of ``node_info()``.
+        The nodes keep their newest few thousand log entries. If older ones are needed, an OutcomesMissed is yielded.
+        Raises Unavailable if no node answers for 30 s. A program that may have got no outcome by then continues after
+        the ``applied_index`` of ``node_info()``.
         """
         watched = WatchPosition(after)
         while True:
@@ -375,10 +383,10 @@ class AsyncClient(AsyncAdmin):
     async def resolve(self, txid: TxId | str, *, branch: str | None = None, timeout: float = TIMEOUT_S) -> Answer:
         """The final outcome of a transaction. If it is undecided, this call aborts it.
 
-        Returns COMMITTED or ABORTED, or FORGOTTEN if the transaction is finished and older than the horizon. ``branch``:
-        returns what that prepared branch must do. That is ABORTED if the COMMIT does not name it, or is forgotten, and
-        FORGOTTEN if damage was recorded for it. Raises InDoubt if no node confirms the outcome within ``timeout`` seconds,
-        and Unavailable if no node could be asked.
+        Returns COMMITTED or ABORTED, or FORGOTTEN if the transaction is finished and older than the horizon.
+        ``branch``: returns what that prepared branch must do. That is ABORTED if the COMMIT does not name it, or is
+        forgotten, and FORGOTTEN if damage was recorded for it. Raises InDoubt if no node confirms the outcome within
+        ``timeout`` seconds, and Unavailable if no node could be asked.
         """
         return await self._requests.executor().resolve(txid, branch, timeout)
 
@@ -396,13 +404,13 @@ class AsyncClient(AsyncAdmin):
     ) -> Outcome:
         """Propose the outcome of a transaction that the caller coordinates. The first proposal counts.
 
-        Returns the recorded outcome, which can differ from ``verdict``. ``branches``: those that must carry it out; report
-        them with ``complete``. ``reason``, ``cause``, ``branch`` and ``code`` explain an abort, as in Outcome. The call can be
-        repeated with the same txid, also after InDoubt.
+        Returns the recorded outcome, which can differ from ``verdict``. ``branches``: those that must carry it out;
+        report them with ``complete``. ``reason``, ``cause``, ``branch`` and ``code`` explain an abort, as in Outcome.
+        The call can be repeated with the same txid, also after InDoubt.
 
-        Raises Unavailable or Overloaded if nothing was attempted within ``timeout`` seconds, and InDoubt if no node confirms
-        the outcome within the client's ``grace`` after that. Raises LocalProtocolError if a COMMIT with other branches is
-        recorded, or the txid is older than the horizon.
+        Raises Unavailable or Overloaded if nothing was attempted within ``timeout`` seconds, and InDoubt if no node
+        confirms the outcome within the client's ``grace`` after that. Raises LocalProtocolError if a COMMIT with other
+        branches is recorded, or the txid is older than the horizon.
 
         If you override this method, transaction blocks call it for their decisions.
         """
@@ -431,11 +439,11 @@ class AsyncClient(AsyncAdmin):
 
         ``timeout``: seconds (0.001 to 600) from here until the transaction is aborted if it is not decided.
 
-        ``locks``: names of up to 64 locks that the transaction holds until all databases have carried out the outcome. If one
-        is not free in time, the block raises NotLocked or Deadlock before it begins.
+        ``locks``: names of up to 64 locks that the transaction holds until all databases have carried out the outcome.
+        If one is not free in time, the block raises NotLocked or Deadlock before it begins.
 
-        ``wait``: "decided", or "completed" to end the block after every called participant has carried out the outcome, or
-        when ``timeout`` has passed.
+        ``wait``: "decided", or "completed" to end the block after every called participant has carried out the outcome,
+        or when ``timeout`` has passed.
         """
         warn_inside(self, "transaction")
         from raftcoord.client.txn.transaction import AsyncTransaction
@@ -448,9 +456,10 @@ class AsyncClient(AsyncAdmin):
             async with client.snapshot(ledger=pg, orders=my):
                 ...
 
-        ``connections``: by the names of their resources, as for ``enlist``. Read over them; writes are refused. ``timeout``:
-        seconds (0.001 to 600) until the block begins. Raises Unavailable if the databases did not agree in that time, or at
-        the end of the block if a table was truncated or replaced during it: then read everything again.
+        ``connections``: by the names of their resources, as for ``enlist``. Read over them; writes are refused.
+        ``timeout``: seconds (0.001 to 600) until the block begins. Raises Unavailable if the databases did not agree in
+        that time, or at the end of the block if a table was truncated or replaced during it: then read
+        everything again.
         """
         self._requests.bind()
         from raftcoord.client.txn.snapshots import AsyncSnapshot
@@ -460,7 +469,8 @@ class AsyncClient(AsyncAdmin):
     async def run(
         self, work: Work[_T], *, attempts: int = ATTEMPTS, timeout: float = TIMEOUT_S, wait: str = "decided"
     ) -> _T:
-        """Call ``work(tx)`` in a transaction, and again in a new one if nothing was committed. Returns the result of ``work``.
+        """Call ``work(tx)`` in a transaction, and again in a new one if nothing was committed. Returns the result
+        of ``work``.
 
             async def buy(tx):
                 ledger = await tx.borrow(pool.acquire(), "ledger")
@@ -469,12 +479,12 @@ class AsyncClient(AsyncAdmin):
             await client.run(buy, timeout=10)
 
         It retries after an abort whose ``cause`` is retryable, after Unavailable and Overloaded, and after a deadlock,
-        serialization failure or lock timeout of a database. If the outcome is in doubt, it asks for it first. It raises any
-        other error, and the last one.
+        serialization failure or lock timeout of a database. If the outcome is in doubt, it asks for it first. It raises
+        any other error, and the last one.
 
         Work on enlisted connections and calls of participants are undone before the next attempt; other work is not.
-        ``attempts``: how many at most. ``timeout`` and ``wait``: as in ``transaction``, for each attempt. The pauses grow
-        from 50 ms to 2 s.
+        ``attempts``: how many at most. ``timeout`` and ``wait``: as in ``transaction``, for each attempt. The pauses
+        grow from 50 ms to 2 s.
         """
         warn_inside(self, "run")
         self._requests.bind()
@@ -483,7 +493,10 @@ class AsyncClient(AsyncAdmin):
         return await retry.run_async(self, work, attempts, timeout, wait)
 
     async def admit(self, txid: TxId, timeout: float) -> str:
-        """The cluster's id. Raises Unavailable, FutureTxid or ForgottenTxid if no transaction can begin under ``txid``."""
+        """The cluster's id.
+
+        Raises Unavailable, FutureTxid or ForgottenTxid if no transaction can begin under ``txid``.
+        """
         return await self._requests.executor().admit(txid, timeout)
 
     async def pause_commits(self, reader: str, branches: tuple[str, ...]) -> None:
@@ -502,16 +515,16 @@ class AsyncClient(AsyncAdmin):
             async with client.lock("order:4711", timeout=5, ttl=10) as lock:
                 ...
 
-        ``timeout``: seconds (0.001 to 600) to wait; then NotLocked. Programs get the lock in the order in which they asked.
-        ``ttl``: seconds (1 to 600) after which others get it if this program dies or stands still. Until then it is renewed
-        in the background. ``shared``: hold it together with other programs that ask for a shared lock.
+        ``timeout``: seconds (0.001 to 600) to wait; then NotLocked. Programs get the lock in the order in which they
+        asked. ``ttl``: seconds (1 to 600) after which others get it if this program dies or stands still. Until then it
+        is renewed in the background. ``shared``: hold it together with other programs that ask for a shared lock.
 
-        A program that stood still for longer than ``ttl`` has lost the lock. Then ``lock.lost`` is true, and ``lock.token``,
-        ``lock.check()`` and the end of the block raise LockLost. A paused virtual machine may not detect that, so protect
-        your data with a fence (``tx.fence``).
+        A program that stood still for longer than ``ttl`` has lost the lock. Then ``lock.lost`` is true, and
+        ``lock.token``, ``lock.check()`` and the end of the block raise LockLost. A paused virtual machine may not
+        detect that, so protect your data with a fence (``tx.fence``).
 
-        ``wound``: take the lock from a task that began later and also uses ``wound``. It notices that at its next renewal, so
-        use a fence.
+        ``wound``: take the lock from a task that began later and also uses ``wound``. It notices that at its next
+        renewal, so use a fence.
 
         Raises Deadlock if tasks wait for each other's locks and this one began last.
         """

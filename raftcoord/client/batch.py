@@ -1,7 +1,8 @@
-"""``client.submit_many(transactions)``: submits a limited number at a time, and yields the results in the order of the input.
+"""``client.submit_many(transactions)``: submits a limited number at a time, and yields the results in the order
+of the input.
 
-The next item is read from the caller's iterable when there is room for it, in the caller's thread. If the iterable raises an
-exception, the results of all items before it are yielded first.
+The next item is read from the caller's iterable when there is room for it, in the caller's thread. If the iterable
+raises an exception, the results of all items before it are yielded first.
 """
 
 from __future__ import annotations

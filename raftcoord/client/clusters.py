@@ -1,10 +1,12 @@
 """Clients of several clusters, chosen by a key.
 
-One cluster decides some thousands of transactions per second. Programs that need more use several clusters side by side. Each
-transaction runs in one of them, and the same databases and services can take part in the transactions of all.
+One cluster decides some thousands of transactions per second. Programs that need more use several clusters side by
+side. Each transaction runs in one of them, and the same databases and services can take part in the
+transactions of all.
 
-A key belongs to the cluster whose name gives the highest hash together with the key (rendezvous hashing). So every program
-chooses the same cluster, whatever the order of its files, and a new cluster takes over only its own share of the keys.
+A key belongs to the cluster whose name gives the highest hash together with the key (rendezvous hashing). So every
+program chooses the same cluster, whatever the order of its files, and a new cluster takes over only its own share
+of the keys.
 """
 
 from __future__ import annotations
@@ -58,8 +60,8 @@ class _Clients(Generic[_C]):
     def for_key(self, key: str) -> _C:
         """The client of the cluster to which ``key`` belongs. The same key always gives the same cluster.
 
-        If you add a cluster, it takes over its share of the keys, and no key moves between the others. A transaction stays in
-        the cluster that ran it: ask there for its outcome (see ``name_for`` and ``named``).
+        If you add a cluster, it takes over its share of the keys, and no key moves between the others. A transaction
+        stays in the cluster that ran it: ask there for its outcome (see ``name_for`` and ``named``).
         """
         return self.named(self.name_for(key))
 
@@ -73,7 +75,8 @@ class _Clients(Generic[_C]):
             raise LocalProtocolError("these clients are closed; make new ones")
         if cluster not in self._configs:
             raise ConfigError(
-                f"there is no cluster {cluster!r}; there are {', '.join(self._configs)}{did_you_mean(cluster, self._configs)}"
+                f"there is no cluster {cluster!r}; there are "
+                f"{', '.join(self._configs)}{did_you_mean(cluster, self._configs)}"
             )
         if cluster not in self._clients:
             self._clients[cluster] = self._make(self._configs[cluster])
@@ -104,7 +107,8 @@ class Clusters(_Clients[Client]):
     def __init__(
         self, files: Iterable[str | Path | Config], *, name: str = "", grace: float = GRACE_S, prefer: str = LEADER
     ) -> None:
-        """``files``: the cluster.yaml of each cluster, or the Config read from it. The others: see ``Client.from_config``.
+        """``files``: the cluster.yaml of each cluster, or the Config read from it. The others: see
+        ``Client.from_config``.
 
         Raises ConfigError if a file is missing or invalid, or if two are for clusters of the same name.
         """

@@ -18,7 +18,9 @@ _P = ParamSpec("_P")
 
 
 class Transactional(Protocol):
-    """The type of the decorator: a function of an Attempt becomes one of a Client, and the same for the asynchronous client."""
+    """The type of the decorator: a function of an Attempt becomes one of a Client, and the same for the
+    asynchronous client.
+    """
 
     @overload
     def __call__(
@@ -59,8 +61,8 @@ def transactional(
 
         buy(client, "tea")
 
-    The caller passes a Client, and the function receives the transaction in its place. A coroutine function takes an AsyncClient
-    and is awaited. With options: ``@transactional(attempts=3)``; they are those of AsyncClient.run.
+    The caller passes a Client, and the function receives the transaction in its place. A coroutine function takes an
+    AsyncClient and is awaited. With options: ``@transactional(attempts=3)``; they are those of AsyncClient.run.
     """
 
     def decorate(work: Callable[..., Any]) -> Callable[..., Any]:

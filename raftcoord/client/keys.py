@@ -1,14 +1,14 @@
 """A txid that is computed from a key, for programs that identify their work by a key, such as the id of a message.
 
-A txid contains a time, after which the ledger forgets finished transactions. So the time must be stored with the key, as queues
-do for each message:
+A txid contains a time, after which the ledger forgets finished transactions. So the time must be stored with the key,
+as queues do for each message:
 
     the same key and time       always give the same txid, in every process, and a transaction runs once under it
     older than the retention    the nodes refuse it or answer FORGOTTEN, because they no longer know whether it has run
     ahead of the nodes' clocks  the nodes refuse it, and nothing is done
 
-An abort is permanent as well. Another attempt needs another txid, and may start only when the previous one is recorded as
-ABORTED.
+An abort is permanent as well. Another attempt needs another txid, and may start only when the previous one is
+recorded as ABORTED.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ def txid_for(key: str, created_ms: int, attempt: int = 0) -> TxId:
 
         order.txid = txid_for(f"pay order {order.id}", created_ms=order.created_ms)
 
-    ``key``: names this work, and no other work of the cluster. ``created_ms``: when the key was made (Unix time, ms), stored
-    with it. Do not pass the present time: after a restart that would give another txid, and the work would run twice.
-    ``attempt``: 0 at first. If the outcome is an abort and you want to try again, add 1.
+    ``key``: names this work, and no other work of the cluster. ``created_ms``: when the key was made (Unix time, ms),
+    stored with it. Do not pass the present time: after a restart that would give another txid, and the work would run
+    twice. ``attempt``: 0 at first. If the outcome is an abort and you want to try again, add 1.
     """
     if type(key) is not str or not key:
         raise LocalProtocolError(f"the key {key!r:.60} is not a text; give one that names the work")

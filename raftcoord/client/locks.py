@@ -1,10 +1,12 @@
 """Locks: ``with client.lock("order:4711") as lock``, and the same with ``async with``.
 
-A client has one lease for each ttl that it locks with. While it has locks, a task renews the leases, three times as often as
-needed. A renewal names the locks that the client still wants, so it also clears those of a request whose fate was unknown.
+A client has one lease for each ttl that it locks with. While it has locks, a task renews the leases, three times as
+often as needed. A renewal names the locks that the client still wants, so it also clears those of a request whose fate
+was unknown.
 
-Whether a lock may be lost is computed from the clock at each use, because the renewing task can stand still like the rest of the
-program. A lease lasts from the moment when its renewal was sent. The leader counts from when it received it, which is later.
+Whether a lock may be lost is computed from the clock at each use, because the renewing task can stand still like the
+rest of the program. A lease lasts from the moment when its renewal was sent. The leader counts from when it received
+it, which is later.
 """
 
 from __future__ import annotations
@@ -188,7 +190,10 @@ class AsyncLock:
 
 
 class _Leaving(NamedTuple):
-    """Tickets that one request releases. ``lost``: the reason for each that was lost before, by number; None: no answer."""
+    """Tickets that one request releases.
+
+    ``lost``: the reason for each that was lost before, by number; None: no answer.
+    """
 
     numbers: list[int]
     lost: asyncio.Future[dict[int, str] | None]
@@ -304,7 +309,10 @@ class _Lease:
             raise Unavailable("this client was closed while it waited for a lock, and does not hold it") from None
 
     async def close(self) -> None:
-        """Clear the tickets that wait, for at most _CLOSE_S. Locks that are still held become free when the lease ends."""
+        """Clear the tickets that wait, for at most _CLOSE_S.
+
+        Locks that are still held become free when the lease ends.
+        """
         renewing, self._is_closed = self._renewing, True
         for number in [number for number, lock in self._locks.items() if not lock.held]:
             del self._locks[number]
@@ -342,7 +350,10 @@ class _Lease:
             self._renewing = None
 
     def _renewed(self, sent_at: float, numbers: Iterable[int], held: set[int], lost: dict[int, str]) -> None:
-        """Apply the answer to a renewal. Tickets that are not in ``held`` may have been granted after the renewal was sent."""
+        """Apply the answer to a renewal.
+
+        Tickets that are not in ``held`` may have been granted after the renewal was sent.
+        """
         for number in numbers:
             lock = self._locks.get(number)  # None: it has been released
             if lock is not None and number not in lost:
@@ -358,7 +369,10 @@ class _Lease:
 
 
 class ClientLocks:
-    """The leases of one client. ``ask``: AsyncClient.ask. ``program``: the name of the client, shown to programs that wait."""
+    """The leases of one client.
+
+    ``ask``: AsyncClient.ask. ``program``: the name of the client, shown to programs that wait.
+    """
 
     def __init__(self, ask: Ask, env: Env, program: str) -> None:
         self.ask = ask
@@ -417,7 +431,10 @@ _Call = Callable[[], Coroutine[Any, Any, Any]]
 
 
 class Lock(OneProcess):
-    """As AsyncLock, without ``await``. Any thread may use it. Deadlocks are detected between the threads that take locks."""
+    """As AsyncLock, without ``await``.
+
+    Any thread may use it. Deadlocks are detected between the threads that take locks.
+    """
 
     def __init__(self, lock: AsyncLock, run: Callable[[_Call], Any]) -> None:
         """``run``: runs a coroutine of the asynchronous client."""
@@ -491,8 +508,8 @@ _flow: ContextVar[tuple[int, int, LockOwner] | None] = ContextVar("raftcoord_flo
 def flow_of_thread() -> LockOwner:
     """The flow of the calling thread.
 
-    Frameworks run each request in a copy of the context, and give its thread to the next request while it still holds a lock.
-    So each copy has its own flow. Otherwise the next request would seem to wait for itself.
+    Frameworks run each request in a copy of the context, and give its thread to the next request while it still holds a
+    lock. So each copy has its own flow. Otherwise the next request would seem to wait for itself.
     """
     here, found = (os.getpid(), threading.get_ident()), _flow.get()
     if found is None or found[:2] != here:

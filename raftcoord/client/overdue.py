@@ -1,4 +1,7 @@
-"""The decisions that have waited longest for a branch. Nodes list the newest first, so this is a binary search by time."""
+"""The decisions that have waited longest for a branch.
+
+Nodes list the newest first, so this is a binary search by time.
+"""
 
 from __future__ import annotations
 

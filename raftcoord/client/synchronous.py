@@ -2,7 +2,8 @@
 
 Transactions (submit, decide, status, resolve, complete, and the requests of a transaction block) run in the calling
 thread, over blocking connections (transport/thread_requests.py). Locks, batches and the methods for operators go to an
-AsyncClient in a background thread, which starts with the first of them. After a fork the child must create a new client.
+AsyncClient in a background thread, which starts with the first of them. After a fork the child must create
+a new client.
 """
 
 from __future__ import annotations
@@ -45,14 +46,15 @@ _T = TypeVar("_T")
 
 
 class Client(Admin):
-    """A client of one cluster, for any number of threads. Each method does the same as that of AsyncClient, without ``await``.
+    """A client of one cluster, for any number of threads. Each method does the same as that of AsyncClient,
+    without ``await``.
 
         with Client.from_config("cluster.yaml") as client:
             outcome = client.submit({"stock": {"name": "tea", "amount": 1}})
 
     Make it with ``from_config``, ``from_addresses`` or ``local``, after any fork. ``with`` closes it; otherwise call
-    ``client.close()``. If Ctrl-C interrupts ``submit`` or ``decide``, the transaction may have been decided: give it a txid,
-    and ``resolve`` that.
+    ``client.close()``. If Ctrl-C interrupts ``submit`` or ``decide``, the transaction may have been decided: give it a
+    txid, and ``resolve`` that.
     """
 
     def __init__(self, asynchronous: AsyncClient) -> None:
@@ -78,13 +80,14 @@ class Client(Admin):
         prefer: str = LEADER,
         credentials: str | Path | None = None,
     ) -> Self:
-        """A client of the cluster that cluster.yaml describes: its path, or the Config read from it. Raises ConfigError.
+        """A client of the cluster that cluster.yaml describes: its path, or the Config read from it. Raises
+        ConfigError.
 
         ``name``: of this program, for errors, logs and `raftcoord lock ls`. The default is its script and process:
-        ``shipping.py (4711)``. ``grace``: seconds after the timeout of a transaction in which the client still asks for its
-        outcome and carries it out. ``prefer``: "leader", or "any" to stay with a node that is chosen at random.
-        ``credentials``: for a cluster with TLS, the file with this program's certificate or token. The default is the file
-        that RAFTCOORD_CREDENTIALS names, or one next to the certificates of cluster.yaml.
+        ``shipping.py (4711)``. ``grace``: seconds after the timeout of a transaction in which the client still asks for
+        its outcome and carries it out. ``prefer``: "leader", or "any" to stay with a node that is chosen at random.
+        ``credentials``: for a cluster with TLS, the file with this program's certificate or token. The default is the
+        file that RAFTCOORD_CREDENTIALS names, or one next to the certificates of cluster.yaml.
         """
         return cls(AsyncClient.from_config(config, name=name, grace=grace, prefer=prefer, credentials=credentials))
 
@@ -114,16 +117,17 @@ class Client(Admin):
         *,
         name: str = "",
     ) -> Self:
-        """A client of a cluster with one node in ``directory``, for the programs of this machine. No cluster.yaml is needed.
+        """A client of a cluster with one node in ``directory``, for the programs of this machine. No
+        cluster.yaml is needed.
 
             client = Client.local("raftcoord-data", resources={"orders": "postgresql://shop@127.0.0.1/orders"})
 
-        The first program that calls it starts the node and the resolver in the background; later ones connect to them. Both
-        keep running when the program ends: ``raftcoord down -c DIRECTORY`` stops them. Until it is closed, the client
-        restarts either of them if it dies. Decisions are stored only on this disk.
+        The first program that calls it starts the node and the resolver in the background; later ones connect to them.
+        Both keep running when the program ends: ``raftcoord down -c DIRECTORY`` stops them. Until it is closed, the
+        client restarts either of them if it dies. Decisions are stored only on this disk.
 
-        ``resources``: the URLs of your databases, by the names for ``enlist``. Raises ConfigError if the directory already
-        has another database under one of the names. A new password is accepted.
+        ``resources``: the URLs of your databases, by the names for ``enlist``. Raises ConfigError if the directory
+        already has another database under one of the names. A new password is accepted.
         """
         return cls(AsyncClient.local(directory, resources, name=name))
 
@@ -161,16 +165,16 @@ class Client(Admin):
             if not outcome:
                 print(outcome.cause, outcome.reason)
 
-        ``timeout``: seconds (0.001 to 600) until an undecided transaction is aborted. ``wait``: "decided", or "completed" to
-        return after every participant has carried out the outcome, or when ``timeout`` has passed.
+        ``timeout``: seconds (0.001 to 600) until an undecided transaction is aborted. ``wait``: "decided", or
+        "completed" to return after every participant has carried out the outcome, or when ``timeout`` has passed.
 
-        ``txid``: yours, so that you can submit the same transaction again, for example after a crash. It runs once, and each
-        call returns the recorded outcome. Other payloads under that txid raise LocalProtocolError. An aborted transaction
-        needs a new txid.
+        ``txid``: yours, so that you can submit the same transaction again, for example after a crash. It runs once, and
+        each call returns the recorded outcome. Other payloads under that txid raise LocalProtocolError. An aborted
+        transaction needs a new txid.
 
-        ``locks``: names of up to 64 locks that the transaction holds until every participant has carried out the outcome. If
-        one is not free in time, or this thread holds it, the transaction is aborted, and ``Outcome.reason`` names the holder.
-        In payloads ``{"$lock": "token"}`` is replaced by their fencing token.
+        ``locks``: names of up to 64 locks that the transaction holds until every participant has carried out the
+        outcome. If one is not free in time, or this thread holds it, the transaction is aborted, and ``Outcome.reason``
+        names the holder. In payloads ``{"$lock": "token"}`` is replaced by their fencing token.
 
         Raises InDoubt if the outcome is not known within the client's ``grace`` after ``timeout``, and Unavailable or
         Overloaded if nothing was attempted.
@@ -199,11 +203,11 @@ class Client(Admin):
 
             client.saga({"trips": {"guest": "alice"}, "flights": {"trip": {"$result": "trips.number"}}}, timeout=30)
 
-        If a step says no, or does not answer, the earlier steps undo their work. ``{"$result": "trips.number"}`` is replaced
-        by the ``number`` that the step of ``trips`` returned.
+        If a step says no, or does not answer, the earlier steps undo their work. ``{"$result": "trips.number"}`` is
+        replaced by the ``number`` that the step of ``trips`` returned.
 
-        ``timeout``: seconds for all steps together. ``wait``: "completed" also waits until the steps are undone, if they must
-        be.
+        ``timeout``: seconds for all steps together. ``wait``: "completed" also waits until the steps are undone, if
+        they must be.
         """
         warn_inside(self, "saga")
         return self._request(lambda executor: executor.submit(steps, timeout, txid, wait, self.grace, operations.SAGA))
@@ -216,16 +220,17 @@ class Client(Admin):
         timeout: float = TIMEOUT_S,
         wait: str = "decided",
     ) -> Iterator[Outcome | NoOutcome]:
-        """Submit many transactions, ``concurrency`` (1 to 1000) at a time. Yields what ``submit`` returns or raises, in order.
+        """Submit many transactions, ``concurrency`` (1 to 1000) at a time. Yields what ``submit`` returns or
+        raises, in order.
 
             for result in client.submit_many({"stock": {"name": name, "amount": 1}} for name in names):
                 print(bool(result))
 
-        Each transaction is what ``submit`` takes, or a tuple of a txid and that, or of a txid, that and the names of its
-        locks. A list of steps is a saga. With your own txids you can submit the same batch again after a crash.
+        Each transaction is what ``submit`` takes, or a tuple of a txid and that, or of a txid, that and the names of
+        its locks. A list of steps is a saga. With your own txids you can submit the same batch again after a crash.
 
-        The iterable is read only while there is room. If you stop before the end, up to ``concurrency`` transactions may be
-        decided without a result.
+        The iterable is read only while there is room. If you stop before the end, up to ``concurrency`` transactions
+        may be decided without a result.
         """
         warn_inside(self, "submit_many")
         self._requests.check_usable()
@@ -252,12 +257,12 @@ class Client(Admin):
             for seen in client.watch():
                 print(seen)
 
-        ``after``: the log index after which to begin. Several outcomes can have the same ``index``, so continue after the
-        last ``index`` minus 1; some outcomes then come again. Without it, watching begins now.
+        ``after``: the log index after which to begin. Several outcomes can have the same ``index``, so continue after
+        the last ``index`` minus 1; some outcomes then come again. Without it, watching begins now.
 
-        The nodes keep their newest few thousand log entries. If older ones are needed, an OutcomesMissed is yielded. Raises
-        Unavailable if no node answers for 30 s. A program that may have got no outcome by then continues after the
-        ``applied_index`` of ``node_info()``.
+        The nodes keep their newest few thousand log entries. If older ones are needed, an OutcomesMissed is yielded.
+        Raises Unavailable if no node answers for 30 s. A program that may have got no outcome by then continues after
+        the ``applied_index`` of ``node_info()``.
         """
         watched = WatchPosition(after)
         while True:
@@ -268,10 +273,10 @@ class Client(Admin):
     def resolve(self, txid: TxId | str, *, branch: str | None = None, timeout: float = TIMEOUT_S) -> Answer:
         """The final outcome of a transaction. If it is undecided, this call aborts it.
 
-        Returns COMMITTED or ABORTED, or FORGOTTEN if the transaction is finished and older than the horizon. ``branch``:
-        returns what that prepared branch must do. That is ABORTED if the COMMIT does not name it, or is forgotten, and
-        FORGOTTEN if damage was recorded for it. Raises InDoubt if no node confirms the outcome within ``timeout`` seconds,
-        and Unavailable if no node could be asked.
+        Returns COMMITTED or ABORTED, or FORGOTTEN if the transaction is finished and older than the horizon.
+        ``branch``: returns what that prepared branch must do. That is ABORTED if the COMMIT does not name it, or is
+        forgotten, and FORGOTTEN if damage was recorded for it. Raises InDoubt if no node confirms the outcome within
+        ``timeout`` seconds, and Unavailable if no node could be asked.
         """
         return self._request(lambda executor: executor.resolve(txid, branch, timeout))
 
@@ -289,13 +294,13 @@ class Client(Admin):
     ) -> Outcome:
         """Propose the outcome of a transaction that the caller coordinates. The first proposal counts.
 
-        Returns the recorded outcome, which can differ from ``verdict``. ``branches``: those that must carry it out; report
-        them with ``complete``. ``reason``, ``cause``, ``branch`` and ``code`` explain an abort, as in Outcome. The call can be
-        repeated with the same txid, also after InDoubt.
+        Returns the recorded outcome, which can differ from ``verdict``. ``branches``: those that must carry it out;
+        report them with ``complete``. ``reason``, ``cause``, ``branch`` and ``code`` explain an abort, as in Outcome.
+        The call can be repeated with the same txid, also after InDoubt.
 
-        Raises Unavailable or Overloaded if nothing was attempted within ``timeout`` seconds, and InDoubt if no node confirms
-        the outcome within the client's ``grace`` after that. Raises LocalProtocolError if a COMMIT with other branches is
-        recorded, or the txid is older than the horizon.
+        Raises Unavailable or Overloaded if nothing was attempted within ``timeout`` seconds, and InDoubt if no node
+        confirms the outcome within the client's ``grace`` after that. Raises LocalProtocolError if a COMMIT with other
+        branches is recorded, or the txid is older than the horizon.
 
         If you override this method, transaction blocks call it for their decisions.
         """
@@ -322,11 +327,11 @@ class Client(Admin):
 
         ``timeout``: seconds (0.001 to 600) from here until the transaction is aborted if it is not decided.
 
-        ``locks``: names of up to 64 locks that the transaction holds until all databases have carried out the outcome. If one
-        is not free in time, the block raises NotLocked or Deadlock before it begins.
+        ``locks``: names of up to 64 locks that the transaction holds until all databases have carried out the outcome.
+        If one is not free in time, the block raises NotLocked or Deadlock before it begins.
 
-        ``wait``: "decided", or "completed" to end the block after every called participant has carried out the outcome, or
-        when ``timeout`` has passed.
+        ``wait``: "decided", or "completed" to end the block after every called participant has carried out the outcome,
+        or when ``timeout`` has passed.
         """
         warn_inside(self, "transaction")
         from raftcoord.client.txn.transaction import Transaction
@@ -339,16 +344,18 @@ class Client(Admin):
             with client.snapshot(ledger=pg, orders=my):
                 ...
 
-        ``connections``: by the names of their resources, as for ``enlist``. Read over them; writes are refused. ``timeout``:
-        seconds (0.001 to 600) until the block begins. Raises Unavailable if the databases did not agree in that time, or at
-        the end of the block if a table was truncated or replaced during it: then read everything again.
+        ``connections``: by the names of their resources, as for ``enlist``. Read over them; writes are refused.
+        ``timeout``: seconds (0.001 to 600) until the block begins. Raises Unavailable if the databases did not agree in
+        that time, or at the end of the block if a table was truncated or replaced during it: then read
+        everything again.
         """
         from raftcoord.client.txn.snapshots import Snapshot
 
         return Snapshot(self, connections, timeout, self._requests.nodes.lost_until_ms)
 
     def run(self, work: Work[_T], *, attempts: int = ATTEMPTS, timeout: float = TIMEOUT_S, wait: str = "decided") -> _T:
-        """Call ``work(tx)`` in a transaction, and again in a new one if nothing was committed. Returns the result of ``work``.
+        """Call ``work(tx)`` in a transaction, and again in a new one if nothing was committed. Returns the result
+        of ``work``.
 
             def buy(tx):
                 ledger = tx.borrow(pool.connection(), "ledger")
@@ -357,12 +364,12 @@ class Client(Admin):
             client.run(buy, timeout=10)
 
         It retries after an abort whose ``cause`` is retryable, after Unavailable and Overloaded, and after a deadlock,
-        serialization failure or lock timeout of a database. If the outcome is in doubt, it asks for it first. It raises any
-        other error, and the last one.
+        serialization failure or lock timeout of a database. If the outcome is in doubt, it asks for it first. It raises
+        any other error, and the last one.
 
         Work on enlisted connections and calls of participants are undone before the next attempt; other work is not.
-        ``attempts``: how many at most. ``timeout`` and ``wait``: as in ``transaction``, for each attempt. The pauses grow
-        from 50 ms to 2 s.
+        ``attempts``: how many at most. ``timeout`` and ``wait``: as in ``transaction``, for each attempt. The pauses
+        grow from 50 ms to 2 s.
         """
         warn_inside(self, "run")
         from raftcoord.client.txn import retry
@@ -375,11 +382,17 @@ class Client(Admin):
 
     @property
     def events(self) -> Observers:
-        """Who observes the transactions of this client. An observer is called in the thread that uses the transaction."""
+        """Who observes the transactions of this client.
+
+        An observer is called in the thread that uses the transaction.
+        """
         return self._events
 
     def admit(self, txid: TxId, timeout: float) -> str:
-        """The cluster's id. Raises Unavailable, FutureTxid or ForgottenTxid if no transaction can begin under ``txid``."""
+        """The cluster's id.
+
+        Raises Unavailable, FutureTxid or ForgottenTxid if no transaction can begin under ``txid``.
+        """
         return self._request(lambda executor: executor.admit(txid, timeout))
 
     def pause_commits(self, reader: str, branches: tuple[str, ...]) -> None:
@@ -394,16 +407,16 @@ class Client(Admin):
             with client.lock("order:4711", timeout=5, ttl=10) as lock:
                 ...
 
-        ``timeout``: seconds (0.001 to 600) to wait; then NotLocked. Programs get the lock in the order in which they asked.
-        ``ttl``: seconds (1 to 600) after which others get it if this program dies or stands still. Until then it is renewed
-        in the background. ``shared``: hold it together with other programs that ask for a shared lock.
+        ``timeout``: seconds (0.001 to 600) to wait; then NotLocked. Programs get the lock in the order in which they
+        asked. ``ttl``: seconds (1 to 600) after which others get it if this program dies or stands still. Until then it
+        is renewed in the background. ``shared``: hold it together with other programs that ask for a shared lock.
 
-        A program that stood still for longer than ``ttl`` has lost the lock. Then ``lock.lost`` is true, and ``lock.token``,
-        ``lock.check()`` and the end of the block raise LockLost. A paused virtual machine may not detect that, so protect
-        your data with a fence (``tx.fence``).
+        A program that stood still for longer than ``ttl`` has lost the lock. Then ``lock.lost`` is true, and
+        ``lock.token``, ``lock.check()`` and the end of the block raise LockLost. A paused virtual machine may not
+        detect that, so protect your data with a fence (``tx.fence``).
 
-        ``wound``: take the lock from a program that began later and also uses ``wound``. It notices that at its next renewal,
-        so use a fence.
+        ``wound``: take the lock from a program that began later and also uses ``wound``. It notices that at its next
+        renewal, so use a fence.
 
         Raises Deadlock if threads wait for each other's locks and this one began last.
         """

@@ -1,4 +1,6 @@
-"""Shared code of the integrations: savepoints for calls, the reason of an abort, and the check for a synchronous client."""
+"""Shared code of the integrations: savepoints for calls, the reason of an abort, and the check for a
+synchronous client.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +16,8 @@ from raftcoord.errors import LocalProtocolError
 class CallLog:
     """The calls of one transaction, for savepoints that a framework sets and rolls back.
 
-    Such a savepoint can be older than the Transaction, and the savepoints of different connections can end in any order. So a
-    savepoint is a position in this log, which only grows.
+    Such a savepoint can be older than the Transaction, and the savepoints of different connections can end in any
+    order. So a savepoint is a position in this log, which only grows.
     """
 
     def __init__(self) -> None:

@@ -6,15 +6,17 @@
         Account.objects.filter(name="alice").update(amount=F("amount") - 10)
         Order.objects.using("orders_db").create(customer="alice")
 
-For Django, the block is an outermost atomic block on each alias (django_connections.py). So an inner ``transaction.atomic()`` is
-a savepoint, ``on_commit`` waits, and ``needs_rollback`` is respected. An inner block of this module is a savepoint in all
-databases. A rollback to any of these savepoints also takes back the calls of participants since then.
+For Django, the block is an outermost atomic block on each alias (django_connections.py). So an inner
+``transaction.atomic()`` is a savepoint, ``on_commit`` waits, and ``needs_rollback`` is respected. An inner block of
+this module is a savepoint in all databases. A rollback to any of these savepoints also takes back the calls of
+participants since then.
 
-Django's connections belong to a thread. All asynchronous queries of a request run in the same thread, and so do the start and
-end of the block. So queries of other tasks become part of the block, too, and the program is warned.
+Django's connections belong to a thread. All asynchronous queries of a request run in the same thread, and so do the
+start and end of the block. So queries of other tasks become part of the block, too, and the program is warned.
 
-After the block each connection is in autocommit as before, or closed, and then Django opens a new one. on_commit hooks run
-only after the transaction is committed. If a hook fails, the error does not suggest that the transaction was aborted.
+After the block each connection is in autocommit as before, or closed, and then Django opens a new one. on_commit hooks
+run only after the transaction is committed. If a hook fails, the error does not suggest that the transaction
+was aborted.
 """
 
 from __future__ import annotations
@@ -62,8 +64,8 @@ class _RolledBackError(Exception):
 
 
 _CUT_OFF = (
-    "the block around this `async with atomic(...)` block has ended, so this one was rolled back; await its task inside the "
-    "outer block"
+    "the block around this `async with atomic(...)` block has ended, so this one was rolled back; await its task "
+    "inside the outer block"
 )
 
 
@@ -72,19 +74,19 @@ class atomic:
 
     It also works with ``async with`` and asynchronous views, for Django's asynchronous queries.
 
-    ``client``: a Client, or a function that returns one. Decorators run before a server forks, and a client does not survive a
-    fork, so use a function there. ``branches``: alias in DATABASES -> resource in cluster.yaml. ``timeout``: seconds until the
-    decision. ``wait``: see Client.transaction.
+    ``client``: a Client, or a function that returns one. Decorators run before a server forks, and a client does not
+    survive a fork, so use a function there. ``branches``: alias in DATABASES -> resource in cluster.yaml. ``timeout``:
+    seconds until the decision. ``wait``: see Client.transaction.
 
-    ``with`` returns the Transaction. If the block ends without an exception, everything is committed. Otherwise it raises
-    Aborted (nothing was committed) or InDoubt (``resolve`` its txid).
+    ``with`` returns the Transaction. If the block ends without an exception, everything is committed. Otherwise it
+    raises Aborted (nothing was committed) or InDoubt (``resolve`` its txid).
 
-    Inside another such block, or under AtomicRequests, it is a savepoint and returns the same Transaction. The outer block must
-    have all of its aliases, and the outer ``timeout`` and ``wait`` apply.
+    Inside another such block, or under AtomicRequests, it is a savepoint and returns the same Transaction. The outer
+    block must have all of its aliases, and the outer ``timeout`` and ``wait`` apply.
 
-    It raises LocalProtocolError, and changes nothing, if one of the connections is in a transaction of Django alone, because of
-    ATOMIC_REQUESTS or ``transaction.atomic``. A TestCase rolls everything back, so there the block is a savepoint in each
-    database and needs no cluster (see Rehearsal).
+    It raises LocalProtocolError, and changes nothing, if one of the connections is in a transaction of Django alone,
+    because of ATOMIC_REQUESTS or ``transaction.atomic``. A TestCase rolls everything back, so there the block is a
+    savepoint in each database and needs no cluster (see Rehearsal).
     """
 
     def __init__(
@@ -120,7 +122,8 @@ class atomic:
         @functools.wraps(view)
         def within(*args: _P.args, **kwargs: _P.kwargs) -> _T:
             with self._again():
-                # The dispatch() of a class with asynchronous handlers returns a coroutine, which would run after the block.
+                # The dispatch() of a class with asynchronous handlers returns a coroutine, which would run
+                # after the block.
                 return call_blocking(
                     functools.wraps(view)(lambda: view(*args, **kwargs)),  # the view may have a parameter "advice"
                     advice="define it with `async def`; for a class, decorate what as_view() returns",
@@ -163,13 +166,14 @@ class atomic:
         elif self._savepoint is not None:
             if not self._is_cut_off:
                 raise LocalProtocolError(
-                    "another task is in an inner `async with atomic(...)` block, and its rollback would undo this query: Django "
-                    "has one connection for both tasks. Await that task first. The query was not sent"
+                    "another task is in an inner `async with atomic(...)` block, and its rollback would undo this "
+                    "query: Django has one connection for both tasks. Await that task first. The query was not sent"
                 )
         else:
             warnings.warn(
-                "a query of another task became part of an `async with atomic(...)` block, and would be rolled back with it: "
-                "Django has one connection for both. Await that task before or after the block, or start it inside",
+                "a query of another task became part of an `async with atomic(...)` block, and would be rolled back "
+                "with it: Django has one connection for both. Await that task before or after the block, or "
+                "start it inside",
                 RuntimeWarning,
                 stacklevel=2,
             )
@@ -220,25 +224,25 @@ class atomic:
         assert tx is not None
         if not self._branches.items() <= outermost._branches.items():
             raise LocalProtocolError(
-                f"this block over {self._branches} is inside a block over {outermost._branches}; give the outer block all "
-                "aliases of the inner one, with the same resources. Nothing was changed"
+                f"this block over {self._branches} is inside a block over {outermost._branches}; give the outer block "
+                "all aliases of the inner one, with the same resources. Nothing was changed"
             )
         if innermost._is_async and innermost not in _of_task.get():
             raise LocalProtocolError(
-                "another task is in an `async with atomic(...)` block, and Django has one connection for both tasks; run the "
-                "blocks one at a time. Nothing was changed"
+                "another task is in an `async with atomic(...)` block, and Django has one connection for both tasks; "
+                "run the blocks one at a time. Nothing was changed"
             )
         if isinstance(tx, Transaction):
             if len(self._branches) > 1 and any(any(connections[alias].savepoint_ids) for alias in self._branches):
                 raise LocalProtocolError(
-                    "this block over several databases is inside transaction.atomic, whose rollback would undo only one of "
-                    "them; use raftcoord's atomic or tx.savepoint() there. Nothing was changed"
+                    "this block over several databases is inside transaction.atomic, whose rollback would undo only "
+                    "one of them; use raftcoord's atomic or tx.savepoint() there. Nothing was changed"
                 )
             ours, theirs = self._chosen_client(), outermost._chosen_client()
             if ours is not theirs and ours.cluster_id() != theirs.cluster_id():
                 raise LocalProtocolError(
-                    "this block is inside a block whose client belongs to another cluster; pass the same client to both. "
-                    "Nothing was changed"
+                    "this block is inside a block whose client belongs to another cluster; pass the same client to "
+                    "both. Nothing was changed"
                 )
         self._savepoint = tx.savepoint()
         self._savepoint.__enter__()
@@ -265,7 +269,8 @@ class atomic:
             raise
 
     def lost(self, error: BaseException | None) -> Exception | None:
-        """``error`` as Unavailable, if it is Django's and a connection of this block is lost, which has ended the transaction.
+        """``error`` as Unavailable, if it is Django's and a connection of this block is lost, which has ended the
+        transaction.
 
         Otherwise None.
         """
@@ -406,9 +411,12 @@ class Rehearsal:
         lock.check()
 
     def call(self, participant: str, payload: object, timeout: float | None = None) -> NoReturn:
-        """Raises LocalProtocolError, because a participant cannot take part in a transaction that is never committed."""
+        """Raises LocalProtocolError, because a participant cannot take part in a transaction that is
+        never committed.
+        """
         raise LocalProtocolError(
-            f"participant {participant!r} cannot be called in a TestCase, which rolls everything back; use a TransactionTestCase"
+            f"participant {participant!r} cannot be called in a TestCase, which rolls everything back; use a "
+            "TransactionTestCase"
         )
 
     def end(self, kind: type[BaseException] | None) -> None:

@@ -1,8 +1,8 @@
 """One Django connection during a block of django.py.
 
-The block enters and leaves one of Django's own Atomic objects for each alias, because ORM caches wrap their methods to detect
-transactions. Only the statements that begin and end the transaction are left out: ``client.transaction()`` sends them on the
-driver's connection.
+The block enters and leaves one of Django's own Atomic objects for each alias, because ORM caches wrap their methods to
+detect transactions. Only the statements that begin and end the transaction are left out: ``client.transaction()`` sends
+them on the driver's connection.
 """
 
 from __future__ import annotations
@@ -55,20 +55,20 @@ class BlockConnection:
             )
         if getattr(getattr(self.wrapper, "pool", None), "close_returns", False):
             raise LocalProtocolError(
-                f"{what}: its pool has close_returns, so a connection in doubt cannot be closed; set it to False in OPTIONS. "
-                "Nothing was changed"
+                f"{what}: its pool has close_returns, so a connection in doubt cannot be closed; set it to False in "
+                "OPTIONS. Nothing was changed"
             )
         if self.wrapper.in_atomic_block:
             raise LocalProtocolError(
                 f"{what} is already in a transaction of Django, which cannot become part of this one. If it is "
-                "ATOMIC_REQUESTS, mark the view with @transaction.non_atomic_requests; if it is an atomic() block, leave it "
-                "first; if it is a TestCase, list all aliases in its databases. Nothing was changed"
+                "ATOMIC_REQUESTS, mark the view with @transaction.non_atomic_requests; if it is an atomic() block, "
+                "leave it first; if it is a TestCase, list all aliases in its databases. Nothing was changed"
             )
         self._connect()
         if not self.wrapper.get_autocommit():
             raise LocalProtocolError(
-                f"{what} is not in autocommit, as the program or its AUTOCOMMIT has set; this block switches it by itself. "
-                "Nothing was changed"
+                f"{what} is not in autocommit, as the program or its AUTOCOMMIT has set; this block switches it by "
+                "itself. Nothing was changed"
             )
 
     def _connect(self) -> None:
@@ -129,15 +129,16 @@ class BlockConnection:
         """A pool would give the connection, with its open branch, to another request."""
         self.wrapper.needs_rollback = True
         raise TransactionManagementError(
-            f"the connection of alias {self.wrapper.alias!r} is in a transaction of raftcoord, which ends with its block"
+            f"the connection of alias {self.wrapper.alias!r} is in a transaction of raftcoord, which ends "
+            "with its block"
         )
 
     def why_not(self) -> str:
         """The reason why the block cannot be committed, or ""."""
         if self.wrapper.needs_rollback:
             return (
-                "a statement failed and its error was swallowed, or set_rollback(True) was called; let the error leave the "
-                "block, or put the statement into an inner transaction.atomic(), which is a savepoint"
+                "a statement failed and its error was swallowed, or set_rollback(True) was called; let the error leave "
+                "the block, or put the statement into an inner transaction.atomic(), which is a savepoint"
             )
         if self.wrapper.atomic_blocks != [self._atomic]:
             return "an inner atomic() block is still open"
@@ -151,7 +152,10 @@ class BlockConnection:
         return self.raw is None or drivers.session(self.raw, self.branch).is_closed()
 
     def let_go(self) -> None:
-        """Set Django's state as at the end of an outermost block. It does not fail; if it is interrupted, it is called again."""
+        """Set Django's state as at the end of an outermost block.
+
+        It does not fail; if it is interrupted, it is called again.
+        """
         wrapper = self.wrapper
         self._hooks = self._hooks or wrapper.run_on_commit
         wrapper.run_on_commit = []
@@ -172,7 +176,10 @@ class BlockConnection:
         self.is_free = True
 
     def leave_atomic(self, error: BaseException | None, *, run_hooks: bool) -> None:
-        """Leave the Atomic, after every connection of the block was released. ``error``: why the work is undone, or None."""
+        """Leave the Atomic, after every connection of the block was released.
+
+        ``error``: why the work is undone, or None.
+        """
         if self._atomic is None:
             return
         wrapper = self.wrapper

@@ -6,12 +6,12 @@
     # settings.py, as the last one
     MIDDLEWARE = [..., "shop.transactions.requests"]
 
-The transaction starts when Django has chosen the view, and is committed before the response is sent. An exception that leaves
-the view rolls it back, even if another middleware turns it into a response. So does an error response after
+The transaction starts when Django has chosen the view, and is committed before the response is sent. An exception that
+leaves the view rolls it back, even if another middleware turns it into a response. So does an error response after
 set_rollback(True). The view has the Transaction as ``request.raftcoord_transaction``.
 
-Django REST framework calls set_rollback for exceptions that it handles itself, but only on connections with ATOMIC_REQUESTS in
-their settings. So the connections have that setting during the request.
+Django REST framework calls set_rollback for exceptions that it handles itself, but only on connections with
+ATOMIC_REQUESTS in their settings. So the connections have that setting during the request.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ _ERRORS: Final = 400
 class AtomicRequests:
     """For MIDDLEWARE. ``client``, ``branches``, ``timeout`` and ``wait``: see ``atomic``. ``ask``: see ``http.answer``.
 
-    ``request.raftcoord_transaction`` is the Transaction. It is None in views that @transaction.non_atomic_requests exempts for
-    one of the aliases.
+    ``request.raftcoord_transaction`` is the Transaction. It is None in views that @transaction.non_atomic_requests
+    exempts for one of the aliases.
     """
 
     sync_capable = async_capable = True
@@ -66,13 +66,16 @@ class AtomicRequests:
         self._ask = ask
 
     def __call__(self, get_response: Callable[[Any], Any]) -> _Middleware:
-        """Called by Django at its start. Raises ImproperlyConfigured if another middleware could hide exceptions of views."""
+        """Called by Django at its start.
+
+        Raises ImproperlyConfigured if another middleware could hide exceptions of views.
+        """
         names = [name for name in settings.MIDDLEWARE if import_string(name) is self]
         for name in settings.MIDDLEWARE[settings.MIDDLEWARE.index(names[0]) + 1 :] if names else ():
             if hasattr(import_string(name), "process_exception"):
                 raise ImproperlyConfigured(
-                    f"{name} comes after {names[0]} in MIDDLEWARE and may answer an exception first, so that the work of a view "
-                    f"that has failed would be committed; name {names[0]} last"
+                    f"{name} comes after {names[0]} in MIDDLEWARE and may answer an exception first, so that the work "
+                    f"of a view that has failed would be committed; name {names[0]} last"
                 )
         return _Middleware(self, get_response)
 
@@ -90,7 +93,10 @@ class AtomicRequests:
 
 
 class _RequestTransaction:
-    """Enters ``block`` for a request. ``wrappers``: its Django connections. ``error``: the exception that left the view."""
+    """Enters ``block`` for a request.
+
+    ``wrappers``: its Django connections. ``error``: the exception that left the view.
+    """
 
     def __init__(self, block: atomic, wrappers: list[Any]) -> None:
         self._block = block
@@ -101,13 +107,17 @@ class _RequestTransaction:
             wrapper.settings_dict = {**own, "ATOMIC_REQUESTS": True}
 
     def refusal(self, error: Exception) -> Exception | None:
-        """The error to answer with, if ``error`` comes from this transaction: a call has failed, or a connection is lost."""
+        """The error to answer with, if ``error`` comes from this transaction: a call has failed, or a
+        connection is lost.
+        """
         is_refusal = isinstance(error, NOT_COMMITTED) and not isinstance(error, InDoubt)
         txid = getattr(error, "txid", None) if is_refusal else None
         return error if txid is not None and txid == self.transaction.txid else self._block.lost(error)
 
     def end(self, error: BaseException | None, status: int) -> None:
-        """``error``: the exception that reached the middleware, or None. ``status``: the status code of the response."""
+        """``error``: the exception that reached the middleware, or None. ``status``: the status code of
+        the response.
+        """
         for wrapper, own in self._settings:
             wrapper.settings_dict = own
         error, self.error = error or self.error, None

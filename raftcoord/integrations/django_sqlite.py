@@ -1,7 +1,7 @@
 """Lets Django work on the Recorder of a SQLite branch.
 
-Django uses its own cursor class to translate %s into ?. The Recorder does not accept that class, so the translation is done
-here.
+Django uses its own cursor class to translate %s into ?. The Recorder does not accept that class, so the translation
+is done here.
 """
 
 from __future__ import annotations

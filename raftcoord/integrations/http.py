@@ -1,7 +1,7 @@
 """The HTTP responses for transactions that were not committed. One table serves all frameworks.
 
-Programs and proxies repeat requests that fail with 5xx. If the transaction was committed, a repeated request orders twice. So
-5xx is used only if it is certain that nothing was changed.
+Programs and proxies repeat requests that fail with 5xx. If the transaction was committed, a repeated request orders
+twice. So 5xx is used only if it is certain that nothing was changed.
 """
 
 from __future__ import annotations
@@ -65,7 +65,10 @@ STATUSES: Final = (
         "it may be committed: a client that repeats it may order twice, so it must ask for the outcome",
     ),
 )
-"""The response for each error. For Aborted and Declined, ``cause.retryable`` chooses between the first row and REFUSED."""
+"""The response for each error.
+
+For Aborted and Declined, ``cause.retryable`` chooses between the first row and REFUSED.
+"""
 
 REFUSED: Final = Answered(
     Aborted,
@@ -90,14 +93,14 @@ def after_commit(error: Exception) -> RuntimeError:
 def answer(error: Exception, ask: str = "") -> tuple[dict[str, str], int, dict[str, str]]:
     """The body (JSON), the status and the headers for ``error``.
 
-    ``error`` is one of NOT_COMMITTED, or a driver's error for a failed connection, which is answered like Unavailable. Any
-    other error is raised again.
+    ``error`` is one of NOT_COMMITTED, or a driver's error for a failed connection, which is answered like Unavailable.
+    Any other error is raised again.
 
-    The body has a text for customers in ``error``, and the error's ``cause``, ``branch`` and ``code`` if it has them. The error
-    itself, which can name nodes and commands, is only logged.
+    The body has a text for customers in ``error``, and the error's ``cause``, ``branch`` and ``code`` if it has them.
+    The error itself, which can name nodes and commands, is only logged.
 
-    ``ask``: the path under which your application reports the outcome of a transaction, such as ``/transactions/``; the txid is
-    appended. Without it there is no Location header, but the body still has the txid.
+    ``ask``: the path under which your application reports the outcome of a transaction, such as ``/transactions/``; the
+    txid is appended. Without it there is no Location header, but the body still has the txid.
     """
     if not isinstance(error, NOT_COMMITTED):
         if not cannot_connect(error):

@@ -7,9 +7,9 @@
     with Session.begin() as session:
         session.add(...)
 
-With one PostgreSQL engine, this Session behaves like SQLAlchemy's: it sends the same statements, needs no node, and SQLAlchemy
-commits. sqlalchemy_atomic.py describes the changes with a second engine, and why other databases cannot wait for it. The
-commit of the root transaction has these steps:
+With one PostgreSQL engine, this Session behaves like SQLAlchemy's: it sends the same statements, needs no node, and
+SQLAlchemy commits. sqlalchemy_atomic.py describes the changes with a second engine, and why other databases cannot wait
+for it. The commit of the root transaction has these steps:
 
     SQLAlchemy flushes        after that, no other engine can join
     the branches, if any      are prepared, decided and committed
@@ -56,7 +56,8 @@ _E = TypeVar("_E", bound="Engine | AsyncEngine")
 def attach(engine: _E, name: str) -> _E:
     """Register ``engine`` (synchronous or not) as the resource ``name`` of cluster.yaml, and return it.
 
-    It then works as before, and also in a Session of this module. Raises LocalProtocolError if its driver is not supported.
+    It then works as before, and also in a Session of this module. Raises LocalProtocolError if its driver is
+    not supported.
     """
     branch = checked_branch(name)
     sync_engine = engine if isinstance(engine, Engine) else engine.sync_engine
@@ -64,7 +65,8 @@ def attach(engine: _E, name: str) -> _E:
     known = {called: base for base in registry.DATABASES for driver in base.drivers for called in driver.sqlalchemy}
     if dialect.driver not in known:
         raise LocalProtocolError(
-            f"engine {name!r}: {dialect.name}+{dialect.driver} cannot take part; the drivers are {', '.join(sorted(known))}"
+            f"engine {name!r}: {dialect.name}+{dialect.driver} cannot take part; the drivers are "
+            f"{', '.join(sorted(known))}"
         )
     standing = Attached.of(dialect)
     if standing is not None and standing.branch != branch:
@@ -77,15 +79,17 @@ def attach(engine: _E, name: str) -> _E:
 
 
 class Session(orm.Session):
-    """For ``sessionmaker(class_=Session, client=..., timeout=...)``: commit() commits in all of its engines, or in none.
+    """For ``sessionmaker(class_=Session, client=..., timeout=...)``: commit() commits in all of its
+    engines, or in none.
 
-    With one PostgreSQL engine it behaves exactly like sqlalchemy.orm.Session. ``client``: a Client (with AsyncSession, an
-    AsyncClient). ``timeout``: seconds (0.001 to 600) from the first branch until an undecided transaction is aborted.
-    ``twophase=True``: the first engine is already a branch, not only with the second one. ``wait``: see Client.transaction.
+    With one PostgreSQL engine it behaves exactly like sqlalchemy.orm.Session. ``client``: a Client (with AsyncSession,
+    an AsyncClient). ``timeout``: seconds (0.001 to 600) from the first branch until an undecided transaction is
+    aborted. ``twophase=True``: the first engine is already a branch, not only with the second one. ``wait``: see
+    Client.transaction.
 
-    With several engines, commit() raises Aborted if nothing was committed anywhere; the session is rolled back and can be used
-    again. It raises InDoubt if the outcome is not known: ask ``client.resolve(error.txid)``. The session is then invalidated
-    and its objects are detached.
+    With several engines, commit() raises Aborted if nothing was committed anywhere; the session is rolled back and can
+    be used again. It raises InDoubt if the outcome is not known: ask ``client.resolve(error.txid)``. The session is
+    then invalidated and its objects are detached.
     """
 
     def __init__(
@@ -99,7 +103,8 @@ class Session(orm.Session):
         binds = [*args[:1], options.get("bind"), *(options.get("binds") or {}).values()]
         if any(hasattr(bind, "sync_engine") for bind in binds):
             raise LocalProtocolError(
-                "Session cannot use an asynchronous engine or connection; use raftcoord.integrations.sqlalchemy.AsyncSession"
+                "Session cannot use an asynchronous engine or connection; use "
+                "raftcoord.integrations.sqlalchemy.AsyncSession"
             )
         super().__init__(*args, **options)
         self._engines = {id(bind): bind for bind in binds if bind is not None}
@@ -109,9 +114,9 @@ class Session(orm.Session):
     def txid(self) -> TxId | None:
         """The id of the transaction, from its first connection until the next transaction starts.
 
-        If you read it, the nodes decide the commit, even with one engine. None: there is no transaction yet; or one engine has
-        committed it and the txid was not read before; or the session is bound to a Connection, whose transaction is committed
-        elsewhere.
+        If you read it, the nodes decide the commit, even with one engine. None: there is no transaction yet; or one
+        engine has committed it and the txid was not read before; or the session is bound to a Connection, whose
+        transaction is committed elsewhere.
         """
         return self._atomic.txid
 
@@ -123,8 +128,8 @@ class Session(orm.Session):
     def fence(self, name: str, lock: Lock | AsyncLock) -> None:
         """Let only the newest holder of ``lock`` commit this session's changes in the resource ``name``.
 
-        See Transaction.fence. Call it before the session reads the data that it will change, and outside of ``begin_nested``.
-        Raises LockLost if another program has held the lock since; then roll the session back.
+        See Transaction.fence. Call it before the session reads the data that it will change, and outside of
+        ``begin_nested``. Raises LockLost if another program has held the lock since; then roll the session back.
         """
         found: dict[str, Any] = {}
         for each in self._engines.values():
@@ -172,8 +177,9 @@ def _after_commit(session: orm.Session) -> None:
     found = {str(each.branch) for bind in _binds_of(transaction) if (each := Attached.of(bind.dialect))}
     if len(found) > 1:
         warnings.warn(
-            f"this session has committed {' and '.join(sorted(found))} one at a time, and a crash in between leaves half of a "
-            "transaction; make it with sessionmaker(class_=raftcoord.integrations.sqlalchemy.Session, client=...)",
+            f"this session has committed {' and '.join(sorted(found))} one at a time, and a crash in between leaves "
+            "half of a transaction; make it with "
+            "sessionmaker(class_=raftcoord.integrations.sqlalchemy.Session, client=...)",
             RuntimeWarning,
             stacklevel=_level_of_program(),
         )
@@ -188,7 +194,10 @@ def _level_of_program() -> int:
 
 
 def _binds_of(transaction: SessionTransaction) -> set[Engine]:
-    """The engines whose transactions it commits. A session that is bound to a Connection may only release a savepoint."""
+    """The engines whose transactions it commits.
+
+    A session that is bound to a Connection may only release a savepoint.
+    """
     begun = transaction._connections.values()
     return {each.engine for each, its, commits, _ in begun if commits and isinstance(its, RootTransaction)}
 
@@ -207,7 +216,10 @@ def _after_begin(session: Session, transaction: SessionTransaction, connection: 
 
 @event.listens_for(Session, "after_transaction_create", insert=True)
 def _after_transaction_create(session: Session, transaction: SessionTransaction) -> None:
-    """Replace the commit of root transactions, which the session or a ``with`` block calls. Savepoints are only watched."""
+    """Replace the commit of root transactions, which the session or a ``with`` block calls.
+
+    Savepoints are only watched.
+    """
     if transaction.parent is None:
         commit = _commit(session, transaction, transaction.commit)
         transaction.commit = commit  # type: ignore[method-assign]
@@ -322,7 +334,10 @@ def _watched(session: Session, transaction: SessionTransaction, name: str) -> Ca
 
 
 def _end_and_raise(error: BaseException, end: Callable[[], object]) -> NoReturn:
-    """Call ``end``, then raise ``error``. An interruption while it runs is raised instead, after ``end`` was called again."""
+    """Call ``end``, then raise ``error``.
+
+    An interruption while it runs is raised instead, after ``end`` was called again.
+    """
     for _ in range(limits.CLOSE_TRIES_MAX):
         try:
             end()

@@ -40,7 +40,8 @@ class AsyncSession(sa_asyncio.AsyncSession):
         """See Session.call."""
         if not isinstance(self.sync_session._atomic.client, AsyncClient):
             raise LocalProtocolError(
-                "this AsyncSession has a Client, which would block the event loop; pass an AsyncClient. Nothing was called"
+                "this AsyncSession has a Client, which would block the event loop; pass an AsyncClient. "
+                "Nothing was called"
             )
         return await self.run_sync(lambda _: self.sync_session.call(participant, payload, timeout))
 

@@ -4,12 +4,12 @@ A connection of the session becomes a branch at different times:
 
     PostgreSQL                with the second engine, because it can prepare a transaction that has already started
     MariaDB, MySQL, SQLite    with the first statement, because XA cannot take over a transaction that has started
-    a Connection that the     never: its owner ends the transaction, and commit() only releases the session's savepoint. Such a
-    session has joined        connection can only be combined with others of its kind
+    a Connection that the     never: its owner ends the transaction, and commit() only releases the session's
+    session has joined        savepoint. Such a connection can only be combined with others of its kind
 
-For SQLAlchemy a branch is a two-phase transaction. Its steps are replaced here: "prepare" and "commit" do nothing, because the
-client prepares, decides and commits all branches in between. The first connection that is rolled back rolls back every branch.
-A branch can be committed only through the client; any other attempt is refused.
+For SQLAlchemy a branch is a two-phase transaction. Its steps are replaced here: "prepare" and "commit" do nothing,
+because the client prepares, decides and commits all branches in between. The first connection that is rolled back rolls
+back every branch. A branch can be committed only through the client; any other attempt is refused.
 """
 
 from __future__ import annotations
@@ -82,7 +82,8 @@ class _Xid:
 
 
 class _SessionConnection:
-    """A connection of the session. ``is_own``: the session's commit ends its transaction, not only a savepoint or nothing.
+    """A connection of the session. ``is_own``: the session's commit ends its transaction, not only a
+    savepoint or nothing.
 
     ``is_fresh``: the session has started the transaction. ``two_phase``: SQLAlchemy's transaction, once it is a branch.
     """
@@ -115,24 +116,26 @@ class _SessionConnection:
         if self.attached is None:
             url = self.connection.engine.url.render_as_string(hide_password=True)
             raise LocalProtocolError(
-                f"the engine {url} is not attached; call raftcoord.integrations.sqlalchemy.attach(engine, NAME) with its name in "
-                "cluster.yaml, so that it is committed with the session's others, or use a separate Session for it"
+                f"the engine {url} is not attached; call raftcoord.integrations.sqlalchemy.attach(engine, NAME) with "
+                "its name in cluster.yaml, so that it is committed with the session's others, or use a separate "
+                "Session for it"
             )
         branch = self.attached.branch
         if not self.is_own:
             raise LocalProtocolError(
-                f"the session has joined a transaction of {branch!r} that is committed elsewhere, and also uses an engine "
-                "that it commits itself; bind it to Connections for all of its engines, or for none"
+                f"the session has joined a transaction of {branch!r} that is committed elsewhere, and also uses an "
+                "engine that it commits itself; bind it to Connections for all of its engines, or for none"
             )
         if not self.begun.is_active or self.connection.get_transaction() is not self.begun:
             raise LocalProtocolError(
-                f"the connection of {branch!r} was ended separately, by its own commit() or rollback(), so its work is not "
-                "part of the session's transaction; roll the session back, and end transactions only through the session"
+                f"the connection of {branch!r} was ended separately, by its own commit() or rollback(), so its work is "
+                "not part of the session's transaction; roll the session back, and end transactions only "
+                "through the session"
             )
         if self.two_phase is None and not self.attached.joins and not self.is_fresh:
             raise LocalProtocolError(
-                f"the session is bound to a Connection of {branch!r}, whose database cannot prepare a transaction that has "
-                "begun; bind the session to the engine"
+                f"the session is bound to a Connection of {branch!r}, whose database cannot prepare a transaction that "
+                "has begun; bind the session to the engine"
             )
         return branch
 
@@ -140,7 +143,8 @@ class _SessionConnection:
 class Atomic:
     """The transaction of one session, which either SQLAlchemy or the client commits.
 
-    ``has_several``: the session has several engines, so each is checked at its first use, not only when the second is used.
+    ``has_several``: the session has several engines, so each is checked at its first use, not only when the
+    second is used.
     """
 
     def __init__(self, client: Client | AsyncClient, timeout: float, wait: str, has_several: bool) -> None:
@@ -195,8 +199,8 @@ class Atomic:
         self._must_end = True  # if anything fails here
         if any(not taken.is_own for taken in self._taken):
             raise LocalProtocolError(
-                "the session has joined a transaction that is committed elsewhere, so it cannot pass a fence; pass the fence "
-                "there, and roll this session back"
+                "the session has joined a transaction that is committed elsewhere, so it cannot pass a fence; pass the "
+                "fence there, and roll this session back"
             )
         self._enlist(transaction)
         assert self._transaction is not None
@@ -208,13 +212,13 @@ class Atomic:
         self._check_whole()
         if any(not taken.is_own for taken in self._taken):
             raise LocalProtocolError(
-                "the session has joined a transaction that is committed elsewhere, so it cannot call a participant; call it "
-                "there"
+                "the session has joined a transaction that is committed elsewhere, so it cannot call a "
+                "participant; call it there"
             )
         if isinstance(self.client, AsyncClient) and not _is_in_greenlet():
             raise LocalProtocolError(
-                "this Session has an AsyncClient; use raftcoord's AsyncSession and `await session.call(...)`, or pass a "
-                "Client. Nothing was called"
+                "this Session has an AsyncClient; use raftcoord's AsyncSession and `await session.call(...)`, or pass "
+                "a Client. Nothing was called"
             )
         joint = self._transaction or self._begin()
         self._calls.before_call(joint)
@@ -234,7 +238,9 @@ class Atomic:
             self._calls.take_back(self._savepoints.pop(savepoint))
 
     def make_ready(self, transaction: SessionTransaction) -> None:
-        """After the flush, turn the remaining connections into branches if the client commits, and let SQLAlchemy "prepare"."""
+        """After the flush, turn the remaining connections into branches if the client commits, and let
+        SQLAlchemy "prepare".
+        """
         self._check_whole()
         if self._transaction is None:
             return
@@ -258,7 +264,10 @@ class Atomic:
 
     @contextlib.contextmanager
     def failing(self, error: BaseException | None) -> Iterator[None]:
-        """Make ``error`` the reason of a rollback inside. In SQLAlchemy's greenlet, ``sys.exception()`` does not show it."""
+        """Make ``error`` the reason of a rollback inside.
+
+        In SQLAlchemy's greenlet, ``sys.exception()`` does not show it.
+        """
         before, self._failure = self._failure, error or self._failure
         try:
             yield
@@ -276,7 +285,10 @@ class Atomic:
             roll_back(transaction, error)
 
     def end(self) -> None:
-        """SQLAlchemy's transaction is over. Without a connection, nothing has rolled back the calls of participants yet."""
+        """SQLAlchemy's transaction is over.
+
+        Without a connection, nothing has rolled back the calls of participants yet.
+        """
         if self._transaction is None:
             self.forget()
         else:
@@ -299,8 +311,8 @@ class Atomic:
     def _check_whole(self) -> None:
         if self._must_end:
             raise LocalProtocolError(
-                "a part of this session's transaction was refused or rolled back before, so nothing of it is committed; roll the "
-                "session back"
+                "a part of this session's transaction was refused or rolled back before, so nothing of it is "
+                "committed; roll the session back"
             )
 
     def _enlist(self, transaction: SessionTransaction) -> None:
@@ -309,7 +321,8 @@ class Atomic:
         for taken, branch in waiting:
             if any(other is not self for other in taken.users):
                 raise LocalProtocolError(
-                    f"the connection of {branch!r} is in another session's transaction; use a pool that gives each its own"
+                    f"the connection of {branch!r} is in another session's transaction; use a pool that "
+                    "gives each its own"
                 )
         for taken, branch in waiting:
             self._enlist_one(transaction, taken, branch)
@@ -319,8 +332,8 @@ class Atomic:
         branch = taken.checked_branch()
         if taken.connection.dialect.is_async is not isinstance(self.client, AsyncClient):
             raise LocalProtocolError(
-                f"engine {branch!r} and the client are of different kinds: AsyncSession with asynchronous engines takes an "
-                "AsyncClient, Session a Client"
+                f"engine {branch!r} and the client are of different kinds: AsyncSession with asynchronous engines "
+                "takes an AsyncClient, Session a Client"
             )
         return branch
 
@@ -371,7 +384,8 @@ def _in_two_phases(transaction: SessionTransaction, connection: Connection) -> T
     try:
         made = TwoPhaseTransaction(connection, _Xid())
     except BaseException:
-        # A listener may fail, or Ctrl-C interrupt it. Without its transaction, the session could not release the connection.
+        # A listener may fail, or Ctrl-C interrupt it. Without its transaction, the session could not release
+        # the connection.
         connection._transaction = begun
         raise
     begun.is_active = False  # so that nobody can commit with the old object
@@ -421,7 +435,10 @@ def replace_steps(dialect: Dialect, attached: Attached) -> None:
 
 
 def _report(dialect: Dialect, step: str, report: Callable[[Atomic, object], None]) -> None:
-    """Report a step of a savepoint to the sessions that use the connection. ``Connection.begin_nested`` bypasses them."""
+    """Report a step of a savepoint to the sessions that use the connection.
+
+    ``Connection.begin_nested`` bypasses them.
+    """
     original = getattr(dialect, step)
 
     def reporting(connection: Connection, name: str) -> None:
@@ -433,7 +450,9 @@ def _report(dialect: Dialect, step: str, report: Callable[[Atomic, object], None
 
 
 def _name_again_after(dialect: Dialect) -> None:
-    """Set the name of a branch again after a rollback to a savepoint in which the branch began, which has removed it."""
+    """Set the name of a branch again after a rollback to a savepoint in which the branch began, which
+    has removed it.
+    """
     roll_back = dialect.do_rollback_to_savepoint
 
     def roll_back_and_name(connection: Connection, name: str) -> None:
@@ -454,8 +473,8 @@ def _begin_nothing(connection: Connection, xid: _Xid) -> None:
 def _flushed(connection: Connection, xid: _Xid) -> None:
     if xid.atomic is None or xid.state is not _State.OPEN:
         raise LocalProtocolError(
-            "the connection is not a branch of a transaction: it was not enlisted, or was rolled back; roll the session back, "
-            "and use attached engines only through raftcoord's Session"
+            "the connection is not a branch of a transaction: it was not enlisted, or was rolled back; roll the "
+            "session back, and use attached engines only through raftcoord's Session"
         )
     xid.state = _State.FLUSHED
 
@@ -464,7 +483,8 @@ def _committed(connection: Connection, xid: _Xid) -> None:
     if xid.state is not _State.COMMITTED:
         _rolled_back(connection, xid)
         raise LocalProtocolError(
-            "commit() was called on a connection of a Session, so everything was rolled back: call session.commit() instead"
+            "commit() was called on a connection of a Session, so everything was rolled back: call "
+            "session.commit() instead"
         )
 
 

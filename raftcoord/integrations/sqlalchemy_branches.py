@@ -1,8 +1,8 @@
 """Branches on connections from SQLAlchemy's pools.
 
 Protocol statements go directly to the driver's connection. When the connection returns to the pool, it is outside any
-transaction, or was invalidated, which closes it. For asynchronous engines, everything here runs in SQLAlchemy's greenlet, so
-both kinds share the code.
+transaction, or was invalidated, which closes it. For asynchronous engines, everything here runs in SQLAlchemy's
+greenlet, so both kinds share the code.
 """
 
 from __future__ import annotations
@@ -35,11 +35,15 @@ def users(connection: Connection) -> weakref.WeakSet[Any]:
 
 
 def refuse_open(connection: object, record: ManagesConnection, state: PoolResetState) -> None:
-    """For the event "reset": raise an error if the connection returns with an open branch. The pool then closes and logs it."""
+    """For the event "reset": raise an error if the connection returns with an open branch.
+
+    The pool then closes and logs it.
+    """
     record.info.pop(_USERS, None)
     if _OPEN in record.info and not state.terminate_only:
         raise LocalProtocolError(
-            f"a connection came back to its pool with branch {record.info[_OPEN]!r} open, and is closed; close() the session"
+            f"a connection came back to its pool with branch {record.info[_OPEN]!r} open, and is closed; "
+            "close() the session"
         )
 
 

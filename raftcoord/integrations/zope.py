@@ -8,21 +8,21 @@
         ledger = branches.enlist(pg_connection, "ledger")
         orders = branches.enlist(my_connection, "orders")
 
-``transaction`` asks all data managers to vote, in the order of their sort keys, and then tells all of them to finish, which
-must not fail. A replicated decision can fail, so it cannot be made in tpc_finish. It is final, so it cannot be made before
-another data manager votes either. Only the last vote remains. So this data manager sorts last, and prepares, decides and
-commits in its tpc_vote. Its tpc_finish does nothing.
+``transaction`` asks all data managers to vote, in the order of their sort keys, and then tells all of them to finish,
+which must not fail. A replicated decision can fail, so it cannot be made in tpc_finish. It is final, so it cannot be
+made before another data manager votes either. Only the last vote remains. So this data manager sorts last, and
+prepares, decides and commits in its tpc_vote. Its tpc_finish does nothing.
 
     another data manager votes no   all of them abort; nothing was prepared here
     one would vote after this one   refused before anything is prepared, because its no would come too late
-    one commits in its vote         refused at tpc_begin, because its commit would remain if this one aborts. Its sort key
-                                    begins with ~ by a convention of that package
+    one commits in its vote         refused at tpc_begin, because its commit would remain if this one aborts. Its sort
+                                    key begins with ~ by a convention of that package
     Aborted                         tpc_vote raises it, and all others abort too
     COMMITTED                       all others are told to finish
 
-The branches commit together even if any process is killed. Other data managers have no recovery. If the program is killed
-between the decision and their tpc_finish, their work is lost. After InDoubt they have aborted, while the branches may still be
-committed.
+The branches commit together even if any process is killed. Other data managers have no recovery. If the program is
+killed between the decision and their tpc_finish, their work is lost. After InDoubt they have aborted, while the
+branches may still be committed.
 """
 
 from __future__ import annotations
@@ -82,7 +82,10 @@ def join(client: Client, manager: Any = None, *, timeout: float = 10.0, wait: st
 
 @implementer(ISavepointDataManager, IRetryDataManager)
 class DataManager:
-    """The branches of one transaction. ``is_over``: whether the caller can use the connections again (or they are closed)."""
+    """The branches of one transaction.
+
+    ``is_over``: whether the caller can use the connections again (or they are closed).
+    """
 
     def __init__(self, manager: Any, tx: Transaction) -> None:
         self.transaction_manager = manager
@@ -112,7 +115,9 @@ class DataManager:
         self._transaction.fence(branch, lock)
 
     def call(self, participant: str, payload: Payload, timeout: float | None = None) -> Payload:
-        """See Transaction.call: let ``participant`` process ``payload`` as part of this transaction; returns its result."""
+        """See Transaction.call: let ``participant`` process ``payload`` as part of this transaction;
+        returns its result.
+        """
         return self._transaction.call(participant, payload, timeout)
 
     def sortKey(self) -> str:  # noqa: N802, RUF100 - the names are those of IDataManager
@@ -177,7 +182,10 @@ class DataManager:
 
 
 class _Savepoint:
-    """Rolls branches back to the savepoint, and those that were enlisted after it to their start. Later calls are undone."""
+    """Rolls branches back to the savepoint, and those that were enlisted after it to their start.
+
+    Later calls are undone.
+    """
 
     def __init__(self, given: list[Any], name: str, undo_calls: Callable[[], None]) -> None:
         self._given = given

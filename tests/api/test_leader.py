@@ -9,7 +9,10 @@ from raftcoord.api.leader import not_voting, voters
 
 
 def node(members: dict[str, bool], epoch: int = 1, **awaits: str) -> dict[str, Any]:
-    """How a node describes itself. ``members``: whether each votes; ``awaits``: the nodes that it has not met, and why not."""
+    """How a node describes itself.
+
+    ``members``: whether each votes; ``awaits``: the nodes that it has not met, and why not.
+    """
     shown = [{"name": name, "voter": votes} for name, votes in members.items()]
     return {
         "epoch": epoch,

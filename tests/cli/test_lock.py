@@ -170,7 +170,10 @@ WITH_TERMINAL = (
 
 
 def test_a_command_with_redirected_input_and_output_can_ask_at_the_terminal(shell: Shell, tmp_path: Path) -> None:
-    """ssh, sudo and psql ask for passwords there. The system stops a process outside the terminal's foreground group instead."""
+    """ssh, sudo and psql ask for passwords there.
+
+    The system stops a process outside the terminal's foreground group instead.
+    """
     command = shlex.join(shell.command("lock", "deploy", "--", sys.executable, "-c", ASK))
     script = f"{command} < /dev/null > {tmp_path}/length"
     ours, theirs = os.openpty()

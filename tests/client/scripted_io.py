@@ -176,12 +176,13 @@ class ScriptedIO(BlockIO):
 class Course(ScriptedIO):
     """One transaction over the databases ``names``.
 
-    ``read``: its txid was read. ``overlap``: the databases whose drivers need not wait for an answer. ``reading``: those that
-    have only read; None: they cannot tell. ``in_two_phases``: those that must be prepared. ``refused``: the last one does not
-    prepare. ``decided``: the nodes record the COMMIT. ``pool``: the connections, by branch; None: new ones.
+    ``read``: its txid was read. ``overlap``: the databases whose drivers need not wait for an answer. ``reading``:
+    those that have only read; None: they cannot tell. ``in_two_phases``: those that must be prepared. ``refused``: the
+    last one does not prepare. ``decided``: the nodes record the COMMIT. ``pool``: the connections, by branch;
+    None: new ones.
 
-    ``at``: the step of the commit that is interrupted (from 1; 0: none), before it is carried out or ``behind`` it. After that,
-    ``closing`` attempts to close a connection fail or are interrupted as well.
+    ``at``: the step of the commit that is interrupted (from 1; 0: none), before it is carried out or ``behind`` it.
+    After that, ``closing`` attempts to close a connection fail or are interrupted as well.
     """
 
     def __init__(

@@ -38,7 +38,8 @@ def aborted(reason: str, branch: str = "", term: int = 3, index: int = 7) -> lis
 class ScriptedNode:
     """``answers[method]``: a Step, or what a Step would return. ``asked``: every (method, params) so far.
 
-    ``leading``: whom it says to lead: None as a node of an earlier release, which says nothing. ``readers``: who asked for more.
+    ``leading``: whom it says to lead: None as a node of an earlier release, which says nothing. ``readers``: who
+    asked for more.
     """
 
     def __init__(self, name: str) -> None:

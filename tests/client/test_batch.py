@@ -1,4 +1,6 @@
-"""submit_many(): as many at a time as was said, every result in its place, and nothing read before there is room for it."""
+"""submit_many(): as many at a time as was said, every result in its place, and nothing read before there is
+room for it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""kill -9 of the program and of the node that coordinates its transaction: the lock stays until every branch is complete."""
+"""kill -9 of the program and of the node that coordinates its transaction: the lock stays until every branch
+is complete.
+"""
 
 from __future__ import annotations
 

@@ -136,7 +136,10 @@ def test_closing_the_client_ends_its_wait_for_a_lock(cluster: OneNodeCluster, cl
 
 
 async def _released_together(cluster: OneNodeCluster, interrupted: int) -> list[int]:
-    """How many each request has released when another program can have them all. One of those who release is interrupted."""
+    """How many each request has released when another program can have them all.
+
+    One of those who release is interrupted.
+    """
     async with cluster.async_client() as client:
         held = [await client.lock(f"together {number}").acquire() for number in range(20)]
         ask, asked = client._locking.ask, list[int]()
@@ -227,8 +230,8 @@ def test_lock_is_lost_by_the_clock_after_a_long_pause(client: Client, monkeypatc
 
 
 async def _held_after_a_late_request(cluster: OneNodeCluster) -> None:
-    """A program that is cut off for longer than its ttl; meanwhile another one has the lock, and the first one's request for it
-    comes once more: a node that was cut off as well had kept it.
+    """A program that is cut off for longer than its ttl; meanwhile another one has the lock, and the first one's
+    request for it comes once more: a node that was cut off as well had kept it.
     """
     async with cluster.async_client() as client, cluster.async_client() as other:
         ask, request, is_cut_off, renewed = client._locking.ask, list[Any](), False, asyncio.Event()
@@ -296,7 +299,8 @@ def test_lock_broken_just_before_the_block_ends_raises_lock_lost(client: Client)
 def test_a_release_that_is_asked_for_again_says_too_that_the_lock_was_taken_away(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node that was asked first has carried it out, and was lost before it could answer. Meanwhile the lease is renewed.
+    """The node that was asked first has carried it out, and was lost before it could answer. Meanwhile the
+    lease is renewed.
 
     Also for this lock alone: otherwise a short lease could end before the second node is asked.
     """
@@ -381,7 +385,9 @@ async def _asked(client: AsyncClient, lock: AsyncLock | None) -> str:
 
 @pytest.mark.parametrize("is_made_before", [True, False])
 def test_a_client_that_is_made_before_a_fork_has_a_lease_of_its_own_in_each_process(is_made_before: bool) -> None:
-    """As where a server loads its program once, and then makes its workers: with one lease all of them would have the lock."""
+    """As where a server loads its program once, and then makes its workers: with one lease all of them would
+    have the lock.
+    """
     client = AsyncClient.from_addresses([f"127.0.0.1:{CLOSED_PORT}"])
     lock = client.lock("one") if is_made_before else None
     told = in_a_child(lambda: asyncio.run(_asked(client, lock)))

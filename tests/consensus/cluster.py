@@ -124,7 +124,9 @@ class Cluster:
         return await self.change("replace", name)
 
     async def change(self, step: str, name: str) -> Any:
-        """What the leader answers to this change of the members, asked again while it says that it cannot be made yet."""
+        """What the leader answers to this change of the members, asked again while it says that it cannot
+        be made yet.
+        """
         loop = asyncio.get_running_loop()
         end = loop.time() + PATIENCE_S
         while True:

@@ -1,7 +1,7 @@
 """Injected bugs that each restore one defect of PySyncObj 0.3.17. tests/pysyncobj.md lists the defects.
 
-A plant is a context in which the product lacks exactly one correction. test_hazards.py runs each claim with the product as it
-is, and then inside of the plant, where it must fail.
+A plant is a context in which the product lacks exactly one correction. test_hazards.py runs each claim with the product
+as it is, and then inside of the plant, where it must fail.
 """
 
 from __future__ import annotations
@@ -35,7 +35,9 @@ SyncObj = library.SyncObj
 
 
 def _check_called_alike(before: Any, instead: Any, name: str) -> None:
-    """What is called as the product calls ``before`` must take that: else the plant fails by itself, and proves nothing."""
+    """What is called as the product calls ``before`` must take that: else the plant fails by itself, and
+    proves nothing.
+    """
     if not (inspect.isfunction(before) and inspect.isfunction(instead)):
         return
     positional = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)

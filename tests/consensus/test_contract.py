@@ -1,4 +1,6 @@
-"""Everything that raftcoord relies on inside PySyncObj, by name: an upgrade that moves any of it fails here, and in one place."""
+"""Everything that raftcoord relies on inside PySyncObj, by name: an upgrade that moves any of it fails here, and
+in one place.
+"""
 
 from __future__ import annotations
 

@@ -628,7 +628,9 @@ def test_a_ledger_that_never_finds_a_quiet_moment_is_overdue_before_long() -> No
 
 
 def test_new_entries_are_acknowledged_before_old_ones_are_applied() -> None:
-    """A follower syncs and acknowledges new entries without applying the old ones first; but it applies before it goes on."""
+    """A follower syncs and acknowledges new entries without applying the old ones first; but it applies
+    before it goes on.
+    """
     one = alone()
     answers: list[Any] = []
     one.propose(a_decide(), 9.0, answers.append)

@@ -1,7 +1,7 @@
 """The defects of PySyncObj 0.3.17 (H1 to H16 in tests/pysyncobj.md), and proof that each correction is needed.
 
-Each claim is run twice: with the product as it is, where it holds, and with its correction taken out (injected_bugs.py), where it
-fails. What it failed with is shown by ``pytest -rA``.
+Each claim is run twice: with the product as it is, where it holds, and with its correction taken out
+(injected_bugs.py), where it fails. What it failed with is shown by ``pytest -rA``.
 """
 
 from __future__ import annotations

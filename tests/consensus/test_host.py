@@ -1,4 +1,6 @@
-"""Tick, sync, flush with everything real but the power cut: three nodes in one process, node.db files, loopback sockets."""
+"""Tick, sync, flush with everything real but the power cut: three nodes in one process, node.db files,
+loopback sockets.
+"""
 
 from __future__ import annotations
 
@@ -367,7 +369,8 @@ def test_a_copy_for_which_there_is_no_room_is_not_begun_and_said_once(
         await cluster.start(behind)
         await async_until(lambda: len(tries) >= 4, "the fourth try")
         said = [record.getMessage() for record in caplog.records if "failed" in record.getMessage()]
-        # A busy machine may elect another leader meanwhile, or lose the link: that is another line. The same one comes once.
+        # A busy machine may elect another leader meanwhile, or lose the link: that is another line. The same
+        # one comes once.
         of_room = [line for line in said if "are free; free some" in line]
         assert len(of_room) >= 1
         assert len({line.split(":")[0] for line in of_room}) == len(of_room), "a leader said it again"

@@ -1,4 +1,6 @@
-"""Who is who: before the founding a name belongs to the identity that was met first under it, afterwards to the member's."""
+"""Who is who: before the founding a name belongs to the identity that was met first under it, afterwards to
+the member's.
+"""
 
 from __future__ import annotations
 
@@ -257,7 +259,9 @@ def test_strangers_are_remembered_up_to_a_bound() -> None:
 
 
 def test_a_stranger_that_has_gone_is_not_taken_in() -> None:
-    """A node that was wiped a second time was added with the data that it had before, and nobody could be added any more."""
+    """A node that was wiped a second time was added with the data that it had before, and nobody could be
+    added any more.
+    """
     now = [100.0]
     one = Identities(OWN, N1, FILE, {}, CONFIRMED, on_change=lambda: None, now=lambda: now[0])
     with pytest.raises(ConfigError):

@@ -100,7 +100,10 @@ def test_only_a_node_that_is_gone_is_replaced() -> None:
 
 @pytest.mark.parametrize("committed", [False, True])
 def test_a_step_that_was_made_is_done_only_when_it_is_committed(committed: bool) -> None:
-    """A leader was asked to remove itself, twice. It said that it was done, its data was deleted, and the others had it still."""
+    """A leader was asked to remove itself, twice.
+
+    It said that it was done, its data was deleted, and the others had it still.
+    """
     raft = SimpleNamespace(is_leader=True, may_change_members=committed, answering=lambda now: frozenset({2, 3}))
     group = SimpleNamespace(raft=raft, members=THREE.removed(N1), node=1)
     peers = SimpleNamespace(up=(2, 3), linked=frozenset())
@@ -233,7 +236,9 @@ def test_from_three_to_five_and_back_under_decisions(tmp_path: Path) -> None:
 
 
 def test_node_that_just_stopped_does_not_count_for_the_majority(tmp_path: Path) -> None:
-    """It was heard within the last election timeout, and the set that remained would have no majority until it is back."""
+    """It was heard within the last election timeout, and the set that remained would have no majority
+    until it is back.
+    """
 
     async def test(cluster: Cluster) -> None:
         await found(cluster, "n1", "n2", "n3")

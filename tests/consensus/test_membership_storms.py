@@ -1,6 +1,6 @@
-"""Storms from a seed in which the members change as well: nodes are added, promoted at any time, removed and replaced, by leaders
-that are deposed in the middle of it, while everything crashes. Election safety, log matching, leader completeness and the answers
-are checked by the world after every step.
+"""Storms from a seed in which the members change as well: nodes are added, promoted at any time, removed and replaced,
+by leaders that are deposed in the middle of it, while everything crashes. Election safety, log matching, leader
+completeness and the answers are checked by the world after every step.
 """
 
 from __future__ import annotations
@@ -69,7 +69,10 @@ class GrowingWorld(World):
                 self.link(a, b)
 
     def in_force(self) -> Members:
-        """The members that the node which is furthest on has applied. A new node has applied none before their first change."""
+        """The members that the node which is furthest on has applied.
+
+        A new node has applied none before their first change.
+        """
         known = [n for n in self.running if self.replica(n).ledger.members is not None]
         newest = max(known, key=lambda n: self.replica(n).applied_index)
         members = self.replica(newest).ledger.members

@@ -1,8 +1,10 @@
-"""A replicated table is one file, one entry in the list and a model: here one is added, and nothing else of the house is touched.
+"""A replicated table is one file, one entry in the list and a model: here one is added, and nothing else of the
+house is touched.
 
-It is added to a copy of the source, with which real nodes then run. Before the cluster has its version nothing is noted, and
-node.db stays as an older release reads it. What is noted at one of them is applied everywhere, is stored
-and is there after a restart. It is copied to a node that is too far behind for the log. The model finds a ledger that is wrong.
+It is added to a copy of the source, with which real nodes then run. Before the cluster has its version nothing is
+noted, and node.db stays as an older release reads it. What is noted at one of them is applied everywhere, is stored and
+is there after a restart. It is copied to a node that is too far behind for the log. The model finds a ledger
+that is wrong.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""The rules of the Raft paper (Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", extended version),
-one by one, against the node that runs here: PySyncObj, corrected. Each test says its rule in a sentence, with the section.
+"""The rules of the Raft paper (Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", extended
+version), one by one, against the node that runs here: PySyncObj, corrected. Each test says its rule in a sentence, with
+the section.
 
 A node under test is node 1; what it says is shown as lines of text.
 """
@@ -157,14 +158,18 @@ def test_entries_are_taken_only_behind_one_that_agrees() -> None:
 
 
 def test_a_conflicting_entry_and_all_behind_it_are_replaced() -> None:
-    """5.3: an entry that conflicts with a new one (same index, another term) is deleted with everything that follows."""
+    """5.3: an entry that conflicts with a new one (same index, another term) is deleted with everything
+    that follows.
+    """
     node = Node([1, 2, 2, 2], term=2)
     assert node.append(3, 3, 2, 1, 3) == ["to 3: have up to 3 in term 3"]
     assert node.terms == [1, 3]
 
 
 def test_repeated_append_keeps_matching_entries() -> None:
-    """5.3 with figure 2: only a conflict deletes; entries that are there already are left alone with what follows them."""
+    """5.3 with figure 2: only a conflict deletes; entries that are there already are left alone with what
+    follows them.
+    """
     node = Node([1, 1, 1])
     node.append(2, 1, 1, 0, 1)
     node.append(2, 1, 1, 0)
@@ -205,7 +210,9 @@ def test_the_leader_counts_itself_only_for_what_it_has_synced() -> None:
 
 
 def test_followers_learn_what_is_committed_up_to_what_they_have_verified() -> None:
-    """5.3 with figure 2: the commit index of a follower is the leader's, but never beyond the last entry just verified."""
+    """5.3 with figure 2: the commit index of a follower is the leader's, but never beyond the last entry
+    just verified.
+    """
     node = Node()
     node.append(2, 1, 1, 0, 1, 1, 1, commit=3)
     assert node.raft.commit_index == 3
@@ -283,7 +290,9 @@ def test_figure_8() -> None:
 
 
 def test_a_committed_entry_is_never_contradicted() -> None:
-    """5.4.3, state machine safety: a message that contradicts what is committed is proof of a bug, and stops the node."""
+    """5.4.3, state machine safety: a message that contradicts what is committed is proof of a bug, and
+    stops the node.
+    """
     node = Node()
     node.append(2, 1, 1, 0, 1, 1, commit=3)
     with pytest.raises(Halt, match="contradicts the committed entry 3"):
@@ -304,7 +313,9 @@ def test_requests_may_come_twice() -> None:
 
 
 def test_a_snapshot_stands_for_the_log_before_it() -> None:
-    """7: a snapshot names its last entry by index and term, so that the consistency check of the next one still works."""
+    """7: a snapshot names its last entry by index and term, so that the consistency check of the next one
+    still works.
+    """
     node = Node([1, 1])
     node.raft.installed(9, 4)
     assert node.append(2, 5, 9, 3, 5) == ["to 2: do not have that, begin at 10 in term 5"]
@@ -313,7 +324,9 @@ def test_a_snapshot_stands_for_the_log_before_it() -> None:
 
 
 def test_leader_follows_after_installing_a_snapshot_of_a_later_term() -> None:
-    """7, 5.1: what it appended then would be of an older term than the entry before, and make its log look less complete."""
+    """7, 5.1: what it appended then would be of an older term than the entry before, and make its log look
+    less complete.
+    """
     node = Node([1, 1]).lead()
     node.raft.installed(9, 4)
     assert (node.raft.role, node.raft.term) == ("follower", 4)

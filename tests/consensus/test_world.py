@@ -1,5 +1,5 @@
-"""Storms from a seed: whatever crashes, breaks and races, one answer per transaction, the same ledger everywhere, and progress
-once it is over. A seed that fails here is replayed by its number.
+"""Storms from a seed: whatever crashes, breaks and races, one answer per transaction, the same ledger everywhere, and
+progress once it is over. A seed that fails here is replayed by its number.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Replicas on simulated links, disks and time: the real consensus code, single-stepped from a seed.
 
 A disk is what the last ``Write`` left there; a crash loses what was not stored, or was being stored. Links are FIFO per
-direction and lose everything in flight when they break, a copy of the ledger included. Nothing here is fair: who acts, for how
-long a message or a sync waits, and what breaks, is drawn from the seed.
+direction and lose everything in flight when they break, a copy of the ledger included. Nothing here is fair: who acts,
+for how long a message or a sync waits, and what breaks, is drawn from the seed.
 
-After every step the world checks what Raft promises (figure 3 of the paper), and before every message that what it shows
-is on disk.
+After every step the world checks what Raft promises (figure 3 of the paper), and before every message that what it
+shows is on disk.
 """
 
 from __future__ import annotations

@@ -171,7 +171,10 @@ BLOCKS: Final = {
 
 @contextmanager
 def django_project(url: str) -> Iterator[None]:
-    """Django with one database. Its settings are global and can be configured only once, so they are replaced and restored."""
+    """Django with one database.
+
+    Its settings are global and can be configured only once, so they are replaced and restored.
+    """
     from asgiref.local import Local
     from django.apps import apps
     from django.conf import UserSettingsHolder, global_settings, settings

@@ -210,7 +210,10 @@ class OverHttp(Seller):
 
 
 class InDatabase(Seller):
-    """Keeps its orders in the table ``accounts`` of ``bank``. The row is written before the function refuses or fails."""
+    """Keeps its orders in the table ``accounts`` of ``bank``.
+
+    The row is written before the function refuses or fails.
+    """
 
     is_typed = True
 

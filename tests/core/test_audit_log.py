@@ -1,4 +1,6 @@
-"""What operators have done is kept for longer than what it was about, and takes no more room than was set aside for it."""
+"""What operators have done is kept for longer than what it was about, and takes no more room than was set
+aside for it.
+"""
 
 from __future__ import annotations
 

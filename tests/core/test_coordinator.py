@@ -89,7 +89,10 @@ class World:
 
 @dataclass
 class Explorer:
-    """Every reachable world, each once; ``ends``: those in which the coordinator is done. What comes later does nothing."""
+    """Every reachable world, each once; ``ends``: those in which the coordinator is done.
+
+    What comes later does nothing.
+    """
 
     branches: tuple[str, ...]
     wait_completed: bool

@@ -76,7 +76,9 @@ def test_nothing_is_decided_in_the_gap(here: Recovered, txid: TxId, state: State
     "ask", [outcome_queries.status, lambda *args: outcome_queries.resolve(args[0], args[1], UNTIL_MS, args[2])]
 )
 def test_a_branch_in_the_gap_is_told_no_outcome(here: Recovered, ask: Any) -> None:
-    """Elsewhere FORGOTTEN means ABORTED to a branch that is prepared: here it could contradict what another branch has done."""
+    """Elsewhere FORGOTTEN means ABORTED to a branch that is prepared: here it could contradict what another
+    branch has done.
+    """
     known = here.ask(ask(here, LAST, "bank-a"))
     assert (known.state, known.reason) == (State.FORGOTTEN, LOST_REASON)
     assert here.ask(ask(here, BEFORE, "bank-a")).state is State.ABORTED
@@ -114,7 +116,10 @@ def test_a_person_fills_it_once_and_nowhere_else(here: Recovered) -> None:
 
 
 def test_a_branch_that_the_person_has_not_named_commits_with_the_others(here: Recovered) -> None:
-    """Its database was away, or the name was mistyped. Its COMMIT is lost, so nothing says that it was not part of it."""
+    """Its database was away, or the name was mistyped.
+
+    Its COMMIT is lost, so nothing says that it was not part of it.
+    """
     here.apply(fill(LAST, COMMIT, "bank-b"))
     for ask in (outcome_queries.status(here, LAST, "bank-c"), outcome_queries.resolve(here, LAST, UNTIL_MS, "bank-c")):
         assert here.ask(ask).state is State.COMMITTED

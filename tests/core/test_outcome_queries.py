@@ -60,7 +60,9 @@ DAMAGED = (decide(COMMIT, "a"), Heuristic(T, "a", "gone", NOW_MS))
 
 
 class Asked(NamedTuple):
-    """``known``: applied before; ``ask``; ``does``: each step, and what comes of it; ``told``: a state, a value, or an error."""
+    """``known``: applied before; ``ask``; ``does``: each step, and what comes of it; ``told``: a state, a value,
+    or an error.
+    """
 
     known: tuple[Command, ...]
     ask: Callable[[Here], Query[Any]]
@@ -248,7 +250,9 @@ def test_a_txid_begins_once_and_within_the_bounds_of_time() -> None:
 
 
 def test_new_txid_is_not_advised_if_the_transaction_may_be_committed() -> None:
-    """An earlier release gives no digest, and a person records none: whether the same is submitted again cannot be told."""
+    """An earlier release gives no digest, and a person records none: whether the same is submitted again
+    cannot be told.
+    """
     here = Here()
     here.apply(decide(COMMIT, "a"))
     with pytest.raises(TxidUsed, match="If that was this very transaction, it is done"):

@@ -1,4 +1,6 @@
-"""Nodes of two releases apply the same log: a limit that counts there is the same in both, or the cluster's version decides."""
+"""Nodes of two releases apply the same log: a limit that counts there is the same in both, or the cluster's
+version decides.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,10 @@ REPLICATED = {
     "TIME_MS_MAX": (1 << 47) - 1,
     "WHO_LENGTH_MAX": 64,
 }
-"""Those that the replicated state looks at. To change one: docs/architecture.md, "change what a replicated command does"."""
+"""Those that the replicated state looks at.
+
+To change one: docs/architecture.md, "change what a replicated command does".
+"""
 
 
 def test_replicated_limits_do_not_change_with_the_release_alone() -> None:

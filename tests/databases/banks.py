@@ -62,7 +62,10 @@ class Bank:
         return int(amount)
 
     def prepared(self, branch: str = "") -> list[TxId]:
-        """The transactions with a branch that is prepared in this database. ``branch``: only branches with that name."""
+        """The transactions with a branch that is prepared in this database.
+
+        ``branch``: only branches with that name.
+        """
         return [gid.txid for gid in self.prepared_gids() if branch in ("", gid.branch)]
 
     def prepared_gids(self) -> list[Gid]:
@@ -104,7 +107,9 @@ class Bank:
         session.close()
 
     def until_released(self) -> None:
-        """Wait until any session can end the prepared branches, after the other sessions of this database were closed."""
+        """Wait until any session can end the prepared branches, after the other sessions of this database
+        were closed.
+        """
 
     def close(self) -> None:
         self.other.close()
@@ -127,11 +132,16 @@ SELECT md5(string_agg(found, ' ' ORDER BY found)) FROM (
     UNION ALL SELECT gid FROM pg_prepared_xacts WHERE database = current_database()
 ) AS objects (found)
 """
-"""A digest of everything in a database except the rows of its tables. PostgreSQL's own objects have oids below 16384."""
+"""A digest of everything in a database except the rows of its tables.
+
+PostgreSQL's own objects have oids below 16384.
+"""
 
 
 class PostgreSqlBank(Bank):
-    """A new bank takes over the database of a closed one: emptying a database takes 2 ms, creating and dropping one 100 ms."""
+    """A new bank takes over the database of a closed one: emptying a database takes 2 ms, creating and
+    dropping one 100 ms.
+    """
 
     kind = "postgresql"
     closed: ClassVar[defaultdict[Path, list[tuple[str, str]]]] = defaultdict(list)

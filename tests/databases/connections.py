@@ -116,7 +116,10 @@ async def commit(connection: Any) -> None:
 
 
 def the_only(module: str, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Make this driver, named by its top-level module, the only installed one of its database. Returns the database's kind."""
+    """Make this driver, named by its top-level module, the only installed one of its database.
+
+    Returns the database's kind.
+    """
     (found,) = [
         (database, driver)
         for database in registry.DATABASES

@@ -22,7 +22,9 @@ WORK = re.compile(r"^( +)ledger\.cursor\(\)\.execute\(.*\n", re.MULTILINE)
 
 
 def recipe(notes_url: str, other: Any) -> Any:
-    """The function of the page; for notes in SQLite with its placeholder; with work on a second resource if there is one."""
+    """The function of the page; for notes in SQLite with its placeholder; with work on a second resource if
+    there is one.
+    """
     program = block("python exactly once")
     if notes_url.startswith("sqlite"):
         program = program.replace("%s", "?")

@@ -65,7 +65,8 @@ def test_a_statement_timeout_at_the_prepare_can_pass(pg: PostgreSqlBank) -> None
         pg,
         pg.connect(),
         "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(60); RETURN NULL; END'",
-        "CREATE CONSTRAINT TRIGGER slow AFTER UPDATE ON accounts INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION slow()",
+        "CREATE CONSTRAINT TRIGGER slow AFTER UPDATE ON accounts INITIALLY DEFERRED FOR EACH ROW EXECUTE "
+        "FUNCTION slow()",
         "UPDATE accounts SET amount = 1",
         "SET LOCAL statement_timeout = 100",
     )

@@ -1,4 +1,6 @@
-"""At each point of the protocol, the program gets the true outcome, and the resolver can finish the branches that are left."""
+"""At each point of the protocol, the program gets the true outcome, and the resolver can finish the branches
+that are left.
+"""
 
 from __future__ import annotations
 
@@ -207,7 +209,10 @@ def test_a_decision_that_no_node_accepted_is_rolled_back(world: World) -> None:
 
 
 def test_a_branch_that_was_ended_by_hand_is_not_acknowledged(world: World) -> None:
-    """COMMIT PREPARED fails with 42704 after the decision. The program gets its COMMIT, and the ledger keeps the branch open."""
+    """COMMIT PREPARED fails with 42704 after the decision.
+
+    The program gets its COMMIT, and the ledger keeps the branch open.
+    """
     made: list[TxId] = []
     world.client.before = made.append
 

@@ -1,5 +1,5 @@
-"""Ctrl-C and cancellation during statements: the interruption is raised, no result is guessed, and every connection is clean or
-closed.
+"""Ctrl-C and cancellation during statements: the interruption is raised, no result is guessed, and every connection is
+clean or closed.
 """
 
 from __future__ import annotations

@@ -50,7 +50,9 @@ def prepare(bank: MariaDbBank, *, cluster: str = CLUSTER, amount: int = 1) -> tu
 
 
 def test_read_uncommitted_as_the_servers_default_does_not_show_us_uncommitted_rows(bank: MariaDbBank) -> None:
-    """Otherwise the marker of a prepared branch would prove its commit, and the outbox would send messages too early."""
+    """Otherwise the marker of a prepared branch would prove its commit, and the outbox would send
+    messages too early.
+    """
     bank.sql("SET GLOBAL TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")
     try:
         resolver = drivers.connect(bank.url)
@@ -133,7 +135,8 @@ def test_ending_a_branch_does_not_list_all_of_them() -> None:
 
 def test_the_marker_is_visible_only_after_the_commit(bank: MariaDbBank) -> None:
     made, session = prepare(bank)
-    mark = f"SELECT 1 FROM raftcoord_marks WHERE gid = '{made}'"  # the table also has a row with its creation time, and names
+    # the table also has a row with its creation time, and names
+    mark = f"SELECT 1 FROM raftcoord_marks WHERE gid = '{made}'"
     assert not bank.sql(mark)
     session.run(MY.rollback_prepared(made))
     assert not bank.sql(mark)

@@ -61,7 +61,9 @@ if done is not None:
 
 @pytest.mark.parametrize("program", ["synchronous", "asynchronous", "not_connected"])
 def test_the_first_transaction_is_committed(program: str, config: Config, client: Client, pg: PostgreSqlBank) -> None:
-    """``not_connected``: the client has no connection to a node yet, and gets one when the program can open files again."""
+    """``not_connected``: the client has no connection to a node yet, and gets one when the program can open
+    files again.
+    """
     arguments = [sys.executable, "-c", PROGRAM, program, str(config.path), pg.url]
     done = subprocess.run(arguments, capture_output=True, text=True, timeout=100)
     assert (done.returncode, done.stderr) == (0, "")

@@ -31,7 +31,10 @@ from tests.support.until import until
 
 PROGRAMS = 4
 SESSIONS = 5
-"""Of the server, for each user and database. While all programs but one wait for a row, that one must be able to commit."""
+"""Of the server, for each user and database.
+
+While all programs but one wait for a row, that one must be able to commit.
+"""
 
 
 class Pooler:

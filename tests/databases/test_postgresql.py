@@ -137,7 +137,9 @@ def test_command_tag_shows_a_failed_transaction_without_the_first_statement(
 
 @pytest.mark.parametrize("connect", [psycopg.connect, psycopg2.connect], ids=["at once", "one by one"])
 def test_if_the_first_statement_fails_no_later_one_is_executed(bank: PostgreSqlBank, connect: Any) -> None:
-    """The first guard alone, even if all statements are sent at once: the transaction of another program is not prepared."""
+    """The first guard alone, even if all statements are sent at once: the transaction of another program is
+    not prepared.
+    """
     made = new_gid()
     session = drivers.session(connect(bank.url), made.branch)
     session.run(PG.begin(made, checked=False))
@@ -312,7 +314,10 @@ def test_search_path_does_not_hide_the_table_of_markers(
 def test_a_server_that_was_built_without_libxml_can_take_part(
     client: Client, bank: PostgreSqlBank, other: SqliteBank
 ) -> None:
-    """That is the default of configure. The test makes all functions for XML fail by taking away the right to use them."""
+    """That is the default of configure.
+
+    The test makes all functions for XML fail by taking away the right to use them.
+    """
     bank.sql("REVOKE EXECUTE ON FUNCTION query_to_xml FROM PUBLIC")
     owner, url = Owner(client.cluster_id(), "bank"), login(bank, "clerk")
     bank.other.run(PG.add_owner(owner))
@@ -432,7 +437,9 @@ def counting() -> Iterator[DatabaseServer]:
 def test_pg_stat_statements_gets_new_entries_only_for_statements_with_a_gid(
     client: Client, counting: DatabaseServer, other: SqliteBank
 ) -> None:
-    """Before PostgreSQL 17 it stores the gids in PREPARE TRANSACTION and COMMIT PREPARED, and before 18 those in SET."""
+    """Before PostgreSQL 17 it stores the gids in PREPARE TRANSACTION and COMMIT PREPARED, and before 18
+    those in SET.
+    """
     bank, counts = PostgreSqlBank(counting), []
     bank.sql("CREATE EXTENSION pg_stat_statements")
     connection, file = bank.connect(), other.connect()

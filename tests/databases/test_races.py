@@ -1,7 +1,7 @@
 """Forced races: MariaDB returns OK without committing, and PostgreSQL rolls back a PREPARE without an error.
 
-Each claim fails when its guard is taken away: the proof behind XA COMMIT (mariadb/dialect.py), the question before PREPARE
-TRANSACTION, its command tag and the list behind it (postgresql/dialect.py).
+Each claim fails when its guard is taken away: the proof behind XA COMMIT (mariadb/dialect.py), the question before
+PREPARE TRANSACTION, its command tag and the list behind it (postgresql/dialect.py).
 """
 
 from __future__ import annotations

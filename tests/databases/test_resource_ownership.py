@@ -27,7 +27,9 @@ KINDS = ("postgresql", "mariadb", "sqlite")
 
 
 class Pair:
-    """Two databases of one kind, whose tables of markers name the resources ``ledger`` and ``orders`` of the cluster."""
+    """Two databases of one kind, whose tables of markers name the resources ``ledger`` and ``orders`` of
+    the cluster.
+    """
 
     def __init__(self, kind: str, request: pytest.FixtureRequest, path: Path, client: Client) -> None:
         made: list[Bank] = []

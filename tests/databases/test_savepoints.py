@@ -24,7 +24,10 @@ def cache(tmp_path: Path) -> SqliteBank:
 def test_failed_work_inside_is_undone_and_the_rest_is_committed(
     client: Client, bank: Bank, cache: SqliteBank, driver: Made
 ) -> None:
-    """Even in PostgreSQL, where a failed statement fails the whole transaction. ``cache`` is enlisted inside a savepoint."""
+    """Even in PostgreSQL, where a failed statement fails the whole transaction.
+
+    ``cache`` is enlisted inside a savepoint.
+    """
     connection, other = driver[1](bank), cache.connect()
     with client.transaction() as tx:
         ours = tx.enlist(connection, "bank")

@@ -1,4 +1,6 @@
-"""A snapshot over two databases shows each transaction on both sides or on neither, whatever happens between the two reads."""
+"""A snapshot over two databases shows each transaction on both sides or on neither, whatever happens between
+the two reads.
+"""
 
 from __future__ import annotations
 
@@ -157,8 +159,8 @@ def test_without_the_comparison_the_snapshot_would_be_inconsistent(
 def overlapping(nodes: Nodes, banks: tuple[Bank, Bank], patience_s: float | None) -> Iterator[None]:
     """A load in which no two moments agree.
 
-    Each transaction is committed first where the reader looks last, and the next one is committed there before the last one is
-    done.
+    Each transaction is committed first where the reader looks last, and the next one is committed there before the last
+    one is done.
 
     If the next one is not decided after ``patience_s``, the last one is finished without it, as two programs would.
     """

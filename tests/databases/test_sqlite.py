@@ -1,4 +1,6 @@
-"""A SQLite branch freezes the file until it ends, is committed exactly as it was, and refuses work that it cannot hold."""
+"""A SQLite branch freezes the file until it ends, is committed exactly as it was, and refuses work that it
+cannot hold.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A SQLite branch commits exactly the rows that its block saw, whatever its statements, and whichever program commits it."""
+"""A SQLite branch commits exactly the rows that its block saw, whatever its statements, and whichever
+program commits it.
+"""
 
 from __future__ import annotations
 
@@ -176,7 +178,10 @@ STATEMENTS = st.sampled_from(
         'UPDATE "odd ""t\'" SET b = {0}, rowid = {1}',
         'DELETE FROM "odd ""t\'" WHERE b IS {0}',
         "DELETE FROM sqlite_sequence",
-        "WITH n (i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < 300) INSERT INTO w SELECT {0}, i, {1} FROM n",
+        (
+            "WITH n (i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < 300) INSERT INTO w SELECT "
+            "{0}, i, {1} FROM n"
+        ),
         "SAVEPOINT s",
         "SAVEPOINT s",
         "ROLLBACK TO s",

@@ -24,8 +24,8 @@ FENCES_OF_2EAD508 = (
     "INSERT INTO {0}rc_fences VALUES ('alice', 7, 1)",
 )
 OUTBOX_OF_2EAD508 = (
-    "CREATE TABLE IF NOT EXISTS rc_outbox (number BIGSERIAL PRIMARY KEY, id CHAR(32) NOT NULL, topic VARCHAR(32) NOT NULL, "
-    "message_key VARCHAR(200) NOT NULL, body TEXT NOT NULL, at_ms BIGINT NOT NULL, UNIQUE (topic, number))",
+    "CREATE TABLE IF NOT EXISTS rc_outbox (number BIGSERIAL PRIMARY KEY, id CHAR(32) NOT NULL, topic VARCHAR(32) NOT "
+    "NULL, message_key VARCHAR(200) NOT NULL, body TEXT NOT NULL, at_ms BIGINT NOT NULL, UNIQUE (topic, number))",
     "CREATE TABLE IF NOT EXISTS rc_outbox_keys (topic VARCHAR(32) NOT NULL, message_key VARCHAR(200) NOT NULL, "
     "at_ms BIGINT NOT NULL, PRIMARY KEY (topic, message_key))",
     "INSERT INTO rc_outbox_keys (topic, message_key, at_ms) VALUES ('orders', E'alice', 1798000000000) "

@@ -1,4 +1,6 @@
-"""``client.transaction(locks=...)``: the locks are held from the beginning of the block until the databases have committed."""
+"""``client.transaction(locks=...)``: the locks are held from the beginning of the block until the databases
+have committed.
+"""
 
 from __future__ import annotations
 

@@ -39,7 +39,8 @@ def test_after_sqlite_rolled_the_branch_back_no_statement_is_executed(
     client: Client, pg: PostgreSqlBank, other: SqliteBank, raises: bool
 ) -> None:
     other.sql(
-        "CREATE TRIGGER funds BEFORE UPDATE ON accounts WHEN NEW.amount < 0 BEGIN SELECT RAISE(ROLLBACK, 'no funds'); END"
+        "CREATE TRIGGER funds BEFORE UPDATE ON accounts WHEN NEW.amount < 0 BEGIN SELECT RAISE(ROLLBACK, "
+        "'no funds'); END"
     )
     here, there = pg.connect(), other.connect()
     with (  # noqa: PT012 - it is the end of the block that raises
@@ -90,13 +91,16 @@ def test_an_error_that_the_program_has_not_read_aborts(client: Client, my: Maria
     assert my.prepared() == []
 
 
-# -- roles and databases ------------------------------------------------------------------------------------------------
+# -- roles and databases -----------------------------------------------------------------------------------------------
 
 
 def test_a_branch_can_be_ended_whatever_role_the_program_had_set(
     client: Client, pg: PostgreSqlBank, other: SqliteBank
 ) -> None:
-    """Row-level security uses roles in this way. Only the role that prepared a transaction, and a superuser, may end it."""
+    """Row-level security uses roles in this way.
+
+    Only the role that prepared a transaction, and a superuser, may end it.
+    """
     for sql in (
         f"CREATE ROLE app_{pg.database} LOGIN",
         f"CREATE ROLE tenant_{pg.database}",
@@ -133,7 +137,10 @@ def test_a_branch_can_be_ended_whatever_role_the_program_had_set(
 def test_a_deferred_trigger_runs_as_the_role_that_the_program_has_set(
     client: Client, pg: PostgreSqlBank, other: SqliteBank
 ) -> None:
-    """The login itself has no rights. Before PostgreSQL 18, such a trigger runs as the role at the end of the transaction."""
+    """The login itself has no rights.
+
+    Before PostgreSQL 18, such a trigger runs as the role at the end of the transaction.
+    """
     app, tenant = f"app_{pg.database}", f"tenant_{pg.database}"
     for sql in (
         f"CREATE ROLE {app} LOGIN NOINHERIT",

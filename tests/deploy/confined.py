@@ -1,7 +1,7 @@
 """Run a command with the system calls that a systemd unit leaves it: ``confined.py UNIT COMMAND...``; needs libseccomp.
 
-What systemd does for MemoryDenyWriteExecute=, RestrictAddressFamilies= and SystemCallFilter= is done here in the same way. Its
-other restrictions are namespaces, which only root can make.
+What systemd does for MemoryDenyWriteExecute=, RestrictAddressFamilies= and SystemCallFilter= is done here in the same
+way. Its other restrictions are namespaces, which only root can make.
 """
 
 from __future__ import annotations

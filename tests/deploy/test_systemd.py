@@ -1,4 +1,6 @@
-"""The units of docs/deploy/systemd are right for systemd, leave little to misuse, and a node lives with what they leave."""
+"""The units of docs/deploy/systemd are right for systemd, leave little to misuse, and a node lives with
+what they leave.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """For schemathesis (scripts/openapi): how long its requests may take.
 
-A valid time becomes one in which a healthy cluster answers, so that a thousand requests take minutes. What is invalid stays as it
-is.
+A valid time becomes one in which a healthy cluster answers, so that a thousand requests take minutes. What is invalid
+stays as it is.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ def _bounded(path: str, given: Any) -> None:
 
 
 def _once_each(body: Any) -> None:
-    """A schema cannot say that a saga asks each participant once: of those that are named again, the first step stays."""
+    """A schema cannot say that a saga asks each participant once: of those that are named again, the
+    first step stays.
+    """
     steps = body.get("steps") if isinstance(body, dict) else None
     if isinstance(steps, list) and all(isinstance(step, dict) and len(step) == 1 for step in steps):
         body["steps"] = list({next(iter(step)): step for step in reversed(steps)}.values())[::-1]

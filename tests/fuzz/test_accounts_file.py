@@ -1,4 +1,5 @@
-"""The SQLite participant's file: whatever became of a cell or a byte, it is refused, or what it promised is still there.
+"""The SQLite participant's file: whatever became of a cell or a byte, it is refused, or what it promised is
+still there.
 
 An account's amount bears no checksum (other programs read the file): it may have any value that an account can hold.
 """

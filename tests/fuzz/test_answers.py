@@ -245,7 +245,7 @@ def test_a_client_returns_what_is_well_formed_or_raises_an_error_of_ours(
     memory.run(work)
 
 
-# -- what a node asks of a participant ------------------------------------------------------------------------------------
+# -- what a node asks of a participant ---------------------------------------------------------------------------------
 
 operation = st.fixed_dictionaries(
     {"op": st.sampled_from(["add", "set", "delete", "expect"]), "key": st.sampled_from(["alice", "bob", "new"])},

@@ -33,8 +33,9 @@ allow_remote: false
 """
 
 _YAML = st.sampled_from(
-    [*"\n\t:-[]{}&*!|>'\"%@#,?~", "\\", "\r", "\x85", "\u2028", "\ufeff", "\x00", "---", "...", "&a ", "*a", "<<: ", "!!str ",
-     '"\\UFFFFFFFF"', '"\\U00110000"', '"\\ud800"', "%YAML 1.1\n", "%YAML 9.99999999999999999999999\n", "!<%ff>", "%TAG ! a\n",
+    [*"\n\t:-[]{}&*!|>'\"%@#,?~", "\\", "\r", "\x85", "\u2028", "\ufeff", "\x00", "---", "...", "&a ", "*a",
+     "<<: ", "!!str ", '"\\UFFFFFFFF"', '"\\U00110000"', '"\\ud800"', "%YAML 1.1\n",
+     "%YAML 9.99999999999999999999999\n", "!<%ff>", "%TAG ! a\n",
      "'", "[" * 200, "{a: " * 200, "1e999", "0x10", "1_000", "9" * 5000, "n1", "data", "cluster", "${HOME}", "null"]
 )  # fmt: skip
 _SCALARS = (
@@ -81,7 +82,8 @@ documents = st.fixed_dictionaries(
         "data_dir": directories | st.text(max_size=9),
         "nodes": st.integers(0, 5).map(
             lambda count: [
-                {"name": f"n{n}", "peer": f"127.0.0.1:{7400 + n}", "client": f"127.0.0.1:{7500 + n}"} for n in range(count)
+                {"name": f"n{n}", "peer": f"127.0.0.1:{7400 + n}", "client": f"127.0.0.1:{7500 + n}"}
+                for n in range(count)
             ]
         ),
     },

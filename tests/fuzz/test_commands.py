@@ -1,4 +1,6 @@
-"""Replicated commands: an entry is read as it was written, or the node halts on it and a peer that sends it is refused."""
+"""Replicated commands: an entry is read as it was written, or the node halts on it and a peer that sends
+it is refused.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """What a peer says: checked, or refused with RemoteProtocolError; and what is checked cannot make a replica raise.
 
-With one exception, which is the peer's contradiction and not its form: DOCUMENTED lists every reason for which a replica
-halts on a well-formed message of a peer that does not keep to Raft. Each protects what is committed.
+With one exception, which is the peer's contradiction and not its form: DOCUMENTED lists every reason for which a
+replica halts on a well-formed message of a peer that does not keep to Raft. Each protects what is committed.
 """
 
 from __future__ import annotations

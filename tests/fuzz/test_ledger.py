@@ -1,4 +1,6 @@
-"""The ledger: total on whatever the codec lets through, and the same on every node, whatever is stored and shed meanwhile."""
+"""The ledger: total on whatever the codec lets through, and the same on every node, whatever is stored and
+shed meanwhile.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""A node's files: whatever became of a cell, a byte or a length, the node starts with what was written or refuses to start.
+"""A node's files: whatever became of a cell, a byte or a length, the node starts with what was written or
+refuses to start.
 
 Refused means CorruptionError, ConfigError or StorageError, and nothing that was there is changed.
 """
@@ -186,7 +187,7 @@ def test_a_mark_is_read_or_refused(data: bytes) -> None:
             assert watermark._sealed(watermark.read_mark(Path(scratch)) or watermark.NOTHING) == data
 
 
-# -- copies of the ledger -------------------------------------------------------------------------------------------------
+# -- copies of the ledger ----------------------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")

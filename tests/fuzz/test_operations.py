@@ -1,4 +1,6 @@
-"""What a person gives to ``raftcoord submit`` and what reaches the accounts: read, or refused in words; never an exception."""
+"""What a person gives to ``raftcoord submit`` and what reaches the accounts: read, or refused in words; never
+an exception.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,8 @@ payloads = good | good | altered(good, ints | values) | values
 
 branches = st.fixed_dictionaries({"branches": st.dictionaries(st.sampled_from(["bank-a", "bank-b"]), good, min_size=1)})
 _JSON: Any = st.sampled_from(
-    ['"a":1,"a":1', "NaN", "-Infinity", "1e999", "9" * 30, "9" * 5000, "\\ud800", '"\\ud800"', "[" * 5000, "\ufeff", "\x00", "//"]
+    ['"a":1,"a":1', "NaN", "-Infinity", "1e999", "9" * 30, "9" * 5000, "\\ud800", '"\\ud800"', "[" * 5000,
+     "\ufeff", "\x00", "//"]
 )  # fmt: skip
 
 

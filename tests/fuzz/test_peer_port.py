@@ -1,7 +1,8 @@
-"""A whole consensus node and two peers that say anything: in hellos, in answers to its own, in messages, in copies of the ledger.
+"""A whole consensus node and two peers that say anything: in hellos, in answers to its own, in messages, in copies
+of the ledger.
 
-It refuses, hangs up, or halts for one of the documented contradictions (test_consensus_messages.py); and as long as it has not
-halted, it welcomes the next peer that is in order.
+It refuses, hangs up, or halts for one of the documented contradictions (test_consensus_messages.py); and as long as it
+has not halted, it welcomes the next peer that is in order.
 """
 
 from __future__ import annotations
@@ -66,11 +67,17 @@ messages = st.tuples(st.just("notify"), st.just("raft"), st.tuples(heard, st.jus
 copies = copy_steps.map(lambda step: ("request", f"copy_{step[0]}", step[1]))
 said = st.one_of(
     *(messages, messages, messages, copies),
-    st.sampled_from([[("request", f"copy_{step}", params) for _, (step, params) in whole]]).map(lambda steps: ("all", steps, [])),
-    st.tuples(st.sampled_from(["notify", "request"]), st.sampled_from(["raft", "copy_end"]) | texts, altered(messages.map(list))),
+    st.sampled_from([[("request", f"copy_{step}", params) for _, (step, params) in whole]]).map(
+        lambda steps: ("all", steps, [])
+    ),
+    st.tuples(
+        st.sampled_from(["notify", "request"]),
+        st.sampled_from(["raft", "copy_end"]) | texts,
+        altered(messages.map(list)),
+    ),
     st.tuples(st.just("bytes"), damaged(st.just(framed(b"\x93\x02\xa4raft\x90"))), st.just([])),
     st.tuples(st.just("wait"), st.sampled_from([0.01, 0.4, 2.0]), st.just([])),
-)  # fmt: skip
+)
 
 opening = st.just([]) | led.map(lambda row: [("notify", "raft", [[row], NOW_MS]), ("wait", 0.1, [])])
 
@@ -142,7 +149,8 @@ async def say(conn: Connection, halted: list[Exception], kind: str, what: Any, p
             if what.startswith("copy_"):
                 event(f"{what}: {answer.code if isinstance(answer, RpcError) else answer!r}")
             assert not isinstance(answer, RpcError) or answer.code != codes.INTERNAL
-            # Damaged bytes may have promised a longer frame than they are: the node waits for the rest, and answers nothing.
+            # Damaged bytes may have promised a longer frame than they are: the node waits for the rest, and
+            # answers nothing.
             assert not isinstance(answer, TimeoutError) or conn.context == "damaged" or halted
         case "all":
             for step in what:

@@ -1,4 +1,5 @@
-"""The ports of a node: whatever is sent, every request is answered definitely or its connection ends; nothing else happens.
+"""The ports of a node: whatever is sent, every request is answered definitely or its connection ends; nothing
+else happens.
 
 What is a bug in the node would reach the event loop's exception handler, and fail these tests (memory.run).
 """
@@ -76,7 +77,9 @@ class Branch(End):
 
 
 async def definite(asked: asyncio.Future[Any]) -> Any:
-    """The answer, or the error as a value: any but one that says that the node has a bug, or that the connection ended."""
+    """The answer, or the error as a value: any but one that says that the node has a bug, or that the
+    connection ended.
+    """
     async with asyncio.timeout(2 * limits.TIMEOUT_MS_MAX / 1000):
         (answer,) = await asyncio.gather(asked, return_exceptions=True)
     assert not isinstance(answer, BaseException) or isinstance(answer, RpcError)
@@ -155,11 +158,13 @@ def test_any_hello_is_welcomed_or_refused(hello: tuple[str, dict[str, Any]], fou
     memory.run(work)
 
 
-# -- bytes ----------------------------------------------------------------------------------------------------------------
+# -- bytes -------------------------------------------------------------------------------------------------------------
 
 
 async def events_of(parts: list[bytes]) -> tuple[list[Any], bytes]:
-    """What a handler behind the door is told of a stream that comes in these parts and then ends; and what is answered."""
+    """What a handler behind the door is told of a stream that comes in these parts and then ends; and what
+    is answered.
+    """
     handler = Recorder()
     port = await server.listen("memory", 1, lambda: handler, max_frame_bytes=4096, label="port")
     _, raw = await asyncio.get_running_loop().create_connection(memory.Raw, "memory", 1)

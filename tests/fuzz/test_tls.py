@@ -1,4 +1,6 @@
-"""Whatever a stranger sends to a port with TLS, before the handshake, in it and after it, ends no more than its connection."""
+"""Whatever a stranger sends to a port with TLS, before the handshake, in it and after it, ends no more than
+its connection.
+"""
 
 from __future__ import annotations
 
@@ -159,7 +161,10 @@ def peak_mb() -> float:
 
 
 def test_a_million_frames_leave_a_node_as_it_was() -> None:
-    """Before the handshake each is a stranger's; after it a client sends on until it is hung up on. A million at night."""
+    """Before the handshake each is a stranger's; after it a client sends on until it is hung up on.
+
+    A million at night.
+    """
     rng = random.Random(FRAMES)
 
     async def work() -> None:

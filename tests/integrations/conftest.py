@@ -1,4 +1,7 @@
-"""The node and the client are those of tests/databases. A shop is for the tests of SQLAlchemy, a site for those of Django."""
+"""The node and the client are those of tests/databases.
+
+A shop is for the tests of SQLAlchemy, a site for those of Django.
+"""
 
 from __future__ import annotations
 

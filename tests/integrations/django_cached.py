@@ -1,4 +1,7 @@
-"""A Django project with django-cachalot, over two SQLite files in the current directory. It fails if the cache is stale."""
+"""A Django project with django-cachalot, over two SQLite files in the current directory.
+
+It fails if the cache is stale.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""Runs SQLAlchemy's own ORM tests on one PostgreSQL, with its Session and with raftcoord's. Both must have the same results.
+"""Runs SQLAlchemy's own ORM tests on one PostgreSQL, with its Session and with raftcoord's. Both must have the
+same results.
 
 ``scripts/sqlalchemy [PATH ...]``: files or folders below test/orm of SQLAlchemy's source distribution, else TESTS. The
-distribution of the installed version is fetched with pip, or taken from $SQLALCHEMY_SOURCE (unpacked). Exit codes: 0 same
-results, 1 different results, 5 the source distribution is not available.
+distribution of the installed version is fetched with pip, or taken from $SQLALCHEMY_SOURCE (unpacked). Exit codes: 0
+same results, 1 different results, 5 the source distribution is not available.
 """
 
 from __future__ import annotations
@@ -42,8 +43,10 @@ TESTS: Final = (
 """Those that use a Session's transactions. The others map, compile and load."""
 
 EXPLAINED: Final = {
-    "test.orm.test_scoping.ScopedSessionTest::test_attributes": "a scoped_session forwards all that SQLAlchemy's Session has, "
-    "and not the two attributes that ours has beside it, txid and outcome",
+    "test.orm.test_scoping.ScopedSessionTest::test_attributes": (
+        "a scoped_session forwards all that SQLAlchemy's Session has, and not the two attributes that ours has beside "
+        "it, txid and outcome"
+    ),
 }
 """Expected differences."""
 

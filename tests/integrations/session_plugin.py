@@ -1,7 +1,7 @@
 """A plugin for SQLAlchemy's own tests, which replaces each sqlalchemy.orm.Session with raftcoord's.
 
-``pytest -p tests.integrations.session_plugin``. Every PostgreSQL engine of a session is attached, and the client uses a real
-node.
+``pytest -p tests.integrations.session_plugin``. Every PostgreSQL engine of a session is attached, and the client uses
+a real node.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ _clear = orm_events.SessionEvents._clear
 
 
 def clear_theirs() -> None:
-    """Many tests end by removing every listener. Without ours, the Session would be SQLAlchemy's, and the test would prove
-    nothing.
+    """Many tests end by removing every listener. Without ours, the Session would be SQLAlchemy's, and the test would
+    prove nothing.
     """
     _clear()
     for name in ("after_begin", "after_transaction_create", "after_transaction_end"):

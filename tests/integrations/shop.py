@@ -1,4 +1,6 @@
-"""The model of SQLAlchemy's tutorial in a PostgreSQL and a MariaDB, with any two drivers, and its state as seen from outside."""
+"""The model of SQLAlchemy's tutorial in a PostgreSQL and a MariaDB, with any two drivers, and its state as seen
+from outside.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +52,9 @@ class Shop(Banks):
         return int(users), int(addresses)
 
     def engines(self, ledger_url: str = "", orders_url: str = "", **options: Any) -> tuple[Any, Any]:
-        """Two attached engines with one connection each, so that the next user gets the connection that was returned."""
+        """Two attached engines with one connection each, so that the next user gets the connection that
+        was returned.
+        """
         made = [
             attach(create_engine(url or default, pool_size=1, max_overflow=0, pool_timeout=5, **options), name)
             for url, default, name in zip((ledger_url, orders_url), self.urls, ("ledger", "orders"), strict=True)

@@ -1,5 +1,5 @@
-"""Requests as transactions, with the middleware and the decorator, in synchronous and asynchronous views; and both kinds of
-TestCase.
+"""Requests as transactions, with the middleware and the decorator, in synchronous and asynchronous views; and both
+kinds of TestCase.
 """
 
 from __future__ import annotations
@@ -239,7 +239,10 @@ def test_a_later_middleware_that_handles_exceptions_is_refused(site: Site, views
 def test_exception_handled_by_the_framework_rolls_back_like_atomic_requests(
     site: Site, views: Views, client: Client, wrong: bool, decorated: bool
 ) -> None:
-    """In Django REST framework no exception leaves the views. It asks each connection whether the request is a transaction."""
+    """In Django REST framework no exception leaves the views.
+
+    It asks each connection whether the request is a transaction.
+    """
     from django.test import override_settings
     from django.urls import path
 

@@ -70,7 +70,10 @@ def client(cluster: OneNodeCluster) -> Client:
 
 @pytest.fixture
 def site(site: Site) -> Site:
-    """The databases without an owner. A resolver of the other tests' cluster may have claimed them, and can do so again."""
+    """The databases without an owner.
+
+    A resolver of the other tests' cluster may have claimed them, and can do so again.
+    """
     for bank, table in (site.ledger, "raftcoord.marks"), (site.orders, "raftcoord_marks"):
         bank.sql(f"DELETE FROM {table} WHERE LEFT(gid, 3) = 'is.'")
     return site

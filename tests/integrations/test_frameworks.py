@@ -82,8 +82,8 @@ ORDERS = "mysql+pymysql://root@127.0.0.1:{my.server.port}/{my.database}"
 SETTINGS = {
     "django": """
 DATABASES = {{
-    "default": {{"ENGINE": "django.db.backends.postgresql", "NAME": "{pg.database}", "USER": "postgres", "HOST": "127.0.0.1",
-                 "PORT": {pg.server.port}}},
+    "default": {{"ENGINE": "django.db.backends.postgresql", "NAME": "{pg.database}", "USER": "postgres",
+                 "HOST": "127.0.0.1", "PORT": {pg.server.port}}},
     "orders": {{"ENGINE": "django.db.backends.mysql", "NAME": "{my.database}", "USER": "root", "HOST": "127.0.0.1",
                 "PORT": {my.server.port}}},
 }}

@@ -1,4 +1,6 @@
-"""Pools whose server is killed: transactions that had not started raise Unavailable, and a connection returns clean or closed."""
+"""Pools whose server is killed: transactions that had not started raise Unavailable, and a connection returns
+clean or closed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Every driver that SQLAlchemy and raftcoord support: commit, abort, doubt, and the state of connections in the pool."""
+"""Every driver that SQLAlchemy and raftcoord support: commit, abort, doubt, and the state of connections
+in the pool.
+"""
 
 from __future__ import annotations
 

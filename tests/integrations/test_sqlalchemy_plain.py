@@ -1,5 +1,5 @@
-"""With one engine, or bound to a Connection, the Session behaves like SQLAlchemy's. With a second engine it commits both
-atomically.
+"""With one engine, or bound to a Connection, the Session behaves like SQLAlchemy's. With a second engine it commits
+both atomically.
 """
 
 from __future__ import annotations
@@ -159,7 +159,10 @@ def test_one_engine_whose_txid_was_read_may_be_in_doubt(shop: Shop, astray: Astr
 
 @pytest.mark.parametrize("mode", ["create_savepoint", "conditional_savepoint", "rollback_only"])
 def test_a_rolled_back_test_never_commits(shop: Shop, nobody: Client, engines: Any, mode: Any) -> None:
-    """SQLAlchemy's recipe for test suites, with two databases. The tested program commits as usual, and no node is needed."""
+    """SQLAlchemy's recipe for test suites, with two databases.
+
+    The tested program commits as usual, and no node is needed.
+    """
     with engines[0].connect() as ledger, engines[1].connect() as orders:
         outer = ledger.begin(), orders.begin()
         binds = {User: ledger, Address: orders}
@@ -197,7 +200,10 @@ def test_the_recipe_for_tests_runs_as_it_stands(
 
 
 def test_several_sessions_in_one_transaction(shop: Shop, client: Client, engines: Any) -> None:
-    """For example those of two libraries. They are bound to the connections of the outermost session, whose commit counts."""
+    """For example those of two libraries.
+
+    They are bound to the connections of the outermost session, whose commit counts.
+    """
     with shop.sessions(client, engines).begin() as outer:
         binds = {each: outer.connection(bind_arguments={"mapper": each}) for each in (User, Address)}
         for make in (sa_orm.Session, lambda **options: Session(client=client, **options)):

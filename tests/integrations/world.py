@@ -1,4 +1,6 @@
-"""Shared by the tests of frameworks: two banks, a client whose decisions can be disturbed, programs to kill, and the resolver."""
+"""Shared by the tests of frameworks: two banks, a client whose decisions can be disturbed, programs to kill, and
+the resolver.
+"""
 
 from __future__ import annotations
 

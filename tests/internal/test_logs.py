@@ -217,7 +217,8 @@ def test_the_log_level_does_not_hide_the_progress_of_a_start(monkeypatch: pytest
     program = (
         "import logging; from raftcoord._internal import logs; from raftcoord.processes import readiness as starting\n"
         "logs.to_stderr('%(message)s')\n"
-        "log = logging.getLogger('raftcoord.node'); log.info('a detail'); log.warning('a warning'); starting.log.info('reading')"
+        "log = logging.getLogger('raftcoord.node'); log.info('a detail'); log.warning('a warning'); "
+        "starting.log.info('reading')"
     )
     monkeypatch.setenv(logs.LEVEL_VARIABLE, "warning")
     assert in_format("text", program).stderr == "a warning\nreading\n"

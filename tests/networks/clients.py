@@ -2,8 +2,8 @@
 
     python -m tests.networks.clients CLUSTER.YAML COUNT
 
-``leader``: its name, "" if there is none. ``report``: of each client since the last report, the txids of its decisions and its
-longest time without one (seconds). ``outcomes TXID...``: what each node says of them.
+``leader``: its name, "" if there is none. ``report``: of each client since the last report, the txids of its decisions
+and its longest time without one (seconds). ``outcomes TXID...``: what each node says of them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Machines for a test: network namespaces with their own addresses, connected by a switch.
 
-They show what loopback cannot. A machine that is unplugged sends no FIN and no RST, so the others detect it only by a timeout.
-A link can delay and lose packets. That is done by wirefilter in user space, because many kernels have no netem.
+They show what loopback cannot. A machine that is unplugged sends no FIN and no RST, so the others detect it only by a
+timeout. A link can delay and lose packets. That is done by wirefilter in user space, because many kernels
+have no netem.
 
 This needs root, and the programs in PACKAGES.
 """
@@ -118,8 +119,8 @@ class Machines:
     def slow_link(self, name: str, delay_ms: int, jitter_ms: int = 0, loss_percent: float = 0) -> Iterator[None]:
         """Delay and lose packets to and from the machine ``name`` inside the block. Once for each machine.
 
-        The way of a packet: machine - bridge - near tap - hub - wirefilter - far tap - switch. wirefilter cannot open two taps,
-        and ignores fractions of a millisecond.
+        The way of a packet: machine - bridge - near tap - hub - wirefilter - far tap - switch. wirefilter cannot open
+        two taps, and ignores fractions of a millisecond.
         """
         bridge, near, far = (f"{name}-{part}" for part in ("bridge", "near", "far"))
         inside = ("-n", self._switch)

@@ -102,7 +102,8 @@ def test_everybody_goes_on_soon_after_the_leaders_machine_has_vanished(cluster: 
     pauses_s.sort()
     told = ", ".join(f"p{share} {pauses_s[len(pauses_s) * share // 100] * 1000:.0f}" for share in (50, 90, 99))
     print(
-        f"\nthe first decision of {CLIENTS} clients after the leader's machine had vanished {VANISHED} times (ms): {told}"
+        f"\nthe first decision of {CLIENTS} clients after the leader's machine had vanished {VANISHED} "
+        f"times (ms): {told}"
     )
 
 

@@ -1,4 +1,6 @@
-"""The cluster of docs/deploy/kubernetes, a machine for each pod: nodes find each other by name, wherever one comes back."""
+"""The cluster of docs/deploy/kubernetes, a machine for each pod: nodes find each other by name, wherever
+one comes back.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """The ReplicatedLedger of a node, without Raft: real ledgers, and an order of events that the test chooses.
 
-``Log`` is what a majority keeps. Each ``LocalConsensus`` is one node's view of it: it applies at once, or when the test lets it.
+``Log`` is what a majority keeps. Each ``LocalConsensus`` is one node's view of it: it applies at once, or when the
+test lets it.
 """
 
 from __future__ import annotations

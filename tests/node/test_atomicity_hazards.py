@@ -115,7 +115,9 @@ async def test_8_the_decision_is_recorded_before_any_branch_is_told() -> None:
 
 
 async def test_9_an_outcome_is_never_inferred_from_which_branches_remain() -> None:
-    """Both branches are prepared, nothing is decided, and their coordinator has gone: the ledger is asked and decides once."""
+    """Both branches are prepared, nothing is decided, and their coordinator has gone: the ledger is asked and
+    decides once.
+    """
     async with serving(Log("n1", "n2")) as (n1, n2):
         a, b = await Bank("a").join(n1), await Bank("b").join(n1)
         client, txid = await Caller.of(n1), new_txid()

@@ -202,7 +202,9 @@ async def test_an_abort_of_what_the_participant_has_committed_is_damage() -> Non
 async def test_an_abort_behind_the_horizon_of_what_was_committed_before_it_is_no_damage(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Found by the simulator: a txid is used again when its COMMIT is forgotten, at a node that does not know that yet."""
+    """Found by the simulator: a txid is used again when its COMMIT is forgotten, at a node that does not
+    know that yet.
+    """
     async with serving_one() as served:
         committed = await Bank("a", prepare=SILENCE, abort=RpcError("already_committed", "it is")).join(served)
         refusing = await Bank("b", prepare=SILENCE).join(served)

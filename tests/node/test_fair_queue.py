@@ -1,4 +1,6 @@
-"""One client asks for much beside others that ask for little: these do not wait for it, and outcomes wait for no new work."""
+"""One client asks for much beside others that ask for little: these do not wait for it, and outcomes wait for
+no new work.
+"""
 
 from __future__ import annotations
 

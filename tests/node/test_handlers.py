@@ -28,7 +28,7 @@ async def test_every_operation_is_served_only_to_the_roles_that_may_call_it() ->
             await bank.ask("close", [[new_txid(), ["a"]]], "a", "it wants to")
 
 
-# -- another operation: an entry and a function ---------------------------------------------------------------------------
+# -- another operation: an entry and a function ------------------------------------------------------------------------
 
 
 class Shouted(NamedTuple):

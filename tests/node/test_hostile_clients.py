@@ -1,7 +1,7 @@
 """A node as a process, and strangers at its ports: its memory, its log, and the rate of another client while they try.
 
-The bounds are far above what is measured (a few MB, ten lines) and far below what it was without them (hundreds of MB, thousands
-of lines, no decision for a minute).
+The bounds are far above what is measured (a few MB, ten lines) and far below what it was without them (hundreds of MB,
+thousands of lines, no decision for a minute).
 """
 
 from __future__ import annotations

@@ -156,7 +156,9 @@ async def test_timed_out_non_idempotent_operation_is_reported_as_not_known(monke
 
 
 async def test_no_cache_gives_an_answer_again() -> None:
-    """One without an explicit lifetime may be kept (RFC 9111 section 4.2.2): what was undecided would stay so for its readers."""
+    """One without an explicit lifetime may be kept (RFC 9111 section 4.2.2): what was undecided would stay so for
+    its readers.
+    """
     async with served_over_http() as world:
         paths = ("/v1/status?txid=" + str(new_txid()), "/v1/node", "/v1/nothing", "/readyz", "/livez", "/metrics")
         for path in paths:

@@ -1,4 +1,6 @@
-"""Outcomes over HTTP as server-sent events, and what strangers on this machine can do to the port: nothing that others notice."""
+"""Outcomes over HTTP as server-sent events, and what strangers on this machine can do to the port: nothing that
+others notice.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +89,10 @@ def _index(event_id: str) -> int:
 
 
 async def test_a_reader_that_comes_back_to_another_cluster_is_told_so() -> None:
-    """Another one may have the address by now. Its outcomes after the same index would look like those that were missed."""
+    """Another one may have the address by now.
+
+    Its outcomes after the same index would look like those that were missed.
+    """
     async with served_over_http() as world:
         world.log.append(decided(new_txid()))
         _, last_id = await followed(world, 1, after=0)

@@ -15,7 +15,10 @@ from raftcoord.types import TicketState
 
 
 class Slow:
-    """A ReplicatedLedger and its TimerQueue, whose time a test moves on. What is proposed is applied when the test says so."""
+    """A ReplicatedLedger and its TimerQueue, whose time a test moves on.
+
+    What is proposed is applied when the test says so.
+    """
 
     def __init__(self) -> None:
         self.ledger = Ledger({"version": Part({"version": NEWEST})})

@@ -110,7 +110,9 @@ FIRING = {
     ' raftcoord_sync_seconds_bucket{le="+Inf"} 0+9x20',
     "RaftcoordDiskFull": "raftcoord_disk_free_bytes 1e9",
     "RaftcoordNodeBehind": 'raftcoord_peer_behind_entries{peer="n2"} 1001',
-    "RaftcoordQueueFull": 'raftcoord_queue_length{queue="proposals"} 9 raftcoord_queue_length_max{queue="proposals"} 10',
+    "RaftcoordQueueFull": (
+        'raftcoord_queue_length{queue="proposals"} 9 raftcoord_queue_length_max{queue="proposals"} 10'
+    ),
     "RaftcoordElections": "raftcoord_leader_changes_total 0+1x20",
     "RaftcoordClock": 'raftcoord_clock_ahead_seconds{peer="n2"} -2',
     "RaftcoordCertificate": f"raftcoord_certificate_expiry_timestamp_seconds {29 * 86400}",

@@ -1,8 +1,8 @@
 """Participants that keep their promises, and answer in any way, at any time, and over connections that end.
 
-Those of the simulator are raftcoord's own, which answer as they should. These fail after they have prepared, say nothing, or
-prepare late, and several programs use the same txid. Whatever comes of it, there is one outcome for all, and one transaction at a
-time has a lock.
+Those of the simulator are raftcoord's own, which answer as they should. These fail after they have prepared, say
+nothing, or prepare late, and several programs use the same txid. Whatever comes of it, there is one outcome for all,
+and one transaction at a time has a lock.
 """
 
 from __future__ import annotations

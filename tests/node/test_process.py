@@ -1,4 +1,6 @@
-"""``python -m raftcoord.node CLUSTER_YAML NAME``: one line when it serves, one sentence when it cannot, and no traceback."""
+"""``python -m raftcoord.node CLUSTER_YAML NAME``: one line when it serves, one sentence when it cannot, and
+no traceback.
+"""
 
 from __future__ import annotations
 

@@ -93,7 +93,10 @@ async def test_the_horizon_moves_by_one_step_at_a_time(late_ms: int, moved_ms: i
 
 
 async def test_lost_outcomes_can_be_recorded_for_one_retention_after_recovery() -> None:
-    """It was down for longer than that. What is older than the horizon stays prepared, and nobody can record its outcome."""
+    """It was down for longer than that.
+
+    What is older than the horizon stays prepared, and nobody can record its outcome.
+    """
     clock, retention_ms = Clock(), limits.RETENTION_MS_DEFAULT
     began_ms, recovered_ms = NOW_MS - 2 * retention_ms, NOW_MS
     async with serving_one(clock=clock) as served:

@@ -176,7 +176,9 @@ def nested(levels: int, inner: Any) -> Any:
     ids=["items", "bytes", "nesting", "position"],
 )
 async def test_payload_made_too_large_by_results_aborts_only_its_saga(result: Any, payload: Any, why: str) -> None:
-    """The node sent it, and the participant hung up on a frame that nobody may send; or the node packed it for seconds."""
+    """The node sent it, and the participant hung up on a frame that nobody may send; or the node packed it
+    for seconds.
+    """
     async with serving_one() as served:
         a, b = await banks(served, a=[1, "", result], b=YES)
         client, txid = await Caller.of(served), new_txid()

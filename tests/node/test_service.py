@@ -88,7 +88,9 @@ async def test_a_decision_older_than_the_horizon_is_forgotten_and_not_recorded()
 
 @pytest.mark.parametrize("how", ["decide", "submit"])
 async def test_proposal_forgotten_before_its_reply_is_in_doubt(how: str) -> None:
-    """A proposal is handed over again when its leader is lost: the first time it may have been recorded, done and forgotten."""
+    """A proposal is handed over again when its leader is lost: the first time it may have been recorded, done
+    and forgotten.
+    """
     async with serving_one() as served:
         bank, client, txid = await Bank("a").join(served), await Caller.of(served), new_txid()
         served.consensus.held = True

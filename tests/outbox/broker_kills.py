@@ -2,9 +2,9 @@
 
     python -m tests.outbox.broker_kills [--kills 20] [--broker Kafka] [--messages 10000] [--dir DIRECTORY]
 
-A program writes messages for ten customers into a PostgreSQL database, and ``raftcoord outbox run`` sends them to the broker.
-Killed in turn are the program, the relay, the database server and the broker. In the end the broker must have every message,
-those of each customer in their order. Repeated messages are counted.
+A program writes messages for ten customers into a PostgreSQL database, and ``raftcoord outbox run`` sends them to the
+broker. Killed in turn are the program, the relay, the database server and the broker. In the end the broker must have
+every message, those of each customer in their order. Repeated messages are counted.
 """
 
 from __future__ import annotations

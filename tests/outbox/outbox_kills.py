@@ -2,10 +2,10 @@
 
     python -m tests.outbox.outbox_kills [--kills 200] [--dir DIRECTORY]
 
-Two programs sell goods over two databases: the account is in PostgreSQL, with the message in the same transaction, and the order
-is in MariaDB. ``raftcoord outbox run`` sends the messages to a shop. The script kills the programs, the relay, the shop, the
-leader, another node, the resolver and both database servers. At the end, every sale must be once in the account, in the orders
-and at the shop, and the shop must have got the messages of each customer in order.
+Two programs sell goods over two databases: the account is in PostgreSQL, with the message in the same transaction, and
+the order is in MariaDB. ``raftcoord outbox run`` sends the messages to a shop. The script kills the programs, the
+relay, the shop, the leader, another node, the resolver and both database servers. At the end, every sale must be once
+in the account, in the orders and at the shop, and the shop must have got the messages of each customer in order.
 """
 
 from __future__ import annotations

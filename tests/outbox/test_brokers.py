@@ -1,4 +1,6 @@
-"""The outbox and real message brokers: each message arrives, in the order of its key, and the broker may die in between."""
+"""The outbox and real message brokers: each message arrives, in the order of its key, and the broker may
+die in between.
+"""
 
 from __future__ import annotations
 

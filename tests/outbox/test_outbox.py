@@ -69,8 +69,9 @@ def test_messages_of_a_key_are_sent_in_order_and_deleted(url: str) -> None:
 
 
 def _two_writers(url: str, target: Remembering) -> list[Any]:
-    """Two writers of one key. The first one commits after the second, unless the second has to wait. Returns the messages in
-    their order."""
+    """Two writers of one key. The first one commits after the second, unless the second has to wait. Returns the
+    messages in their order.
+    """
     with closing(program(url)) as first, closing(program(url)) as second, relaying(url, target):
         put(first, "orders", "alice", "first")
 
@@ -462,7 +463,10 @@ def test_messages_of_a_topic_without_a_relay_are_reported(url: str, caplog: pyte
 
 
 def test_only_topics_whose_first_message_stays_are_reported(url: str, caplog: pytest.LogCaptureFixture) -> None:
-    """Another relay sends the letters. The bills were written long ago, but their transaction has only now been committed."""
+    """Another relay sends the letters.
+
+    The bills were written long ago, but their transaction has only now been committed.
+    """
     unserved, bounds = relay.UnservedTopics(["orders", "news"]), OutboxBounds(report_ms=60_000)
 
     def write(*topics: str) -> None:
@@ -537,7 +541,10 @@ def test_a_connection_in_autocommit_is_refused(connection: Any) -> None:
 
 @pytest.mark.parametrize("kind", KINDS[1:])
 def test_keys_that_are_used_once_do_not_accumulate(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
-    """A program that needs no order uses a new key for each message. A hundred of these a second must be deleted as fast."""
+    """A program that needs no order uses a new key for each message.
+
+    A hundred of these a second must be deleted as fast.
+    """
     url = made(request, kind, tmp_path)
     with speaking(url) as other:
         table = f"{messages.table_in(other)}_keys"

@@ -163,7 +163,9 @@ def test_from_sqlalchemy(kind: str, request: pytest.FixtureRequest, tmp_path: Pa
 
 
 def test_from_sqlalchemy_in_a_transaction_over_several_databases(tmp_path: Path) -> None:
-    """With SQLite, the branch does not use driver_connection, and a message on that connection aborts the transaction."""
+    """With SQLite, the branch does not use driver_connection, and a message on that connection aborts the
+    transaction.
+    """
     for name in ("ledger", "orders"):
         (tmp_path / name).touch()
     urls = {name: f"sqlite:///{tmp_path}/{name}" for name in ("ledger", "orders")}

@@ -2,10 +2,10 @@
 
     python -m tests.participants.order_kills [--kills 200] [--dir DIRECTORY]
 
-Programs take money from an account in PostgreSQL, call a service in Node.js (docs/examples/stock.mjs) that sends a parcel, and
-store the order with the number of the parcel in MariaDB. The script kills the programs, the service, its ``raftcoord participant
-http``, the leader, another node, the resolver and both database servers. At the end, each order must be paid once and have one
-parcel, and no other parcel may have been sent.
+Programs take money from an account in PostgreSQL, call a service in Node.js (docs/examples/stock.mjs) that sends a
+parcel, and store the order with the number of the parcel in MariaDB. The script kills the programs, the service, its
+``raftcoord participant http``, the leader, another node, the resolver and both database servers. At the end, each order
+must be paid once and have one parcel, and no other parcel may have been sent.
 """
 
 from __future__ import annotations

@@ -2,10 +2,10 @@
 
     python -m tests.participants.saga_kills [--kills 200] [--dir DIRECTORY]
 
-Five processes take part: orders (a DatabaseStep), seats (a RemoteStep that calls an external service), money (a DatabaseStep),
-letters (which cannot be undone, and are sent after the decision), and the program that runs the sagas. The script kills each of
-them, the leader and another node. At the end it asks for the outcome of every txid: a committed saga must be done once in all
-four places, and an aborted one in none.
+Five processes take part: orders (a DatabaseStep), seats (a RemoteStep that calls an external service), money (a
+DatabaseStep), letters (which cannot be undone, and are sent after the decision), and the program that runs the sagas.
+The script kills each of them, the leader and another node. At the end it asks for the outcome of every txid: a
+committed saga must be done once in all four places, and an aborted one in none.
 """
 
 from __future__ import annotations

@@ -14,7 +14,10 @@ from tests.participants.seat_participant import Speaking, url_in
 
 
 class Orders(DatabaseStep):
-    """The database numbers the orders. ``calls`` counts the calls of each function, to find one that takes effect twice."""
+    """The database numbers the orders.
+
+    ``calls`` counts the calls of each function, to find one that takes effect twice.
+    """
 
     schema = (
         "CREATE TABLE IF NOT EXISTS orders (number INTEGER PRIMARY KEY, name VARCHAR(20) UNIQUE, amount INTEGER)",

@@ -1,7 +1,7 @@
 """The seats of docs/participants.md in any database, and a till that shows the effects of a kill.
 
-Other processes can call ``make(directory)`` too. The URL of the server is in the environment, and each directory has its own
-database.
+Other processes can call ``make(directory)`` too. The URL of the server is in the environment, and each directory has
+its own database.
 """
 
 import hashlib
@@ -35,7 +35,9 @@ Seats: Any = namespace["Seats"]
 
 
 class AnySeats(Seats):  # type: ignore[misc]
-    """The class of the page with the placeholders of the driver, and with a cursor if its connections have no ``execute``."""
+    """The class of the page with the placeholders of the driver, and with a cursor if its connections have no
+    ``execute``.
+    """
 
     def reserve(self, connection: Any, order: Any) -> None:
         super().reserve(Speaking(connection), order)
@@ -92,7 +94,8 @@ class Till(DatabaseParticipant):
     """Money in three places. Each function also counts its calls, to show one that takes effect twice."""
 
     schema = (
-        "CREATE TABLE IF NOT EXISTS money (id INTEGER PRIMARY KEY, free INTEGER, held INTEGER, taken INTEGER, calls INTEGER)",
+        "CREATE TABLE IF NOT EXISTS money (id INTEGER PRIMARY KEY, free INTEGER, held INTEGER, taken INTEGER, "
+        "calls INTEGER)",
     )
 
     def reserve(self, connection: Any, amount: Any) -> None:

@@ -2,9 +2,9 @@
 
     python -m tests.participants.shop_kills [--kills 200] [--dir DIRECTORY]
 
-Orders, stock and payments are HTTP services in three languages: docs/examples/shop.py, stock.mjs and payment.go. The script kills
-each of them, its ``raftcoord participant http``, the leader and another node, while four customers buy tea. At the end it asks
-for the outcome of every txid, and the three services must agree.
+Orders, stock and payments are HTTP services in three languages: docs/examples/shop.py, stock.mjs and payment.go. The
+script kills each of them, its ``raftcoord participant http``, the leader and another node, while four customers buy
+tea. At the end it asks for the outcome of every txid, and the three services must agree.
 """
 
 from __future__ import annotations

@@ -37,7 +37,10 @@ class Server(ThreadingHTTPServer):
 
 
 class ShopService:
-    """A service of the shop on a free port, with its state in ``path``. ``idle_s``: when it closes an idle connection."""
+    """A service of the shop on a free port, with its state in ``path``.
+
+    ``idle_s``: when it closes an idle connection.
+    """
 
     def __init__(
         self, path: Path, role: str = "stock", context: ssl.SSLContext | None = None, idle_s: float | None = None

@@ -64,7 +64,8 @@ def test_every_reply_survives_kill_9_and_no_money_is_lost(tmp_path: Path) -> Non
             expected = Verdict.COMMIT if answer == "committed" else Verdict.ABORT
             assert bank.finished(txid) is expected, f"{txid} was {answer}, and is not any more"
             assert txid not in in_doubt
-        # Some branches were written, but the kill came before their reply. The amounts in the file must add up with them.
+        # Some branches were written, but the kill came before their reply. The amounts in the file must add
+        # up with them.
         for txid in in_doubt:
             bank.abort(txid)
         assert bank.total() == crash_load.ACCOUNTS * crash_load.AMOUNT

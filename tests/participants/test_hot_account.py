@@ -14,8 +14,9 @@ TRANSFERS = 100
 
 
 def test_transfers_between_the_same_two_accounts_all_commit(tmp_path: Path) -> None:
-    """On a busy machine, two transfers can reach the two banks in a different order. Then the older one gives up and is submitted
-    again. How often that happens depends on the load, so the test does not count it."""
+    """On a busy machine, two transfers can reach the two banks in a different order. Then the older one gives up and is
+    submitted again. How often that happens depends on the load, so the test does not count it.
+    """
     with ExitStack() as opened:
         banks = {
             name: opened.enter_context(closing(SqliteParticipant(tmp_path / name))) for name in ("bank-a", "bank-b")

@@ -113,11 +113,14 @@ NONSENSE = {
     "404": (says("404 Not Found", ""), "correct its URL"),
     "a redirect": (says("302 Found", "", "location: /else"), "(to /else): give the address"),
     "half a body": (lambda connection, _: connection.sendall(answer("200 OK", b"{}")[:-1]), "not a JSON object"),
-    "no HTTP": (lambda connection, request: connection.sendall(b"SSH-2.0-OpenSSH\r\n"), "start the service, or correct its URL"),
+    "no HTTP": (
+        lambda connection, request: connection.sendall(b"SSH-2.0-OpenSSH\r\n"),
+        "start the service, or correct its URL",
+    ),
     "hung up": (lambda connection, request: connection.close(), "start the service, or correct its URL"),
     "slow headers": (drips(b"HTTP/1.1 200 OK\r\nX-Slow: "), "was not answered within 0.2 s"),
     "a slow body": (drips(b"HTTP/1.1 200 OK\r\nContent-Length: 999\r\n\r\n"), "was not answered within 0.2 s"),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("kind", NONSENSE)
@@ -431,8 +434,8 @@ def test_a_certificate_is_checked(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.parametrize(
     "url",
-    ["", "127.0.0.1:8080", "ftp://127.0.0.1/", "http://", "http://127.0.0.1:99999/", "http://127.0.0.1:0/", "http://127.0.0.1 b/",
-     "http://u:p@127.0.0.1/", "http://127.0.0.1/?a=1"],
+    ["", "127.0.0.1:8080", "ftp://127.0.0.1/", "http://", "http://127.0.0.1:99999/", "http://127.0.0.1:0/",
+     "http://127.0.0.1 b/", "http://u:p@127.0.0.1/", "http://127.0.0.1/?a=1"],
 )  # fmt: skip
 def test_an_invalid_url_gets_a_one_line_error(url: str) -> None:
     with pytest.raises(ConfigError, match="write http://HOST:PORT/PATH"):

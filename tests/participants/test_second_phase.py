@@ -36,7 +36,10 @@ every_base = pytest.mark.parametrize("base", BASES)
 
 
 def make(base: Any, directory: Path, seen: list[Any], returns: Any = None, **members: Any) -> Any:
-    """A participant with asynchronous functions that append their arguments to ``seen``. The first one ruins its payload."""
+    """A participant with asynchronous functions that append their arguments to ``seen``.
+
+    The first one ruins its payload.
+    """
 
     async def first(self: Any, _: Any, payload: Any) -> Any:
         await asyncio.sleep(0)

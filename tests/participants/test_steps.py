@@ -94,8 +94,9 @@ DONE, UNDONE = TxId.new(), TxId.new()
 
 
 def killed_after(make: Callable[[], Participant], payloads: tuple[Any, Any], moments: int) -> tuple[set[str], bool]:
-    """The replies of a child process before it was killed, and whether it was killed. It is killed after a number of statements
-    and calls."""
+    """The replies of a child process before it was killed, and whether it was killed. It is killed after a number of
+    statements and calls.
+    """
     reading, writing = os.pipe()
     child = forking.fork()
     if child == 0:
@@ -329,7 +330,10 @@ def test_a_step_that_another_instance_aborts_is_undone(tmp_path: Path) -> None:
 
 @every_kind
 def test_two_instances_both_vote_yes_to_the_same_step(kind: str, tmp_path: Path) -> None:
-    """The saga was submitted again while it was running at another node. The result that is stored second changes nothing."""
+    """The saga was submitted again while it was running at another node.
+
+    The result that is stored second changes nothing.
+    """
     txid, votes = TxId.new(), list[Vote]()
 
     class Twice(BoughtSeats):

@@ -34,7 +34,10 @@ def environment() -> dict[str, str]:
 
 
 class Shell:
-    """Runs the tutorial's commands in ``directory``. One that ends with & runs until ``close``, after it has printed ready."""
+    """Runs the tutorial's commands in ``directory``.
+
+    One that ends with & runs until ``close``, after it has printed ready.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory

@@ -614,7 +614,10 @@ def test_running_transaction_is_not_resolved_after_restart_until_its_node_is_gon
 def test_a_branch_is_resolved_if_its_node_has_given_up_the_transaction(
     bank: SqliteParticipant,
 ) -> None:
-    """A node gives up a transaction if no majority confirms its proposal in time. The branches must then find the outcome."""
+    """A node gives up a transaction if no majority confirms its proposal in time.
+
+    The branches must then find the outcome.
+    """
     t = TxId.new()
     bank.prepare(t, ADD)
 
@@ -779,7 +782,9 @@ def test_an_invalid_result_does_not_end_the_connection(items: int) -> None:
 
 
 def test_a_timer_that_is_due_at_once_can_be_set_again() -> None:
-    """This happens if more than RESOLVES_MAX branches wait. uvloop's timer then has no time, which used to end participants."""
+    """This happens if more than RESOLVES_MAX branches wait. uvloop's timer then has no time, which used to end
+    participants.
+    """
 
     async def test() -> None:
         gone_off: list[int] = []

@@ -170,7 +170,8 @@ def test_a_process_that_never_gets_ready_is_reported_with_its_log(room: Room) ->
 READER = (
     "import sys, time\n"
     "for done in range({rows}):\n"
-    "    print(f'12:00 n1 INFO raftcoord.node: reading decisions: {{done}} of {rows}, for 1 s', flush=True); time.sleep(0.2)\n"
+    "    print(f'12:00 n1 INFO raftcoord.node: reading decisions: {{done}} of {rows}, for 1 s', flush=True); "
+    "time.sleep(0.2)\n"
     "{end}"
 )
 
@@ -334,7 +335,10 @@ def test_ctrl_c_before_a_node_is_waited_for_stops_it(tmp_path: Path, monkeypatch
 
 
 def test_a_node_that_was_taken_out_of_the_file_before_it_was_stopped_is_found(tmp_path: Path) -> None:
-    """`node remove n4` says to stop it, and to take it out of cluster.yaml. Who does it the other way round could not stop it."""
+    """`node remove n4` says to stop it, and to take it out of cluster.yaml.
+
+    Who does it the other way round could not stop it.
+    """
     data = write_local_config(tmp_path).data_dir
     cluster = LocalCluster(Config.load(tmp_path / "cluster.yaml"))
     n4 = LocalProcess("node n4", [sys.executable, "-c", READY], data / "n4.log", data / "n4.pid")
@@ -413,7 +417,8 @@ def test_sighup_does_not_end_a_node(tmp_path: Path) -> None:
 def test_a_throwaway_cluster_ends_with_the_process_that_started_it_also_by_kill_9(tmp_path: Path) -> None:
     config = write_local_config(tmp_path, nodes=1)
     program = (
-        "import signal, sys; from raftcoord.config import Config; from raftcoord.processes.local_cluster import LocalCluster\n"
+        "import signal, sys; from raftcoord.config import Config; from raftcoord.processes.local_cluster import "
+        "LocalCluster\n"
         "cluster = LocalCluster(Config.load(sys.argv[1]), throwaway=True); cluster.start_all()\n"
         "cluster.start_participant('bank-a', Config.load(sys.argv[1]).data_dir / 'a.db')\n"
         "print('up', flush=True); signal.pause()\n"

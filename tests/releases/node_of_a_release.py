@@ -1,4 +1,6 @@
-"""``python -m tests.releases.node_of_a_release CLUSTER_YAML NAME``: node NAME, as the release that was chosen for it."""
+"""``python -m tests.releases.node_of_a_release CLUSTER_YAML NAME``: node NAME, as the release that was
+chosen for it.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Programs, commands and data of the released commits keep working.
 
-``surface.json`` lists what programs could use in each release. Nothing may be removed from it. A new release adds its record
-with ``python -m tests.releases.surface REVISION``, and its data as ``data-of-REVISION.tar.gz``.
+``surface.json`` lists what programs could use in each release. Nothing may be removed from it. A new release adds its
+record with ``python -m tests.releases.surface REVISION``, and its data as ``data-of-REVISION.tar.gz``.
 """
 
 from __future__ import annotations

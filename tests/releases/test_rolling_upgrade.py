@@ -70,7 +70,9 @@ def run(monkeypatch: pytest.MonkeyPatch, place: Path, first: Path, rate: float, 
 
 
 def rolling_to(source: Path, nodes_max: int = 3) -> Act:
-    """SIGTERM of each node in turn that runs another release, the leader last, and its start with the one in ``source``."""
+    """SIGTERM of each node in turn that runs another release, the leader last, and its start with the one
+    in ``source``.
+    """
 
     async def roll(cluster: DrillCluster) -> FaultSteps:
         yield FaultStep(f"{nodes_max} nodes at most are restarted with the release in {source}")

@@ -179,8 +179,8 @@ def test_loops_catch_ctrl_c_between_two_rounds() -> None:
     """CPython 3.12 and 3.13 leave the jump of ``while CONDITION`` out of the ``try`` around it, but not that of ``while
     True``.
 
-    Signals arrive at that jump. This matters for code that runs in the threads of programs, which includes the coroutines of
-    modules without asyncio.
+    Signals arrive at that jump. This matters for code that runs in the threads of programs, which includes the
+    coroutines of modules without asyncio.
     """
 
     def loops(node: ast.AST, is_guarded: bool, uses_asyncio: bool) -> Iterator[ast.While]:
@@ -232,7 +232,10 @@ def test_asynchronous_code_uses_the_clock_of_the_loop() -> None:
 
 
 def test_no_text_names_a_file_that_is_not_installed() -> None:
-    """Users have the package, and not docs/ or tests/. Comments may name them, because their readers have the repository."""
+    """Users have the package, and not docs/ or tests/.
+
+    Comments may name them, because their readers have the repository.
+    """
     missing = re.compile(r"(?<![\w/.])(?:docs|scripts|tests)/|\w\.md\b")
 
     def violations(path: Path) -> Iterator[str]:

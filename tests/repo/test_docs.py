@@ -1,4 +1,6 @@
-"""README.md and docs/ are correct: everything that they name exists, and the commands that they show work as described."""
+"""README.md and docs/ are correct: everything that they name exists, and the commands that they show work
+as described.
+"""
 
 from __future__ import annotations
 
@@ -197,8 +199,8 @@ for _ in $(seq 400); do [ "$(grep -c ' ready$' out)" = 2 ] && break; sleep 0.05;
 @pytest.mark.cluster
 @pytest.mark.skipif(not RAFTCOORD.exists(), reason="the command raftcoord is not installed beside this Python")
 def test_the_commands_of_the_readme_run_as_written(tmp_path: Path) -> None:
-    """The blocks run in bash, one after the other. The first one installs raftcoord. After the second, the test waits until
-    the nodes are ready.
+    """The blocks run in bash, one after the other. The first one installs raftcoord. After the second, the test waits
+    until the nodes are ready.
     """
     text = README.read_text()
     _, start, use, end = blocks(text, "sh")

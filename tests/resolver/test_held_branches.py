@@ -1,4 +1,7 @@
-"""In MariaDB a prepared branch stays bound to its session. The resolver waits for the end of that session, or ends it."""
+"""In MariaDB a prepared branch stays bound to its session.
+
+The resolver waits for the end of that session, or ends it.
+"""
 
 from __future__ import annotations
 
@@ -152,7 +155,10 @@ def test_a_session_of_another_user_is_reported_with_its_id(my: MariaDbBank, node
 def test_a_branch_without_a_lock_is_tried_again_only_after_a_session_has_ended(
     my: MariaDbBank, nodes: Nodes, looking: Look
 ) -> None:
-    """Release 0.2.0 takes no lock. The resolver has its own user here, because root also sees the sessions of other tests."""
+    """Release 0.2.0 takes no lock.
+
+    The resolver has its own user here, because root also sees the sessions of other tests.
+    """
     my.sql(f"CREATE USER {my.database}@'%'")
     my.sql(f"GRANT ALL ON {my.database}.* TO {my.database}@'%'")
     url, gid = my.url.replace("root@", f"{my.database}@"), decided(nodes)

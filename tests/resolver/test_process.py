@@ -1,4 +1,6 @@
-"""Programs, the resolver and database servers are killed with kill -9: both sides stay equal, and no branch stays prepared."""
+"""Programs, the resolver and database servers are killed with kill -9: both sides stay equal, and no branch
+stays prepared.
+"""
 
 from __future__ import annotations
 

@@ -123,8 +123,8 @@ def test_the_age_of_a_branch_comes_from_the_database(pg: Bank, nodes: Nodes, loo
 def test_a_branch_of_a_forgotten_transaction_is_rolled_back_unless_it_was_damaged(
     bank: Bank, nodes: Nodes, looking: Look
 ) -> None:
-    """The ledger forgets a COMMIT only after each of its branches has acknowledged it, and a damaged branch did not do that
-    itself.
+    """The ledger forgets a COMMIT only after each of its branches has acknowledged it, and a damaged branch did not do
+    that itself.
     """
     name, long_ago = new_name(), int(time.time() * 1000) - 3_600_000
     sound = nodes.gid(name, TxId.new(long_ago))

@@ -2,7 +2,9 @@
 
 On a busy machine the resolver may act first. If it has aborted the transaction, the program prints "late" and ends.
 
-``python -m tests.resolver.transfer_program CLUSTER_YAML PG_URL MY_PORT MY_DATABASE TXID STOP``, where STOP is one of STOPS."""
+``python -m tests.resolver.transfer_program CLUSTER_YAML PG_URL MY_PORT MY_DATABASE TXID STOP``, where STOP is one
+of STOPS.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Both ends of connections, on real sockets: a handler that records, a server with it, and a socket that speaks raw bytes."""
+"""Both ends of connections, on real sockets: a handler that records, a server with it, and a socket that
+speaks raw bytes.
+"""
 
 import asyncio
 import socket

@@ -57,7 +57,9 @@ def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[NameServer]:
 
 @contextlib.contextmanager
 def silent_port() -> Iterator[int]:
-    """A port that answers nothing, not even with a refusal: its queue is full, and the system drops further attempts."""
+    """A port that answers nothing, not even with a refusal: its queue is full, and the system drops
+    further attempts.
+    """
     with contextlib.ExitStack() as stack:
         listener = stack.enter_context(socket.socket())
         listener.bind(("127.0.0.1", 0))

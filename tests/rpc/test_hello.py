@@ -310,7 +310,9 @@ def test_a_dialer_tries_until_the_node_is_there_and_says_why_not_once(caplog: py
 def test_refusal_is_logged_even_if_the_last_connection_ended_for_that_reason(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """A node that hears first from a wiped one that it was wiped closes its own connection to it with the same words."""
+    """A node that hears first from a wiped one that it was wiped closes its own connection to it with
+    the same words.
+    """
 
     async def main() -> None:
         recorder, ups = Recorder(), Ups()

@@ -87,7 +87,9 @@ def opened(
 
 
 def fill(db: NodeDb, decisions: int = 60) -> None:
-    """Something of everything: log, term, vote, cluster, horizon, identities, all kinds of decisions, damage, participants."""
+    """Something of everything: log, term, vote, cluster, horizon, identities, all kinds of decisions, damage,
+    participants.
+    """
     made = [decision(n, commit=n % 5 > 0, outstanding=("bank-b",) if n % 3 else ()) for n in range(decisions)]
     damage = Damage(made[1].txid, "bank-a", "rolled back by hand", START_MS, "ops")
     db.write(write(append=rows(2, 12), hard_state=(2, 3), peers={"n2": "22" * 16, "n3": "33" * 16}))

@@ -1,8 +1,8 @@
 """Reading a file of raftcoord with SQLite loses no data.
 
-SQLite removes the -wal file when the last connection closes. It detects other processes by their locks, and a process loses
-its locks when it closes any descriptor of the file. A participant did that at its second start. After another program had read
-its accounts, it wrote to a deleted file, and its prepared branches were lost after a kill.
+SQLite removes the -wal file when the last connection closes. It detects other processes by their locks, and a process
+loses its locks when it closes any descriptor of the file. A participant did that at its second start. After another
+program had read its accounts, it wrote to a deleted file, and its prepared branches were lost after a kill.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""A node.db of an older release is taken over whole, or left as it was; an older release refuses what a newer one wrote."""
+"""A node.db of an older release is taken over whole, or left as it was; an older release refuses what a
+newer one wrote.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,9 @@ def make_first_format(path: Path) -> None:
 
 
 def make_earlier(directory: Path, form: int) -> None:
-    """Make a stopped node what a release with format ``form`` left: the log in node.db, with term and vote, and no journal."""
+    """Make a stopped node what a release with format ``form`` left: the log in node.db, with term and vote,
+    and no journal.
+    """
     with closing(opened(directory)) as node:
         stored = node.load()
     with closing(sqlite3.connect(directory / "node.db", isolation_level=None)) as db:
@@ -58,7 +62,9 @@ def make_earlier(directory: Path, form: int) -> None:
 
 
 def taken_over(found: object, form: int) -> object:
-    """``contents`` as a node has them after it was of format ``form``: the first entry is known by its index and term alone."""
+    """``contents`` as a node has them after it was of format ``form``: the first entry is known by its index
+    and term alone.
+    """
     state, lists = found  # type: ignore[misc]
     anchor, *log = state.log
     parts = {**state.tables, **({"participants": Part({}, [])} if form == 1 else {})}
@@ -66,7 +72,9 @@ def taken_over(found: object, form: int) -> object:
 
 
 class Old(NamedTuple):
-    """The directory of a node that a release with format ``form`` stopped, and what it must hold when it was taken over."""
+    """The directory of a node that a release with format ``form`` stopped, and what it must hold when it
+    was taken over.
+    """
 
     directory: Path
     form: int
@@ -263,7 +271,9 @@ def test_a_copy_brings_the_participants(tmp_path: Path, leader: NodeDb) -> None:
 
 
 def test_a_copy_that_an_older_release_made_is_read(tmp_path: Path, leader: NodeDb) -> None:
-    """It has no participants, and neither had the log before it: an older release halts at the command that binds one."""
+    """It has no participants, and neither had the log before it: an older release halts at the command
+    that binds one.
+    """
     path = tmp_path / "copy-1.tmp"
     info = copied(leader, path)
     make_first_format(path)

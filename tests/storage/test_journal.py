@@ -1,6 +1,7 @@
 """What the journal was given is there after whatever a crash leaves, and damage is never taken for a crash.
 
-First the journal alone, without real syncs: a crash is one write of which some sectors arrive. Then a node with its journal.
+First the journal alone, without real syncs: a crash is one write of which some sectors arrive. Then a node with
+its journal.
 """
 
 from __future__ import annotations
@@ -414,7 +415,9 @@ def test_each_file_of_the_journal_is_its_owners_alone(tmp_path: Path) -> None:
 
 
 class FailingDisk(CountingDisk):
-    """Fails at operation ``at``: a write after half of it, if it is ``torn``; a sync without a word of what was kept."""
+    """Fails at operation ``at``: a write after half of it, if it is ``torn``; a sync without a word of
+    what was kept.
+    """
 
     def __init__(self, at: int, code: int, torn: bool) -> None:
         super().__init__()

@@ -155,7 +155,9 @@ def test_a_decision_is_put_first_and_forgotten_next(tmp_path: Path) -> None:
 
 
 def test_to_forget_one_decision_does_not_look_at_all_that_are_open(tmp_path: Path) -> None:
-    """A participant that comes back after a week completes old decisions in many writes, while the rest is still open."""
+    """A participant that comes back after a week completes old decisions in many writes, while the rest
+    is still open.
+    """
     db = opened(tmp_path)
     old = [decision(n) for n in range(3_000)]
     db.write(write(changes=moved(START_MS + 5_000, **puts(*old))))
@@ -225,7 +227,9 @@ def test_damage_is_kept_and_acknowledged(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("count", [1, 2, 3, 2048, 2049])
 def test_a_batch_of_any_size_is_one_write(tmp_path: Path, count: int) -> None:
-    """2048 is the bound of one statement; smaller batches are filled up to a power of two with rows that must vanish."""
+    """2048 is the bound of one statement; smaller batches are filled up to a power of two with rows that
+    must vanish.
+    """
     db = opened(tmp_path)
     db.write(write(append=rows(2, count + 1), changes=puts(*(decision(n) for n in range(count)))))
     stored = db.load()
@@ -540,7 +544,9 @@ os._exit(0)
 
 @pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
 def test_a_sync_comes_before_each_acknowledgement(tmp_path: Path) -> None:
-    """Seen from outside, as the operating system is asked for it: one write and one sync, but where a new segment begins."""
+    """Seen from outside, as the operating system is asked for it: one write and one sync, but where a new
+    segment begins.
+    """
     trace = tmp_path / "trace"
     program = [sys.executable, "-c", SYNCING, str(tmp_path / "n1")]
     calls = "trace=fdatasync,fsync,write,pwrite64"

@@ -1,4 +1,6 @@
-"""With the checksums of its pages a node.db is known at a start without an examination; without them nothing is lost but time."""
+"""With the checksums of its pages a node.db is known at a start without an examination; without them nothing is
+lost but time.
+"""
 
 from __future__ import annotations
 
@@ -186,7 +188,10 @@ def test_damage_that_sqlite_has_written_anew_is_not_taken_for_what_was_written(t
 
 @pytest.mark.parametrize("damage", ["flip", "cut"])
 def test_a_write_ahead_log_that_was_damaged_after_it_was_moved_is_missed(tmp_path: Path, damage: str) -> None:
-    """SQLite would replay its first part, and lay old pages over the new ones in node.db. Nothing here was synced by a commit."""
+    """SQLite would replay its first part, and lay old pages over the new ones in node.db.
+
+    Nothing here was synced by a commit.
+    """
     db = opened(tmp_path / "running")
     for number in range(20):
         db.write(write(changes=puts(*(decision(7 * n + number) for n in range(40))), synced=False))
@@ -233,7 +238,9 @@ OLDER = [("node.db", SUMS_FILE), ("node.db", SUMS_FILE, "node.mark"), ("node.db-
 @pytest.mark.parametrize("every", [14, pytest.param(3, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("names", OLDER, ids="-".join)
 def test_files_of_different_times_are_refused_or_whole(tmp_path: Path, names: tuple[str, ...], every: int) -> None:
-    """Who copies the directory of a running node, or puts a file back, gets some from before a checkpoint and some from after."""
+    """Who copies the directory of a running node, or puts a file back, gets some from before a checkpoint and
+    some from after.
+    """
     seen = set()
     for first in range(5, 41, every):
         for more in (1, 45):

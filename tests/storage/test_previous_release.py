@@ -1,7 +1,7 @@
 """What the release before the tables of the ledger wrote is read as it was meant, and is written the same to the byte.
 
-``node_of_format_2.sql`` and ``copy_of_format_2.sql`` are a node.db and a copy of its ledger as that release left them. Of its log
-six entries are applied, with every kind of command in them, and two are not.
+``node_of_format_2.sql`` and ``copy_of_format_2.sql`` are a node.db and a copy of its ledger as that release left them.
+Of its log six entries are applied, with every kind of command in them, and two are not.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""A process that writes to the data directory in argv[1] until it is killed, and says so after each write that returned.
+"""A process that writes to the data directory in argv[1] until it is killed, and says so after each write
+that returned.
 
 Every number in a write follows from its log index, so that whoever looks afterwards knows what must be there.
 argv[2]: a seed for the sizes of the writes. One line per acknowledged write: its last log index.

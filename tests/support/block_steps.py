@@ -1,4 +1,6 @@
-"""The steps of a transaction block of the synchronous client, for programs that are killed or interrupted at one of them."""
+"""The steps of a transaction block of the synchronous client, for programs that are killed or interrupted at
+one of them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A headless Chromium that is driven through a pipe, by its DevTools protocol: it needs no other program and no port."""
+"""A headless Chromium that is driven through a pipe, by its DevTools protocol: it needs no other program
+and no port.
+"""
 
 from __future__ import annotations
 

@@ -3,7 +3,8 @@
 suite     few examples, the same in each run, so that a test fails only after a change
 nightly   120 times as many, from a new seed; a failure prints the line that repeats it (@reproduce_failure)
 
-RAFTCOORD_FUZZ_TIMES makes a nightly run shorter: 3 times as many examples as in the suite with 1, and 120 times with 40.
+RAFTCOORD_FUZZ_TIMES makes a nightly run shorter: 3 times as many examples as in the suite with 1, and 120
+times with 40.
 """
 
 from __future__ import annotations

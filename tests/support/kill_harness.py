@@ -1,7 +1,7 @@
 """What the harnesses ``*_kills.py`` share: they kill each process in turn with kill -9, and then compare the books.
 
-Each has a function ``kill_everybody(directory, kills, tell)`` that returns the books, or raises AssertionError. Tests that are
-marked ``nightly`` call it with a few kills. ``python -m tests.PACKAGE.NAME_kills`` makes 200.
+Each has a function ``kill_everybody(directory, kills, tell)`` that returns the books, or raises AssertionError. Tests
+that are marked ``nightly`` call it with a few kills. ``python -m tests.PACKAGE.NAME_kills`` makes 200.
 """
 
 from __future__ import annotations

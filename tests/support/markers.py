@@ -4,8 +4,8 @@ A default test that takes over 3 s needs the marker `slow` with a reason. The su
 that are clearly over that limit. The time is estimated for an idle machine: it excludes waiting for a processor, and
 allows for a slow one. Nothing is listed on a system that does not measure that waiting.
 
-With several workers (pytest -n), tests that are marked `cluster` run one at a time. Every other file stays in one piece.
-The groups that take longest start first, so that the last ones are short.
+With several workers (pytest -n), tests that are marked `cluster` run one at a time. Every other file stays in one
+piece. The groups that take longest start first, so that the last ones are short.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """An event loop whose connections lead to servers in the same loop, and whose time passes when nothing is left to do.
 
-What is written arrives in the pieces in which it was written, so that a test decides where a stream is cut; and a wait of
-five seconds costs nothing. What the product leaves to the loop's exception handler - a bug - is kept in ``unseen``.
+What is written arrives in the pieces in which it was written, so that a test decides where a stream is cut; and a wait
+of five seconds costs nothing. What the product leaves to the loop's exception handler - a bug - is kept in ``unseen``.
 """
 
 from __future__ import annotations

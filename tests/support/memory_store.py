@@ -1,4 +1,6 @@
-"""What of a ledger is stored, kept in memory: ``TableChange`` in its own words, and what a node would be given at a start."""
+"""What of a ledger is stored, kept in memory: ``TableChange`` in its own words, and what a node would be
+given at a start.
+"""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
 """One PostgreSQL and one MariaDB for all workers of a test run.
 
-The first worker that needs a server starts it. Each worker that uses the server holds a shared lock on a file. The worker that
-started it waits for the exclusive lock, and then stops it.
+The first worker that needs a server starts it. Each worker that uses the server holds a shared lock on a file. The
+worker that started it waits for the exclusive lock, and then stops it.
 
-A killed run leaves no server running: the system releases the locks of a killed process, and Linux kills a server when the
-process that started it ends.
+A killed run leaves no server running: the system releases the locks of a killed process, and Linux kills a server when
+the process that started it ends.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """``raftcoord`` as it is typed in a shell.
 
 ``Shell.run`` calls it inside the test's process, which takes 5 ms. A new process takes 200 to 800 ms: start one, with
-``Shell.process``, to test signals, terminals and exit codes, and for what changes its process: ``node run``, ``participant run``
-and ``lock run`` set signal handlers.
+``Shell.process``, to test signals, terminals and exit codes, and for what changes its process: ``node run``,
+``participant run`` and ``lock run`` set signal handlers.
 """
 
 from __future__ import annotations
@@ -99,7 +99,9 @@ class Site(Shell):
         self._participants = frozenset(participants)
 
     def run(self, *arguments: str, stdin: object = None) -> Ended:
-        """As a person types it: long after the last command, so that the node that is asked has applied what that one did."""
+        """As a person types it: long after the last command, so that the node that is asked has applied what
+        that one did.
+        """
         until(self._is_level, "every node has applied what the leader has")
         return super().run(*arguments, stdin=stdin)
 

@@ -1,7 +1,7 @@
 """Wait for a condition in a test.
 
-The limit is for a condition that never holds, not for a slow machine: time in which programs waited for a processor or a disk
-does not count. Linux measures that in /proc/pressure. Where it does not, real time counts.
+The limit is for a condition that never holds, not for a slow machine: time in which programs waited for a processor or
+a disk does not count. Linux measures that in /proc/pressure. Where it does not, real time counts.
 """
 
 from __future__ import annotations

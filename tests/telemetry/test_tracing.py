@@ -1,4 +1,6 @@
-"""A transaction is a trace, whose id is its txid: the program, the node and the deliveries find it without being told."""
+"""A transaction is a trace, whose id is its txid: the program, the node and the deliveries find it
+without being told.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,10 @@ from tests.node.world import NO, Bank, new_txid, serving_one
 
 @pytest.fixture
 def spans(monkeypatch: pytest.MonkeyPatch) -> Iterator[InMemorySpanExporter]:
-    """A provider can be set once in a process: here it is put in its place for one test. A busy machine leaves out no span."""
+    """A provider can be set once in a process: here it is put in its place for one test.
+
+    A busy machine leaves out no span.
+    """
     monkeypatch.setattr(limits, "OBSERVER_SLOW_MS", 60_000)
     exporter, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))

@@ -2,9 +2,10 @@
 
     python -m tests.testing.page_kills [--kills 200] [--dir DIRECTORY]
 
-The programs take messages from a queue, or forms from a browser that repeats each one until it has an answer. Before each run
-there is new input. The program is killed before its first step, then before its second, and so on. After each kill it starts
-again and must empty the queue. Each run is a forked process, because starting Python would take most of the time.
+The programs take messages from a queue, or forms from a browser that repeats each one until it has an answer. Before
+each run there is new input. The program is killed before its first step, then before its second, and so on. After each
+kill it starts again and must empty the queue. Each run is a forked process, because starting Python would take most
+of the time.
 """
 
 from __future__ import annotations
@@ -95,7 +96,9 @@ def browse(order: Callable[..., Any], client: Client, messages: Iterator[Message
 
 
 def kill_before(step: int) -> None:
-    """Kill the process before or during step number ``step`` of the program: a line, a commit or a request. 0: never."""
+    """Kill the process before or during step number ``step`` of the program: a line, a commit or a
+    request. 0: never.
+    """
     steps = itertools.count(1)
     die = partial(os.kill, os.getpid(), signal.SIGKILL)
 

@@ -326,7 +326,10 @@ def test_an_unsuitable_database_is_refused_at_once(tmp_path: Path) -> None:
 
 
 def test_the_cluster_starts_although_the_process_pauses() -> None:
-    """Every event counts as slow, as during a pause. A separate process is used because a failure is a start that never ends."""
+    """Every event counts as slow, as during a pause.
+
+    A separate process is used because a failure is a start that never ends.
+    """
     program = (
         "from raftcoord import limits, testing\n"
         "limits.OBSERVER_SLOW_MS, limits.OBSERVER_REST = 0, 10**9\n"

@@ -33,7 +33,8 @@ def test_the_example_of_the_page_runs_as_written(tmp_path: Path) -> None:
 
 def test_a_run_that_uses_no_fixture_imports_no_node(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(
-        "import sys\ndef test_it():\n    assert not {'raftcoord.node', 'raftcoord.client', 'sqlite3'} & set(sys.modules)\n"
+        "import sys\ndef test_it():\n    assert not {'raftcoord.node', 'raftcoord.client', 'sqlite3'} & "
+        "set(sys.modules)\n"
     )
     done = pytest_in(tmp_path)
     assert done.returncode == 0, done.stdout

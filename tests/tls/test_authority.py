@@ -1,4 +1,6 @@
-"""The authority: a rotation can be interrupted anywhere, and files can be copied one at a time, without cutting off a process."""
+"""The authority: a rotation can be interrupted anywhere, and files can be copied one at a time, without cutting
+off a process.
+"""
 
 from __future__ import annotations
 
@@ -112,7 +114,10 @@ def test_a_handshake_that_began_before_the_end_of_a_rotation_is_refused(tmp_path
 def test_new_certificates_are_accepted_if_a_clock_is_half_a_day_behind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A renewal must not cut off a node with a wrong clock. The certificates are not valid for longer because of this."""
+    """A renewal must not cut off a node with a wrong clock.
+
+    The certificates are not valid for longer because of this.
+    """
     ahead = datetime.datetime.now(datetime.UTC) + datetime.timedelta(hours=12)
     monkeypatch.setattr(authority, "_now", lambda: ahead)
     issuing = Authority.init(tmp_path, "demo")

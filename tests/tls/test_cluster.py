@@ -202,7 +202,10 @@ def test_a_program_cannot_give_a_reason_that_names_an_operator(cluster: LocalClu
 
 
 def test_certificates_are_rotated_while_the_cluster_decides(cluster: LocalCluster) -> None:
-    """Both authorities are valid at the same time. At each step every node reads its files again, and none is restarted."""
+    """Both authorities are valid at the same time.
+
+    At each step every node reads its files again, and none is restarted.
+    """
     config = cluster.config
     assert config.tls is not None
     shop, place = issued_once(config, "client:shop"), config.node("n1").client

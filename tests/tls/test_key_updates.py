@@ -37,7 +37,9 @@ def anonymous(accepted: TlsSession, log: Path) -> tuple[ssl.SSLObject, ssl.Memor
 
 
 def key_updates(suite: str, secret: bytes, count: int) -> bytes:
-    """That many records, each encrypted with the keys that the previous one has introduced (sections 5.2, 7.1 and 7.2)."""
+    """That many records, each encrypted with the keys that the previous one has introduced (sections 5.2,
+    7.1 and 7.2).
+    """
     digest = hashlib.sha384 if "SHA384" in suite else hashlib.sha256
 
     def expanded(label: bytes, length: int) -> bytes:

@@ -192,7 +192,10 @@ async def test_tls_1_2_and_older_are_refused(keys: Keys, caplog: pytest.LogCaptu
 
 
 async def test_a_client_sends_nothing_to_another_node_than_it_dialed(keys: Keys) -> None:
-    """The other end is another node of the cluster, or a program with its own authority. It must not get the client's token."""
+    """The other end is another node of the cluster, or a program with its own authority.
+
+    It must not get the client's token.
+    """
     who = Keyring(keys.of("client:a"))
     async with serving(Log("n1"), certificates=keys.directory) as (served,):
         with pytest.raises(NotTrusted, match="its certificate is for node:n1, and not for node 'n2'"):

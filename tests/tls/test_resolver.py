@@ -44,7 +44,10 @@ for line in sys.stdin:
         os._exit(0)
     print(os.waitstatus_to_exitcode(os.waitpid(program, 0)[1]), flush=True)
 """
-"""Reads at which step of the commit a program is killed, runs it, and prints its exit code. Then it reads the next one."""
+"""Reads at which step of the commit a program is killed, runs it, and prints its exit code.
+
+Then it reads the next one.
+"""
 
 
 @pytest.fixture

@@ -36,7 +36,10 @@ _Complete = Callable[[TxId, tuple[str, ...]], Coroutine[Any, Any, None]]
 
 
 class AsyncAckBatcher:
-    """The reports of one asynchronous client. ``add`` may be called in any thread, the other methods in its event loop."""
+    """The reports of one asynchronous client.
+
+    ``add`` may be called in any thread, the other methods in its event loop.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, complete: _Complete) -> None:
         self._loop = loop
@@ -124,8 +127,8 @@ class Sent(NamedTuple):
 class AckBatcher:
     """The reports of one synchronous client. Any thread may call its methods.
 
-    They are sent together with the next request. If there is none for GATHER_S, a thread sends them. No method waits for a lock,
-    because a signal handler may close the client.
+    They are sent together with the next request. If there is none for GATHER_S, a thread sends them. No method waits
+    for a lock, because a signal handler may close the client.
 
     ``report(report, seconds)``: sends one as a request, and the others with it. ``listen(conn, seconds)``: reads from a
     connection.
@@ -158,7 +161,10 @@ class AckBatcher:
                 self._sent.append(Sent(conn, waiting, monotonic() + ANSWER_S, ack))
 
     def close(self, *, may_wait: bool) -> None:
-        """Send the remaining reports now, for at most CLOSE_S. Call it once. ``may_wait``: also wait for the answers."""
+        """Send the remaining reports now, for at most CLOSE_S.
+
+        Call it once. ``may_wait``: also wait for the answers.
+        """
         self._open.release()
         until = monotonic() + CLOSE_S
         while not self._is_done() and (left := until - monotonic()) > 0 and (self._gathered or may_wait):

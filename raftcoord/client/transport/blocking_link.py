@@ -1,7 +1,7 @@
 """The synchronous client's link to one node: a connection that all threads share.
 
-Threads that wait for a connection share one attempt to connect, which runs in its own thread. So none waits beyond its deadline,
-even while the system looks up a host name.
+Threads that wait for a connection share one attempt to connect, which runs in its own thread. So none waits beyond its
+deadline, even while the system looks up a host name.
 """
 
 from __future__ import annotations

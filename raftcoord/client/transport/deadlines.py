@@ -1,7 +1,7 @@
 """The calls that wait for an answer, with one timer for all of them. A timer for each would cost as much as the call.
 
-A call without an answer ends as SILENT: at most SWEEP_S after its deadline, or earlier if its node does not answer pings
-(rpc/keepalive.py).
+A call without an answer ends as SILENT: at most SWEEP_S after its deadline, or earlier if its node does not answer
+pings (rpc/keepalive.py).
 """
 
 from __future__ import annotations

@@ -2,17 +2,20 @@
 
 The failure of a try shows whether the node may have carried out the request:
 
-    unavailable, or never sent    no: try another node. If the node names a step for the operator, stop after a few seconds
+    unavailable, or never sent    no: try another node. If the node names a step for the operator, stop after
+                                  a few seconds
     overloaded                    no: try again after a growing pause, a few times
     in the future                 no: the clock of that node may be wrong; if a majority says so, raise the error
     silent, connection lost,
     in doubt, internal error      unknown
     bad request, txid used        no: raise the error
 
-If it is unknown, a repeatable request (status, resolve, decide) is sent to another node. A submit is never sent twice, and raises
-FateUnknown. From then on a later "no" does not help: the request ends with an answer or InDoubt, never with Unavailable.
+If it is unknown, a repeatable request (status, resolve, decide) is sent to another node. A submit is never sent twice,
+and raises FateUnknown. From then on a later "no" does not help: the request ends with an answer or InDoubt, never with
+Unavailable.
 
-A request that no node has carried out is tried until ``deadline``. One that may have been is tried for ``grace`` seconds more.
+A request that no node has carried out is tried until ``deadline``. One that may have been is tried for ``grace``
+seconds more.
 """
 
 from __future__ import annotations
@@ -254,8 +257,8 @@ class Failover:
         if advice := self._advice():
             return Unavailable(f"no node could do it in time{sure} ({each}); {advice}")
         return Unavailable(
-            f"no node could do it in time{sure} ({each}). `raftcoord status` shows which nodes are down: start them. If a "
-            "majority runs, try again with more time"
+            f"no node could do it in time{sure} ({each}). `raftcoord status` shows which nodes are down: start them. "
+            "If a majority runs, try again with more time"
         )
 
 

@@ -1,8 +1,8 @@
 """Sends new requests to the leader, or to all nodes in turn while the leader is overloaded.
 
-The nodes report the leader (api/leader.py). The client switches to it a moment later, after it has answered a request. Until
-then, or if the client cannot reach the leader, another node serves it. One more node stays connected, to report the next leader
-if this one fails. Requests that were already sent stay where they are.
+The nodes report the leader (api/leader.py). The client switches to it a moment later, after it has answered a request.
+Until then, or if the client cannot reach the leader, another node serves it. One more node stays connected, to report
+the next leader if this one fails. Requests that were already sent stay where they are.
 
 The synchronous client reads these reports before it sends a request.
 """
@@ -103,7 +103,9 @@ class LeaderTracker:
         return not self._missing(leading)
 
     def _missing(self, leading: Link) -> list[Link]:
-        """Other nodes to connect to: all if requests go to all nodes, otherwise any one, which would report a new leader."""
+        """Other nodes to connect to: all if requests go to all nodes, otherwise any one, which would report
+        a new leader.
+        """
         others = [link for link in self._nodes.links if link is not leading]
         missing = [link for link in others if link.ready is None]
         return missing if self._nodes.is_round_robin or len(missing) == len(others) else []

@@ -1,7 +1,7 @@
 """The state that a client keeps for one node: its address, its connection, its clock, and its cluster.
 
-A link is ``ready`` only if the node belongs to the same cluster as all others. Otherwise a transaction that one cluster has
-committed could be resolved at another one, which would record an abort.
+A link is ``ready`` only if the node belongs to the same cluster as all others. Otherwise a transaction that one cluster
+has committed could be resolved at another one, which would record an abort.
 """
 
 from __future__ import annotations
@@ -73,7 +73,9 @@ class Link(ABC):
         self._early: tuple[Any, list[Any]] | None = None
         """A connection, and a notification that arrived before ``greeted``."""
         self.lost_until_ms = 0
-        """Transactions with an older txid are refused, because the cluster was recovered (admin/backup/). 0: it never was."""
+        """Transactions with an older txid are refused, because the cluster was recovered (admin/backup/). 0:
+        it never was.
+        """
         self.version = OLDEST
         """The newest cluster version that its node supports."""
         self._clock: tuple[float, int, int] | None = None  # the time of its hello, and its clock and horizon in it (ms)

@@ -17,9 +17,9 @@ def _ignore_change() -> None:
 class Nodes:
     """``links``: one for each address; none before ``begin``. ``in_use``: gets new requests.
 
-    ``failing``: whether the last request that was tried at several nodes found none. ``is_round_robin``: whether each new request
-    goes to the next node. ``on_change``: called after a request was answered by another node than the one in use. ``runtime``:
-    the client's.
+    ``failing``: whether the last request that was tried at several nodes found none. ``is_round_robin``: whether each
+    new request goes to the next node. ``on_change``: called after a request was answered by another node than the one
+    in use. ``runtime``: the client's.
     """
 
     in_use: Link
@@ -57,7 +57,9 @@ class Nodes:
         return self.in_use
 
     def lost_until_ms(self) -> int:
-        """The time (Unix, ms) before which a recovery of the cluster may have lost decisions; 0 if no node reports one."""
+        """The time (Unix, ms) before which a recovery of the cluster may have lost decisions; 0 if no node
+        reports one.
+        """
         return max((link.lost_until_ms for link in self.links), default=0)
 
     def named(self, node_name: str) -> Link | None:

@@ -1,7 +1,7 @@
 """Checks before the first branch of a transaction whether a node could decide it now.
 
-A refusal here comes before anything is changed or locked. If the connection in use is healthy, the check needs no round trip.
-Clocks are compared here, and not after a branch was prepared. The nodes may still fail a moment later.
+A refusal here comes before anything is changed or locked. If the connection in use is healthy, the check needs no round
+trip. Clocks are compared here, and not after a branch was prepared. The nodes may still fail a moment later.
 """
 
 from __future__ import annotations
@@ -78,13 +78,13 @@ async def _probe(link: Link, txid: TxId, deadline: float, runtime: Runtime) -> L
     if type(wall_ms) is int and txid.ms > wall_ms + link.clocks.future_ms_max:
         return FutureTxid(
             f"the clock of this machine is {(txid.ms - wall_ms) // 1000} s ahead of that of node {link}, and at most "
-            f"{link.clocks.future_ms_max // 1000} s are allowed; nothing was begun: correct the clock that is wrong (raftcoord "
-            "doctor)"
+            f"{link.clocks.future_ms_max // 1000} s are allowed; nothing was begun: correct the clock that is wrong "
+            "(raftcoord doctor)"
         )
     if type(horizon_ms) is int and txid.ms < horizon_ms and (await _is_forgotten(link, conn, txid, deadline)):
         return ForgottenTxid(
-            f"the txid {txid} is older than the horizon of node {link}, so nothing can be decided under it; nothing was "
-            "begun: correct the clock that is wrong (raftcoord doctor)"
+            f"the txid {txid} is older than the horizon of node {link}, so nothing can be decided under it; nothing "
+            "was begun: correct the clock that is wrong (raftcoord doctor)"
         )
     if txid.ms < link.lost_until_ms:
         return _too_early(link, txid, wall_ms if type(wall_ms) is int else txid.ms)
@@ -98,8 +98,8 @@ def _too_early(link: Link, txid: TxId, wall_ms: int) -> RaftcoordError:
         return Unavailable(f"{link}: the cluster was just recovered, and begins new transactions in {left_s} s")
     return ForgottenTxid(
         f"the txid {txid} is older than the recovery of the cluster, and the clock of this machine is "
-        f"{(wall_ms - txid.ms) // 1000} s behind that of node {link}; nothing was begun: correct the clock that is wrong "
-        "(raftcoord doctor)"
+        f"{(wall_ms - txid.ms) // 1000} s behind that of node {link}; nothing was begun: correct the clock that is "
+        "wrong (raftcoord doctor)"
     )
 
 

@@ -1,7 +1,7 @@
 """The requests of both clients: the node for each, the meaning of its answer, and the exception if there is none.
 
-The methods are documented at AsyncClient. Arguments are checked before the first await. A returned outcome is recorded in the
-ledger, and an exception says whether anything may have happened (errors.py).
+The methods are documented at AsyncClient. Arguments are checked before the first await. A returned outcome is recorded
+in the ledger, and an exception says whether anything may have happened (errors.py).
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ _OLDER: Final = "it is older than what the cluster remembers"
 
 
 RECOVERED: Final = (
-    "nothing was attempted: the cluster was just recovered, and begins new transactions a few minutes later; or the clock of "
-    "this machine is behind (raftcoord doctor). Try again"
+    "nothing was attempted: the cluster was just recovered, and begins new transactions a few minutes later; or the "
+    "clock of this machine is behind (raftcoord doctor). Try again"
 )
 
 
@@ -94,7 +94,10 @@ class RequestExecutor:
             return _outcome(checked, status)
 
     async def _submitted_before(self, operation: Operation[Any, TxnStatus], request: Any, until: float) -> TxnStatus:
-        """The outcome of a txid that was submitted before, and may still be running. TxidUsed if the payloads differ."""
+        """The outcome of a txid that was submitted before, and may still be running.
+
+        TxidUsed if the payloads differ.
+        """
         txid: TxId = request.txid
         try:
             left = max(until - self._nodes.runtime.time(), limits.TIMEOUT_MS_MIN / 1000)
@@ -174,7 +177,8 @@ class RequestExecutor:
     async def pause_commits(self, reader: str, branches: tuple[str, ...]) -> None:
         """Ask every connected node, because any of them may receive a decision. All readers ask in the same order.
 
-        The answers do not matter: the reader takes new snapshots and compares them. Earlier releases ignore this request.
+        The answers do not matter: the reader takes new snapshots and compares them. Earlier releases ignore
+        this request.
         """
         request = operations.PAUSE_COMMITS.given(reader, branches)
         until = self._nodes.runtime.time() + _PAUSE_ASK_S
@@ -211,7 +215,8 @@ class RequestExecutor:
             if operation.settles:
                 raise _in_doubt(request, lost) from None
             raise Unavailable(
-                f"whether it was done is not known: {lost.link} was asked ({lost}); look, and ask again only if it was not"
+                f"whether it was done is not known: {lost.link} was asked ({lost}); look, and ask again "
+                "only if it was not"
             ) from None
 
     async def ask_at(self, link: Link, deadline: float, operation: Operation[R, A], *args: Any) -> A:
@@ -228,7 +233,10 @@ class RequestExecutor:
         return operation.answer.read(reply)
 
     async def _answer(self, operation: Operation[R, A], request: R, deadline: float, grace: float = 0.0) -> A:
-        """The answer to ``request``. Handles the common case itself: an open connection, and an answer at the first try."""
+        """The answer to ``request``.
+
+        Handles the common case itself: an open connection, and an answer at the first try.
+        """
         nodes = self._nodes
         call = Call(operation, request)
         now = nodes.runtime.time()
@@ -277,7 +285,10 @@ class RequestExecutor:
 
 
 def _in_doubt(request: Any, lost: FateUnknown) -> InDoubt:
-    """The error for a request that may have been carried out. VoteMissing: the node has answered a call, without a vote."""
+    """The error for a request that may have been carried out.
+
+    VoteMissing: the node has answered a call, without a vote.
+    """
     reported = codes.to_error(lost.failure)
     if not isinstance(reported, InDoubt):
         return InDoubt(request.txid, str(lost))
@@ -303,8 +314,9 @@ def _outcome(txid: TxId, status: TxnStatus) -> Outcome:
     """The outcome of a settled transaction. Raises ForgottenTxid if it is neither COMMITTED nor ABORTED."""
     if status.state is State.FORGOTTEN:
         raise ForgottenTxid(
-            f"txid {txid} is older than what the cluster remembers: nothing was recorded, and an earlier outcome is no longer "
-            "known; use a new txid only if you know that it was not committed. If this txid is new, run raftcoord doctor",
+            f"txid {txid} is older than what the cluster remembers: nothing was recorded, and an earlier outcome is no "
+            "longer known; use a new txid only if you know that it was not committed. If this txid is new, run "
+            "raftcoord doctor",
             txid,
         )
     return Outcome(

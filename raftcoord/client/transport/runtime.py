@@ -1,7 +1,7 @@
 """How the rules of both clients run.
 
-They are written once, as coroutines. In the asynchronous client an ``await`` suspends. In the synchronous client it blocks, so
-that a coroutine ends in its first step.
+They are written once, as coroutines. In the asynchronous client an ``await`` suspends. In the synchronous client it
+blocks, so that a coroutine ends in its first step.
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ class Runtime(Protocol):
         """Run ``work`` after that time, in the background."""
 
     async def gather_until(self, each: Sequence[Coroutine[Any, Any, _T]], is_enough: Callable[[_T], bool]) -> list[_T]:
-        """Run all concurrently. Returns the results in the order in which they end, up to the first that ``is_enough``."""
+        """Run all concurrently.
+
+        Returns the results in the order in which they end, up to the first that ``is_enough``.
+        """
 
 
 def run_now(work: Coroutine[Any, Any, _T]) -> _T:
@@ -50,8 +53,8 @@ def run_now(work: Coroutine[Any, Any, _T]) -> _T:
 class OneProcess:
     """An object that a forked child must leave alone, because it shares its parent's sockets.
 
-    A child also leaves the blocks of its parent, by an exception, as it exits, or when it collects garbage. If it then sent
-    anything to a database or a node, that would arrive in the parent's transaction.
+    A child also leaves the blocks of its parent, by an exception, as it exits, or when it collects garbage. If it then
+    sent anything to a database or a node, that would arrive in the parent's transaction.
     """
 
     def __init__(self) -> None:
@@ -65,6 +68,6 @@ class OneProcess:
         """Raise LocalProtocolError in a forked child."""
         if self.is_child():
             raise LocalProtocolError(
-                "this block was begun before a fork, in another process, whose connections these are; nothing was said to them. "
-                "Fork outside of the block, or end the child inside it with os._exit()"
+                "this block was begun before a fork, in another process, whose connections these are; nothing was said "
+                "to them. Fork outside of the block, or end the child inside it with os._exit()"
             )

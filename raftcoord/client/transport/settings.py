@@ -45,7 +45,8 @@ class ClusterIdentity:
     def check(self, name: object, cluster_id: object) -> None:
         """Raise ConfigError for a node of another cluster.
 
-        The first of several threads sets the id. It takes no lock, because a finalizer may run this method in the same thread.
+        The first of several threads sets the id. It takes no lock, because a finalizer may run this method in the
+        same thread.
         """
         if self.name and name != self.name:
             raise ConfigError(f"it is a node of cluster {name!r}, not of {self.name!r}; check the addresses")
@@ -54,9 +55,9 @@ class ClusterIdentity:
         if cluster_id and cluster_id != self._ids.setdefault(_OURS, cluster_id):
             if self._source:
                 raise ConfigError(
-                    f"it is a node of another cluster of that name: its id is {cluster_id}, and the data in {self._source} is of "
-                    f"{self.id}; "
-                    "correct the addresses in cluster.yaml, or move that directory away"
+                    f"it is a node of another cluster of that name: its id is {cluster_id}, and the data in "
+                    f"{self._source} is of {self.id}; correct the addresses in cluster.yaml, or move that "
+                    "directory away"
                 )
             raise ConfigError(
                 f"its cluster has the id {cluster_id}, and that of the other nodes {self.id}; check the addresses"

@@ -1,12 +1,12 @@
 """Requests that a transaction block sends in the background, whatever its own thread or task is doing.
 
-Heartbeats. A block that has had prepared branches for a while reports to every node that it is alive, until it ends or reaches
-its timeout. The resolver and the participants then do not abort it. A quick block sends none.
+Heartbeats. A block that has had prepared branches for a while reports to every node that it is alive, until it ends or
+reaches its timeout. The resolver and the participants then do not abort it. A quick block sends none.
 
 Releases. A block that is cancelled, or that cannot wait, still has to release its calls and locks.
 
-The requests have their own connections, which are opened on first use, and their own threads. So they are also sent while a large
-SQLite transaction blocks the event loop, and a cancellation does not reach them.
+The requests have their own connections, which are opened on first use, and their own threads. So they are also sent
+while a large SQLite transaction blocks the event loop, and a cancellation does not reach them.
 """
 
 from __future__ import annotations
@@ -83,7 +83,10 @@ class SideChannel:
         self._periods.pop(txid, None)
 
     def send(self, request: Request[object]) -> None:
-        """Run ``request`` in the background. If it fails, or too many are open, the reservations end at their timeout."""
+        """Run ``request`` in the background.
+
+        If it fails, or too many are open, the reservations end at their timeout.
+        """
         if len(self._requests) >= limits.BACKGROUND_REQUESTS_MAX:
             return
 

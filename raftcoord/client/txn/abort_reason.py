@@ -31,7 +31,10 @@ class AbortReason(NamedTuple):
 
 
 def explained(error: BaseException | None) -> AbortReason:
-    """The reason to record for a block that ends with ``error``. None: the application rolled it back without an exception."""
+    """The reason to record for a block that ends with ``error``.
+
+    None: the application rolled it back without an exception.
+    """
     found = _explained(error)
     text = found.reason[: limits.REASON_LENGTH_MAX].encode(errors="replace").decode()
     return found._replace(reason=text or _BY_THE_APPLICATION)

@@ -54,7 +54,8 @@ async def result_of(io: BlockIO, branch: Enlisted, protocol: SqlProtocol) -> Any
 
 
 class Answers(NamedTuple):
-    """``true``: the branches whose protocol returned True. ``refused``: the first branch that refused or was late, and why.
+    """``true``: the branches whose protocol returned True. ``refused``: the first branch that refused or was
+    late, and why.
 
     The branch is None if the time was over before. The error has no traceback, which would keep all connections alive.
     """
@@ -77,8 +78,8 @@ async def ask_all(
         return Answers([], (None, error.with_traceback(None)))
     await start_all(io, branches, protocol)
     true, refused = [], None
-    # Drivers that block have their turn while the others work. A SQLite file comes last: it refuses all other writers from then
-    # on.
+    # Drivers that block have their turn while the others work. A SQLite file comes last: it refuses all other writers
+    # from then on.
     for branch in sorted(branches, key=lambda each: (each.session.freezes, each.started)):
         if refused is not None and not branch.started:
             continue
@@ -100,8 +101,9 @@ def files_first(branches: Sequence[Enlisted]) -> list[Enlisted]:
 
 # -- what is remembered about connections -----------------------------------------------------------------------------
 #
-# Asking a branch whether it has only read costs a round trip, and mostly it has written. So a connection is asked in its first
-# transaction, again as long as it answers yes, and otherwise every ASK_EVERY-th time. A branch that is not asked is prepared.
+# Asking a branch whether it has only read costs a round trip, and mostly it has written. So a connection is asked in
+# its first transaction, again as long as it answers yes, and otherwise every ASK_EVERY-th time. A branch that is not
+# asked is prepared.
 
 ASK_EVERY: Final = 16
 
@@ -113,7 +115,9 @@ class ConnectionFacts:
 
     def __init__(self) -> None:
         self.places: dict[tuple[str, str], str] = {}
-        """(cluster, resource) -> the schema of raftcoord's tables (Dialect.place), if the connection was found to lead there."""
+        """(cluster, resource) -> the schema of raftcoord's tables (Dialect.place), if the connection was found
+        to lead there.
+        """
         self.writes = 0
         """For how many more transactions it is assumed to write."""
         self.always_ask = False

@@ -1,8 +1,8 @@
 """The participants that a program calls inside its own transaction (``tx.call``).
 
-A participant that has voted yes is prepared, and waits for the outcome. Every proposed outcome names the participants that may be
-prepared, and the nodes deliver it to them. If it is unknown whether a participant has prepared, the transaction can only be
-aborted.
+A participant that has voted yes is prepared, and waits for the outcome. Every proposed outcome names the participants
+that may be prepared, and the nodes deliver it to them. If it is unknown whether a participant has prepared, the
+transaction can only be aborted.
 
 The nodes do not know the other participants that hold a reservation, so the program has these released:
 
@@ -48,7 +48,10 @@ _REPEAT_PAUSE_S: Final = 0.02
 
 
 class Calls:
-    """The calls of one transaction. ``prepared``: participants that have voted yes. ``unsure``: those that may be prepared."""
+    """The calls of one transaction.
+
+    ``prepared``: participants that have voted yes. ``unsure``: those that may be prepared.
+    """
 
     def __init__(self, io: BlockIO, services: ClientServices, txid: TxId, rollback_only: RollbackOnly) -> None:
         self._io = io
@@ -138,7 +141,10 @@ class Calls:
         raise ParticipantUnavailable(message, self._txid, name, vote.cause, vote.code)
 
     async def _vote(self, name: str, payload: Payload, patience_s: float, left: float) -> Vote:
-        """The participant's vote. If the node is lost, another one asks again: a prepared participant repeats its yes."""
+        """The participant's vote.
+
+        If the node is lost, another one asks again: a prepared participant repeats its yes.
+        """
         io, began = self._io, self._io.time()
         lost: list[str] = []
         while True:
@@ -165,7 +171,10 @@ class Calls:
                 return vote
 
     async def _aborted_elsewhere(self, used: TxidUsed) -> Aborted:
-        """The exception for a txid that has a decision. Only this block can propose COMMIT, so the decision is ABORT."""
+        """The exception for a txid that has a decision.
+
+        Only this block can propose COMMIT, so the decision is ABORT.
+        """
         unexplained = Aborted(self._txid, str(used), None, AbortCause.DECIDED_ELSEWHERE)
         self._rollback_only.begin(unexplained)
         reason = AbortReason(str(used), AbortCause.DECIDED_ELSEWHERE)
@@ -205,7 +214,8 @@ class Calls:
     async def finish(self, names: tuple[str, ...], seconds: float) -> None:
         """Wait until these participants have carried out the outcome. An undecided transaction is aborted.
 
-        Raises LocalProtocolError if the node runs a release without this request, and another RaftcoordError after ``seconds``.
+        Raises LocalProtocolError if the node runs a release without this request, and another RaftcoordError after
+        ``seconds``.
         """
         await self._requests.ask(operations.FINISH, self._txid, names, seconds=seconds)
         self._finished.update(names)

@@ -1,4 +1,6 @@
-"""The common part of Transaction and AsyncTransaction, and a warning for calls inside a block that do not belong to it."""
+"""The common part of Transaction and AsyncTransaction, and a warning for calls inside a block that do not
+belong to it.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,10 @@ if TYPE_CHECKING:
     from raftcoord.client.txn.coordinator import ClientCoordinator
 
 _block: Final[ContextVar[ref[TransactionBlock] | None]] = ContextVar("raftcoord_open_block", default=None)
-"""The block that the current thread or task is in. A task that was started inside a block keeps it, even after its end."""
+"""The block that the current thread or task is in.
+
+A task that was started inside a block keeps it, even after its end.
+"""
 
 
 class TransactionBlock:
@@ -30,8 +35,9 @@ class TransactionBlock:
 
     @property
     def txid(self) -> TxId | None:
-        """The transaction's id. After you have read it, the nodes decide the transaction, even over one database, so that
-        ``client.resolve(txid)`` returns the outcome after any crash. None: a single database had already committed it.
+        """The transaction's id. After you have read it, the nodes decide the transaction, even over one database, so
+        that ``client.resolve(txid)`` returns the outcome after any crash. None: a single database had already
+        committed it.
         """
         return self._coordinator.txid
 
@@ -41,7 +47,9 @@ class TransactionBlock:
         return self._coordinator.outcome
 
     def mark_calls(self) -> Callable[[], None]:
-        """For integrations that undo their own savepoints: returns a function that takes back the calls made from here on."""
+        """For integrations that undo their own savepoints: returns a function that takes back the calls made
+        from here on.
+        """
         return self._coordinator.mark_calls()
 
     @property
@@ -88,8 +96,8 @@ def warn_inside(client: object, method: str) -> None:
     block = None if found is None else found()
     if block is not None and block._owner is client and not block.is_over:
         warnings.warn(
-            f"{method}() inside a transaction() block is a separate transaction: it is committed even if the block is rolled "
-            "back. Call it after the block, if the block has succeeded",
+            f"{method}() inside a transaction() block is a separate transaction: it is committed even if the block is "
+            "rolled back. Call it after the block, if the block has succeeded",
             RuntimeWarning,
             stacklevel=3,
         )

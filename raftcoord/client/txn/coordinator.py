@@ -1,28 +1,30 @@
 """Atomic commit over the connections of a program: the steps, and the meaning of each failure.
 
-The program coordinates. If it stops, the databases still have the prepared branches, named by our gid, and the ledger has the
-decision:
+The program coordinates. If it stops, the databases still have the prepared branches, named by our gid, and the ledger
+has the decision:
 
     before the first prepare        the databases roll back by themselves; nothing is in the ledger
     prepared, COMMIT not proposed   only this program could propose COMMIT, so the resolver rolls the branches back
-    COMMIT proposed, no answer      in doubt: branches are not touched; their connections are closed, so the resolver can act
-    COMMIT is recorded              success, whatever happens next; the resolver commits the branches that are still prepared
+    COMMIT proposed, no answer      in doubt: branches are not touched; their connections are closed, so the
+                                    resolver can act
+    COMMIT is recorded              success, whatever happens next; the resolver commits the branches that are
+                                    still prepared
     ABORT is recorded               the transaction was resolved before: roll back and raise Aborted
 
-Participants that were called (calls.py) are branches too. They are prepared when the call returns, and the nodes send them the
-outcome. A transaction with calls is always decided by the nodes.
+Participants that were called (calls.py) are branches too. They are prepared when the call returns, and the nodes send
+them the outcome. A transaction with calls is always decided by the nodes.
 
-A single branch whose txid was not read is committed by its own database, and the ledger has no record of it. The same goes for a
-single writer next to branches that have only read. Its txid is never shown, because ``resolve`` would return ABORTED for it.
-There are two exceptions. A txid that was read is decided by the nodes, even over one branch or none: the program may have stored
-it, and may ask for it after a crash. And MariaDB can lose a commit in one phase (``Dialect.commits_alone``), so its branches are
-always prepared.
+A single branch whose txid was not read is committed by its own database, and the ledger has no record of it. The same
+goes for a single writer next to branches that have only read. Its txid is never shown, because ``resolve`` would return
+ABORTED for it. There are two exceptions. A txid that was read is decided by the nodes, even over one branch or none:
+the program may have stored it, and may ask for it after a crash. And MariaDB can lose a commit in one phase
+(``Dialect.commits_alone``), so its branches are always prepared.
 
 Branches that have only read are not prepared. They stay open, with their locks and their snapshot, until the others are
 committed.
 
-After Ctrl-C or a cancellation nothing more is sent to any database: the connections are closed. The exception gets a note that
-says whether the transaction is committed. Called participants and locks are then released in the background.
+After Ctrl-C or a cancellation nothing more is sent to any database: the connections are closed. The exception gets a
+note that says whether the transaction is committed. Called participants and locks are then released in the background.
 
 From the first call or prepare until the end of the block, the nodes get heartbeats (transport/side_channel.py).
 So the resolver aborts the transaction only if the program is dead or paused, or its timeout has passed.
@@ -217,7 +219,10 @@ class ClientCoordinator:
             raise
 
     async def _free_locks(self, locks: TransactionLocks) -> None:
-        """Record an abort, which releases the locks at once. Otherwise the nodes do that when the timeout has passed."""
+        """Record an abort, which releases the locks at once.
+
+        Otherwise the nodes do that when the timeout has passed.
+        """
         try:
             await self._propose_abort()
         except GeneratorExit:
@@ -236,8 +241,8 @@ class ClientCoordinator:
         if self._resources and name not in self._resources:
             names = ", ".join(sorted(self._resources))
             raise ConfigError(
-                f"cluster.yaml names no resource {name!r}, so no resolver would finish that branch after a crash; its resources "
-                f"are {names}"
+                f"cluster.yaml names no resource {name!r}, so no resolver would finish that branch after a crash; its "
+                f"resources are {names}"
             )
         if self.is_over:
             raise LocalProtocolError("this transaction is over; begin a new one")
@@ -287,8 +292,8 @@ class ClientCoordinator:
         place = connection.places.get(leads_to)
         marks = await self._begin(session, gid, checked=place is not None)
         if marks and place is None and session.database.joins and not session.joined:
-            # The queries that verified the database have fixed the isolation level. The program may want to choose it, so begin
-            # again.
+            # The queries that verified the database have fixed the isolation level. The program may want to choose it,
+            # so begin again.
             await self._io.clean(session)
             await self._begin(session, gid, checked=True)
         if not marks:
@@ -306,7 +311,8 @@ class ClientCoordinator:
     async def _begin(self, session: BaseSession, gid: Gid, *, checked: bool) -> Marks:
         """Begin the branch, and wait if another transaction uses the file.
 
-        That is not left to SQLite: in an event loop, a statement that blocks would also stop the transaction that uses the file.
+        That is not left to SQLite: in an event loop, a statement that blocks would also stop the transaction that
+        uses the file.
         """
         until = self._io.time() + min(session.lock_wait_s, self.left())
         has_entered, failures = False, 0
@@ -519,9 +525,9 @@ class ClientCoordinator:
             if isinstance(error, NeverSent):
                 raise self._reason(error, branch) from None
             raise ConnectionLost(
-                f"{error}. Branch {branch.gid.branch!r} was the only one to commit, and its database has received the COMMIT. "
-                f"Look there in {patience_s:.1f} s whether it has. (A transaction whose txid is read inside the block is decided "
-                "by the nodes, and can be resolved)"
+                f"{error}. Branch {branch.gid.branch!r} was the only one to commit, and its database has received the "
+                f"COMMIT. Look there in {patience_s:.1f} s whether it has. (A transaction whose txid is read inside "
+                "the block is decided by the nodes, and can be resolved)"
             ) from None
         except BRANCH_ERRORS as error:
             await self._roll_back_all()
@@ -669,7 +675,8 @@ class ClientCoordinator:
         with contextlib.suppress(RaftcoordError):
             if names := self._calls.unfinished():
                 await self._calls.finish(names, max(self.left(), _RELEASE_S))
-        # The ledger shows the rest: databases that the resolver finishes, and all branches at a node of an earlier release.
+        # The ledger shows the rest: databases that the resolver finishes, and all branches at a node of an
+        # earlier release.
         waiting = {*self._left_to_resolver, *self._calls.unfinished()}
         while waiting and self.left() > 0:
             with contextlib.suppress(RaftcoordError):
@@ -679,7 +686,8 @@ class ClientCoordinator:
             await self._io.sleep(_POLL_S_MAX if waiting else 0)
         if waiting:
             _log.warning(
-                "transaction %s is decided, but %s had not carried out the outcome at its timeout; see raftcoord txn why %s",
+                "transaction %s is decided, but %s had not carried out the outcome at its timeout; see "
+                "raftcoord txn why %s",
                 self._txid,
                 ", ".join(sorted(waiting)),
                 self._txid,
@@ -697,7 +705,10 @@ class ClientCoordinator:
         return True
 
     def _release_later(self) -> None:
-        """Release in the background what the end of the block could not. A COMMIT that was proposed before still wins."""
+        """Release in the background what the end of the block could not.
+
+        A COMMIT that was proposed before still wins.
+        """
         txid, names, (reason, cause, branch, code) = self._txid, self._calls.names, self._why
         left = self._calls.unknown_to_nodes()
         holds_locks = self.locks is not None and self._stage is not CommitStage.PROPOSED

@@ -29,7 +29,9 @@ BRANCH_ERRORS: Final = (CannotPrepare, BranchEnded, SqlError, ConnectionLost)
 """The errors with which a protocol ends if the database refuses or does not answer."""
 
 _ANSWER_S_MIN: Final = 0.25
-"""Seconds that a database has for its answer even after the time of the block is over: the answer may be there already."""
+"""Seconds that a database has for its answer even after the time of the block is over: the answer may be
+there already.
+"""
 
 
 class BlockIO(OneProcess, abc.ABC):
@@ -55,7 +57,10 @@ class BlockIO(OneProcess, abc.ABC):
 
     @abc.abstractmethod
     async def run(self, session: Any, steps: Steps[_T]) -> _T:
-        """Run a protocol on the connection and return its result. Raises one of BRANCH_ERRORS, or what the protocol raises."""
+        """Run a protocol on the connection and return its result.
+
+        Raises one of BRANCH_ERRORS, or what the protocol raises.
+        """
 
     @abc.abstractmethod
     async def start(self, session: Any, steps: Steps[Any]) -> None:
@@ -84,14 +89,18 @@ class BlockIO(OneProcess, abc.ABC):
             await self.close(session)
 
     async def close_all(self, sessions: Iterable[Any]) -> None:
-        """Close each connection, even if that is interrupted several times. Raises the first interruption at the end."""
+        """Close each connection, even if that is interrupted several times.
+
+        Raises the first interruption at the end.
+        """
         left = list(sessions)
         first: BaseException | None = None
         tries = 0
         try:
             while left:
                 try:
-                    # Two loops, because a signal handler can run as a loop turns back, outside of the ``try`` in its body.
+                    # Two loops, because a signal handler can run as a loop turns back, outside of the ``try``
+                    # in its body.
                     while True:
                         if not left:
                             break

@@ -1,11 +1,11 @@
 """The locks of a transaction: ``client.transaction(locks=["order:4711"])`` and ``client.submit(..., locks=[...])``.
 
-They are held under the txid, and the ledger releases them when the transaction is complete (core/tables/locks.py). So the client
-neither renews nor releases them. If the transaction is not committed, the client records an abort, which releases them at once.
-If the program dies, the leader does that after the timeout of the transaction.
+They are held under the txid, and the ledger releases them when the transaction is complete (core/tables/locks.py). So
+the client neither renews nor releases them. If the transaction is not committed, the client records an abort, which
+releases them at once. If the program dies, the leader does that after the timeout of the transaction.
 
-A flow is a thread or task. If it does not know the outcome of its transaction, it continues under another number: otherwise it
-would seem to wait for itself when it wants the same locks again.
+A flow is a thread or task. If it does not know the outcome of its transaction, it continues under another number:
+otherwise it would seem to wait for itself when it wants the same locks again.
 """
 
 from __future__ import annotations
@@ -81,7 +81,10 @@ class TransactionLocks:
             raise
 
     async def take(self, requests: ClusterRequests, txid: TxId, left: Callable[[], float]) -> None:
-        """Take them for a transaction that this program decides. Raises NotLocked if they are not free in the time ``left``."""
+        """Take them for a transaction that this program decides.
+
+        Raises NotLocked if they are not free in the time ``left``.
+        """
         ttl_ms = min(milliseconds(max(left(), 0.0)) + limits.LOCK_TTL_MS_MIN, limits.LOCK_TTL_MS_MAX)
         lease, flow, called = str(txid), self._flow.number, ", ".join(self.names)
         args = (lease, self._new_number(), self.names, False, self._program, flow, ttl_ms, False, True)

@@ -5,12 +5,13 @@ The end of the transaction decides whether the function is repeated:
     aborted or declined                  repeat after a pause, if the cause is retryable
     unavailable, overloaded              repeat after a pause
     a transient error of a database      repeat after a pause; everything is rolled back by then (databases/failures.py)
-    in doubt                             resolve the transaction. Committed: return. Aborted: repeat. Unknown: raise InDoubt
+    in doubt                             resolve the transaction. Committed: return. Aborted: repeat. Unknown:
+                                         raise InDoubt
     the function took too long           raise: it would take as long again
     any other exception                  raise
 
-The next attempt starts when the called participants have released the reservations of the last one. Otherwise it could be refused
-because of these. A wait that reaches the timeout counts as an attempt.
+The next attempt starts when the called participants have released the reservations of the last one. Otherwise it could
+be refused because of these. A wait that reaches the timeout counts as an attempt.
 
 Only an InDoubt of this transaction is resolved. The function may also raise one of another transaction.
 """
@@ -131,8 +132,8 @@ class Attempt(Transaction):
         self._borrowed = ExitStack()
 
     def borrow(self, source: AbstractContextManager[_T], branch: str) -> _T:
-        """Take a connection from ``source``, such as ``pool.connection()``, and enlist it. It goes back when the transaction has
-        ended.
+        """Take a connection from ``source``, such as ``pool.connection()``, and enlist it. It goes back when the
+        transaction has ended.
         """
         if not isinstance(source, AbstractContextManager):
             raise LocalProtocolError(
@@ -165,7 +166,10 @@ class Attempt(Transaction):
         return result
 
     def _settled(self, doubt: InDoubt) -> Answer:
-        """The recorded outcome. If no node answers, raise ``doubt``: Unavailable would mean that nothing has happened."""
+        """The recorded outcome.
+
+        If no node answers, raise ``doubt``: Unavailable would mean that nothing has happened.
+        """
         try:
             return self._io.drive(self._services.requests.resolve(doubt.txid, self._coordinator.timeout))
         except RaftcoordError:
@@ -215,8 +219,8 @@ class AsyncAttempt(AsyncTransaction):
         """See Attempt.borrow. Here ``source`` is asynchronous, such as ``pool.acquire()``."""
         if not isinstance(source, AbstractAsyncContextManager):
             raise LocalProtocolError(
-                f"{type(source).__name__} is not an asynchronous context manager: pass pool.acquire() or pool.connection(), "
-                "enlist a connection with tx.enlist, or use Client for a synchronous pool"
+                f"{type(source).__name__} is not an asynchronous context manager: pass pool.acquire() or "
+                "pool.connection(), enlist a connection with tx.enlist, or use Client for a synchronous pool"
             )
         connection = await source.__aenter__()
 
@@ -251,7 +255,10 @@ class AsyncAttempt(AsyncTransaction):
 
 
 def _started(work: Callable[[AsyncAttempt], Awaitable[_T]], attempt: AsyncAttempt) -> Awaitable[_T]:
-    """The awaitable of ``work``. A plain function cannot have awaited ``tx.enlist`` or ``tx.call``, so it must not commit."""
+    """The awaitable of ``work``.
+
+    A plain function cannot have awaited ``tx.enlist`` or ``tx.call``, so it must not commit.
+    """
     result = _carried_out(work(attempt))
     if not isawaitable(result):
         raise LocalProtocolError(f"{name_of(work)} is not asynchronous; write it with `async def`, or use Client")

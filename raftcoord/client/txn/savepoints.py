@@ -22,8 +22,8 @@ _INTERRUPTED: Final = CannotPrepare(
 class Savepoints:
     """The savepoints of one transaction. Each is set in every branch, under the same name.
 
-    A branch that begins later gets the open ones, so that its work is undone with the others'. If a savepoint was not set or
-    undone everywhere, the transaction cannot be committed: the branches would disagree.
+    A branch that begins later gets the open ones, so that its work is undone with the others'. If a savepoint was not
+    set or undone everywhere, the transaction cannot be committed: the branches would disagree.
     """
 
     def __init__(self, io: BlockIO, branches: Sequence[Enlisted], calls: Calls, rollback_only: RollbackOnly) -> None:

@@ -1,15 +1,16 @@
-"""``client.snapshot(ledger=..., orders=...)``: reads over several databases that see a transaction in all of them, or in none.
+"""``client.snapshot(ledger=..., orders=...)``: reads over several databases that see a transaction in all of
+them, or in none.
 
 Each database takes its snapshot at a different moment. If one of them shows a transaction T and another does not, T was
-committed in the first before that one's moment, and in the other after its own. T was decided before it was committed anywhere,
-and its last branch was acknowledged after it was committed everywhere. So if the nodes are asked before the first snapshot and
-after the last one, T is
+committed in the first before that one's moment, and in the other after its own. T was decided before it was committed
+anywhere, and its last branch was acknowledged after it was committed everywhere. So if the nodes are asked before the
+first snapshot and after the last one, T is
 
     open in the first answer              it was decided before, and a branch had not acknowledged
     or recorded between the two answers   the second answer has all decisions that were made before the request
 
-These are few. Each branch leaves a mark in its own transaction, so a snapshot shows the mark if and only if it shows the branch.
-If the snapshots agree about these transactions, they agree about all. Otherwise new ones are taken.
+These are few. Each branch leaves a mark in its own transaction, so a snapshot shows the mark if and only if it shows
+the branch. If the snapshots agree about these transactions, they agree about all. Otherwise new ones are taken.
 
 Transactions that a recovery of the cluster has lost (core/tables/lost_range.py) may never be decided. There the
 prepared branches are listed before the snapshots: a branch that is still prepared then is missing in them.
@@ -95,7 +96,8 @@ class SnapshotCoordinator:
     async def end(self) -> None:
         """The block ended without an exception.
 
-        Raises LocalProtocolError if the block has ended a snapshot itself, Unavailable if a later commit was visible in one.
+        Raises LocalProtocolError if the block has ended a snapshot itself, Unavailable if a later commit was
+        visible in one.
         """
         self._io.answer_by = self._io.time() + _CHECK_S  # the reads may have taken all of the time
         await self._ending(self._finish())
@@ -131,9 +133,9 @@ class SnapshotCoordinator:
             pause = backoff(repeats, _PAUSE_S_MIN, _PAUSE_S_MAX)
             if self.left() <= pause:
                 raise Unavailable(
-                    f"{', '.join(self._names)} did not agree at any moment of {self._timeout:g} s, and nothing was read: "
-                    f"{why}. If it is always the same transaction, `raftcoord txn why` shows the reason. If not, there are "
-                    "too many commits at a time: try again with a longer timeout"
+                    f"{', '.join(self._names)} did not agree at any moment of {self._timeout:g} s, and nothing was "
+                    f"read: {why}. If it is always the same transaction, `raftcoord txn why` shows the reason. If not, "
+                    "there are too many commits at a time: try again with a longer timeout"
                 )
             if torn == torn_before:
                 await self._io.sleep(pause)
@@ -142,7 +144,10 @@ class SnapshotCoordinator:
             torn_before = torn
 
     async def _take(self) -> tuple[TxId | None, str]:
-        """Take a snapshot of each. Returns a transaction that only some of them show, and the reason to try again; "": none."""
+        """Take a snapshot of each.
+
+        Returns a transaction that only some of them show, and the reason to try again; "": none.
+        """
         open_before: WatchPage = await self._in_flight(None)
         wanted = await self._lost() if self._lost_until_ms() else {}
         for session in self._sessions:
@@ -215,8 +220,8 @@ class SnapshotCoordinator:
             await self._io.clean(session)
         if ended:
             raise LocalProtocolError(
-                f"the snapshot of {', '.join(ended)} was ended inside the block, by commit() or rollback(): what was read there "
-                "afterwards is of another moment. Leave that to the block"
+                f"the snapshot of {', '.join(ended)} was ended inside the block, by commit() or rollback(): what was "
+                "read there afterwards is of another moment. Leave that to the block"
             )
         if torn is not None:
             raise torn
@@ -234,11 +239,13 @@ def _no_snapshot(session: BaseSession, error: RaftcoordError) -> RaftcoordError:
 
 
 def checked(connections: Mapping[str, Any], resources: frozenset[str]) -> dict[Branch, Any]:
-    """``connections`` by the names of resources. Raises LocalProtocolError or ConfigError for what cannot be compared."""
+    """``connections`` by the names of resources. Raises LocalProtocolError or ConfigError for what cannot
+    be compared.
+    """
     if len(connections) < 2:
         raise LocalProtocolError(
-            "a snapshot needs two databases or more, each by the name of its resource: snapshot(ledger=..., orders=...). For "
-            "one database use a transaction with REPEATABLE READ"
+            "a snapshot needs two databases or more, each by the name of its resource: snapshot(ledger=..., "
+            "orders=...). For one database use a transaction with REPEATABLE READ"
         )
     if len({id(connection) for connection in connections.values()}) < len(connections):
         raise LocalProtocolError("one connection was given under two names; give each resource its own")

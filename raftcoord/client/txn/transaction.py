@@ -6,7 +6,8 @@
         ledger.execute(...)
         orders.cursor().execute(...)
 
-The rules are in coordinator.py. Between ``enlist`` and the end of the block, only the block's thread may use a connection.
+The rules are in coordinator.py. Between ``enlist`` and the end of the block, only the block's thread may use
+a connection.
 """
 
 from __future__ import annotations
@@ -44,8 +45,8 @@ class Transaction(TransactionBlock):
     (nothing is committed) or InDoubt (ask ``Client.resolve(tx.txid)``). If an exception leaves the block, everything is
     rolled back and the exception is raised.
 
-    ``txid``: its id. ``outcome``: what the ledger has recorded; None if there was nothing to record, because no database or
-    only one took part.
+    ``txid``: its id. ``outcome``: what the ledger has recorded; None if there was nothing to record, because no
+    database or only one took part.
     """
 
     def __init__(
@@ -73,11 +74,11 @@ class Transaction(TransactionBlock):
         """Let the database that ``connection`` leads to take part, and return the connection to work with.
 
         ``branch``: the name of the database below ``resources`` in cluster.yaml. The connection must be open, not in
-        autocommit mode, and in no transaction. The block commits or rolls back; do not do it yourself. The connection that is
-        returned is the same one, except for sqlite3: use the returned one there.
+        autocommit mode, and in no transaction. The block commits or rolls back; do not do it yourself. The connection
+        that is returned is the same one, except for sqlite3: use the returned one there.
 
-        If the database is not set up or cannot be reached, it raises LocalProtocolError, ConfigError or Unavailable, and
-        nothing was changed.
+        If the database is not set up or cannot be reached, it raises LocalProtocolError, ConfigError or Unavailable,
+        and nothing was changed.
         """
         name = self._check_enlistment(connection, branch)
         session = drivers.session(connection, name)
@@ -91,20 +92,20 @@ class Transaction(TransactionBlock):
         It has prepared by then, and gets the outcome of the block from the nodes, even if this program dies. Call each
         participant once. ``timeout``: seconds for its answer; None: what the block has left.
 
-        Raises Declined if it votes no, and Unavailable or Overloaded if it was not asked. It holds nothing then, and the block
-        can continue. Raises Aborted if it may have prepared and gave no answer: the block can only be aborted then. If a
-        savepoint is rolled back, the calls made after it are aborted at once.
+        Raises Declined if it votes no, and Unavailable or Overloaded if it was not asked. It holds nothing then, and
+        the block can continue. Raises Aborted if it may have prepared and gave no answer: the block can only be aborted
+        then. If a savepoint is rolled back, the calls made after it are aborted at once.
         """
         self._check_open()
         return self._io.drive(self._coordinator.call(participant, payload, timeout))
 
     @contextmanager
     def savepoint(self) -> Iterator[None]:
-        """A block inside the transaction. If an exception leaves it, its work is undone in every database, and the exception
-        is raised.
+        """A block inside the transaction. If an exception leaves it, its work is undone in every database, and the
+        exception is raised.
 
-        A connection that was enlisted inside stays in the transaction. If one of the databases cannot undo the work, the
-        whole transaction is aborted.
+        A connection that was enlisted inside stays in the transaction. If one of the databases cannot undo the work,
+        the whole transaction is aborted.
         """
         self._check_open()
         savepoints = self._coordinator.savepoints
@@ -123,9 +124,9 @@ class Transaction(TransactionBlock):
         A lock does not stop a program that lost it without noticing. With a fence, the database remembers the newest
         holder's number and raises LockLost for older ones. Nothing of the transaction is then committed.
 
-        ``lock``: an exclusive lock, not a shared one. None: all locks that this transaction holds. Call ``fence`` before
-        you read what you will change, and outside of savepoints. ``raftcoord lock init`` creates the table that it needs.
-        Transactions with the same fence run one after another.
+        ``lock``: an exclusive lock, not a shared one. None: all locks that this transaction holds. Call ``fence``
+        before you read what you will change, and outside of savepoints. ``raftcoord lock init`` creates the table that
+        it needs. Transactions with the same fence run one after another.
         """
         self._io.drive(self._coordinator.fence(branch, lock))
 
@@ -135,7 +136,9 @@ class Transaction(TransactionBlock):
         self._io.drive(self._coordinator.enlist(session))
 
     def name_again(self, session: DriverSession) -> None:
-        """For integrations: set the name of a branch again, after a ROLLBACK TO a savepoint that is older than the branch."""
+        """For integrations: set the name of a branch again, after a ROLLBACK TO a savepoint that is older
+        than the branch.
+        """
         self._io.drive(self._coordinator.name_again(session))
 
     def aborted(self, reason: str, branch: str) -> Aborted:
@@ -154,11 +157,11 @@ class Transaction(TransactionBlock):
 
 
 class AsyncTransaction(TransactionBlock):
-    """One transaction over asynchronous connections. ``AsyncClient.transaction()`` makes it; use it with ``async with``, in one
-    task.
+    """One transaction over asynchronous connections. ``AsyncClient.transaction()`` makes it; use it with
+    ``async with``, in one task.
 
-    It works as Transaction does, with ``await tx.enlist(...)``. A connection of sqlite3 may take part too; it blocks the
-    event loop while it works.
+    It works as Transaction does, with ``await tx.enlist(...)``. A connection of sqlite3 may take part too; it blocks
+    the event loop while it works.
     """
 
     def __init__(

@@ -471,7 +471,10 @@ def test_each_recovery_widens_the_gap(config: Config, backup: Path, tmp_path: Pa
 
 
 def test_the_new_log_reuses_no_entry_number(config: Config, backup: Path) -> None:
-    """Even if the same backup is restored twice. A watcher that has seen entry 9 would miss new entries with lower numbers."""
+    """Even if the same backup is restored twice.
+
+    A watcher that has seen entry 9 would miss new entries with lower numbers.
+    """
     lasts = []
     for name, at_ms in (("n2", NOW_MS), ("n3", NOW_MS + 60_000)):
         with archive.opened(backup) as (_, copy):
@@ -494,7 +497,10 @@ def test_a_second_recovery_never_moves_the_log_back(config: Config, backup: Path
 
 
 def test_after_a_horizon_in_the_future_missing_decisions_are_unknown(config: Config, tmp_path: Path) -> None:
-    """The horizon may have been lowered after the backup. Transactions committed after that must not be reported as aborted."""
+    """The horizon may have been lowered after the backup.
+
+    Transactions committed after that must not be reported as aborted.
+    """
     directory = made(config, "n1", entries=2)
     with closing(NodeDb.open(directory, cluster_name="demo", node="n1")) as db:
         ledger = ledger_of(db.load())
@@ -512,7 +518,9 @@ def test_after_a_horizon_in_the_future_missing_decisions_are_unknown(config: Con
 
 
 def test_a_later_log_without_an_applied_entry_is_not_used(config: Config) -> None:
-    """Figure 8 of the Raft paper: a leader of term 2 was cut off, while the lost nodes committed the entries of term 1."""
+    """Figure 8 of the Raft paper: a leader of term 2 was cut off, while the lost nodes committed the
+    entries of term 1.
+    """
     applied, cut_off = (survivors.survey(made(config, name, entries=5)) for name in ("n1", "n2"))
     last = applied.last.index
     applied = applied._replace(applied=last)
@@ -554,7 +562,10 @@ def test_the_disk_with_the_latest_log_is_used(config: Config) -> None:
 
 
 def test_entries_beyond_the_applied_ones_are_only_reported(config: Config) -> None:
-    """They, or others in their place, may have been committed. The time in a new txid may come from a program's clock."""
+    """They, or others in their place, may have been committed.
+
+    The time in a new txid may come from a program's clock.
+    """
     applied, proposed, recorded = (TxId.new(T.ms + ms) for ms in (50, 51, 52))
     directory = made(config, "n1", entries=4)
     with closing(NodeDb.open(directory, cluster_name="demo", node="n1")) as db:
@@ -582,8 +593,8 @@ def test_entries_beyond_the_applied_ones_are_only_reported(config: Config) -> No
 
 
 def test_a_power_failure_right_after_the_creation_can_be_recovered(config: Config) -> None:
-    """All nodes lost power, and two disks are destroyed. The log is complete, and node.db is from before the creation of the
-    cluster.
+    """All nodes lost power, and two disks are destroyed. The log is complete, and node.db is from before the creation
+    of the cluster.
     """
     directory, decided = made(config, "n1", entries=0), TxId.new(T.ms + 50)
     with closing(NodeDb.open(directory, cluster_name="demo", node="n1")) as db:
@@ -644,8 +655,8 @@ def test_a_disk_is_only_read(config: Config, tmp_path: Path) -> None:
 
 
 def test_archive_restores_from_a_read_only_disk_to_an_empty_machine(config: Config, tmp_path: Path) -> None:
-    """There is a node.db-wal, next to which SQLite would create node.db-shm. root can write anywhere, so the test compares the
-    files.
+    """There is a node.db-wal, next to which SQLite would create node.db-shm. root can write anywhere, so the test
+    compares the files.
     """
     left = tmp_path / "mnt"
     directory, decided = made(config, "n2", entries=4), TxId.new(T.ms + 50)

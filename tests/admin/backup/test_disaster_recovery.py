@@ -168,8 +168,8 @@ def test_a_commit_known_only_to_lost_nodes_is_not_treated_as_an_abort(town: Town
 
 @pytest.mark.nightly
 def test_an_uncommitted_proposal_of_a_cut_off_leader_is_not_a_decision(town: Town) -> None:
-    """The other nodes have aborted the transaction, and bank-a has the outcome. Then they are lost, and only the disk of the
-    old leader remains.
+    """The other nodes have aborted the transaction, and bank-a has the outcome. Then they are lost, and only the disk
+    of the old leader remains.
     """
     txid = TxId.new()
     town.prepare(txid)
@@ -269,8 +269,8 @@ def test_a_restored_backup_has_all_earlier_decisions_and_guesses_none(town: Town
 
 @pytest.mark.nightly
 def test_a_backup_under_load_contradicts_nothing_that_was_acknowledged_before_it(town: Town, tmp_path: Path) -> None:
-    """Every node is lost, and every bank has worked for a while after the backup. The audit reports only transactions that
-    need an operator.
+    """Every node is lost, and every bank has worked for a while after the backup. The audit reports only transactions
+    that need an operator.
     """
     town.cluster.start_all()
     for bank in town.files:

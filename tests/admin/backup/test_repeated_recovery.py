@@ -42,8 +42,8 @@ def run(directory: Path, test: Callable[[Cluster], Coroutine[Any, Any, None]]) -
 
 
 async def stored(cluster: Cluster) -> None:
-    """Wait until every node has applied the same entries and stored the changes in node.db. A new leader's first entry changes
-    nothing.
+    """Wait until every node has applied the same entries and stored the changes in node.db. A new leader's first entry
+    changes nothing.
     """
     await cluster.agreed()
     nodes = cluster.nodes.values()
@@ -106,7 +106,10 @@ def ledger(*recovery: int) -> Ledger:
     ],
 )
 def test_the_latest_recovery_counts_and_not_the_longest_gap(said: dict[str, int], has_missed_it: bool) -> None:
-    """One backup was restored twice, the second time with a shorter --ahead. Earlier releases do not number recoveries."""
+    """One backup was restored twice, the second time with a shorter --ahead.
+
+    Earlier releases do not number recoveries.
+    """
     here: Any = SimpleNamespace(_ledger=lambda: ledger(5, 0, 90))
     name: Any = "n2"
     with pytest.raises(Superseded) if has_missed_it else nullcontext():

@@ -109,8 +109,8 @@ def test_younger_markers_prove_nothing(bank: Bank) -> None:
 
 
 def test_transactions_from_a_restored_backup_are_not_contradictions(bank: Bank) -> None:
-    """The cluster had deleted them before the recovery, and their markers too. An operator who repeats such a change makes it
-    twice.
+    """The cluster had deleted them before the recovery, and their markers too. An operator who repeats such a change
+    makes it twice.
     """
     name, now_ms = new_name(), int(time.time() * 1000)
     older, complete, still_open = (TxId.new(now_ms - limits.RETENTION_MS_DEFAULT - ms) for ms in (9_000, 6_000, 3_000))

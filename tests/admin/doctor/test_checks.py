@@ -124,8 +124,8 @@ NOW_MS = 1_700_000_000_000
 
 
 def of_horizon(ahead_ms: int, retentions: tuple[int, ...] = (HOUR_MS, HOUR_MS, HOUR_MS), **clock: float) -> list[Row]:
-    """The rows for a horizon that is this far ahead of this machine's time. ``clock``: how far a node's clock is ahead of
-    that.
+    """The rows for a horizon that is this far ahead of this machine's time. ``clock``: how far a node's clock is
+    ahead of that.
     """
     names = [f"n{number}" for number in range(1, len(retentions) + 1)]
     answering = {

@@ -179,7 +179,9 @@ def test_a_submit_whose_fate_is_unknown_is_resolved_elsewhere_and_not_repeated(
 
 
 def test_nor_is_one_with_a_txid_that_the_caller_chose(client_of: ClientOf) -> None:
-    """A cluster without digests, in the middle of an upgrade, would call the txid used, and its caller would pay again."""
+    """A cluster without digests, in the middle of an upgrade, would call the txid used, and its caller
+    would pay again.
+    """
 
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, *others = nodes

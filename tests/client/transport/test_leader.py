@@ -1,4 +1,7 @@
-"""New requests go to the leader while it has room, and to all nodes when it has none. Against nodes that follow a script."""
+"""New requests go to the leader while it has room, and to all nodes when it has none.
+
+Against nodes that follow a script.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -28,7 +31,9 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def on_cluster(script: Script, leader: str = "n2") -> None:
-    """Three nodes that decide, and say that ``leader`` leads in term 1; "": that say nothing, as those of an earlier release."""
+    """Three nodes that decide, and say that ``leader`` leads in term 1; "": that say nothing, as those of an
+    earlier release.
+    """
 
     async def main() -> None:
         async with cluster() as nodes:
@@ -152,7 +157,9 @@ def test_requests_are_spread_over_all_nodes_while_the_leader_is_overloaded(clien
 
 
 def test_while_requests_are_dealt_none_goes_to_a_node_that_has_hung_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A submit that may have arrived there is not sent again, so its transaction would be aborted or in doubt for nothing."""
+    """A submit that may have arrived there is not sent again, so its transaction would be aborted or in doubt
+    for nothing.
+    """
     monkeypatch.setattr(thread_requests, "_POLL_S", 3600.0)
 
     async def script(nodes: list[ScriptedNode]) -> None:

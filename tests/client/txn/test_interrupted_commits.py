@@ -1,4 +1,6 @@
-"""Ctrl-C and cancellation at every step of a commit: the exception goes on and says what stands, and every connection ends."""
+"""Ctrl-C and cancellation at every step of a commit: the exception goes on and says what stands, and every
+connection ends.
+"""
 
 from __future__ import annotations
 
@@ -184,7 +186,10 @@ def check_note(course: Course, note: str) -> None:
 
 
 class InterruptAtLine:
-    """Raises KeyboardInterrupt before the ``left``-th line of the client. ``function``: where that was; "": there were fewer."""
+    """Raises KeyboardInterrupt before the ``left``-th line of the client.
+
+    ``function``: where that was; "": there were fewer.
+    """
 
     def __init__(self, left: int) -> None:
         self._left = left

@@ -27,7 +27,9 @@ class Slow(ScriptedIO):
 
 
 def commit(*, slow: str, seconds: float, before: float = 0.0, overlap: bool = False) -> None:
-    """A commit over NAMES with 10 s, of which ``before`` pass in the block, and ``seconds`` in the prepare of ``slow``."""
+    """A commit over NAMES with 10 s, of which ``before`` pass in the block, and ``seconds`` in the prepare
+    of ``slow``.
+    """
     io = Slow()
     io.slow, io.seconds = slow, seconds
     coordinator = ClientCoordinator(io, io.services, 10.0)

@@ -1,4 +1,6 @@
-"""Branches are prepared, and committed, all at once where their drivers can: who is told when, and who is waited for."""
+"""Branches are prepared, and committed, all at once where their drivers can: who is told when, and who
+is waited for.
+"""
 
 from __future__ import annotations
 

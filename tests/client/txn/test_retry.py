@@ -35,7 +35,8 @@ SERVING = {"node": "n1", "cluster": CLUSTER, "cluster_name": "demo", "leader": "
 class Program:
     """Work on a new SQLite file in each attempt, as for each attempt there is one in which nothing is locked.
 
-    ``fails``: what it raises, attempt by attempt. ``txids``: of the attempts so far. ``leaves``: called after the transaction.
+    ``fails``: what it raises, attempt by attempt. ``txids``: of the attempts so far. ``leaves``: called after the
+    transaction.
     """
 
     def __init__(self, directory: Path, *fails: BaseException) -> None:

@@ -1,4 +1,6 @@
-"""Transactions that hold locks: nobody else has them until every branch is complete, whoever decides it and whoever dies."""
+"""Transactions that hold locks: nobody else has them until every branch is complete, whoever decides it and
+whoever dies.
+"""
 
 from __future__ import annotations
 

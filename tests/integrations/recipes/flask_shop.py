@@ -21,7 +21,10 @@ app = Flask(__name__)
 
 
 def transactional(view: Callable[..., Any]) -> Callable[..., Response]:
-    """Commits when the view has returned, where an error still becomes the response. In a teardown it would be too late."""
+    """Commits when the view has returned, where an error still becomes the response.
+
+    In a teardown it would be too late.
+    """
 
     @wraps(view)
     def run(*args: Any, **kwargs: Any) -> Response:

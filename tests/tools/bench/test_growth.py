@@ -1,4 +1,6 @@
-"""The benchmark of growth: it counts what was answered, leaves nothing behind, and reports what it has when it is interrupted."""
+"""The benchmark of growth: it counts what was answered, leaves nothing behind, and reports what it has when it is
+interrupted.
+"""
 
 from __future__ import annotations
 

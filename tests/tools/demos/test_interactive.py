@@ -1,4 +1,6 @@
-"""``raftcoord demo --hold``: a user breaks its cluster over HTTP, and Ctrl-C ends it with an audit and leaves nothing."""
+"""``raftcoord demo --hold``: a user breaks its cluster over HTTP, and Ctrl-C ends it with an audit and
+leaves nothing.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""A node with an injected bug: ``python -m tests.tools.drills.broken_node CLUSTER_YAML NAME``, from the repository root.
+"""A node with an injected bug: ``python -m tests.tools.drills.broken_node CLUSTER_YAML NAME``, from the
+repository root.
 
 RAFTCOORD_BUG names one of BUGS, and RAFTCOORD_BUG_IN the module that runs with it [default: raftcoord.node].
 """

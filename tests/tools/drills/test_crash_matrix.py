@@ -47,7 +47,9 @@ def cli(*arguments: str) -> Any:
 def test_both_sides_are_equal_and_free_whatever_is_killed_wherever(
     record_property: Callable[[str, object], None], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Each pair and each driver that is here, a program killed at each point; a server of each kind killed at each point."""
+    """Each pair and each driver that is here, a program killed at each point; a server of each kind killed
+    at each point.
+    """
     report = run(DrillOptions(few=True, nodes=1))
     with capsys.disabled():
         for each in report.more["not_tested"]:

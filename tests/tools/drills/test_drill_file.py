@@ -152,7 +152,8 @@ def test_an_expectation_that_is_not_met_is_a_broken_promise_with_its_line(
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # the files of a broken drill are kept
     file = tmp_path / "mine.yaml"
     file.write_text(
-        "name: mine\nnodes: 1\nsteps:\n  - load: 10\n  - fault: kill-all\n  - expect: {commit_within_s: 0.2}\n  - wait: 600\n"
+        "name: mine\nnodes: 1\nsteps:\n  - load: 10\n  - fault: kill-all\n  - expect: {commit_within_s: "
+        "0.2}\n  - wait: 600\n"
     )
     code, output = cli("--file", str(file), "-o", "json")
     report = json.loads(output)

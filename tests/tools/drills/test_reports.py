@@ -56,7 +56,8 @@ def test_the_attempts_that_paid_nothing_are_named() -> None:
     assert paid(figures) == f"{said}; attempts that came to nothing and were repeated: 1 (1 aborted)"
     more = {**figures, "transactions": 6, "never_attempted": 3}
     assert paid(more) == (
-        f"{said}; attempts that came to nothing and were repeated: 4 (1 aborted, 3 refused before anything was attempted)"
+        f"{said}; attempts that came to nothing and were repeated: 4 (1 aborted, 3 refused before anything "
+        "was attempted)"
     )
     assert paid({**figures, "transactions": 2, "aborted": 0}) == said
     with pytest.raises(Halt, match="one committed transaction"):

@@ -1,11 +1,12 @@
-"""A general linearizability search for small histories. It tries every order of events, and stores the configurations that it has
-tried.
+"""A general linearizability search for small histories. It tries every order of events, and stores the configurations
+that it has tried.
 
-It follows Wing and Gong (1993), with Lowe's cache of configurations (2017): a call can take its next step after every call that
-returned before it has its answer. It shares only the record of a call with the checker. Its ledger is a machine with steps
-(write, pass the horizon, answer), and its log has a committed index that grows.
+It follows Wing and Gong (1993), with Lowe's cache of configurations (2017): a call can take its next step after every
+call that returned before it has its answer. It shares only the record of a call with the checker. Its ledger is a
+machine with steps (write, pass the horizon, answer), and its log has a committed index that grows.
 
-If an answer has no index, the search uses the smallest possible one, because later answers can only require a smaller one.
+If an answer has no index, the search uses the smallest possible one, because later answers can only require a
+smaller one.
 """
 
 from __future__ import annotations
@@ -18,8 +19,9 @@ from raftcoord.types import State, TxId, Verdict
 
 
 class Register(NamedTuple):
-    """A transaction: its verdict and the entry of that, the entry at which the horizon passed it, and the entry of the last
-    UNDECIDED."""
+    """A transaction: its verdict and the entry of that, the entry at which the horizon passed it, and the entry of the
+    last UNDECIDED.
+    """
 
     verdict: Verdict | None = None
     decided_at: int = 0

@@ -69,7 +69,8 @@ def test_two_outcomes_are_found_and_explained() -> None:
     found = violation(other, one)
     assert (found.kind, found.txid, found.operations) == ("two outcomes", TXID, (one, other))
     assert found.what == (
-        "client 0's submit (1 to 2) returned COMMITTED at term 1 index 5, and client 4's resolve (3 to 4.25) returned ABORTED"
+        "client 0's submit (1 to 2) returned COMMITTED at term 1 index 5, and client 4's resolve (3 to 4.25) "
+        "returned ABORTED"
     )
 
 
@@ -228,8 +229,8 @@ def test_a_decision_at_an_outdated_entry_is_found() -> None:
     found = violation(shown, late, told_late)
     assert found.kind == "out of order"
     assert found.what.endswith(
-        "client 7's status (4 to 5) returned COMMITTED at term 1 index 4, and the first call that can have written that "
-        "came later: client 0's submit (3)"
+        "client 7's status (4 to 5) returned COMMITTED at term 1 index 4, and the first call that can have written "
+        "that came later: client 0's submit (3)"
     )
     assert judged(shown, early, late, told_late).valid
 

@@ -1,8 +1,8 @@
 """Random small histories of a simulated ledger, which can then be falsified.
 
-The answers of ``played`` are right by construction. Commands are committed in the entries of one log, and each node has applied a
-prefix of it. A node answers like one of raftcoord: it returns a decision at once, even if its state is old, and UNDECIDED or
-FORGOTTEN only after a read barrier.
+The answers of ``played`` are right by construction. Commands are committed in the entries of one log, and each node has
+applied a prefix of it. A node answers like one of raftcoord: it returns a decision at once, even if its state is old,
+and UNDECIDED or FORGOTTEN only after a read barrier.
 """
 
 from __future__ import annotations

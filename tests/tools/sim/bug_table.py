@@ -1,9 +1,10 @@
 """How soon the simulator finds each planted bug: seeds until found, from several starts, and by which invariant.
 
-    python -m tests.tools.sim.bug_table [--plant NAME]... [--starts 5] [--limit 2000] [--nodes 3] [--jobs 2] [--json FILE]
+    python -m tests.tools.sim.bug_table [--plant NAME]... [--starts 5] [--limit 2000] [--nodes 3]
+        [--jobs 2] [--json FILE]
 
-Run it from the root of the repository. A seed counts only if it holds without the plant. The exit code is 1 if a plant was not
-found.
+Run it from the root of the repository. A seed counts only if it holds without the plant. The exit code is 1 if a plant
+was not found.
 """
 
 from __future__ import annotations
@@ -32,7 +33,9 @@ START_GAP: Final = 1_000_003
 """Between two starts: far more than a run takes."""
 
 CPU_S_MAX: Final = 60
-"""What one simulation may take (s of the processor, as others may use the machine as well) before it counts as a runaway."""
+"""What one simulation may take (s of the processor, as others may use the machine as well) before it counts
+as a runaway.
+"""
 
 RUNAWAY: Final = "runaway"
 
@@ -41,7 +44,9 @@ _SLIP: Final = re.compile(r"(AttributeError|NameError|UnboundLocalError)\(.*|Typ
 
 
 class Found(NamedTuple):
-    """``seeds`` None: not found. ``seed``: the one that found it, by ``invariant``. ``alarms``: seeds that fail without it."""
+    """``seeds`` None: not found. ``seed``: the one that found it, by ``invariant``. ``alarms``: seeds that
+    fail without it.
+    """
 
     seeds: int | None
     seed: int

@@ -1,7 +1,7 @@
 """Every injected bug that the simulator must find: the defects of PySyncObj, and mistakes in raftcoord's protocol.
 
-``PLANTS``: name -> what makes a context in which the product has that bug. Where tests/consensus has a plant that no healthy
-message survives, or one that needs another to be reached, this room has one of its own: here whole nodes run.
+``PLANTS``: name -> what makes a context in which the product has that bug. Where tests/consensus has a plant that no
+healthy message survives, or one that needs another to be reached, this room has one of its own: here whole nodes run.
 """
 
 from __future__ import annotations
@@ -84,7 +84,8 @@ def _of(module: dict[str, Any]) -> dict[str, Plant]:
 _HAZARDS: Final = {**_of(vars(hazards)), **_of(globals())}
 for unreached in (
     "h8_pickle_in_the_engine",  # a part of h8_pickle_on_the_wire; alone nothing comes to it
-    "h9_an_unknown_command_is_skipped",  # no log of a simulation has a command of a newer release: test_hazards.py has one
+    # no log of a simulation has a command of a newer release: test_hazards.py has one
+    "h9_an_unknown_command_is_skipped",
 ):
     del _HAZARDS[unreached]
 
@@ -101,6 +102,7 @@ PLANTS: Final[dict[str, Plant]] = {
 
 NODES: Final = {
     "H10 every vote counts": 5,  # of three, one vote beside its own makes a leader
-    "the leader counts what it has not synced": 1,  # more than one: what others hold was synced here before they were sent it
+    # more than one: what others hold was synced here before they were sent it
+    "the leader counts what it has not synced": 1,
 }
 """Of how many nodes the cluster is in which this bug can show, if not 3."""

@@ -144,4 +144,7 @@ TRANSACTIONS: dict[str, tuple[int, Plant]] = {
     ),
     "what is decided takes locks": (30, replacing((LockTable, "_may_take", _also_when_it_is_decided))),
 }
-"""With a seed that finds it. A fourth one is in missed_bugs.py: who aborts for a coordinator that is gone tells nobody."""
+"""With a seed that finds it.
+
+A fourth one is in missed_bugs.py: who aborts for a coordinator that is gone tells nobody.
+"""

@@ -1,7 +1,7 @@
 """Mistakes that the simulator was once blind to: found by somebody who planted what the other lists do not have.
 
-Each is a plant, as in protocol_bugs.py. What made the simulator see them is in docs/testing.md. Those that no simulation can
-reach are in ``UNSEEN``, with the reason and the test that sees them.
+Each is a plant, as in protocol_bugs.py. What made the simulator see them is in docs/testing.md. Those that no
+simulation can reach are in ``UNSEEN``, with the reason and the test that sees them.
 """
 
 from __future__ import annotations
@@ -146,7 +146,8 @@ UNSEEN["a newer put is dropped when an older one is stored"] = Unseen(
 
 UNSEEN["who aborts for a coordinator that is gone tells nobody, and the locks are free"] = Unseen(
     replacing((LockTable, "_may_have_prepared", lambda self, txid: ())),
-    "a coordinator must die between two votes while a participant that has voted is cut off: no seed of the first 40 has that",
+    "a coordinator must die between two votes while a participant that has voted is cut off: no seed of the "
+    "first 40 has that",
     "tests/core/test_lock_table.py::test_an_abort_goes_to_all_that_may_have_been_asked_whoever_proposes_it",
 )
 
@@ -240,7 +241,8 @@ def _any_session(self: Any, name: str, *, but: Any = None) -> Any:
 
 UNSEEN["a closed session is picked"] = Unseen(
     replacing((Sessions, "pick", _any_session)),
-    "a closing connection leaves the table in the next pass of the loop, and refuses by itself whatever is asked in between",
+    "a closing connection leaves the table in the next pass of the loop, and refuses by itself whatever is "
+    "asked in between",
     "tests/node/test_sessions.py::test_a_session_that_is_closing_is_not_picked",
 )
 

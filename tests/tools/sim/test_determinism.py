@@ -1,4 +1,6 @@
-"""The same seed is the same simulation: in this process, in another one, and whatever order Python gives to sets of strings."""
+"""The same seed is the same simulation: in this process, in another one, and whatever order Python gives to
+sets of strings.
+"""
 
 from __future__ import annotations
 

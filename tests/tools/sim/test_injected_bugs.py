@@ -1,7 +1,7 @@
 """Each invariant of the simulator finds an injected bug, in a simulation of a few virtual seconds.
 
-The faults are chosen for the bug and not drawn, so that one of the first seeds finds it. scripts/nightly hunts all injected bugs
-in simulations of the usual length, with drawn faults (test_injected_bug_search.py).
+The faults are chosen for the bug and not drawn, so that one of the first seeds finds it. scripts/nightly hunts all
+injected bugs in simulations of the usual length, with drawn faults (test_injected_bug_search.py).
 """
 
 from __future__ import annotations
@@ -66,7 +66,9 @@ def _lower_each_time(self: Any, index: int) -> int:
 
 
 class InjectedBug(NamedTuple):
-    """``faults``: what it takes to show; ``first``: the first seed, where few have the limits (small_limits.py) that show it."""
+    """``faults``: what it takes to show; ``first``: the first seed, where few have the limits (small_limits.py)
+    that show it.
+    """
 
     bug: Plant
     faults: Sequence[Fault] = ()
@@ -182,7 +184,9 @@ def test_the_simulator_finds_an_applied_proposal_without_an_answer() -> None:
 
 
 def test_every_invariant_has_an_injected_bug() -> None:
-    """In raftcoord/tools/sim the name of an invariant is the first literal text that ``must`` or ``violate`` receives."""
+    """In raftcoord/tools/sim the name of an invariant is the first literal text that ``must`` or
+    ``violate`` receives.
+    """
     found = set()
     for source in Path(raftcoord.tools.sim.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(source.read_text(encoding="utf-8"))):

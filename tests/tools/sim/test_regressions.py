@@ -1,7 +1,7 @@
 """Seeds that found bugs of raftcoord. Each holds now.
 
-What happens in a seed changes with the product and with the simulator, so it need not show the bug any more. Each bug has its own
-test.
+What happens in a seed changes with the product and with the simulator, so it need not show the bug any more. Each bug
+has its own test.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ FOUND = {
     48000739: "an alarm of the simulator's own: it expected a lowered horizon to be handed over again after a copy",
     49009705: "the same: it ignored that a delayed heartbeat reports a clock as it was before it was set back",
     348507007: "the same",
-    51002185: "tests/consensus/test_membership_storms.py::test_a_node_answers_what_it_proposed_before_its_log_gave_it_an_id",
+    51002185: (
+        "tests/consensus/test_membership_storms.py::test_a_node_answers_what_it_proposed_before_its_log_gave_it_an_id"
+    ),
     54000528: "an alarm of the simulator's own: it overlooked members that were stored by a write that failed",
     66005731: "the same: it tried to flip a bit in a segment of the journal that had no batch yet",
 }

@@ -19,7 +19,9 @@ SEEDS = range(1, 13)
 
 
 def mixed(seed: int) -> Settings:
-    """Settings that the seed draws: nodes, kind of participants, locks, databases, and programs that read snapshots of them."""
+    """Settings that the seed draws: nodes, kind of participants, locks, databases, and programs that read
+    snapshots of them.
+    """
     rng = random.Random(f"{seed}/mixed")
     settings = rng.choice((Settings(), sagas.settings, over_http.settings))
     if rng.random() < 0.5:
@@ -38,7 +40,10 @@ def test_a_mixed_seed_keeps_every_promise(seed: int) -> None:
 
 
 def test_a_moved_horizon_has_its_deadline_on_the_clock_of_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The clocks of drifting nodes begin hours ahead of the simulator's. A deadline in their past counts as a late answer."""
+    """The clocks of drifting nodes begin hours ahead of the simulator's.
+
+    A deadline in their past counts as a late answer.
+    """
     move_horizon, left_s = operators.move_horizon, []
 
     def observed(world: World, name: str, ahead_ms: int) -> None:

@@ -1,4 +1,6 @@
-"""A seed that breaks a promise is run again with fewer faults, and its timeline names the transaction and what came of it."""
+"""A seed that breaks a promise is run again with fewer faults, and its timeline names the transaction and
+what came of it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Reads over two databases in the simulator: no snapshot shows a transaction on one side, and each planted mistake is found."""
+"""Reads over two databases in the simulator: no snapshot shows a transaction on one side, and each planted
+mistake is found.
+"""
 
 from __future__ import annotations
 
