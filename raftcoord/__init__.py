@@ -20,6 +20,9 @@ There are two ways to run a transaction:
 committed and another attempt can succeed. `Client.submit_many` submits many transactions at a time. `AsyncClient` has
 the same methods for asyncio. `Clusters` and `AsyncClusters` choose one of several clusters by a key.
 
+`Client.run(work, key=...)` commits a request once, however often it is repeated. `step` declares a call of a foreign
+service that is undone if the transaction does not commit, and `task` declares work that follows the commit.
+
 Programs must also handle two other kinds of errors, each in its own way:
 
 - `Unavailable` and `Overloaded`: nothing was done. Try again.
@@ -40,6 +43,7 @@ from raftcoord.errors import (
     ForgottenTxid,
     Halt,
     InDoubt,
+    KeyReused,
     LocalProtocolError,
     LockLost,
     NotLocked,
@@ -48,7 +52,9 @@ from raftcoord.errors import (
     ParticipantUnavailable,
     ProtocolError,
     RaftcoordError,
+    Refused,
     RemoteProtocolError,
+    RequestInProgress,
     StorageError,
     Unavailable,
 )
@@ -68,6 +74,7 @@ if TYPE_CHECKING:
     from raftcoord.config import Config
     from raftcoord.databases.steps import ConnectionLost
     from raftcoord.participants.interface import NotPrepared, Participant, WrongCluster
+    from raftcoord.steps.functions import Step, Task, step, task
 
 COMMIT: Final = Verdict.COMMIT
 """Pass this to ``decide`` to commit a transaction."""
@@ -99,6 +106,7 @@ __all__ = [
     "ForgottenTxid",
     "Halt",
     "InDoubt",
+    "KeyReused",
     "LocalProtocolError",
     "Lock",
     "LockLost",
@@ -115,10 +123,14 @@ __all__ = [
     "Payload",
     "ProtocolError",
     "RaftcoordError",
+    "Refused",
     "RemoteProtocolError",
+    "RequestInProgress",
     "Snapshot",
     "State",
+    "Step",
     "StorageError",
+    "Task",
     "Transaction",
     "TxId",
     "Unavailable",
@@ -128,6 +140,8 @@ __all__ = [
     "WatchedOutcome",
     "WrongCluster",
     "__version__",
+    "step",
+    "task",
     "transactional",
     "txid_for",
 ]
@@ -152,6 +166,7 @@ _LAZY: Final = {
     "Participant": "raftcoord.participants.interface",
     "WatchedOutcome": "raftcoord.api.watches",
     "WrongCluster": "raftcoord.participants.interface",
+    **dict.fromkeys(("Step", "Task", "step", "task"), "raftcoord.steps.functions"),
     "transactional": "raftcoord.client.decorator",
     "txid_for": "raftcoord.client.keys",
 }

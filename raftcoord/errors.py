@@ -1,6 +1,7 @@
 """Errors. They tell a program whether anything was done, and who can fix the cause.
 
     Aborted       nothing was changed, on any participant
+    Refused       your own code refused the request; nothing was changed
     Declined      one participant did nothing; the transaction in which it was called is still open
     InDoubt       unknown: it has the txid; ask ``resolve(txid)`` later
     Unavailable   nothing was done; try again
@@ -41,6 +42,7 @@ __all__ = [
     "FutureTxid",
     "Halt",
     "InDoubt",
+    "KeyReused",
     "LocalProtocolError",
     "LockLost",
     "NoMember",
@@ -52,7 +54,9 @@ __all__ = [
     "ParticipantUnavailable",
     "ProtocolError",
     "RaftcoordError",
+    "Refused",
     "RemoteProtocolError",
+    "RequestInProgress",
     "StorageError",
     "Superseded",
     "TxidUsed",
@@ -182,6 +186,29 @@ class Aborted(RaftcoordError):
         self.code = code_of(reason) if isinstance(code, EllipsisType) else code
 
 
+class Refused(Exception):
+    """The base class for your application's refusals, such as a declined card. Raise it in a transaction or a step.
+
+        class CardDeclined(raftcoord.Refused):
+            status = 402
+
+    The transaction is rolled back and not retried, and the caller gets the exception unchanged. The ledger records the
+    abort with ``code`` and the message, so keep personal data out of the message. A step that raises it is not undone.
+    """
+
+    code: str = "Refused"
+    """The code of the abort: 1 to 40 letters, digits, '.', '_' or '-'. The default is the name of the class."""
+    status: int = 409
+    """The HTTP status with which the web integrations answer."""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if "code" not in vars(cls):
+            cls.code = re.sub("[^A-Za-z0-9_]", "", cls.__name__).lstrip("_")[:CODE_LENGTH_MAX] or "Refused"
+        elif isinstance(cls.code, str) and not is_code(cls.code):
+            raise ValueError(f"the code {cls.code!r} must have 1 to 40 letters, digits, '.', '_' or '-'")
+
+
 class Declined(RaftcoordError):
     """A participant that was called inside a transaction voted no. The transaction is still open.
 
@@ -277,6 +304,10 @@ class ParticipantUnavailable(Unavailable):
         self.code = code
 
 
+class RequestInProgress(Unavailable):
+    """Another transaction with the same key is still running, so this call did nothing. Repeat it later."""
+
+
 class NotYet(Unavailable):
     """Nothing was done, and a retry fails until an operator has done what the message says."""
 
@@ -317,6 +348,10 @@ class ProtocolError(RaftcoordError):
 
 class LocalProtocolError(ProtocolError):
     """The call was wrong, such as an argument that is not allowed. Nothing was changed."""
+
+
+class KeyReused(LocalProtocolError):
+    """The key was used for a request with another fingerprint. Nothing was done."""
 
 
 class NotTrusted(ConfigError):

@@ -658,6 +658,62 @@ class OutboxBounds:
     """How long the row of an unused key is kept (ms)."""
 
 
+# -- keys, steps and tasks --------------------------------------------------------------------------------------------
+
+REQUEST_KEY_LENGTH_MAX: Final = 255
+"""Characters of a request key, and of its scope. Both are in one index, which MariaDB limits to 3,072 bytes."""
+
+REQUEST_KEY_S_DEFAULT: Final = 7 * 24 * 3600.0
+REQUEST_KEY_S_MAX: Final = 100 * 365 * 24 * 3600.0
+"""How long a key and the history of its request are kept (s). A week covers retries after a long weekend."""
+
+REQUEST_RESULT_BYTES_MAX: Final = 1 << 20
+"""The stored result of a request. As hex digits it must fit into one statement."""
+
+STEP_VALUE_BYTES_MAX: Final = 1 << 16
+"""The arguments of a step or task, and the result of a step. A worker reads a page of them at a time."""
+
+STEPS_MAX: Final = 1_000
+"""Steps of one transaction. Their ids are listed in one statement."""
+
+FUNCTION_NAME_LENGTH_MAX: Final = 100
+"""Characters of the name of a step or task."""
+
+UNDO_AFTER_S_DEFAULT: Final = 60.0
+"""How long after its transaction's timeout the step of a dead program waits for a retry before it is undone (s)."""
+
+PROVIDER_KEY_S_DEFAULT: Final = 24 * 3600.0
+"""How long a provider remembers an idempotency key (s). Several payment providers promise 24 hours."""
+
+CLAIM_WAIT_MS: Final = 2_000
+"""How long an undo waits for a transaction that holds the step's claim, and pauses before it tries again (ms)."""
+
+JOB_LEASE_MS: Final = 15_000
+"""How long an undo or task stays with a worker that has died (ms). A running worker renews its leases."""
+
+JOB_RETRY_MS_MIN: Final = 1_000
+JOB_RETRY_MS_MAX: Final = 300_000
+"""The pause after the first failure of an undo or task, and the longest one (ms)."""
+
+JOB_UNSERVED_MS: Final = 5_000
+"""How long an undo or task is overdue before a worker without its function reports it (ms)."""
+
+JOB_PAGE_ROWS: Final = 500
+"""Rows that a worker reads or deletes with one statement."""
+
+WORKER_THREADS_DEFAULT: Final = 8
+"""Undos and tasks that one worker runs at a time."""
+
+WORKER_STOP_MS: Final = 8_000
+"""How long a worker that stops continues the work that is due (ms). `docker stop` kills after 10 s."""
+
+STEP_THREADS_MAX: Final = 1_024
+"""Threads in which asynchronous transactions wait for plain functions and for the home database."""
+
+HOME_IDLE_CONNECTIONS_MAX: Final = 8
+"""Unused connections to the home database that a client keeps open."""
+
+
 # -- clients and the leader ---------------------------------------------------------------------------------------
 LEADER_FULL: Final = 0.8
 """The share of its time for which a leader's event loop may compute before the leader counts as full. Followers that

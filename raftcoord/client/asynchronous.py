@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from raftcoord.client.txn.snapshots import AsyncSnapshot
     from raftcoord.client.txn.transaction import AsyncTransaction
     from raftcoord.config import Config
+    from raftcoord.databases.resource_config import ResourceConfig
 
 _T = TypeVar("_T")
 
@@ -74,6 +75,16 @@ def _load_transactions() -> None:
     for database in registry.DATABASES:
         for driver in database.drivers:
             driver.session_class()
+
+
+def _with_urls(resources: Iterable[ResourceConfig], urls: Mapping[str, str]) -> list[ResourceConfig]:
+    """``resources``, with the URLs that the program has passed for them or for others."""
+    from raftcoord.databases.resource_config import ResourceConfig
+
+    if not isinstance(urls, Mapping):
+        raise LocalProtocolError('give the resources as a mapping of names to URLs: {"orders": "postgresql://..."}')
+    given = {name: ResourceConfig.of_program(name, url) for name, url in urls.items()}
+    return list(({str(each.name): each for each in resources} | given).values())
 
 
 class AsyncClient(AsyncAdmin):
@@ -160,6 +171,11 @@ class AsyncClient(AsyncAdmin):
         grace: float = GRACE_S,
         prefer: str = LEADER,
         credentials: str | Path | None = None,
+        resources: Mapping[str, str] = MappingProxyType({}),
+        home: str | None = None,
+        worker: bool = False,
+        undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
+        key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
     ) -> Self:
         """A client of the cluster that cluster.yaml describes: its path, or the Config read from it. Raises
         ConfigError.
@@ -169,26 +185,34 @@ class AsyncClient(AsyncAdmin):
         its outcome and carries it out. ``prefer``: "leader", or "any" to stay with a node that is chosen at random.
         ``credentials``: for a cluster with TLS, the file with this program's certificate or token. The default is the
         file that RAFTCOORD_CREDENTIALS names, or one next to the certificates of cluster.yaml.
+
+        ``resources``: URLs of databases by name, which replace those of cluster.yaml for keys, steps and tasks.
+        ``home``: the resource that stores these. The default is the first one, and it stays the home if they
+        are reordered.
+        ``worker``: run undos and tasks in threads of this process. ``undo_after``: the seconds after its transaction's
+        timeout in which a retry can take over the step of a dead program. ``key_ttl``: the seconds for which a key is
+        kept, by default 7 days.
         """
         from raftcoord.config import Config  # it brings PyYAML, which a client by addresses does not need
         from raftcoord.storage.files import founded_in
 
         read = config if isinstance(config, Config) else Config.load(config)
         endpoints = [NodeAddress(node.client.host, node.client.port, node.name) for node in read.nodes]
-        resources = [each.name for each in read.resources]
+        databases = _with_urls(read.resources, resources)
         found, where = founded_in(node.data_dir for node in read.nodes)
         _load_transactions()
-        return cls(
+        client = cls(
             endpoints,
             cluster_name=read.cluster,
             cluster_id=found,
             source=str(where) if found else "",
             name=name,
-            resources=resources,
+            resources=[each.name for each in read.resources],
             grace=grace,
             prefer=prefer,
             keyring=keyring_for(read.tls, credentials),
         )
+        return client._with_home(databases, home, worker, undo_after, key_ttl)
 
     @classmethod
     def from_addresses(
@@ -199,17 +223,36 @@ class AsyncClient(AsyncAdmin):
         grace: float = GRACE_S,
         prefer: str = LEADER,
         credentials: str | Path | None = None,
+        resources: Mapping[str, str] = MappingProxyType({}),
+        home: str | None = None,
+        worker: bool = False,
+        undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
+        key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
     ) -> Self:
         """A client of the nodes whose client ports are at ``addresses``, each ``host:port``. Raises ConfigError.
 
-        ``grace``, ``prefer`` and ``credentials`` are those of ``from_config``.
+        The other arguments are those of ``from_config``.
         """
         from raftcoord.config import Address
 
         parsed = [Address.parse(address) for address in addresses]
         _load_transactions()
         endpoints = [NodeAddress(address.host, address.port) for address in parsed]
-        return cls(endpoints, name=name, grace=grace, prefer=prefer, keyring=keyring_for(None, credentials))
+        client = cls(endpoints, name=name, grace=grace, prefer=prefer, keyring=keyring_for(None, credentials))
+        return client._with_home(_with_urls((), resources), home, worker, undo_after, key_ttl)
+
+    def _with_home(
+        self, resources: Sequence[ResourceConfig], name: str | None, worker: bool, undo_after: float, key_ttl: float
+    ) -> Self:
+        from raftcoord.steps.home import Home
+        from raftcoord.steps.worker import StepWorker
+
+        home = self._settings.home = Home(resources, name, undo_after=undo_after, key_ttl=key_ttl)
+        if worker:
+            requests = weakref.ref(self._requests)
+            self._settings.worker = StepWorker(home, lambda: getattr(requests(), "loop", None))
+            self._settings.worker.start()
+        return self
 
     @classmethod
     def local(
@@ -218,6 +261,10 @@ class AsyncClient(AsyncAdmin):
         resources: Mapping[str, str] = MappingProxyType({}),
         *,
         name: str = "",
+        home: str | None = None,
+        worker: bool = False,
+        undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
+        key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
     ) -> Self:
         """See Client.local.
 
@@ -225,10 +272,15 @@ class AsyncClient(AsyncAdmin):
         """
         from raftcoord.processes.autostart import ensure_running
         from raftcoord.processes.supervisor import LocalSupervisor
+        from raftcoord.steps.setup import create_missing_marks
 
         config = ensure_running(directory, resources)
         assert config.path is not None
-        client = cls.from_config(config, name=name)
+        create_missing_marks(each for each in config.resources if each.name in resources)
+        client = cls.from_config(config, name=name, home=home, worker=worker, undo_after=undo_after, key_ttl=key_ttl)
+        assert client._settings.home is not None
+        client._settings.home.is_eager = True
+        client._settings.home.open_early()
         client._settings.supervisor = supervisor = LocalSupervisor(config.path)
         weakref.finalize(client, supervisor.close)
         supervisor.start()
@@ -256,6 +308,8 @@ class AsyncClient(AsyncAdmin):
                 ends.push_async_callback(self._wait_for_releases)
                 ends.push_async_callback(requests.acks.close)
                 ends.push_async_callback(self._locking.close)
+            if self._settings.worker is not None or getattr(self._settings.home, "opened", None) is not None:
+                ends.push_async_callback(asyncio.to_thread, self._settings.close_home)  # tasks may need this loop
 
     async def _wait_for_releases(self) -> None:
         time = self._requests.time
@@ -467,7 +521,15 @@ class AsyncClient(AsyncAdmin):
         return AsyncSnapshot(self, connections, timeout, self._requests.nodes.lost_until_ms)
 
     async def run(
-        self, work: Work[_T], *, attempts: int = ATTEMPTS, timeout: float = TIMEOUT_S, wait: str = "decided"
+        self,
+        work: Work[_T],
+        *,
+        attempts: int = ATTEMPTS,
+        timeout: float = TIMEOUT_S,
+        wait: str = "decided",
+        key: str | None = None,
+        scope: str = "",
+        fingerprint: object = None,
     ) -> _T:
         """Call ``work(tx)`` in a transaction, and again in a new one if nothing was committed. Returns the result
         of ``work``.
@@ -485,12 +547,19 @@ class AsyncClient(AsyncAdmin):
         Work on enlisted connections and calls of participants are undone before the next attempt; other work is not.
         ``attempts``: how many at most. ``timeout`` and ``wait``: as in ``transaction``, for each attempt. The pauses
         grow from 50 ms to 2 s.
+
+        ``key``: an idempotency key of 1 to 255 characters. The work is committed once, and every repeat returns the
+        stored result, even a concurrent one or one after InDoubt. The result must be storable, as for ``tx.step``.
+        ``scope``: separates the keys of different users. ``fingerprint``: any storable value that describes the
+        request; a repeat with another one raises KeyReused.
         """
         warn_inside(self, "run")
         self._requests.bind()
         from raftcoord.client.txn import retry
+        from raftcoord.client.txn.request import Request
 
-        return await retry.run_async(self, work, attempts, timeout, wait)
+        request = Request(self._services(), key, scope=scope, fingerprint=fingerprint)
+        return await retry.run_async(self, work, attempts, timeout, wait, request)
 
     async def admit(self, txid: TxId, timeout: float) -> str:
         """The cluster's id.
@@ -546,7 +615,7 @@ class AsyncClient(AsyncAdmin):
         requests = self._requests
         decide = deciding(self, _DECIDE, requests)
         return ClientServices(
-            self._settings, requests, decide, self._side_channel, self.events, requests.complete_later
+            self._settings, requests, decide, self._side_channel, self.events, requests.complete_later, in_loop=True
         )
 
 

@@ -12,6 +12,7 @@ from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.deadlines import ATTEMPTS, TIMEOUT_S
 from raftcoord.client.txn.retry import AsyncAttempt, Attempt
+from raftcoord.errors import LocalProtocolError
 
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
@@ -42,7 +43,13 @@ def transactional(work: Callable[Concatenate[Attempt, _P], _T], /) -> Callable[C
 
 
 @overload
-def transactional(*, attempts: int = ATTEMPTS, timeout: float = TIMEOUT_S, wait: str = DECIDED) -> Transactional: ...
+def transactional(
+    *,
+    attempts: int = ATTEMPTS,
+    timeout: float = TIMEOUT_S,
+    wait: str = DECIDED,
+    key: Callable[..., str | None] | None = None,
+) -> Transactional: ...
 
 
 def transactional(
@@ -52,6 +59,7 @@ def transactional(
     attempts: int = ATTEMPTS,
     timeout: float = TIMEOUT_S,
     wait: str = DECIDED,
+    key: Callable[..., str | None] | None = None,
 ) -> Any:
     """Run a function in a transaction, and again if nothing was committed and another attempt can succeed.
 
@@ -63,7 +71,10 @@ def transactional(
 
     The caller passes a Client, and the function receives the transaction in its place. A coroutine function takes an
     AsyncClient and is awaited. With options: ``@transactional(attempts=3)``; they are those of AsyncClient.run.
+    ``key``: a function that computes the key from the caller's arguments, such as ``lambda order: order.id``.
     """
+    if key is not None and not callable(key):
+        raise LocalProtocolError("key must be a function of the arguments, because each request needs its own key")
 
     def decorate(work: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(work)
@@ -72,7 +83,13 @@ def transactional(
                 return work(tx, *args, **kwargs)
 
             attempt.__qualname__ = name_of(work)  # for error messages
-            return client.run(attempt, attempts=attempts, timeout=timeout, wait=wait)
+            return client.run(
+                attempt,
+                attempts=attempts,
+                timeout=timeout,
+                wait=wait,
+                key=None if key is None else key(*args, **kwargs),
+            )
 
         return begin
 

@@ -79,6 +79,11 @@ class Client(Admin):
         grace: float = GRACE_S,
         prefer: str = LEADER,
         credentials: str | Path | None = None,
+        resources: Mapping[str, str] = MappingProxyType({}),
+        home: str | None = None,
+        worker: bool = False,
+        undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
+        key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
     ) -> Self:
         """A client of the cluster that cluster.yaml describes: its path, or the Config read from it. Raises
         ConfigError.
@@ -88,8 +93,28 @@ class Client(Admin):
         its outcome and carries it out. ``prefer``: "leader", or "any" to stay with a node that is chosen at random.
         ``credentials``: for a cluster with TLS, the file with this program's certificate or token. The default is the
         file that RAFTCOORD_CREDENTIALS names, or one next to the certificates of cluster.yaml.
+
+        ``resources``: URLs of databases by name, which replace those of cluster.yaml for keys, steps and tasks.
+        ``home``: the resource that stores these. The default is the first one, and it stays the home if they
+        are reordered.
+        ``worker``: run undos and tasks in threads of this process. ``undo_after``: the seconds after its transaction's
+        timeout in which a retry can take over the step of a dead program. ``key_ttl``: the seconds for which a key is
+        kept, by default 7 days.
         """
-        return cls(AsyncClient.from_config(config, name=name, grace=grace, prefer=prefer, credentials=credentials))
+        return cls(
+            AsyncClient.from_config(
+                config,
+                name=name,
+                grace=grace,
+                prefer=prefer,
+                credentials=credentials,
+                resources=resources,
+                home=home,
+                worker=worker,
+                undo_after=undo_after,
+                key_ttl=key_ttl,
+            )
+        )
 
     @classmethod
     def from_addresses(
@@ -100,13 +125,29 @@ class Client(Admin):
         grace: float = GRACE_S,
         prefer: str = LEADER,
         credentials: str | Path | None = None,
+        resources: Mapping[str, str] = MappingProxyType({}),
+        home: str | None = None,
+        worker: bool = False,
+        undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
+        key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
     ) -> Self:
         """A client of the nodes whose client ports are at ``addresses``, each ``host:port``. Raises ConfigError.
 
-        ``grace``, ``prefer`` and ``credentials`` are those of ``from_config``.
+        The other arguments are those of ``from_config``.
         """
         return cls(
-            AsyncClient.from_addresses(addresses, name=name, grace=grace, prefer=prefer, credentials=credentials)
+            AsyncClient.from_addresses(
+                addresses,
+                name=name,
+                grace=grace,
+                prefer=prefer,
+                credentials=credentials,
+                resources=resources,
+                home=home,
+                worker=worker,
+                undo_after=undo_after,
+                key_ttl=key_ttl,
+            )
         )
 
     @classmethod
@@ -116,6 +157,10 @@ class Client(Admin):
         resources: Mapping[str, str] = MappingProxyType({}),
         *,
         name: str = "",
+        home: str | None = None,
+        worker: bool = False,
+        undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
+        key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
     ) -> Self:
         """A client of a cluster with one node in ``directory``, for the programs of this machine. No
         cluster.yaml is needed.
@@ -128,8 +173,15 @@ class Client(Admin):
 
         ``resources``: the URLs of your databases, by the names for ``enlist``. Raises ConfigError if the directory
         already has another database under one of the names. A new password is accepted.
+
+        It creates its tables in the databases. If the user of a URL may not, the ConfigError contains the SQL. The
+        other arguments are those of ``from_config``.
         """
-        return cls(AsyncClient.local(directory, resources, name=name))
+        return cls(
+            AsyncClient.local(
+                directory, resources, name=name, home=home, worker=worker, undo_after=undo_after, key_ttl=key_ttl
+            )
+        )
 
     def __enter__(self) -> Self:
         return self
@@ -141,6 +193,7 @@ class Client(Admin):
         """Close all connections. Open calls in other threads end as InDoubt or Unavailable."""
         if self._requests.is_forked() or not self._closing.acquire(blocking=False):
             return
+        self._settings.close_home()  # first, because tasks may use this client
         self._requests.stop()
         until = monotonic() + limits.RELEASE_WAIT_MS / 1000
         while self._side_channel.is_busy and monotonic() < until:
@@ -353,7 +406,17 @@ class Client(Admin):
 
         return Snapshot(self, connections, timeout, self._requests.nodes.lost_until_ms)
 
-    def run(self, work: Work[_T], *, attempts: int = ATTEMPTS, timeout: float = TIMEOUT_S, wait: str = "decided") -> _T:
+    def run(
+        self,
+        work: Work[_T],
+        *,
+        attempts: int = ATTEMPTS,
+        timeout: float = TIMEOUT_S,
+        wait: str = "decided",
+        key: str | None = None,
+        scope: str = "",
+        fingerprint: object = None,
+    ) -> _T:
         """Call ``work(tx)`` in a transaction, and again in a new one if nothing was committed. Returns the result
         of ``work``.
 
@@ -370,11 +433,18 @@ class Client(Admin):
         Work on enlisted connections and calls of participants are undone before the next attempt; other work is not.
         ``attempts``: how many at most. ``timeout`` and ``wait``: as in ``transaction``, for each attempt. The pauses
         grow from 50 ms to 2 s.
+
+        ``key``: an idempotency key of 1 to 255 characters. The work is committed once, and every repeat returns the
+        stored result, even a concurrent one or one after InDoubt. The result must be storable, as for ``tx.step``.
+        ``scope``: separates the keys of different users. ``fingerprint``: any storable value that describes the
+        request; a repeat with another one raises KeyReused.
         """
         warn_inside(self, "run")
         from raftcoord.client.txn import retry
+        from raftcoord.client.txn.request import Request
 
-        return retry.run(self, work, attempts, timeout, wait)
+        request = Request(self._services(), key, scope=scope, fingerprint=fingerprint)
+        return retry.run(self, work, attempts, timeout, wait, request)
 
     def cluster_id(self, *, timeout: float = TIMEOUT_S) -> str:
         """The cluster's id: 16 hexadecimal digits. Raises Unavailable if no node answers within ``timeout`` seconds."""

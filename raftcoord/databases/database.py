@@ -175,6 +175,24 @@ class OutboxSql(NamedTuple):
     """The same inside a transaction that stays open, for connections through a pooler."""
 
 
+class StepSql(NamedTuple):
+    """SQL for keys, steps and tasks (raftcoord/steps/). The defaults are those of a file with one writer at a time."""
+
+    identity: str = "SELECT file FROM pragma_database_list WHERE name = 'main'"
+    """A query whose result is the same for all connections to one database, and differs for any other."""
+    insert_new: Callable[[str, str, int | None], str] = lambda into, values, wait_ms: (
+        f"INSERT INTO {into} VALUES ({values}) ON CONFLICT DO NOTHING"
+    )
+    """Inserts a row unless its key exists. Arguments: the table with its columns, the values, and how long this
+    statement may wait for a lock (ms; None: as the connection is set).
+    """
+    taken: frozenset[str] = frozenset()
+    """Error codes with which ``insert_new`` reports that the key exists. The transaction continues after them."""
+    denied: frozenset[str] = frozenset()
+    """Error codes: the user lacks a right."""
+    has_one_writer: bool = True
+
+
 @dataclass(frozen=True)
 class Statements:
     """SQL that participants, drills, benchmarks and tests use outside of branches."""
@@ -193,6 +211,7 @@ class Statements:
     """None: the database cannot prepare transactions by itself."""
     own: ParticipantSql = field(default_factory=ParticipantSql)
     outbox: OutboxSql = field(default_factory=OutboxSql)
+    steps: StepSql = field(default_factory=StepSql)
 
 
 class ServerNotInstalled(Exception):

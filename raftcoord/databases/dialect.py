@@ -80,6 +80,11 @@ class Dialect(abc.ABC):
         """The cause of an abort after this error. REFUSED means that the same transaction would fail again."""
         return AbortCause.OTHER
 
+    def can_prepare(self) -> Steps[bool]:
+        """Whether the server's settings allow prepared branches. Without them, a branch can read, or commit alone."""
+        yield from ()
+        return True
+
     def has_only_read(self, gid: Gid) -> Steps[bool]:
         """Whether the branch certainly has nothing to commit. Raises CannotPrepare or BranchEnded."""
         yield from ()

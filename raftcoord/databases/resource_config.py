@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlsplit
 
-from raftcoord._internal.strict_yaml import expand, holds_variable
+from raftcoord._internal.strict_yaml import escape, expand, holds_variable
 from raftcoord.databases import registry
 from raftcoord.databases.database import Database
 from raftcoord.errors import ConfigError, LocalProtocolError
@@ -39,6 +39,17 @@ class ResourceConfig:
     written: str = field(repr=False)
     place: str = field(default="", repr=False, compare=False)
     directory: Path = field(default=Path(), repr=False, compare=False)
+
+    @classmethod
+    def of_program(cls, name: str, url: object) -> ResourceConfig:
+        """A resource whose URL a program has passed. It has no variables, and a path is relative to the working
+        directory. Raises ConfigError or LocalProtocolError.
+        """
+        if not isinstance(url, str):
+            raise LocalProtocolError(f"the resource {name!r} is a {type(url).__name__}: give the URL of its database")
+        resource = cls(Branch(name), escape(url), directory=Path.cwd())
+        resource.check()
+        return resource
 
     def check(self) -> None:
         """Raise ConfigError for a mistake that does not depend on the values of variables."""

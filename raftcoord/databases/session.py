@@ -143,6 +143,10 @@ class DriverSession(BaseSession):
         """
         return False
 
+    def leave_autocommit(self) -> None:
+        """Make a connection that raftcoord has opened fit for a branch. Raises ConnectionLost."""
+        self.connection.autocommit = False
+
     def enter(self) -> None:
         """Prepare the connection for a branch, before its first statement."""
 

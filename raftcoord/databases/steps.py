@@ -168,6 +168,10 @@ class NotSetUp(CannotPrepare):
     """The database is not set up for branches. An operator can fix that."""
 
 
+class PrepareDisabled(NotSetUp):
+    """The server allows no prepared transactions. Its branches can only read, or commit alone."""
+
+
 class Occupied(CannotPrepare):
     """Another transaction is in the way. The same work may succeed later."""
 

@@ -401,7 +401,7 @@ class _InGreenlet(ClusterRequests):
         self._async = client._services()
 
     def _services(self) -> ClientServices:
-        return self._async._replace(requests=self, decide=self._decide)
+        return self._async._replace(requests=self, decide=self._decide, wait=await_only)
 
     async def send(self, request: Request[_T]) -> _T:
         return await_only(self._async.requests.send(request))

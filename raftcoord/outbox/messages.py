@@ -25,7 +25,7 @@ from raftcoord.databases.database import Database
 from raftcoord.databases.failures import _codes
 from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession, execute
 from raftcoord.databases.sqlite.recorder import Recorder
-from raftcoord.databases.steps import ConnectionLost, SqlError, Steps, text_of
+from raftcoord.databases.steps import ConnectionLost, SqlError, Statement, Steps, text_of
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Payload, TxId, checked_name
 
@@ -101,6 +101,27 @@ async def put_async(connection: Any, topic: str, key: str, body: Payload) -> str
     return message.id
 
 
+class PendingMessage:
+    """A message of ``tx.publish``, which the transaction writes itself. Raises LocalProtocolError for invalid input."""
+
+    def __init__(self, topic: str, key: str, body: Payload) -> None:
+        self._topic, self._key, self._json = checked_topic(topic), _checked_key(key), _as_json(body)
+        self.id = str(TxId.new())
+
+    def insert(self, database: Database, schemas: list[str]) -> Steps[None]:
+        """Write it in a branch. ``schemas``: the result of ``schemas_with_outbox``."""
+        where = f"'{self._topic}', {literal(database, self._key)}"
+        for sql in _statements(database, schemas, _NewMessage(self.id, where, literal(database, self._json))):
+            yield Statement(sql, given=True)
+
+    def delete(self, database: Database, schemas: list[str]) -> Steps[None]:
+        """Delete it in the same branch. The query takes no locks, unlike a DELETE by a column without an index."""
+        table = f"{schemas[0] if schemas else database.dialect.home}{TABLE}"
+        sql = f"SELECT number FROM {table} WHERE topic = '{self._topic}' AND id = '{self.id}'"
+        for (number,) in (yield Statement(sql, reads=True)).rows:
+            yield Statement(f"DELETE FROM {table} WHERE number = {int(number)}", given=True)
+
+
 @contextmanager
 def note_missing_tables() -> Iterator[None]:
     """Add a note to the driver's error if a table of the outbox is missing."""
@@ -119,11 +140,12 @@ def ensure_tables(session: DriverSession) -> None:
     try:
         execute(session, f"SELECT number FROM {session.dialect.home}{TABLE} LIMIT 1", reads=True)
     except SqlError:
-        for sql in _create_tables(session.database, session.run(session.dialect.make_home())):
+        for sql in table_statements(session.database, session.run(session.dialect.make_home())):
             execute(session, sql)
 
 
-def _create_tables(database: Database, schema: str) -> Iterator[str]:
+def table_statements(database: Database, schema: str) -> Iterator[str]:
+    """The statements that create the tables. ``schema``: with a dot, or ""."""
     # The name does not begin with raftcoord_: a SQLite branch does not record changes of tables with that prefix.
     outbox = database.statements.outbox
     name, key = outbox.name.format(limits.NAME_LENGTH_MAX), outbox.name.format(KEY_LENGTH_MAX)

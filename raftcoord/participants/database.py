@@ -32,6 +32,7 @@ from raftcoord import limits
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import sanitize
 from raftcoord._internal.user_code import run_to_end
+from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.api.payloads import checked_result
 from raftcoord.core import participant as table
 from raftcoord.core.participant import TABLE, Action, Ask, BranchState
@@ -67,7 +68,7 @@ from raftcoord.participants.records import (
     ThreadSessions,
     answer_within,
 )
-from raftcoord.participants.stored import DoesNotFit, StoredBranch
+from raftcoord.participants.stored import StoredBranch
 from raftcoord.participants.typed import reader_of
 from raftcoord.participants.votes import VoteNo
 from raftcoord.types import Payload, TxId, Vote, VoteKind, checked_cluster_id, checked_name

@@ -142,7 +142,7 @@ def _write_config(directory: Path, resources: Mapping[str, str]) -> Config:
         write_local_config(directory, 1, name or "local")
     config = Config.load(path)
     known = {str(each.name): each for each in config.resources}
-    urls = {name: _absolute_url(name, url) for name, url in resources.items()}
+    urls = {name: ResourceConfig.of_program(name, url).url() for name, url in resources.items()}
     for name, url in urls.items():
         _check_options(ResourceConfig(Branch(name), strict_yaml.escape(url), directory=directory))
     changed = {name: strict_yaml.escape(url) for name, url in urls.items() if not _leads_to(known.get(name), url)}
@@ -203,15 +203,6 @@ def _locations(resource: ResourceConfig, environ: Mapping[str, str]) -> set[obje
     kind = registry.of_url(url)
     assert kind is not None
     return kind.place.locations(url)
-
-
-def _absolute_url(name: str, url: object) -> str:
-    """The URL with an absolute path: that of an SQLite file is relative to the working directory of the program."""
-    if not isinstance(url, str):
-        raise LocalProtocolError(f"the resource {name!r} is a {type(url).__name__}: give the URL of its database")
-    resource = ResourceConfig(Branch(name), strict_yaml.escape(url), directory=Path.cwd())
-    resource.check()
-    return resource.url()
 
 
 def _quoted(text: str) -> str:

@@ -12,7 +12,7 @@ import os
 import threading
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 
@@ -33,6 +33,8 @@ from raftcoord.participants.worker import Worker
 from raftcoord.resolver import serve
 from raftcoord.resolver.listing import make_marks
 from raftcoord.resolver.resource import Resource
+from raftcoord.steps.home import Home, homes_among
+from raftcoord.steps.worker import StepWorker
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.telemetry.events import Applied
 from raftcoord.testing import forks
@@ -133,11 +135,19 @@ class OneNodeCluster:
         self._relay.planned.clear()
 
     def settle(self) -> None:
-        """Wait until every decision is carried out in the databases. Raises Unavailable if that is not possible."""
+        """Wait until every decision is carried out in the databases, then run all undos and tasks without their delays.
+
+        Raises Unavailable if that is not possible, for example because an undo or task raises an exception.
+        """
         self._check_open()
         for each in serve.once(self.config) if self.config.resources else ():
             if each.trouble:
                 raise Unavailable(f"resource {each.name} ({each.where}): {each.trouble}")
+        for resource in homes_among(self.config.resources)[0]:
+            with closing(Home([resource])) as home:
+                if left := StepWorker(home).run_pending():
+                    reasons = "; ".join(f"{job.name}: {job.last_error or 'it has not run'}" for job in left)
+                    raise Unavailable(f"undos or tasks are unfinished ({reasons})")
 
     # -- how it runs --------------------------------------------------------------------------------------------------
 

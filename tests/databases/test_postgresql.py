@@ -201,16 +201,21 @@ def test_work_that_cannot_be_prepared_aborts_with_the_reason(
 
 
 @pytest.mark.slow("starts a server with a setting of its own")
-def test_max_prepared_transactions_0_is_an_error_of_enlist_with_its_fix(client: Client) -> None:
+def test_max_prepared_transactions_0_is_an_error_of_the_prepare_with_its_fix(client: Client) -> None:
     server = DatabaseServer("postgresql", settings={"max_prepared_transactions": "0"})
     try:
         server.start()
         connection = psycopg.connect(server.url())
-        with (
-            client.transaction() as tx,
-            pytest.raises(ConfigError, match=r"max_prepared_transactions is 0.*ALTER SYSTEM SET"),
-        ):
-            tx.enlist(connection, "bank")
+        session = drivers.connect(server.url())
+        session.run(session.dialect.create_marks())
+        session.close()
+
+        def write(tx: Any) -> None:
+            assert tx.txid  # so that the branch is prepared
+            tx.enlist(connection, "bank").execute("CREATE TABLE orders ()")
+
+        with pytest.raises(ConfigError, match=r"max_prepared_transactions is 0.*ALTER SYSTEM SET"):
+            client.run(write)
         assert connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
         session = drivers.connect(server.url())
         (finding, *_) = session.run(session.database.checks.check())

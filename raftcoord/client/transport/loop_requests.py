@@ -58,6 +58,8 @@ class LoopRequests(ClusterRequests):
         self.loop = loop
         if settings.supervisor is not None:
             settings.supervisor.start()  # the client may have been made before a fork
+        if settings.worker is not None:
+            settings.worker.start()
         self._deadlines = Deadlines(loop)
         self.acks = AsyncAckBatcher(loop, self._complete)
         self._runtime = _LoopRuntime(loop)

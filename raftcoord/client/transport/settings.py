@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from raftcoord._internal.env import Env
 from raftcoord.errors import ConfigError
 from raftcoord.tls.keyring import Keyring
 from raftcoord.types import TxId
+
+if TYPE_CHECKING:
+    from raftcoord.steps.home import Home
+    from raftcoord.steps.worker import StepWorker
 
 _OURS: Final = "ours"
 
@@ -91,6 +95,8 @@ class ClientSettings:
     env: Env
     is_simulated: bool = False
     supervisor: Supervisor | None = None
+    home: Home | None = None
+    worker: StepWorker | None = None
 
     def new_txid(self) -> TxId:
         """A new txid. In a simulation it depends only on the seed."""
@@ -106,3 +112,10 @@ class ClientSettings:
         """Stop restarting the processes of ``Client.local``, if this client does."""
         if self.supervisor is not None:
             self.supervisor.close()
+
+    def close_home(self) -> None:
+        """Let the worker finish the work that is due, and close the connections to the home database. It blocks."""
+        if self.worker is not None:
+            self.worker.close()
+        if self.home is not None:
+            self.home.close()

@@ -15,7 +15,10 @@ from raftcoord.errors import (
     NotLocked,
     Overloaded,
     ParticipantUnavailable,
+    Refused,
     Unavailable,
+    is_code,
+    with_code,
 )
 
 _BY_THE_APPLICATION: Final = "rolled back by the application"
@@ -48,6 +51,9 @@ def _explained(error: BaseException | None) -> AbortReason:
             return AbortReason(error.reason, error.cause, error.branch, error.code)
         case Declined() | ParticipantUnavailable():
             return AbortReason(str(error), error.cause, error.participant, error.code)
+        case Refused():
+            code = error.code if is_code(error.code) else Refused.code
+            return AbortReason(with_code(str(error) or "refused", code), AbortCause.REFUSED, None, code)
         case Deadlock():
             return AbortReason(str(error), AbortCause.DEADLOCK)
         case NotLocked() | LockLost():

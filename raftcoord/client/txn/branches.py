@@ -24,6 +24,8 @@ class Enlisted:
         self.gid = gid
         self.place = place
         self.facts = facts
+        self.is_internal = False
+        """raftcoord has opened the connection, because the program has not enlisted the home database."""
         self.touched = False
         """PREPARE was sent to it, or is about to be."""
         self.prepared = False
@@ -111,7 +113,7 @@ ASK_EVERY: Final = 16
 class ConnectionFacts:
     """Facts about a connection that its next transactions use again. They are valid while the connection lives."""
 
-    __slots__ = ("always_ask", "places", "writes")
+    __slots__ = ("always_ask", "home", "is_checked", "places", "writes")
 
     def __init__(self) -> None:
         self.places: dict[tuple[str, str], str] = {}
@@ -122,6 +124,10 @@ class ConnectionFacts:
         """For how many more transactions it is assumed to write."""
         self.always_ask = False
         """It could not be prepared, which does not matter if it has only read."""
+        self.home: object = None
+        """The Store to whose database it was found to lead."""
+        self.is_checked = False
+        """Its server was asked whether it can prepare at all."""
 
     def is_due(self) -> bool:
         """Whether to ask it now. Counts this transaction."""

@@ -5,17 +5,23 @@ belong to it.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import ContextVar, Token
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import ref
 
+from raftcoord.client.txn.services import ClientServices
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Branch, Outcome, TxId
 
 if TYPE_CHECKING:
     from raftcoord.client.txn.coordinator import ClientCoordinator
+    from raftcoord.client.txn.home_branch import HomeBranch
+    from raftcoord.client.txn.request import Request
+    from raftcoord.databases.session import BaseSession
+
+_T = TypeVar("_T")
 
 _block: Final[ContextVar[ref[TransactionBlock] | None]] = ContextVar("raftcoord_open_block", default=None)
 """The block that the current thread or task is in.
@@ -27,8 +33,17 @@ A task that was started inside a block keeps it, even after its end.
 class TransactionBlock:
     """A ``with`` block around one transaction."""
 
-    def __init__(self, client: object, coordinator: ClientCoordinator) -> None:
+    def __init__(
+        self, client: object, services: ClientServices, coordinator: ClientCoordinator, request: Request | None
+    ) -> None:
         self._coordinator = coordinator
+        self._services = services
+        self._request = request
+        self._home: HomeBranch | None = None
+        self.before_work: Callable[[], None] | None = None
+        """For integrations with their own savepoints: called before each step, task and message."""
+        if request is not None and request.has_key:
+            self._home_branch()
         self._entered = False
         self._owner = client
         self._token: Token[ref[TransactionBlock] | None] | None = None
@@ -47,10 +62,10 @@ class TransactionBlock:
         return self._coordinator.outcome
 
     def mark_calls(self) -> Callable[[], None]:
-        """For integrations that undo their own savepoints: returns a function that takes back the calls made
-        from here on.
+        """For integrations that undo their own savepoints: returns a function that takes back the calls, steps, tasks
+        and messages from here on.
         """
-        return self._coordinator.mark_calls()
+        return self._coordinator.mark()
 
     @property
     def is_over(self) -> bool:
@@ -60,6 +75,60 @@ class TransactionBlock:
     def wait_for_completion(self) -> None:
         """For integrations: end this block as if it had been created with ``wait="completed"``."""
         self._coordinator.wait_for_completion()
+
+    def _home_branch(self) -> HomeBranch:
+        if self._home is None:
+            from raftcoord.client.txn.home_branch import HomeBranch
+            from raftcoord.client.txn.request import Request
+
+            request = self._request or Request(self._services)
+            self._coordinator.home = self._home = HomeBranch(self._coordinator, self._services, request)
+        return self._home
+
+    def _home_for_work(self) -> HomeBranch:
+        self._check_open()
+        if self.before_work is not None:
+            self.before_work()
+        return self._home_branch()
+
+    def store_result(self, result: _T) -> _T:
+        """For integrations: set the result that is stored with the key.
+
+        Returns it as a repeat of the request gets it.
+        """
+        has_key = self._request is not None and self._request.has_key
+        return self._home_branch().store_result(result) if has_key else result
+
+    async def _enlist(self, session: BaseSession) -> None:
+        if self._home is not None:
+            await self._home.before_enlist(session.branch)
+        if session.freezes and (home := self._services.settings.home) is not None and home.wants_tables:
+            # The tables cannot be created once this transaction has locked the file.
+            await self._home_branch().request.call(home.try_open)
+        await self._coordinator.enlist(session)
+
+    async def _end(self, is_ok: bool, error: BaseException | None) -> None:
+        """Commit or roll back a transaction that uses the home. A block without a Request also undoes its steps."""
+        home = self._home_branch()
+        request, failure = home.request, error
+        try:
+            await (self._coordinator.commit() if is_ok else self._coordinator.abandon(error))
+            if is_ok:
+                request.committed()
+        except BaseException as raised:
+            failure = raised
+            raise
+        finally:
+            home.release()
+            must_undo = self._request is None and request.must_undo(failure)
+            del failure  # its traceback has this frame
+            if must_undo:
+                await request.call(request.undo)
+
+    def _ending(self, is_ok: bool, error: BaseException | None) -> Coroutine[Any, Any, None]:
+        if self._home is not None:
+            return self._end(is_ok, error)
+        return self._coordinator.commit() if is_ok else self._coordinator.abandon(error)
 
     def _enter(self) -> None:
         if self._entered:

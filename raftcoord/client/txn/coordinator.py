@@ -36,7 +36,7 @@ import contextlib
 import enum
 import logging
 from collections.abc import Callable, Coroutine
-from typing import Any, Final
+from typing import Any, Final, Protocol, TypeVar
 
 from raftcoord import limits
 from raftcoord._internal.backoff import backoff
@@ -72,6 +72,7 @@ from raftcoord.databases.steps import (
     NeverSent,
     NotSetUp,
     Occupied,
+    PrepareDisabled,
     SqlError,
     Steps,
     Unpreparable,
@@ -88,10 +89,13 @@ from raftcoord.errors import (
     Overloaded,
     ParticipantUnavailable,
     RaftcoordError,
+    Refused,
     Unavailable,
 )
 from raftcoord.telemetry.events import Acknowledged, Asking, Decided, Deciding, Delivering
 from raftcoord.types import Branch, Outcome, Payload, State, TxId, Verdict, checked_branch
+
+_T = TypeVar("_T")
 
 _POLL_S_MIN: Final = 0.002
 _POLL_S_MAX: Final = 0.05
@@ -119,6 +123,23 @@ class CommitStage(enum.Enum):
     PROPOSED = "whether it is committed is not known; resolve it, which tells"
     ABORTED = "it is aborted, and the resolver rolls back its prepared branches"
     COMMITTED = "it is committed, and the resolver finishes the other branches"
+
+
+class HomeHooks(Protocol):
+    """The rows of a transaction in the home database (home_branch.py)."""
+
+    @property
+    def position(self) -> int:
+        """The number of steps, tasks and messages so far."""
+
+    def take_back(self, position: int) -> None:
+        """Undo those from ``position`` on, at the end of the transaction."""
+
+    async def branch_begun(self, branch: Enlisted) -> None:
+        """Called before the branch has savepoints or work of the program."""
+
+    async def before_prepare(self) -> None:
+        """Write the remaining rows."""
 
 
 class ClientCoordinator:
@@ -168,8 +189,10 @@ class ClientCoordinator:
         """The reason to record if it is aborted."""
         self._left_to_resolver: tuple[str, ...] = ()
         """The databases that this program could not commit after the decision."""
-        self.savepoints = Savepoints(io, self._branches, self._calls, self._rollback_only)
+        self.savepoints = Savepoints(io, self._branches, self.mark, self._rollback_only)
         self._fences = Fences(io, txid, self._rollback_only)
+        self.home: HomeHooks | None = None
+        """Set once the transaction has a key, a step, a task or a message."""
 
     @property
     def txid(self) -> TxId | None:
@@ -254,7 +277,7 @@ class ClientCoordinator:
                 raise LocalProtocolError(
                     f"this connection is enlisted already, as branch {each.gid.branch!r}; enlist each connection once"
                 )
-            if each.gid.branch == name:
+            if each.gid.branch == name and not each.is_internal:
                 raise LocalProtocolError(f"a branch {name!r} is already enlisted; give each connection its own name")
         return name
 
@@ -276,7 +299,10 @@ class ClientCoordinator:
                 session.check_fit()
         try:
             try:
-                await self._enlist(session, self._cluster)
+                branch = await self._enlist(session, self._cluster)
+                if (home := self.home) is None and self.savepoints.are_open:
+                    await self._io.run(session, self.savepoints.catch_up())
+                self._branches.append(branch)
             except BRANCH_ERRORS as error:
                 await (self._io.close if isinstance(error, ConnectionLost) else self._io.clean)(session)
                 raise refusal(error, f"branch {session.branch!r} was not enlisted") from None
@@ -285,8 +311,58 @@ class ClientCoordinator:
         except BaseException:  # Ctrl-C, for example: whether the last statement has arrived is not known
             await self._io.close_all([session])
             raise
+        if home is not None:
+            await self._set_up(branch, home)
 
-    async def _enlist(self, session: BaseSession, cluster: str) -> None:
+    async def _set_up(self, branch: Enlisted, home: HomeHooks) -> None:
+        """Write the home's rows before the open savepoints, which must not undo what is older than they are."""
+        interrupted = CannotPrepare("enlisting a connection failed or was interrupted", AbortCause.OTHER)
+        self._rollback_only.begin(interrupted)
+        try:
+            await home.branch_begun(branch)
+            await self.run_in(branch, self.savepoints.catch_up())
+        except RaftcoordError as error:
+            self.set_rollback_only(error)
+            self._rollback_only.end(interrupted)
+            raise
+        self._rollback_only.end(interrupted)
+
+    def branch_named(self, name: str) -> Enlisted | None:
+        """The branch of that resource, if it is enlisted."""
+        return next((each for each in self._branches if each.gid.branch == name), None)
+
+    async def run_in(self, branch: Enlisted, steps: Steps[_T]) -> _T:
+        """Run a protocol in a branch. If it fails or is interrupted, the transaction can only be rolled back."""
+        interrupted = CannotPrepare("a statement of raftcoord was interrupted", AbortCause.OTHER)
+        self._rollback_only.begin(interrupted)
+        branch.session.taken_back()
+        try:
+            result = await self._io.run(branch.session, steps)
+        except BRANCH_ERRORS as error:
+            self._rollback_only.set(error, branch)
+            self._rollback_only.end(interrupted)
+            raise self._reason(error, branch) from error.__cause__
+        self._rollback_only.end(interrupted)
+        return result
+
+    def set_rollback_only(self, error: RaftcoordError) -> None:
+        """Abort the transaction at its end, even if the program catches ``error``."""
+        reason = explained(error)
+        self._rollback_only.set(Aborted(self._txid, reason.reason, reason.branch, reason.cause, reason.code))
+
+    def check_can_commit(self) -> None:
+        """Raise Aborted if the transaction is rollback-only, or its timeout has passed."""
+        if (failure := self._rollback_only.failure()) is not None:
+            raise self._reason(failure.error, failure.branch)
+        if self.left() <= 0:
+            raise self.aborted(f"its timeout of {self.timeout:g} s had passed", cause=AbortCause.TIMEOUT)
+
+    async def discard(self, branch: Enlisted) -> None:
+        """Roll one branch back, and continue without it."""
+        await self._roll_back(branch)
+        self._branches.remove(branch)
+
+    async def _enlist(self, session: BaseSession, cluster: str) -> Enlisted:
         gid = Gid(cluster, self._txid, session.branch)
         connection, leads_to = connection_facts(session), (cluster, session.branch)
         place = connection.places.get(leads_to)
@@ -305,8 +381,7 @@ class ClientCoordinator:
             place = await self._io.run(session, session.dialect.place())
             if marks is Marks.NAMED:
                 connection.places[leads_to] = place
-        await self.savepoints.catch_up(session)
-        self._branches.append(Enlisted(session, gid, place, connection))
+        return Enlisted(session, gid, place, connection)
 
     async def _begin(self, session: BaseSession, gid: Gid, *, checked: bool) -> Marks:
         """Begin the branch, and wait if another transaction uses the file.
@@ -351,9 +426,16 @@ class ClientCoordinator:
         self._side_channel.start_heartbeats(self._txid, self.left())
         return await self._calls.call(participant, payload, timeout, self.left())
 
-    def mark_calls(self) -> Callable[[], None]:
-        """A function that takes back the calls made from here on, for the savepoints of an integration."""
-        return self._calls.mark()
+    def mark(self) -> Callable[[], None]:
+        """A function that takes back the calls, steps, tasks and messages from here on. It does not block."""
+        take_back_calls, position = self._calls.mark(), 0 if self.home is None else self.home.position
+
+        def take_back() -> None:
+            take_back_calls()
+            if self.home is not None and not self.is_over:
+                self.home.take_back(position)
+
+        return take_back
 
     # -- fences -------------------------------------------------------------------------------------------------------
 
@@ -438,9 +520,8 @@ class ClientCoordinator:
             await self._free_locks(self.locks)
 
     async def _commit(self) -> None:
-        self._is_local = _can_commit_alone(self._branches)
-        if self._must_record:
-            self._is_local = False
+        if self.home is None:
+            self._choose_local(self._branches)
         for branch in self._branches:
             branch.session.taken_back()
             try:
@@ -451,6 +532,14 @@ class ClientCoordinator:
         await self._fences.verify()
         if failure := self._rollback_only.failure():
             await self._give_up(*failure)
+        if self.home is not None:
+            try:
+                await self.home.before_prepare()
+            except RaftcoordError as error:
+                self._why = explained(error)
+                await self._abandon(error)
+                raise
+            self._choose_local(self._branches)
         await self._find_readers()
         if not self._is_local:
             await self._prepare_all()
@@ -462,10 +551,12 @@ class ClientCoordinator:
     async def _abandon(self, because: BaseException | None = None) -> None:
         """Roll back.
 
-        The abort is recorded if a participant waits for it, or if the program has read the txid and may resolve it.
+        The abort is recorded if a participant waits for it, if the program has read the txid and may resolve it, or
+        for Refused.
         """
         await self._roll_back_all()
-        if self._calls.unfinished() or (self._must_record and not _is_outage(because)):
+        must_record = self._must_record or isinstance(because, Refused)
+        if self._calls.unfinished() or (must_record and not _is_outage(because)):
             await self._record_abort()
 
     async def _record_abort(self) -> None:
@@ -489,12 +580,25 @@ class ClientCoordinator:
         """Branches that have only read need not be prepared, and a single writer next to them needs no decision."""
         if self._is_local:  # there is one branch at most
             return
-        if asked := worth_asking(self._branches):
+        if asked := worth_asking(self._branches) or await self._unpreparable():
             self._readers = await self._ask_all(asked, self._has_only_read)
             remember_readers(asked, self._readers)
-            self._is_local = _can_commit_alone(self._writers())
-            if self._must_record:
-                self._is_local = False
+            self._choose_local(self._writers())
+
+    def _choose_local(self, writers: list[Enlisted]) -> None:
+        """Set the flag first, and then check the other one: see ``txid``."""
+        self._is_local = _can_commit_alone(writers)
+        if self._must_record:
+            self._is_local = False
+
+    async def _unpreparable(self) -> list[Enlisted]:
+        """The branches that would be prepared without a question although their server cannot prepare."""
+        unchecked = [each for each in self._branches if each.session.dialect.tells_reads and not each.facts.is_checked]
+        able = await self._ask_all(unchecked, lambda branch: branch.session.dialect.can_prepare()) if unchecked else []
+        for branch in unchecked:
+            branch.facts.is_checked = True
+            branch.facts.always_ask |= branch not in able
+        return worth_asking(self._branches) if len(able) < len(unchecked) else []
 
     def _has_only_read(self, branch: Enlisted) -> Steps[bool]:
         branch.session.check_work()
@@ -640,15 +744,16 @@ class ClientCoordinator:
 
     async def _roll_back_all(self) -> None:
         for branch in self._branches:
-            if branch.ended:
-                continue
-            session = branch.session
-            try:
-                await self._io.run(session, session.dialect.rollback(branch.gid, touched=branch.touched))
-            except BRANCH_ERRORS:
-                await self._close(branch)
-            else:
-                await self._clean(branch)
+            if not branch.ended:
+                await self._roll_back(branch)
+
+    async def _roll_back(self, branch: Enlisted) -> None:
+        try:
+            await self._io.run(branch.session, branch.session.dialect.rollback(branch.gid, touched=branch.touched))
+        except BRANCH_ERRORS:
+            await self._close(branch)
+        else:
+            await self._clean(branch)
 
     async def _clean(self, branch: Enlisted) -> None:
         await self._io.clean(branch.session)
@@ -741,6 +846,8 @@ class ClientCoordinator:
         name = None if branch is None else branch.gid.branch
         if isinstance(error, Aborted):
             return Aborted(self._txid, error.reason, error.branch, error.cause, error.code)
+        if isinstance(error, PrepareDisabled):
+            return ConfigError(f"branch {name!r} cannot be prepared, so nothing was committed: {error}")
         if isinstance(error, BranchEnded):
             return LocalProtocolError(
                 f"branch {name!r} of {self._name()}: {error}. The other branches were rolled back; what the block "

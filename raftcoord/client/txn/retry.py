@@ -8,6 +8,7 @@ The end of the transaction decides whether the function is repeated:
     in doubt                             resolve the transaction. Committed: return. Aborted: repeat. Unknown:
                                          raise InDoubt
     the function took too long           raise: it would take as long again
+    with a key: another attempt has it   return its result, or repeat after a pause while it is in progress
     any other exception                  raise
 
 The next attempt starts when the called participants have released the reservations of the last one. Otherwise it could
@@ -30,10 +31,13 @@ from typing import Any, Final, TypeVar
 from raftcoord._internal.backoff import backoff
 from raftcoord._internal.user_code import await_result, call_blocking, check_signature, name_of
 from raftcoord.api.fields import DECIDED
+from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.coordinator import ClientCoordinator
+from raftcoord.client.txn.request import Request, StoredResult
 from raftcoord.client.txn.services import BlockClient
 from raftcoord.client.txn.transaction import AsyncTransaction, Transaction
 from raftcoord.databases.failures import transient_cause
+from raftcoord.databases.steps import ConnectionLost
 from raftcoord.errors import (
     AbortCause,
     Aborted,
@@ -43,6 +47,8 @@ from raftcoord.errors import (
     NotYet,
     Overloaded,
     RaftcoordError,
+    Refused,
+    RequestInProgress,
     Unavailable,
 )
 from raftcoord.types import Answer, State
@@ -65,23 +71,16 @@ class RetryPolicy:
         self._failures = 0
         self._rng = rng
 
-    def pause_after(self, error: Exception) -> float | None:
+    def pause_after(self, error: Exception, *, has_key: bool = False) -> float | None:
         """Seconds until the next attempt, after one that was not committed; None: do not repeat it."""
         self._failures += 1
-        if not is_retryable(error):
+        if not is_retryable(error, has_key=has_key):
             return None
         if self._failures == self._count:
             error.add_note(f"given up after {self._count} attempts")
             return None
         jitter = 0.5 + self._rng.random() / 2  # so that many programs do not retry at the same moment
         return backoff(self._failures - 1, PAUSE_S_MIN, PAUSE_S_MAX) * jitter
-
-    async def pause_when_released(self, error: Exception, attempt: ClientCoordinator) -> float | None:
-        """The same, after the participants of ``attempt`` have released their reservations."""
-        pause_s = self.pause_after(error)
-        while pause_s is not None and not await attempt.wait_until_released():
-            pause_s = self.pause_after(error)
-        return pause_s
 
 
 class TookTooLong(Aborted):
@@ -97,9 +96,12 @@ def check_in_time(coordinator: ClientCoordinator) -> None:
         raise TookTooLong(coordinator.minted, why, cause=AbortCause.TIMEOUT)
 
 
-def is_retryable(error: Exception) -> bool:
-    if isinstance(error, TookTooLong):
+def is_retryable(error: Exception, *, has_key: bool = False) -> bool:
+    """Whether another attempt is safe and can succeed. With a key, it is also safe if a commit may have happened."""
+    if isinstance(error, TookTooLong | Refused):
         return False
+    if isinstance(error, ConnectionLost):
+        return has_key
     if isinstance(error, (Aborted, Declined)):
         return error.cause.retryable
     if isinstance(error, RaftcoordError):
@@ -127,8 +129,10 @@ def giving_back(branch: str) -> Iterator[None]:
 class Attempt(Transaction):
     """The transaction that ``Client.run`` gives to the function: one attempt."""
 
-    def __init__(self, client: BlockClient, timeout: float, wait: str = DECIDED) -> None:
-        super().__init__(client, timeout, wait=wait)
+    def __init__(
+        self, client: BlockClient, timeout: float, wait: str = DECIDED, *, request: Request | None = None
+    ) -> None:
+        super().__init__(client, timeout, wait=wait, request=request)
         self._borrowed = ExitStack()
 
     def borrow(self, source: AbstractContextManager[_T], branch: str) -> _T:
@@ -156,13 +160,15 @@ class Attempt(Transaction):
         has_returned = False
         try:
             with self._borrowed, self:
-                result = _carried_out(call_blocking(work, self, advice="use AsyncClient"))
+                result = self.store_result(_carried_out(call_blocking(work, self, advice="use AsyncClient")))
                 check_in_time(self._coordinator)
                 has_returned = True
         except InDoubt as doubt:
             if not has_returned:
                 raise
             check_committed(doubt, self._settled(doubt))
+            if self._request is not None:
+                self._request.committed()
         return result
 
     def _settled(self, doubt: InDoubt) -> Answer:
@@ -188,21 +194,86 @@ def _carried_out(result: _T) -> _T:
 Work = Callable[[Attempt], _T]
 
 
-def run(client: BlockClient, work: Work[_T], attempts: int, timeout: float, wait: str = DECIDED) -> _T:
-    """See AsyncClient.run."""
+def run(client: BlockClient, work: Work[_T], attempts: int, timeout: float, wait: str, request: Request) -> _T:
+    """See Client.run."""
     check_signature(work, ["tx"])
-    policy = RetryPolicy(attempts, client._services().settings.env.rng)
-    while True:
-        attempt = Attempt(client, timeout, wait)
-        try:
-            return attempt.carry_out(work)
-        except Exception as error:
-            if attempt._io.is_child():
-                raise
-            pause_s = attempt._io.drive(policy.pause_when_released(error, attempt._coordinator))
-            if pause_s is None:
-                raise
-        sleep(pause_s)
+    attempt: Attempt | None = None
+
+    def once() -> _T:
+        nonlocal attempt
+        attempt = Attempt(client, timeout, wait, request=request)
+        return attempt.carry_out(work)
+
+    return run_request(request, once, RetryPolicy(attempts, client._services().settings.env.rng), lambda: attempt)
+
+
+def run_request(
+    request: Request,
+    once: Callable[[], _T],
+    policy: RetryPolicy,
+    last: Callable[[], Transaction | None] = lambda: None,
+    *,
+    caller_retries: bool = False,
+) -> _T:
+    """Return the stored result of ``request``, or else call ``once`` until it commits. Then undo the other steps.
+
+    ``once``: runs one transaction for the request. ``last``: returns that transaction, whose participants are released
+    before the next attempt. ``caller_retries``: after a retryable error the caller is told to repeat the request, so
+    the steps wait for their grace period.
+    """
+    try:
+        while True:
+            try:
+                stored = request.stored() if request.has_key else None
+                result: _T = once() if stored is None else stored.value
+                break
+            except Exception as raised:
+                if request.is_forked():
+                    raise
+                error, stored = run_now(_after_failure(request, raised))
+                if stored is not None:
+                    result = stored.value
+                    break
+                pause_s, tx = policy.pause_after(error, has_key=request.has_key), last()
+                while pause_s is not None and tx is not None and not tx.wait_until_released():
+                    pause_s = policy.pause_after(error, has_key=request.has_key)
+                try:
+                    if pause_s is None and error is raised:
+                        raise
+                    if pause_s is None:
+                        raise error from raised
+                finally:
+                    del error  # its traceback has this frame, which would keep the connections alive
+            sleep(pause_s)
+    except Exception as failure:
+        if _must_undo(request, failure, caller_retries):
+            request.undo()
+        raise
+    if request.must_undo(None):
+        request.undo()
+    return result
+
+
+async def _after_failure(request: Request, error: Exception) -> tuple[Exception, StoredResult | None]:
+    """The error that counts for a failed attempt, and the result if the request is committed after all."""
+    if not request.has_key:
+        return error, None
+    if isinstance(error, InDoubt | ConnectionLost):
+        error.add_note("This request has a key, so it is safe to repeat it with the same key.")
+    if isinstance(error, ConnectionLost):
+        request.doubt = error
+    elif request.has_met_key and not request.is_duplicate:  # so an earlier attempt has not committed
+        request.doubt = None
+    try:
+        stored = await request.call(request.stored_after, error)
+    except RequestInProgress as in_progress:
+        error, stored = in_progress, None
+    return request.doubt or error, stored
+
+
+def _must_undo(request: Request, error: Exception, caller_retries: bool) -> bool:
+    will_be_repeated = caller_retries and request.has_key and is_retryable(error, has_key=True)
+    return request.must_undo(error) and not will_be_repeated
 
 
 # -- the asynchronous client ------------------------------------------------------------------------------------------
@@ -211,8 +282,10 @@ def run(client: BlockClient, work: Work[_T], attempts: int, timeout: float, wait
 class AsyncAttempt(AsyncTransaction):
     """The transaction that ``AsyncClient.run`` gives to the function: one attempt."""
 
-    def __init__(self, client: BlockClient, timeout: float, wait: str = DECIDED) -> None:
-        super().__init__(client, timeout, wait=wait)
+    def __init__(
+        self, client: BlockClient, timeout: float, wait: str = DECIDED, *, request: Request | None = None
+    ) -> None:
+        super().__init__(client, timeout, wait=wait, request=request)
         self._borrowed = AsyncExitStack()
 
     async def borrow(self, source: AbstractAsyncContextManager[_T], branch: str) -> _T:
@@ -238,13 +311,15 @@ class AsyncAttempt(AsyncTransaction):
         has_returned = False
         try:
             async with self._borrowed, self:
-                result: _T = _carried_out(await await_result(_started, work, self))
+                result: _T = self.store_result(_carried_out(await await_result(_started, work, self)))
                 check_in_time(self._coordinator)
                 has_returned = True
         except InDoubt as doubt:
             if not has_returned:
                 raise
             check_committed(doubt, await self._settled(doubt))
+            if self._request is not None:
+                self._request.committed()
         return result
 
     async def _settled(self, doubt: InDoubt) -> Answer:
@@ -268,16 +343,57 @@ def _started(work: Callable[[AsyncAttempt], Awaitable[_T]], attempt: AsyncAttemp
 AsyncWork = Callable[[AsyncAttempt], Awaitable[_T]]
 
 
-async def run_async(client: BlockClient, work: AsyncWork[_T], attempts: int, timeout: float, wait: str = DECIDED) -> _T:
+async def run_async(
+    client: BlockClient, work: AsyncWork[_T], attempts: int, timeout: float, wait: str, request: Request
+) -> _T:
     """See AsyncClient.run."""
     check_signature(work, ["tx"])
+    attempt: AsyncAttempt | None = None
+
+    async def once() -> _T:
+        nonlocal attempt
+        attempt = AsyncAttempt(client, timeout, wait, request=request)
+        return await attempt.carry_out(work)
+
     policy = RetryPolicy(attempts, client._services().settings.env.rng)
-    while True:
-        attempt = AsyncAttempt(client, timeout, wait)
-        try:
-            return await attempt.carry_out(work)
-        except Exception as error:
-            pause_s = await policy.pause_when_released(error, attempt._coordinator)
-            if pause_s is None:
-                raise
-        await asyncio.sleep(pause_s)
+    return await run_request_async(request, once, policy, lambda: attempt)
+
+
+async def run_request_async(
+    request: Request,
+    once: Callable[[], Awaitable[_T]],
+    policy: RetryPolicy,
+    last: Callable[[], AsyncTransaction | None] = lambda: None,
+    *,
+    caller_retries: bool = False,
+) -> _T:
+    """See run_request."""
+    try:
+        while True:
+            try:
+                stored = await request.call(request.stored) if request.has_key else None
+                result: _T = await once() if stored is None else stored.value
+                break
+            except Exception as raised:
+                error, stored = await _after_failure(request, raised)
+                if stored is not None:
+                    result = stored.value
+                    break
+                pause_s, tx = policy.pause_after(error, has_key=request.has_key), last()
+                while pause_s is not None and tx is not None and not await tx._coordinator.wait_until_released():
+                    pause_s = policy.pause_after(error, has_key=request.has_key)
+                try:
+                    if pause_s is None and error is raised:
+                        raise
+                    if pause_s is None:
+                        raise error from raised
+                finally:
+                    del error  # its traceback has this frame, which would keep the connections alive
+            await asyncio.sleep(pause_s)
+    except Exception as failure:
+        if _must_undo(request, failure, caller_retries):
+            await request.call(request.undo)
+        raise
+    if request.must_undo(None):
+        await request.call(request.undo)
+    return result

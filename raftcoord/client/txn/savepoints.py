@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from typing import Final
+from weakref import WeakMethod
 
 from raftcoord.client.txn.branches import Enlisted
-from raftcoord.client.txn.calls import Calls
 from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
 from raftcoord.client.txn.rollback_only import RollbackOnly
-from raftcoord.databases.session import BaseSession
 from raftcoord.databases.steps import CannotPrepare, Statement, Steps
 from raftcoord.errors import AbortCause
 
@@ -26,11 +25,17 @@ class Savepoints:
     set or undone everywhere, the transaction cannot be committed: the branches would disagree.
     """
 
-    def __init__(self, io: BlockIO, branches: Sequence[Enlisted], calls: Calls, rollback_only: RollbackOnly) -> None:
-        """``branches``: a list that grows."""
+    def __init__(
+        self,
+        io: BlockIO,
+        branches: Sequence[Enlisted],
+        mark: Callable[[], Callable[[], None]],
+        rollback_only: RollbackOnly,
+    ) -> None:
+        """``branches``: a list that grows. ``mark``: ClientCoordinator.mark."""
         self._io = io
         self._branches = branches
-        self._calls = calls
+        self._mark = WeakMethod(mark)  # a reference cycle would keep the connections of a dropped transaction open
         self._rollback_only = rollback_only
         self._open: dict[str, Callable[[], None]] = {}
         """By name: what takes back the calls of participants since then."""
@@ -41,7 +46,9 @@ class Savepoints:
         self._count += 1
         name = f"raftcoord_savepoint_{self._count}"
         await self._execute(f"SAVEPOINT {name}")
-        self._open[name] = self._calls.mark()
+        mark = self._mark()
+        assert mark is not None
+        self._open[name] = mark()
         return name
 
     async def release(self, name: str) -> None:
@@ -60,10 +67,14 @@ class Savepoints:
         await self._execute(f"ROLLBACK TO SAVEPOINT {name}", f"RELEASE SAVEPOINT {name}")
         self._rollback_only.end(_INTERRUPTED)
 
-    async def catch_up(self, session: BaseSession) -> None:
-        """Set the open savepoints in a branch that has just begun."""
-        for name in self._open:
-            await self._io.run(session, _statements(f"SAVEPOINT {name}"))
+    @property
+    def are_open(self) -> bool:
+        """Whether the transaction is inside a savepoint."""
+        return bool(self._open)
+
+    def catch_up(self) -> Steps[None]:
+        """Sets the open savepoints in a branch that has just begun."""
+        return _statements(*(f"SAVEPOINT {name}" for name in self._open))
 
     def _close(self, name: str) -> None:
         """Forget it, and those that were set after it."""

@@ -25,6 +25,10 @@ class ClientServices(NamedTuple):
     side_channel: SideChannel
     events: Observers
     complete_later: Callable[[TxId, tuple[str, ...]], None]
+    in_loop: bool = False
+    """The caller runs in an event loop, which must not be blocked."""
+    wait: Callable[[Coroutine[Any, Any, Any]], Any] | None = None
+    """Awaits a coroutine for a synchronous transaction in an event loop, as SQLAlchemy's greenlet does."""
 
 
 class BlockClient(Protocol):

@@ -12,9 +12,9 @@ a connection.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
 
 from raftcoord.api import fields
 from raftcoord.client.txn.context import TransactionBlock
@@ -29,8 +29,11 @@ from raftcoord.types import Payload, TxId
 
 if TYPE_CHECKING:
     from raftcoord.client.locks import AsyncLock, Lock
+    from raftcoord.client.txn.request import Request
+    from raftcoord.steps.functions import Step, Task
 
 _T = TypeVar("_T")
+_P = ParamSpec("_P")
 
 
 class Transaction(TransactionBlock):
@@ -56,12 +59,15 @@ class Transaction(TransactionBlock):
         complete_later: Callable[[TxId, tuple[str, ...]], None] | None = None,
         locks: TransactionLocks | None = None,
         wait: str = fields.DECIDED,
+        *,
+        request: Request | None = None,
     ) -> None:
         self._io = ThreadIO()
-        self._services = client._services()
+        services = client._services()
         if complete_later is not None:
-            self._services = self._services._replace(complete_later=complete_later)
-        super().__init__(client, ClientCoordinator(self._io, self._services, fields.seconds(timeout), locks, wait))
+            services = services._replace(complete_later=complete_later)
+        coordinator = ClientCoordinator(self._io, services, fields.seconds(timeout), locks, wait)
+        super().__init__(client, services, coordinator, request)
 
     def __enter__(self) -> Self:
         self._enter()
@@ -82,7 +88,7 @@ class Transaction(TransactionBlock):
         """
         name = self._check_enlistment(connection, branch)
         session = drivers.session(connection, name)
-        self._io.drive(self._coordinator.enlist(session))
+        self._io.drive(self._enlist(session))
         enlisted: _T = session.given
         return enlisted
 
@@ -98,6 +104,36 @@ class Transaction(TransactionBlock):
         """
         self._check_open()
         return self._io.drive(self._coordinator.call(participant, payload, timeout))
+
+    def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        """Call a function that is decorated with ``@raftcoord.step``, and return its result.
+
+        It is undone if the transaction does not commit, if a savepoint around it is rolled back, or if it raises an
+        exception other than Refused. A retry of the request with the same arguments takes over the earlier call.
+
+        The arguments and the result are stored in the home database until then. They can be plain values, Decimal,
+        UUID, dates and times, enums, dataclasses, named tuples and pydantic models, up to 64 KiB.
+        """
+        result: _T = self._io.drive(self._home_for_work().step(step, args, kwargs))
+        return result
+
+    def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
+        """Have a worker call a function that is decorated with ``@raftcoord.task``, if this transaction commits.
+
+        It runs at least once, even if this program dies. The arguments are stored as for ``step``.
+        """
+        home = self._home_for_work()
+        home.add_task(task, args, kwargs)
+        self._io.drive(home.write_if_enlisted())
+
+    def publish(self, topic: str, key: str, message: Payload) -> None:
+        """Write ``message`` to the outbox of the home database. A relay sends it if this transaction commits.
+
+        Messages with the same ``topic`` and ``key`` are sent in the order of their commits. See raftcoord.outbox.put.
+        """
+        home = self._home_for_work()
+        home.add_message(topic, key, message)
+        self._io.drive(home.write_if_enlisted())
 
     @contextmanager
     def savepoint(self) -> Iterator[None]:
@@ -133,7 +169,7 @@ class Transaction(TransactionBlock):
     def enlist_session(self, session: DriverSession) -> None:
         """For integrations: let a session over a connection of your own kind take part. See ``enlist``."""
         self._check_enlistment(session.connection, session.branch)
-        self._io.drive(self._coordinator.enlist(session))
+        self._io.drive(self._enlist(session))
 
     def name_again(self, session: DriverSession) -> None:
         """For integrations: set the name of a branch again, after a ROLLBACK TO a savepoint that is older
@@ -153,7 +189,7 @@ class Transaction(TransactionBlock):
         self._leave()
         if kind is not None and self._io.is_child():
             return
-        self._io.drive(self._coordinator.commit() if kind is None else self._coordinator.abandon(error))
+        self._io.drive(self._ending(kind is None, error))
 
 
 class AsyncTransaction(TransactionBlock):
@@ -165,11 +201,18 @@ class AsyncTransaction(TransactionBlock):
     """
 
     def __init__(
-        self, client: BlockClient, timeout: float, locks: TransactionLocks | None = None, wait: str = fields.DECIDED
+        self,
+        client: BlockClient,
+        timeout: float,
+        locks: TransactionLocks | None = None,
+        wait: str = fields.DECIDED,
+        *,
+        request: Request | None = None,
     ) -> None:
         self._io = LoopIO()
-        self._services = client._services()
-        super().__init__(client, ClientCoordinator(self._io, self._services, fields.seconds(timeout), locks, wait))
+        services = client._services()
+        coordinator = ClientCoordinator(self._io, services, fields.seconds(timeout), locks, wait)
+        super().__init__(client, services, coordinator, request)
 
     async def __aenter__(self) -> Self:
         self._enter()
@@ -182,7 +225,7 @@ class AsyncTransaction(TransactionBlock):
         """See Transaction.enlist."""
         name = self._check_enlistment(connection, branch)
         session = drivers.async_session(connection, name)
-        await self._io.drive(self._coordinator.enlist(session))
+        await self._io.drive(self._enlist(session))
         enlisted: _T = session.given
         return enlisted
 
@@ -190,6 +233,23 @@ class AsyncTransaction(TransactionBlock):
         """See Transaction.call."""
         self._check_open()
         return await self._io.drive(self._coordinator.call(participant, payload, timeout))
+
+    async def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        """See Transaction.step. A plain function runs in a thread."""
+        result: _T = await self._io.drive(self._home_for_work().step(step, args, kwargs))
+        return result
+
+    def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> Awaitable[None]:
+        """See Transaction.after_commit. Await the result."""
+        home = self._home_for_work()
+        home.add_task(task, args, kwargs)
+        return _Write(lambda: self._io.drive(home.write_if_enlisted()))
+
+    def publish(self, topic: str, key: str, message: Payload) -> Awaitable[None]:
+        """See Transaction.publish. Await the result."""
+        home = self._home_for_work()
+        home.add_message(topic, key, message)
+        return _Write(lambda: self._io.drive(home.write_if_enlisted()))
 
     @asynccontextmanager
     async def savepoint(self) -> AsyncIterator[None]:
@@ -212,10 +272,20 @@ class AsyncTransaction(TransactionBlock):
     async def enlist_session(self, session: AsyncDriverSession) -> None:
         """See Transaction.enlist_session."""
         self._check_enlistment(session.connection, session.branch)
-        await self._io.drive(self._coordinator.enlist(session))
+        await self._io.drive(self._enlist(session))
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None = None, *_: object) -> None:
         self._leave()
         if kind is not None and self._io.is_child():
             return
-        await self._io.drive(self._coordinator.commit() if kind is None else self._coordinator.abandon(error))
+        await self._io.drive(self._ending(kind is None, error))
+
+
+class _Write:
+    """Writes a task or message when it is awaited. If the program forgets that, the commit writes it."""
+
+    def __init__(self, write: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        self._write = write
+
+    def __await__(self) -> Generator[Any, None, None]:
+        return self._write().__await__()

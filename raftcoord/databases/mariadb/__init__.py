@@ -13,6 +13,7 @@ from raftcoord.databases.database import (
     ParticipantSql,
     ServerKind,
     Statements,
+    StepSql,
 )
 from raftcoord.databases.mariadb.checks import MariaDbChecks
 from raftcoord.databases.mariadb.dialect import TRANSIENT, MariaDb
@@ -28,6 +29,12 @@ _RECOVER_GRANT: Final = (
     "MySQL lists prepared branches only to users with that right: GRANT XA_RECOVER_ADMIN ON *.* TO the resource's user"
 )
 _ACQUIRED: Final = "enlist a connection from acquire()"
+
+
+def _insert_new(into: str, values: str, wait_ms: int | None) -> str:
+    """Not INSERT IGNORE, which also ignores other errors. MySQL treats /*M! */ as a comment."""
+    limit = f"/*M! SET STATEMENT innodb_lock_wait_timeout = {math.ceil(wait_ms / 1000)} FOR */ " if wait_ms else ""
+    return f"{limit}INSERT INTO {into} VALUES ({values})"
 
 
 def _opened(module: Any, url: str) -> Any:
@@ -59,6 +66,13 @@ DATABASE: Final = Database(
                 "SET SESSION default_storage_engine = InnoDB",  # for the tables of the participant's author
             ),
             text="LONGTEXT",
+        ),
+        steps=StepSql(
+            identity="SELECT CONCAT_WS(' ', HEX(DATABASE()), @@hostname, @@port, HEX(@@datadir))",
+            insert_new=_insert_new,
+            taken=frozenset({"1062"}),
+            denied=frozenset({"1044", "1142"}),
+            has_one_writer=False,
         ),
         outbox=OutboxSql(
             text=lambda text: f"CONVERT(X'{text.encode().hex()}' USING utf8mb4)",

@@ -114,6 +114,10 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
     def is_closed(self) -> bool:
         return not self.connection.open
 
+    def leave_autocommit(self) -> None:
+        """The drivers read the mode from the server's response."""
+        self.execute(Statement("SET autocommit = 0"))
+
     def _code(self, error: Exception) -> object:
         return _code(error)
 

@@ -32,9 +32,9 @@ from raftcoord.databases.steps import (
     BranchStatus,
     CannotPrepare,
     NotReplicated,
-    NotSetUp,
     Occupied,
     PreparedHere,
+    PrepareDisabled,
     PrimaryTimeline,
     Result,
     SqlError,
@@ -90,7 +90,7 @@ MAX_PREPARED: Final = (
 MARKS: Final = """pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
     WHERE n.nspname = 'raftcoord' AND c.relname = 'marks'"""
 """The table in the catalogs. They show it even to a user without access to its schema."""
-_SET_UP: Final = "current_setting('max_prepared_transactions')::int, to_regclass('raftcoord.marks') IS NOT NULL"
+_SET_UP: Final = "to_regclass('raftcoord.marks') IS NOT NULL"
 """Selecting from a missing table would make the program's transaction fail."""
 _NOTHING_HERE: Final = (
     "txid_current_if_assigned() IS NULL AND current_setting('transaction_isolation') <> 'serializable'"
@@ -181,9 +181,7 @@ class PostgreSql(Dialect):
                 yield Statement(f"SET LOCAL raftcoord.branch = '{gid}'")
                 return Marks.NAMED
             name = f"set_config('raftcoord.branch', '{gid}', true)"
-            _, allowed, has_marks = (yield Statement(f"SELECT {name}, {_SET_UP}", reads=True)).rows[0]
-            if not allowed:
-                raise NotSetUp(f"max_prepared_transactions is 0 on this server: {MAX_PREPARED}")
+            _, has_marks = (yield Statement(f"SELECT {name}, {_SET_UP}", reads=True)).rows[0]
             if not has_marks:
                 return Marks.MISSING
             named = yield Statement(f"SELECT gid FROM {self.marks} WHERE {NAMING}", reads=True)
@@ -208,6 +206,13 @@ class PostgreSql(Dialect):
                 "partitions. The rows read from it may be wrong: read everything again",
                 AbortCause.SERIALIZATION,
             )
+
+    def can_prepare(self) -> Steps[bool]:
+        try:
+            found = yield Statement("SELECT 1 WHERE current_setting('max_prepared_transactions') <> '0'")
+        except SqlError as error:
+            raise _branch_error(error) from error.__cause__
+        return found.touched == 1
 
     def has_only_read(self, gid: Gid) -> Steps[bool]:
         # The second query is slower, so it runs only if the first one found nothing that was written.
@@ -414,5 +419,5 @@ def _branch_error(error: SqlError) -> CannotPrepare | BranchEnded:
             f"{error}. If there are too many prepared transactions, {MAX_PREPARED}", AbortCause.EXHAUSTED
         )
     if error.code == NOT_IN_STATE:
-        return NotSetUp(f"{error}; {MAX_PREPARED}")
+        return PrepareDisabled(f"{error}. If max_prepared_transactions is 0 on this server, {MAX_PREPARED}")
     return CannotPrepare(str(error), _cause_of(error))

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 from urllib.parse import unquote
@@ -107,6 +108,9 @@ class SqliteSession(DriverSession):
         """isolation_level None, or autocommit=True."""
         return self.connection.isolation_level is None or getattr(self.connection, "autocommit", _LEGACY) is True
 
+    def leave_autocommit(self) -> None:
+        self.connection.isolation_level = ""
+
     def is_in_transaction(self) -> bool:
         return bool(self.connection.in_transaction)
 
@@ -147,8 +151,8 @@ class SqliteSession(DriverSession):
     def execute(self, statement: Statement) -> Result:
         try:
             if statement.given:
-                self.given.execute(statement.sql).close()
-                return Result([], None, -1)
+                with closing(self.given.execute(statement.sql)) as recorded:
+                    return Result([], None, recorded.rowcount)
             conn = self._second_connection() if statement.apart else self.connection
             text_factory = conn.text_factory
             conn.text_factory = str
@@ -227,7 +231,9 @@ def _file_at(path: str) -> tuple[int, int] | None:
 def _open(path: str, mode: str = "rw", timeout_s: float = _BUSY_S) -> sqlite3.Connection:
     """A connection with default settings, whose commits survive a power failure."""
     place = path.replace("%", "%25").replace("?", "%3f").replace("#", "%23")
-    made = sqlite3.connect(f"file:{place}?mode={mode}", timeout=timeout_s, uri=True, isolation_level=None)
+    made = sqlite3.connect(
+        f"file:{place}?mode={mode}", timeout=timeout_s, uri=True, isolation_level=None, check_same_thread=False
+    )
     try:
         made.execute(f"PRAGMA synchronous = {_EXTRA}")
     except sqlite3.Error:

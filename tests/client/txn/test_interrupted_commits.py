@@ -15,11 +15,8 @@ import pytest
 
 import raftcoord.client
 from raftcoord.client.transport.runtime import run_now
-from raftcoord.client.txn.calls import Calls
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.locks import LockOwner, TransactionLocks
-from raftcoord.client.txn.rollback_only import RollbackOnly
-from raftcoord.client.txn.savepoints import Savepoints
 from raftcoord.errors import (
     Aborted,
     ForgottenTxid,
@@ -31,7 +28,7 @@ from raftcoord.errors import (
     Unavailable,
 )
 from raftcoord.telemetry.events import Acknowledged, Asking, Decided, Deciding, Delivering
-from raftcoord.types import State, TxId, Verdict
+from raftcoord.types import State, Verdict
 from tests.client.scripted_io import Course, ScriptedIO, Step
 
 CLIENT = Path(raftcoord.client.__file__).parent
@@ -281,11 +278,12 @@ def test_ctrl_c_between_calls_and_branches_of_a_savepoint_ends_the_transaction(
     def interrupted() -> None:
         raise KeyboardInterrupt
 
-    io, rollback_only = ScriptedIO(), RollbackOnly()
-    calls = Calls(io, io.services, TxId.new(), rollback_only)
-    monkeypatch.setattr(calls, "mark", lambda: interrupted)
-    savepoints = Savepoints(io, [], calls, rollback_only)
+    io = ScriptedIO()
+    coordinator = ClientCoordinator(io, io.services, 10.0)
+    monkeypatch.setattr(coordinator._calls, "mark", lambda: interrupted)
+    savepoints = coordinator.savepoints
     name = run_now(savepoints.set())
     with pytest.raises(KeyboardInterrupt):
         run_now(savepoints.rollback_to(name))
-    assert rollback_only.failure() is not None
+    with pytest.raises(Aborted, match="a savepoint of it was interrupted"):
+        run_now(coordinator.commit())

@@ -1,0 +1,71 @@
+"""The session with which raftcoord enlists the home database if the program does not."""
+
+from __future__ import annotations
+
+import copy
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from raftcoord.client.txn.services import ClientServices
+from raftcoord.databases.session import AsyncDriverSession, BaseSession, DriverSession
+from raftcoord.databases.steps import Result, Statement
+from raftcoord.databases.timeouts import shut_down
+from raftcoord.steps.bridge import call_from_loop
+
+
+def for_caller(session: DriverSession, services: ClientServices) -> BaseSession:
+    """``session`` in a form that does not block the caller's event loop while it waits for a key.
+
+    SQLite does not wait in its statements, so it needs no thread.
+    """
+    if not services.in_loop or session.freezes:
+        return session
+    threaded = _ThreadedSession(session)
+    if (wait := services.wait) is None:
+        return threaded
+    blocking: Any = copy.copy(session)
+    blocking.overlaps = False
+    blocking.execute = lambda statement: wait(threaded.execute(statement))
+    blocking.close = lambda: wait(threaded.close())
+    in_greenlet: BaseSession = blocking
+    return in_greenlet
+
+
+class _ThreadedSession(AsyncDriverSession):
+    """A synchronous session whose statements run in threads."""
+
+    at_once = True
+
+    def __init__(self, session: DriverSession) -> None:
+        super().__init__(session.connection, session.branch)
+        self.database = session.database
+        self._session = session
+        self._lock = threading.Lock()  # a cancelled statement continues in its thread
+
+    def is_closed(self) -> bool:
+        return self._session.is_closed()
+
+    def is_autocommit(self) -> bool:
+        return False
+
+    def hang_up(self) -> None:
+        shut_down(self._session.fileno())
+
+    async def execute(self, statement: Statement) -> Result:
+        result: Result = await call_from_loop(self._locked, partial(self._session._execute_all, statement))
+        return result
+
+    async def clean(self) -> None:
+        await call_from_loop(self._locked, self._session.clean)
+
+    async def close(self) -> None:
+        with suppress(Exception):  # it is closed already
+            self.hang_up()
+        await call_from_loop(self._locked, self._session.close)
+
+    def _locked(self, work: Callable[[], Any]) -> Any:
+        with self._lock:
+            return work()

@@ -1,0 +1,201 @@
+"""One request of the application, across its attempts: its key, its stored result, and the steps that it has called."""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+from collections.abc import Callable
+from time import sleep
+from typing import Any, Final, NamedTuple
+
+from raftcoord import limits
+from raftcoord._internal.env import monotonic, wall_ms
+from raftcoord._internal.sanitize import is_printable
+from raftcoord.api.object_snapshots import DoesNotFit
+from raftcoord.client.txn.abort_reason import explained
+from raftcoord.client.txn.services import ClientServices
+from raftcoord.databases.steps import ConnectionLost, SqlError
+from raftcoord.errors import ConfigError, InDoubt, KeyReused, LocalProtocolError, RequestInProgress, Unavailable
+from raftcoord.steps import bridge, values
+from raftcoord.steps.home import Home
+from raftcoord.steps.store import Store, StoredKey
+from raftcoord.steps.tables import RequestId
+from raftcoord.steps.undo import KnownStep, Undoer
+from raftcoord.types import TxId
+
+_log: Final = logging.getLogger("raftcoord.steps")
+
+_POLL_S: Final = 0.02
+
+
+class StoredResult(NamedTuple):
+    """The result of the transaction that has committed a request."""
+
+    value: Any
+
+
+class Request:
+    """``key``, ``scope`` and ``fingerprint``: see Client.run. The methods block; ``call`` runs them for a coroutine.
+
+    ``wait_s``: how long an attempt waits for another one with the same key; None: half of its timeout.
+    """
+
+    def __init__(
+        self,
+        services: ClientServices,
+        key: str | None = None,
+        *,
+        scope: str = "",
+        fingerprint: object = None,
+        wait_s: float | None = None,
+    ) -> None:
+        if key is None and (scope or fingerprint is not None):
+            raise LocalProtocolError("a scope or fingerprint belongs to a key; also pass key=...")
+        self._services = services
+        self._pid = os.getpid()
+        self.has_key = key is not None
+        self.id = RequestId("", secrets.token_hex(16)) if key is None else _checked_id(key, scope)
+        self._fingerprint = ""
+        if fingerprint is not None:
+            self._fingerprint = values.digest(values.dump(fingerprint, "the fingerprint", _FINGERPRINT_BYTES_MAX))
+        self._wait_s = wait_s
+        self.wait_ms = 0
+        self.known: dict[str, KnownStep] = {}
+        """The steps that its attempts have called or taken over, by id."""
+        self.open_steps: set[str] = set()
+        """The steps to undo at the end. These include the steps of dead attempts that it has seen."""
+        self.kept_steps: set[str] = set()
+        """The steps that are kept if the last attempt commits."""
+        self.has_tasks = False
+        self.txid: TxId | None = None
+        """The last attempt, if it has begun."""
+        self.has_met_key = False
+        """The last attempt has inserted the key, or has waited for another transaction that had."""
+        self.doubt: ConnectionLost | None = None
+        """The error of an earlier attempt that may have committed. It is reported instead of later errors."""
+        self.is_duplicate = False
+        """The last attempt found another transaction's key."""
+
+    @property
+    def home(self) -> Home:
+        return self._services.settings.home or Home(())
+
+    async def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Return the result of a plain or asynchronous function, without blocking the caller's event loop."""
+        services = self._services
+        if not services.in_loop:
+            return bridge.call(function, *args, **kwargs)
+        calling = bridge.call_from_loop(function, *args, **kwargs)
+        return await calling if services.wait is None else services.wait(calling)
+
+    def begin_attempt(self, txid: TxId, timeout: float) -> None:
+        self.txid, self.has_met_key, self.is_duplicate, self.has_tasks = txid, False, False, False
+        self.kept_steps = set()
+        self.wait_ms = max(1, round(1000 * (timeout / 2 if self._wait_s is None else min(self._wait_s, timeout / 2))))
+
+    def key_row(self, store: Store, result: str | None = None) -> StoredKey:
+        """The row that the last attempt inserts."""
+        now_ms = wall_ms()
+        return StoredKey(*self.id, self._fingerprint, str(self.txid), result, now_ms, now_ms + store.kept_ms)
+
+    def in_progress(self) -> RequestInProgress:
+        return RequestInProgress(
+            f"another transaction with the key {self.id.key!r} is in progress, so this one did nothing; repeat the "
+            "request to get its result"
+        )
+
+    def stored(self) -> StoredResult | None:
+        """The result, if the request is committed. Raises KeyReused, Unavailable or ConfigError."""
+        store = self.home.open()
+        with store.reporting():
+            row = store.key(self.id)
+        if row is None:
+            return None
+        if row.fingerprint != self._fingerprint and row.fingerprint and self._fingerprint:
+            raise KeyReused(f"the key {self.id.key!r} was used for another request; use a new key. Nothing was done")
+        if row.result is None:
+            raise LocalProtocolError(
+                f"the key {self.id.key!r} has no result, because the function committed {store.resource.name!r} "
+                "itself; leave the commit to raftcoord, and check what that request has changed"
+            )
+        try:
+            return StoredResult(values.load(row.result))
+        except DoesNotFit as error:
+            raise LocalProtocolError(
+                f"the request with the key {self.id.key!r} is committed, but its result cannot be restored: {error}"
+            ) from None
+
+    def stored_after(self, error: Exception) -> StoredResult | None:
+        """The result, if the last attempt failed with ``error`` although the request is committed.
+
+        A duplicate can fail because of the original, for example with "sold out", before it reaches the key. And after
+        a lost connection, a database that commits alone may have committed. Raises KeyReused and RequestInProgress.
+        """
+        store, txid, self.txid = self.home.opened, self.txid, None
+        if store is None or txid is None or isinstance(error, InDoubt):
+            return None
+        is_unsure = not self.has_met_key or isinstance(error, ConnectionLost)
+        try:
+            with store.reporting():
+                if is_unsure:
+                    self._wait_for_key(store, txid)
+                if (is_unsure or self.is_duplicate) and (stored := self.stored()) is not None:
+                    return stored
+                if is_unsure:
+                    self.doubt = None
+                store.record_attempt(self.id, str(txid), explained(error).reason, txid.ms)
+        except RequestInProgress:
+            raise
+        except (Unavailable, ConfigError):
+            pass  # the caller reports ``error``
+        return None
+
+    def _wait_for_key(self, store: Store, txid: TxId) -> None:
+        until = monotonic() + self.wait_ms / 1000
+        while not store.wait_for_key(self.key_row(store)._replace(txid=str(txid)), self.wait_ms):
+            if monotonic() >= until:
+                raise self.in_progress()
+            sleep(_POLL_S)  # SQLite does not wait for a prepared branch
+
+    def committed(self) -> None:
+        """The last attempt has committed. It does not block."""
+        self.open_steps -= self.kept_steps
+        if self.has_tasks and (worker := self._services.settings.worker) is not None:
+            worker.wake()
+
+    def must_undo(self, error: BaseException | None) -> bool:
+        """Whether ``undo`` is due after the request has ended with ``error``; None: with a result.
+
+        In the other cases a worker undoes the steps after their grace period, unless they are committed.
+        """
+        may_commit = isinstance(error, InDoubt | RequestInProgress)
+        is_interrupted = error is not None and not isinstance(error, Exception)
+        return bool(self.open_steps) and not may_commit and not is_interrupted and not self.is_forked()
+
+    def is_forked(self) -> bool:
+        return os.getpid() != self._pid
+
+    def undo(self) -> None:
+        """Undo the steps that were not committed. What fails is left to a worker."""
+        ids, self.open_steps = self.open_steps, set()
+        store = self.home.open()
+        try:
+            Undoer(store, self.known).undo_now(self.id, ids)
+        except (SqlError, ConnectionLost) as error:
+            _log.warning("steps are left to a worker to undo: %s", store.resource.scrub(str(error)))
+
+
+_FINGERPRINT_BYTES_MAX: Final = 1 << 30
+"""A fingerprint is only hashed."""
+
+
+def _checked_id(key: object, scope: object) -> RequestId:
+    for name, text, least in (("key", key, 1), ("scope", scope, 0)):
+        is_valid = isinstance(text, str) and least <= len(text) <= limits.REQUEST_KEY_LENGTH_MAX
+        if not (is_valid and isinstance(text, str) and is_printable(text) and text == text.strip()):
+            raise LocalProtocolError(
+                f"the {name} {text!r:.60} is invalid: use a str of {least} to {limits.REQUEST_KEY_LENGTH_MAX} "
+                "printable characters, without spaces at its ends. Nothing was done"
+            )
+    return RequestId(str(key), str(scope))

@@ -1,0 +1,72 @@
+"""Calls between threads and event loops, so that steps, undos and tasks can be plain or asynchronous functions.
+
+An asynchronous function runs in the event loop of its caller, where its HTTP clients were probably created. If there
+is none, it runs in a loop that the process keeps for that purpose.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import inspect
+import os
+from collections.abc import Callable, Iterator
+from concurrent.futures import CancelledError, ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final
+
+from raftcoord import limits
+from raftcoord._internal.user_code import await_result, name_of
+from raftcoord.outbox.event_loop import AdapterLoop
+
+_callers_loop: Final[contextvars.ContextVar[asyncio.AbstractEventLoop | None]] = contextvars.ContextVar(
+    "raftcoord_callers_loop", default=None
+)
+
+_own_loop: AdapterLoop
+_threads: ThreadPoolExecutor
+"""Not the loop's default executor: duplicates that wait for a key would use all its threads, and block the original."""
+
+
+def _start_anew() -> None:
+    global _own_loop, _threads
+    _own_loop = AdapterLoop()
+    _threads = ThreadPoolExecutor(limits.STEP_THREADS_MAX, "raftcoord steps")
+
+
+_start_anew()
+os.register_at_fork(after_in_child=_start_anew)
+
+
+@contextmanager
+def awaiting_in(loop: asyncio.AbstractEventLoop | None) -> Iterator[None]:
+    """Inside, ``call`` awaits in ``loop`` if it runs. The caller must not be in the thread of that loop."""
+    token = _callers_loop.set(loop)
+    try:
+        yield
+    finally:
+        _callers_loop.reset(token)
+
+
+def call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call ``function`` in this thread, and return its result. An awaitable result is awaited in an event loop."""
+    result = function(*args, **kwargs)
+    if not inspect.isawaitable(result):
+        return result
+    loop, awaited = _callers_loop.get(), await_result(lambda: result)
+    try:
+        if loop is None or not loop.is_running():
+            return _own_loop.run(awaited)
+        return asyncio.run_coroutine_threadsafe(awaited, loop).result()
+    except CancelledError as error:
+        raise RuntimeError(f"{name_of(function)} was cancelled") from error
+
+
+async def call_from_loop(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Return the result of ``function`` without blocking the running event loop: a plain one runs in a thread."""
+    if inspect.iscoroutinefunction(function):
+        return await await_result(function, *args, **kwargs)
+    loop, context = asyncio.get_running_loop(), contextvars.copy_context()
+    context.run(_callers_loop.set, loop)
+    return await loop.run_in_executor(_threads, partial(context.run, call, function, *args, **kwargs))

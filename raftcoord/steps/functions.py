@@ -1,0 +1,232 @@
+"""The decorators ``@step`` and ``@task``, and the registry in which a worker finds their functions by name."""
+
+from __future__ import annotations
+
+import gc
+import inspect
+import re
+import sys
+import weakref
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, overload
+
+from raftcoord import limits
+from raftcoord._internal.user_code import check_signature, name_of
+from raftcoord.errors import LocalProtocolError
+
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+_F = TypeVar("_F", bound="_Registered")
+
+_NAME: Final = re.compile(rf"[^\W\d][\w.-]{{0,{limits.FUNCTION_NAME_LENGTH_MAX - 1}}}")
+
+STEPS: Final[dict[str, Step[..., Any]]] = {}
+TASKS: Final[dict[str, Task[...]]] = {}
+"""The functions of this process, by name."""
+
+
+class _Registered:
+    """The common part of Step and Task."""
+
+    _KIND: str
+    _USAGE: str
+
+    def __init__(self, function: Callable[..., Any], name: str | None) -> None:
+        if not callable(function) or isinstance(function, _Registered):
+            raise LocalProtocolError(
+                f"@{self._KIND} decorates a function, not {function!r:.60}; to set the name, write "
+                f"@{self._KIND}(name=...)"
+            )
+        self.__doc__ = function.__doc__
+        self.function = function
+        """The undecorated function, for unit tests."""
+        self.name: str = getattr(function, "__name__", "") if name is None else name
+        """The name under which its calls are stored."""
+        if not isinstance(self.name, str) or not _NAME.fullmatch(self.name):
+            raise LocalProtocolError(
+                f"{self.name!r:.120} is not a valid name for a {self._KIND}; pass name=... with at most "
+                f"{limits.FUNCTION_NAME_LENGTH_MAX} letters, digits, '_', '.' or '-'"
+            )
+        self._signature = inspect.signature(function)
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise LocalProtocolError(f"the {self._KIND} {self.name} contains `yield`; use `return`")
+        try:
+            self._signature.bind_partial("key")
+        except TypeError:
+            raise LocalProtocolError(
+                f"the {self._KIND} {self.name} needs a first parameter, in which it receives its idempotency key"
+            ) from None
+
+    def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+        """The arguments after the key, in one form for all ways to pass them. Raises LocalProtocolError."""
+        try:
+            bound = self._signature.bind("key", *args, **kwargs)
+        except TypeError as error:
+            raise LocalProtocolError(
+                f"the arguments do not fit the {self._KIND} {self.name}{self._signature}: {error}. raftcoord passes "
+                "the first argument, the key. Nothing was called"
+            ) from None
+        return list(bound.args[1:]), bound.kwargs
+
+    def __repr__(self) -> str:
+        return f"<{self._KIND} {self.name}>"
+
+    if not TYPE_CHECKING:  # so that a type checker reports the call as well
+
+        def __call__(self, *args, **kwargs):
+            raise LocalProtocolError(
+                f"{self.name} is a {self._KIND}; run it with tx.{self._USAGE}({self.name}, ...). To call the function "
+                f"itself, use {self.name}.function(key, ...)"
+            )
+
+
+class Step(_Registered, Generic[_P, _R]):
+    """A call of a foreign service that can be undone. ``@raftcoord.step`` creates it, and ``tx.step`` runs it."""
+
+    _KIND, _USAGE = "step", "step"
+
+    def __init__(self, function: Callable[..., Any], name: str | None, key_lifetime: float) -> None:
+        super().__init__(function, name)
+        if type(key_lifetime) not in (int, float) or not key_lifetime > 0:
+            raise LocalProtocolError(f"key_lifetime is {key_lifetime!r:.60}; give a positive number of seconds")
+        self._key_lifetime_ms = key_lifetime * 1000
+        self._undo: Callable[..., Any] | None = None
+        self._lookup: Callable[..., Any] | None = None
+
+    def undo(self, function: Callable[[str, _R], object]) -> Callable[[str, _R], object]:
+        """Decorates the function that undoes this step, such as a refund. Every step needs one.
+
+        It receives its own idempotency key and the step's result. It is repeated with the same key until it returns.
+        """
+        check_signature(function, ["key", "result"])
+        self._undo = function
+        return function
+
+    def lookup(
+        self, function: Callable[Concatenate[str, _P], Awaitable[_R | None] | _R | None]
+    ) -> Callable[Concatenate[str, _P], Awaitable[_R | None] | _R | None]:
+        """Decorates the function that asks the provider for the result of a call whose response was lost.
+
+        It receives the same arguments as the step, and returns the step's result, or None if the provider has done
+        nothing. Without it, raftcoord repeats the call under the same key in order to undo it. That can charge and
+        refund a customer who had not been charged.
+        """
+        parameters = self._signature.parameters.values()
+        by_position = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
+        check_signature(function, by_position, [each.name for each in parameters if each.kind is each.KEYWORD_ONLY])
+        self._lookup = function
+        return function
+
+
+class Task(_Registered, Generic[_P]):
+    """Work that follows a commit. ``@raftcoord.task`` creates it, and ``tx.after_commit`` schedules it."""
+
+    _KIND, _USAGE = "task", "after_commit"
+
+
+class _StepDecorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[Concatenate[str, _P], Awaitable[_R]], /) -> Step[_P, _R]: ...
+
+    @overload
+    def __call__(self, function: Callable[Concatenate[str, _P], _R], /) -> Step[_P, _R]: ...
+
+
+@overload
+def step(function: Callable[Concatenate[str, _P], Awaitable[_R]], /) -> Step[_P, _R]: ...
+
+
+@overload
+def step(function: Callable[Concatenate[str, _P], _R], /) -> Step[_P, _R]: ...
+
+
+@overload
+def step(*, name: str | None = None, key_lifetime: float = ...) -> _StepDecorator: ...
+
+
+def step(
+    function: Callable[..., Any] | None = None,
+    /,
+    *,
+    name: str | None = None,
+    key_lifetime: float = limits.PROVIDER_KEY_S_DEFAULT,
+) -> Any:
+    """Declare a call of a foreign service that is undone if the transaction does not commit.
+
+        @raftcoord.step
+        def charge(key, card, cents):
+            return provider.charge(card, cents, idempotency_key=key)
+
+        @charge.undo
+        def refund(key, charge_id):
+            provider.refund(charge_id, idempotency_key=key)
+
+    The first parameter receives an idempotency key. Pass it to the provider, because the function can be called again
+    with the same key. Raise a subclass of Refused only if the provider has certainly done nothing.
+
+    ``name``: the name under which calls are stored; the default is the function's. ``key_lifetime``: the seconds for
+    which the provider remembers a key, by default 24 hours. After that, a call with an unknown result is not repeated.
+    """
+
+    def register(function: Callable[..., Any]) -> Step[..., Any]:
+        return _register(STEPS, Step(function, name, key_lifetime))
+
+    return register if function is None else register(function)
+
+
+class _TaskDecorator(Protocol):
+    def __call__(self, function: Callable[Concatenate[str, _P], object], /) -> Task[_P]: ...
+
+
+@overload
+def task(function: Callable[Concatenate[str, _P], object], /) -> Task[_P]: ...
+
+
+@overload
+def task(*, name: str | None = None) -> _TaskDecorator: ...
+
+
+def task(function: Callable[..., Any] | None = None, /, *, name: str | None = None) -> Any:
+    """Declare work that a worker does after a commit, at least once.
+
+        @raftcoord.task
+        def confirm(key, order):
+            provider.mail(order, idempotency_key=key)
+
+    The first parameter receives an idempotency key, which stays the same if the task is repeated. A task that raises an
+    exception is repeated with growing pauses, unless the exception is a Refused.
+
+    ``name``: the name under which calls are stored; the default is the function's.
+    """
+
+    def register(function: Callable[..., Any]) -> Task[...]:
+        return _register(TASKS, Task(function, name))
+
+    return register if function is None else register(function)
+
+
+def _register(registry: dict[str, _F], new: _F) -> _F:
+    """Raises LocalProtocolError if another function that is still in use has the same name."""
+    if new.name in registry and not _is_redefinition(registry[new.name].function, new.function):
+        reference = weakref.ref(registry.pop(new.name))
+        gc.collect()  # the earlier one may be a local function of a test that has ended
+        if (old := reference()) is not None:
+            registry[new.name] = old
+            raise LocalProtocolError(
+                f"two {new._KIND}s are named {new.name!r}: {_source(old.function)} and {_source(new.function)}. A "
+                f"worker finds them by name, so rename one, or write @{new._KIND}(name=...)"
+            )
+    registry[new.name] = new
+    return new
+
+
+def _is_redefinition(old: Callable[..., Any], new: Callable[..., Any]) -> bool:
+    """Whether the same definition ran again: in a module that was imported twice, or in an interactive session."""
+    module = sys.modules.get(getattr(new, "__module__", ""))
+    is_interactive = module is not None and not hasattr(module, "__file__") and hasattr(sys, "ps1")
+    return is_interactive or _source(old) == _source(new)
+
+
+def _source(function: Callable[..., Any]) -> str:
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    return name_of(function) if code is None else f"{code.co_filename}:{code.co_firstlineno}"

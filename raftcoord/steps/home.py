@@ -1,0 +1,130 @@
+"""Chooses the home database of a client, which stores its keys, steps and tasks."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+
+from raftcoord import limits
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable, did_you_mean
+from raftcoord.steps import setup
+from raftcoord.steps.functions import STEPS, TASKS
+from raftcoord.steps.store import Store
+
+
+class Home:
+    """The home among ``resources``. It connects at the first use. The options are those of ``Client.from_config``.
+
+    Without a ``name``, the home is the resource that has the tables, and at first the first resource. So it stays where
+    it is if the resources are reordered.
+    """
+
+    def __init__(
+        self,
+        resources: Sequence[ResourceConfig],
+        name: str | None = None,
+        *,
+        undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
+        key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
+    ) -> None:
+        self.resources = resources
+        names = [str(each.name) for each in resources]
+        if name is not None and name not in names:
+            raise ConfigError(
+                f"the home {name!r} is not one of the resources ({', '.join(names) or 'there are none'})"
+                f"{did_you_mean(str(name), names)}"
+            )
+        self._name = name
+        self.undo_after_ms = _milliseconds("undo_after", undo_after)
+        self._kept_ms = _milliseconds("key_ttl", key_ttl)
+        self.opened: Store | None = None
+        """The result of ``open``, once it has succeeded."""
+        self._opening = threading.Lock()
+        self._has_tried = False
+        self.is_eager = False
+        """Create the tables even if the program has defined no step or task."""
+
+    def check_resources(self) -> None:
+        """Raise ConfigError if there is no database that could be the home."""
+        if not self.resources:
+            raise ConfigError(
+                "keys, steps and tasks are stored in a database, and this client has the URL of none. List one below "
+                "`resources` in cluster.yaml, or pass resources={'orders': URL} when you create the client"
+            )
+
+    def open(self) -> Store:
+        """The store, after creating its tables if they are missing. Raises ConfigError or Unavailable."""
+        if self.opened is None:
+            self.check_resources()
+            with self._opening:
+                if self.opened is None:
+                    resource = self._choose()
+                    with setup.connected(resource) as session:
+                        self.opened = Store(resource, setup.create_tables(session, resource), self._kept_ms)
+        return self.opened
+
+    @property
+    def wants_tables(self) -> bool:
+        """Whether the tables may be missing, and the program is likely to need them."""
+        return (
+            self.opened is None and not self._has_tried and bool(self.resources and (self.is_eager or STEPS or TASKS))
+        )
+
+    def open_early(self) -> None:
+        """``open`` if that is possible now. The program may not need a home, or may not have created its file yet."""
+        if self.resources:
+            with suppress(RaftcoordError):
+                self.open()
+
+    def try_open(self) -> None:
+        """``open``, once. After a failure, the first use of a key, step or task tries again and raises the error."""
+        if not self._has_tried:
+            self.open_early()
+            self._has_tried = True
+
+    def close(self) -> None:
+        if self.opened is not None:
+            self.opened.close()
+
+    def _choose(self) -> ResourceConfig:
+        if self._name is not None or len(self.resources) == 1:
+            return next(each for each in self.resources if self._name in (None, each.name))
+        found, errors = homes_among(self.resources)
+        if len(found) > 1:
+            raise ConfigError(
+                f"several resources have tables for keys, steps and tasks: {', '.join(each.name for each in found)}. "
+                "Pass home=NAME when you create the client"
+            )
+        if errors and not found:
+            error = next(iter(errors.values()))
+            raise type(error)(f"cannot find out which resource is the home; to choose one, pass home=NAME. {error}")
+        return next(iter(found), self.resources[0])
+
+
+def homes_among(
+    resources: Sequence[ResourceConfig],
+) -> tuple[dict[ResourceConfig, str], dict[ResourceConfig, ConfigError | Unavailable]]:
+    """The resources that have the tables, each with their prefix, and the errors of those that could not be asked."""
+    found: dict[ResourceConfig, str] = {}
+    errors: dict[ResourceConfig, ConfigError | Unavailable] = {}
+    places = set()
+    for resource in resources:
+        try:
+            file = resource.database().place.file(resource.url())
+            if resource.shown() in places or (file is not None and not file.exists()):
+                continue
+            places.add(resource.shown())  # two resources can be the same database
+            with setup.connected(resource) as session:
+                if (prefix := setup.find_tables(session)) is not None:
+                    found[resource] = prefix
+        except (ConfigError, Unavailable) as error:
+            errors[resource] = error
+    return found, errors
+
+
+def _milliseconds(option: str, seconds: float) -> int:
+    if type(seconds) not in (int, float) or not 0 < seconds <= limits.REQUEST_KEY_S_MAX:
+        raise LocalProtocolError(f"{option} is {seconds!r:.60}; give seconds, above 0 and at most 100 years")
+    return max(1, round(seconds * 1000))

@@ -1,0 +1,154 @@
+"""The rows of steps and tasks, outside of the transactions that created them.
+
+A worker leases a row before it calls its function: it writes a random ``owner``, and moves ``due_ms`` to the end of the
+lease. A lease only avoids needless repeats. Undos and tasks have stable keys, so a repeat is harmless.
+
+Every statement can be repeated, because the pool does that after a lost connection.
+"""
+
+from __future__ import annotations
+
+import random
+import secrets
+from collections.abc import Callable, Collection
+from typing import Any, Final, NamedTuple, TypeVar
+
+from raftcoord import limits
+from raftcoord._internal.backoff import backoff
+from raftcoord._internal.env import wall_ms
+from raftcoord._internal.sanitize import sanitize
+from raftcoord.databases.steps import Steps
+from raftcoord.steps.pool import SessionPool
+from raftcoord.steps.tables import FINISHED, UNFINISHED, JobState, RequestId, Table, Value
+
+_T = TypeVar("_T")
+
+_COLUMNS: Final = "id, request_key, scope, name, arguments, state, owner, txid, at_ms, due_ms, failures, last_error"
+_STEP_COLUMNS: Final = f"{_COLUMNS}, number, digest, result, settled_ms"
+
+
+class Job(NamedTuple):
+    """A step or a task. ``id`` is also its idempotency key, and ``txid`` the last attempt that ran or scheduled it.
+
+    ``arguments`` and ``result`` are erased when it is finished. Only steps have the last four fields. ``number``: the
+    order within the request. ``digest``: of the arguments. ``settled_ms``: when no call can arrive any more.
+    """
+
+    id: str
+    request_key: str
+    scope: str
+    name: str
+    arguments: str | None
+    state: JobState
+    owner: str
+    txid: str
+    at_ms: int
+    due_ms: int
+    failures: int
+    last_error: str | None
+    number: int = 0
+    digest: str = ""
+    result: str | None = None
+    settled_ms: int = 0
+
+    @property
+    def request(self) -> RequestId:
+        return RequestId(self.request_key, self.scope)
+
+    def row(self, *, is_step: bool) -> dict[str, Value]:
+        """The columns for an INSERT."""
+        return dict(zip((_STEP_COLUMNS if is_step else _COLUMNS).split(", "), self, strict=False))
+
+
+class Jobs:
+    """One table of steps or tasks. The methods block, and raise SqlError or ConnectionLost.
+
+    ``kept_ms``: how long a finished row stays, for operators.
+    """
+
+    def __init__(self, pool: SessionPool, table: Table, kept_ms: int, *, is_step: bool) -> None:
+        self._pool = pool
+        self.table = table
+        self._kept_ms = kept_ms
+        self._is_step = is_step
+        self._unfinished = table.where(state=UNFINISHED)
+
+    def _run(self, protocol: Callable[..., Steps[_T]], *args: Any, **kwargs: Any) -> _T:
+        return self._pool.run(lambda session: session.run(protocol(*args, **kwargs)))
+
+    def select(self, condition: str) -> list[Job]:
+        rows: list[Any] = self._run(self.table.select, _STEP_COLUMNS if self._is_step else _COLUMNS, condition)
+        return [Job(*row)._replace(state=JobState(row[5])) for row in rows]
+
+    def update(self, condition: str, *expressions: str, **columns: Value) -> int:
+        return self._run(self.table.update, condition, *expressions, **columns)
+
+    def insert(self, job: Job) -> None:
+        self._run(self.table.insert_new, job.row(is_step=self._is_step))
+
+    def get(self, job_id: str) -> Job | None:
+        return next(iter(self.select(self.table.where(id=job_id))), None)
+
+    def unfinished_of(self, request: RequestId) -> list[Job]:
+        """The unfinished rows of a request, oldest first."""
+        rows = self.select(f"{self.table.where(**request.columns())} AND {self._unfinished}")
+        return sorted(rows, key=lambda job: (job.number, job.id))
+
+    def due(self, names: Collection[str], until_ms: int, limit: int, *, known: bool = True) -> list[Job]:
+        """The unfinished rows that are due by ``until_ms``, of the functions ``names``, or else of all others."""
+        if known and not names:
+            return []
+        which = f" AND {'' if known else 'NOT '}{self.table.where(name=names)}" if names else ""
+        return self.select(f"{self._unfinished} AND due_ms <= {until_ms}{which} ORDER BY due_ms LIMIT {limit}")
+
+    def lease(self, jobs: Collection[Job], state: JobState | None = None) -> list[Job]:
+        """Lease those of ``jobs`` that nobody has leased or taken over since they were read. Returns the new rows."""
+        if not jobs:
+            return []
+        owner, where = secrets.token_hex(8), self.table.where
+        unchanged = " OR ".join(f"({where(id=job.id, owner=(job.owner, owner))})" for job in jobs)
+        changes: dict[str, Value] = {"state": state} if state else {}
+        self.update(
+            f"({unchanged}) AND {self._unfinished}", owner=owner, due_ms=wall_ms() + limits.JOB_LEASE_MS, **changes
+        )
+        return self.select(f"{where(id=[job.id for job in jobs], owner=owner)} AND {self._unfinished}")
+
+    def renew(self, jobs: Collection[Job]) -> None:
+        """Extend the leases."""
+        leased = self.table.where(id=[job.id for job in jobs], owner=[job.owner for job in jobs])
+        self.update(f"{leased} AND {self._unfinished}", due_ms=wall_ms() + limits.JOB_LEASE_MS)
+
+    def fail(self, job: Job, error: str) -> int:
+        """Record a failure of a leased row, and end its lease. Returns the time of the next try."""
+        pause_ms = backoff(job.failures, limits.JOB_RETRY_MS_MIN, limits.JOB_RETRY_MS_MAX)
+        due_ms = wall_ms() + round(pause_ms * random.uniform(0.5, 1.0))
+        leased = f"{self.table.where(id=job.id, owner=job.owner)} AND {self._unfinished}"
+        self.update(leased, owner="", due_ms=due_ms, failures=job.failures + 1, last_error=error_text(error))
+        return due_ms
+
+    def finish(self, ids: Collection[str], state: JobState, only: str = "", **columns: Value) -> int:
+        """Finish the rows that are unfinished and meet the condition ``only``, and erase their values."""
+        columns |= {"result": None} if self._is_step else {}
+        condition = f"{self.table.where(id=ids)} AND {only or self._unfinished}"
+        return self.update(
+            condition, state=state, owner="", arguments=None, due_ms=wall_ms() + self._kept_ms, **columns
+        )
+
+    def delete_expired(self) -> bool:
+        """Delete a page of old finished rows. Returns whether there may be more."""
+        return any([delete_due(self._pool, self.table, self.table.where(state=state)) for state in FINISHED])  # noqa: C419
+
+
+def delete_due(pool: SessionPool, table: Table, condition: str = "1 = 1") -> bool:
+    """Delete a page of the rows whose ``due_ms`` has passed. Returns whether there may be more."""
+    page = f"{condition} AND due_ms <= {wall_ms()} ORDER BY due_ms LIMIT {limits.JOB_PAGE_ROWS}"
+    rows = pool.run(lambda session: session.run(table.select("due_ms", page)))
+    if rows:
+        pool.run(lambda session: session.run(table.delete(f"{condition} AND due_ms <= {rows[-1][0]}")))
+    return len(rows) == limits.JOB_PAGE_ROWS
+
+
+def error_text(error: object) -> str:
+    """One line for the column ``last_error``."""
+    text = f"{type(error).__name__}: {error}" if isinstance(error, BaseException) else error
+    return sanitize(text, limits.REASON_LENGTH_MAX)

@@ -1,0 +1,118 @@
+"""Finds and creates raftcoord's tables in a database. If the user may not create them, the error has the SQL."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+
+from raftcoord.databases import drivers
+from raftcoord.databases.database import Database
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.databases.session import DriverSession, execute
+from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement, run
+from raftcoord.errors import ConfigError
+from raftcoord.outbox import messages
+from raftcoord.steps import tables
+from raftcoord.steps.store import reported
+
+
+@contextmanager
+def connected(resource: ResourceConfig) -> Iterator[DriverSession]:
+    """A session for the block. Raises Unavailable or ConfigError instead of the errors of the database."""
+    try:
+        session = drivers.connect(resource.url())
+        try:
+            yield session
+        finally:
+            session.close()
+    except (SqlError, ConnectionLost) as error:
+        raise reported(resource, error) from None
+
+
+def find_tables(session: DriverSession) -> str | None:
+    """The prefix of the tables for keys, steps and tasks; None if this database has none."""
+    if found := session.run(session.dialect.places(tables.KEYS, found_by_name=True)):
+        return found[0]
+    try:
+        execute(session, f"SELECT 1 FROM {session.dialect.home}{tables.KEYS} WHERE 1 = 0", reads=True)
+    except SqlError as error:
+        if error.code in messages.NO_TABLE or error.code in session.database.statements.steps.denied:
+            return None
+        raise
+    return session.dialect.home
+
+
+def create_tables(session: DriverSession, resource: ResourceConfig) -> str:
+    """Create the missing tables of a home database, including the outbox, and return their prefix."""
+    database = session.database
+    for is_last in (False, False, True):  # PostgreSQL refuses a table that another process creates at the same moment
+        if (prefix := find_tables(session)) is not None:
+            return prefix
+        try:
+            prefix = session.run(session.dialect.make_home())
+            messages.ensure_tables(session)
+            for sql in tables.home_tables(database, prefix):
+                execute(session, sql)
+        except SqlError as error:
+            if error.code in database.statements.steps.denied:
+                raise _denied(resource, error, home_sql(database)) from None
+            if is_last or tables.is_locked(database, error):
+                raise
+    prefix = find_tables(session)
+    assert prefix is not None
+    return prefix
+
+
+def create_missing_marks(resources: Iterable[ResourceConfig]) -> None:
+    """Create the marker tables on the servers that are running. A SQLite branch creates its own. Raises ConfigError."""
+    for resource in resources:
+        database = resource.database()
+        if database.server is not None and database.synchronous_driver() is not None:
+            with suppress(ConnectionLost), closing(drivers.connect(resource.url())) as session:
+                _create_marks(session, resource)
+
+
+def _create_marks(session: DriverSession, resource: ResourceConfig) -> None:
+    """Create the marker table if it is missing."""
+    dialect = session.dialect
+    for is_last in (False, True):
+        with suppress(SqlError):
+            execute(session, f"SELECT 1 FROM {dialect.marks} WHERE 1 = 0", reads=True)
+            return
+        try:
+            session.run(dialect.create_marks())
+        except SqlError as error:
+            if error.code in session.database.statements.steps.denied:
+                database = session.database
+                raise _denied(resource, error, [*marks_sql(database), *home_sql(database)]) from None
+            if is_last:  # such as a read-only server; the first transaction reports the missing table
+                return
+
+
+def home_sql(database: Database) -> list[str]:
+    """The statements that create the tables of a home database. In PostgreSQL, they need the schema of the markers."""
+    prefix = database.dialect.home
+    return [*messages.table_statements(database, prefix), *tables.home_tables(database, prefix)]
+
+
+def marks_sql(database: Database) -> list[str]:
+    """The statements that create the marker table in a new database on a server."""
+    statements: list[str] = []
+
+    def record(statement: Statement) -> Result:
+        if not statement.reads and statement.sql not in statements:
+            statements.append(statement.sql)
+        return Result([(True,)], None, -1)
+
+    run(database.dialect.create_marks(), record)
+    return statements
+
+
+def _denied(resource: ResourceConfig, error: SqlError, statements: Iterable[str]) -> ConfigError:
+    sql = textwrap.indent("".join(f"{each};\n" for each in statements), "    ")
+    return ConfigError(
+        f"raftcoord cannot create its tables in {resource.name!r} ({resource.shown()}): {resource.scrub(str(error))}. "
+        "Run this SQL as a user who may create tables, and grant your program's user SELECT, INSERT, UPDATE and DELETE "
+        f"on them:\n\n{sql}"
+    )

@@ -1,0 +1,247 @@
+"""The worker: runs tasks, undoes the steps of dead programs, and deletes old rows.
+
+One thread polls the home database, and others call the functions. Any number of workers can serve one home, because
+each leases a row before it calls its function. A worker only takes rows whose functions it has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import logging
+import os
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from queue import SimpleQueue
+from typing import Final
+
+from raftcoord import limits
+from raftcoord._internal.env import monotonic, wall_ms
+from raftcoord._internal.sanitize import RateLimitedLogger
+from raftcoord.databases.steps import SqlError
+from raftcoord.errors import RaftcoordError, Refused
+from raftcoord.steps import bridge, values
+from raftcoord.steps.functions import STEPS, TASKS
+from raftcoord.steps.home import Home
+from raftcoord.steps.jobs import Job, Jobs, error_text
+from raftcoord.steps.store import Store
+from raftcoord.steps.tables import UNFINISHED, JobState, RequestId, is_locked
+from raftcoord.steps.undo import Undoer
+
+log: Final = logging.getLogger("raftcoord.steps")
+
+_POLL_S: Final = 0.5
+_GATHER_S: Final = 0.03
+"""The shortest pause between two rounds, so that the tasks of several commits share their statements (s)."""
+_RENEW_S: Final = limits.JOB_LEASE_MS / 3000
+_CLEAN_S: Final = 10.0
+"""How often old rows are deleted, and missing functions reported (s)."""
+_ALWAYS_MS: Final = 1 << 62
+_NO_FUNCTION: Final = "no worker has a function with this name; start one that imports it, or give this up"
+
+
+class StepWorker:
+    """The worker for ``home``. ``loop``: returns the event loop for asynchronous functions, if the program has one."""
+
+    def __init__(
+        self,
+        home: Home,
+        loop: Callable[[], asyncio.AbstractEventLoop | None] = lambda: None,
+        threads: int = limits.WORKER_THREADS_DEFAULT,
+    ) -> None:
+        home.check_resources()
+        self._home = home
+        self._loop = loop
+        self._threads = threads
+        self._pid = 0
+        self._starting = threading.Lock()
+        self._log = RateLimitedLogger(log, monotonic)
+        self._reset()
+
+    def _reset(self) -> None:
+        self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._woken = threading.Event()
+        self._stopping = threading.Event()
+        self._stop_at = 0.0
+        self._poller: threading.Thread | None = None
+        self._tasks: dict[str, Job] = {}
+        """The leased tasks, until their end is recorded."""
+        self._undos: dict[str, Job] = {}
+        """The leased steps."""
+        self._requests: set[RequestId] = set()
+        """The requests whose steps are being undone."""
+        self._done: deque[str] = deque()
+        """The tasks that have returned, to be recorded."""
+        self._renew_at = self._clean_at = self._settle_at = 0.0
+
+    def start(self) -> None:
+        """Start the threads, unless this process has done so. At exit, the process waits as in ``close``."""
+        with self._starting:
+            if self._pid == os.getpid():
+                return
+            self._pid = os.getpid()
+            self._reset()
+            for _ in range(self._threads):
+                threading.Thread(target=self._serve, args=(self._queue,), name="raftcoord job", daemon=True).start()
+            self._poller = threading.Thread(target=self._poll, name="raftcoord worker", daemon=True)
+            self._poller.start()
+            atexit.register(self.close)
+
+    def wake(self) -> None:
+        """Look for new work now."""
+        self._woken.set()
+
+    def close(self, seconds: float = limits.WORKER_STOP_MS / 1000) -> None:
+        """Finish the work that is due, for at most ``seconds``, and end the threads. The rest stays in the database."""
+        if self._pid != os.getpid() or self._poller is None:
+            return
+        atexit.unregister(self.close)
+        poller, self._poller = self._poller, None
+        self._stop_at = monotonic() + seconds
+        self._stopping.set()
+        self._woken.set()
+        poller.join(seconds)
+        for _ in range(self._threads):
+            self._queue.put(None)
+
+    def run_pending(self) -> list[Job]:
+        """For tests: run all undos and tasks once in this thread, without their pauses and grace periods.
+
+        Returns those that remain unfinished. Raises ConfigError or Unavailable.
+        """
+        store, tried = self._home.open(), set[str]()
+        with store.reporting():
+            while store.settle_claims():
+                pass
+            while jobs := [job for job in self._unfinished(store) if job.id not in tried]:
+                tried.update(job.id for job in jobs)
+                for request in dict.fromkeys(job.request for job in jobs if job.state is not JobState.WAITING):
+                    Undoer(store).undo_due(request, _ALWAYS_MS)
+                idle = [
+                    job for job in jobs if job.state is JobState.WAITING and job.name in TASKS and not _is_leased(job)
+                ]
+                for job in idle:
+                    for leased in store.tasks.lease([job]):
+                        self._run_task(store, leased)
+                    self._record_done(store)
+            return [job for job in self._unfinished(store) if job.state is not JobState.RECHECK]
+
+    def _unfinished(self, store: Store) -> list[Job]:
+        return [job for jobs in (store.steps, store.tasks) for job in jobs.select(jobs.table.where(state=UNFINISHED))]
+
+    def _poll(self) -> None:
+        while True:
+            self._woken.clear()
+            is_stopping = self._stopping.is_set()
+            has_more = self._try_round()
+            is_busy = has_more or self._tasks or self._requests
+            if is_stopping and (not is_busy or monotonic() >= self._stop_at):
+                return
+            threading.Event().wait(_GATHER_S)
+            if not has_more and not is_stopping:
+                self._woken.wait(_POLL_S)
+
+    def _try_round(self) -> bool:
+        try:
+            return self._round(self._home.open())
+        except RaftcoordError as error:
+            store = self._home.opened
+            if store is not None and isinstance(error, SqlError) and is_locked(store.database, error):
+                return True  # common in SQLite, which has one writer
+            self._log.warning("the worker waits for its database: %s", str(error))
+        except Exception:
+            log.exception("the worker failed, and continues")
+        return False
+
+    def _round(self, store: Store) -> bool:
+        """Hand out the work that is due. Returns whether more may be due at once."""
+        self._record_done(store)
+        now, now_ms, has_more = monotonic(), wall_ms(), False
+        if now >= self._renew_at:
+            for table, leased in ((store.tasks, self._tasks), (store.steps, self._undos)):
+                if jobs := list(leased.copy().values()):
+                    table.renew(jobs)
+            self._renew_at = now + _RENEW_S
+        if (room := 2 * self._threads - len(self._tasks)) > 0:
+            due = [job for job in store.tasks.due(tuple(TASKS), now_ms, room) if job.id not in self._tasks]
+            for job in store.tasks.lease(due):
+                self._tasks[job.id] = job
+                self._queue.put(partial(self._run_task, store, job))
+        if now >= self._settle_at or self._stopping.is_set():
+            has_more = store.settle_claims()
+            self._settle_at = now if has_more else now + _POLL_S
+            for job in store.steps.due(tuple(STEPS), now_ms, limits.JOB_PAGE_ROWS):
+                if job.request not in self._requests and len(self._requests) < limits.JOB_PAGE_ROWS:
+                    self._requests.add(job.request)
+                    self._queue.put(partial(self._undo, store, job.request))
+        if now >= self._clean_at and not self._stopping.is_set():
+            self._report_missing(store.steps, "step", tuple(STEPS))
+            self._report_missing(store.tasks, "task", tuple(TASKS))
+            has_more |= (has_old := store.delete_expired())
+            self._clean_at = now if has_old else now + _CLEAN_S
+        return has_more
+
+    def _record_done(self, store: Store) -> None:
+        if ids := [self._done[at] for at in range(len(self._done))]:
+            store.tasks.finish(ids, JobState.DONE)
+            for _ in ids:
+                self._tasks.pop(self._done.popleft(), None)
+
+    def _report_missing(self, jobs: Jobs, kind: str, names: tuple[str, ...]) -> None:
+        """Report the rows that this worker cannot run, and that no other worker has taken for a while."""
+        overdue = jobs.due(names, wall_ms() - limits.JOB_UNSERVED_MS, limits.JOB_PAGE_ROWS, known=False)
+        if new := [job.id for job in overdue if job.last_error != _NO_FUNCTION]:
+            jobs.update(jobs.table.where(id=new, state=UNFINISHED), last_error=_NO_FUNCTION)
+            for name in sorted({job.name for job in overdue if job.id in new}):
+                self._log.warning("the %s %s is stored and kept, but %s", kind, name, _NO_FUNCTION)
+
+    def _serve(self, queue: SimpleQueue[Callable[[], None] | None]) -> None:
+        while (work := queue.get()) is not None:
+            try:
+                with bridge.awaiting_in(self._loop()):
+                    work()
+            except RaftcoordError as error:  # the row is due again when its lease ends
+                self._log.warning("the worker could not record the end of a job: %s", str(error))
+            except BaseException:  # such as SystemExit from an undo
+                log.exception("a job failed, and is repeated")
+
+    def _undo(self, store: Store, request: RequestId) -> None:
+        try:
+            Undoer(store, leasing=self._leasing).undo_due(request, wall_ms())
+        finally:
+            self._requests.discard(request)
+
+    @contextmanager
+    def _leasing(self, job: Job) -> Iterator[None]:
+        self._undos[job.id] = job
+        try:
+            yield
+        finally:
+            del self._undos[job.id]
+
+    def _run_task(self, store: Store, job: Job) -> None:
+        try:
+            assert job.arguments is not None
+            args, kwargs = values.load(job.arguments)
+            bridge.call(TASKS[job.name].function, job.id, *args, **kwargs)
+        except BaseException as error:
+            self._tasks.pop(job.id, None)
+            if isinstance(error, KeyboardInterrupt):
+                raise
+            if isinstance(error, Refused):
+                log.warning("the task %s (%s) is not repeated: %s", job.name, job.id, error_text(error))
+                store.tasks.finish([job.id], JobState.REFUSED, last_error=error_text(error))
+            else:
+                self._log.warning("the task %s (%s) failed, and is repeated: %s", job.name, job.id, error_text(error))
+                store.tasks.fail(job, error_text(error))
+        else:
+            self._done.append(job.id)
+        finally:
+            self._woken.set()
+
+
+def _is_leased(job: Job) -> bool:
+    return bool(job.owner) and job.due_ms > wall_ms()

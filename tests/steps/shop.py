@@ -1,0 +1,72 @@
+"""Clients and connections for a home database ``orders`` and a second one, ``stock``."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, suppress
+from typing import Any
+
+import pytest
+
+from raftcoord import AsyncClient, Client, Transaction
+from raftcoord.config import Config
+from raftcoord.steps.jobs import Job
+from raftcoord.steps.store import Store
+from raftcoord.steps.worker import StepWorker
+from tests.databases.banks import Bank
+from tests.databases.connections import Made, sync_drivers
+
+SPEND = "UPDATE accounts SET amount = amount - 1 WHERE name = 'alice'"
+
+EACH = pytest.mark.parametrize("driver", sync_drivers(), indirect=True)
+"""Runs a test with each kind of home database, and nightly with each driver."""
+
+
+class Crash(BaseException):
+    """Ends a request as a kill would: its transaction is rolled back, and nothing is undone."""
+
+
+class Shop(ExitStack):
+    def __init__(self, config: Config, driver: Made, orders: Bank, stock: Bank) -> None:
+        super().__init__()
+        self._config, self._driver, self.orders, self.stock = config, driver, orders, stock
+        self.resources = {"orders": orders.url, "stock": stock.url}
+        self._before = orders.balance(), stock.balance()
+        self.client = self.new_client()
+        self.client.cluster_id(timeout=20)
+
+    def new_client(self, **options: Any) -> Client:
+        return self.enter_context(Client.from_config(self._config, **{"resources": self.resources, **options}))
+
+    def async_client(self, **options: Any) -> AsyncClient:
+        return AsyncClient.from_config(self._config, resources=self.resources, **options)
+
+    @property
+    def store(self) -> Store:
+        assert self.client._settings.home is not None
+        return self.client._settings.home.open()
+
+    def spend(self, tx: Transaction, name: str = "orders") -> Any:
+        """Enlist a new connection to the resource, subtract 1 there, and return the connection."""
+        connection = self._driver[1](self.orders) if name == "orders" else self.stock.connect()
+        self.callback(_close, connection)
+        enlisted = tx.enlist(connection, name)
+        enlisted.cursor().execute(SPEND)
+        return enlisted
+
+    @property
+    def spent(self) -> tuple[int, int]:
+        """How often a transaction has committed in orders, and in stock."""
+        return self._before[0] - self.orders.balance(), self._before[1] - self.stock.balance()
+
+    def run_worker(self) -> list[Job]:
+        """Run all undos and tasks now. Returns those that remain."""
+        assert self.client._settings.home is not None
+        return StepWorker(self.client._settings.home).run_pending()
+
+    def steps(self) -> list[Job]:
+        return self.store.steps.select("1 = 1 ORDER BY id")
+
+
+def _close(connection: Any) -> None:
+    with suppress(Exception):  # raftcoord has closed it, or it belongs to another thread
+        connection.close()

@@ -1,0 +1,183 @@
+"""``run(work, key=...)`` commits once, and returns the same result to every repeat."""
+
+from __future__ import annotations
+
+import threading
+from collections import OrderedDict
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from typing import Any
+
+import pytest
+
+import raftcoord
+from raftcoord import Attempt, ConnectionLost, KeyReused, LocalProtocolError, RequestInProgress
+from raftcoord.client.txn.io import ThreadIO
+from tests.databases.connections import sync_drivers
+from tests.steps.provider import CardDeclined
+from tests.steps.shop import EACH, Shop
+from tests.support.until import until
+
+SQLITE = pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
+SERVERS = pytest.mark.parametrize("driver", sync_drivers("postgresql", "mariadb"), indirect=True)
+
+
+@dataclass(frozen=True)
+class Receipt:
+    total: Decimal
+    at: datetime
+
+
+@EACH
+@pytest.mark.parametrize("enlisted", [("orders", "stock"), ("stock", "orders"), ("stock",), ("orders",), ()], ids=str)
+def test_repeat_returns_the_stored_result_without_running(shop: Shop, enlisted: tuple[str, ...]) -> None:
+    runs = []
+
+    def buy(tx: Attempt) -> Any:
+        runs.append([shop.spend(tx, name) for name in enlisted])
+        return OrderedDict(z=(1, b"\0"), a={2: Receipt(Decimal("1.10"), datetime(2026, 1, 2, tzinfo=UTC))})
+
+    key = "o'rder %s \\ 4711 é🍵"
+    first, again = shop.client.run(buy, key=key), shop.new_client().run(buy, key=key)
+    assert (repr(first), len(runs)) == (repr(again), 1)
+    assert first["a"][2].total == Decimal("1.10")
+    assert shop.spent == ("orders" in enlisted, "stock" in enlisted)
+
+
+@EACH
+def test_concurrent_duplicates_commit_once(shop: Shop) -> None:
+    together = threading.Barrier(4)
+
+    def buy(tx: Attempt) -> int:
+        if not threading.current_thread().__dict__.setdefault("has_waited", False):
+            threading.current_thread().__dict__["has_waited"] = True
+            together.wait(30)  # all have found no stored result
+        shop.spend(tx)
+        shop.spend(tx, "stock")
+        return threading.get_ident()
+
+    with ThreadPoolExecutor(4) as threads:
+        results = set(threads.map(lambda _: shop.client.run(buy, key="k", timeout=30), range(4)))
+    assert (len(results), shop.spent) == (1, (1, 1))
+
+
+@EACH
+def test_duplicate_that_is_refused_because_of_the_original_gets_its_result(shop: Shop) -> None:
+    def duplicate(tx: Attempt) -> str:
+        shop.new_client().run(lambda tx: "the original", key="k")
+        raise CardDeclined("sold out")
+
+    assert shop.client.run(duplicate, key="k") == "the original"
+
+
+@SERVERS
+def test_duplicate_of_a_long_transaction_is_in_progress(shop: Shop) -> None:
+    def original(tx: Attempt) -> None:
+        shop.spend(tx)
+        with pytest.raises(RequestInProgress, match="'k' is in progress"):
+            shop.new_client().run(lambda tx: None, key="k", timeout=0.4, attempts=1)
+
+    shop.client.run(original, key="k", timeout=30)
+    assert shop.spent == (1, 0)
+
+
+@pytest.mark.parametrize("driver", sync_drivers("postgresql"), indirect=True)
+def test_key_restores_the_lock_timeout_of_the_program(shop: Shop) -> None:
+    def buy(tx: Attempt) -> str:
+        cursor = shop.spend(tx).cursor()
+        cursor.execute("SHOW lock_timeout")
+        return str(cursor.fetchone()[0])
+
+    assert shop.client.run(buy, key="k") == "0"
+
+
+@pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
+@pytest.mark.parametrize("has_arrived", [False, True])
+def test_lost_response_to_a_local_commit_is_settled_by_the_key(
+    shop: Shop, has_arrived: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = ThreadIO.run
+
+    async def losing(io: ThreadIO, session: Any, steps: Any) -> Any:
+        if steps.__name__ != "commit_one_phase":
+            return await run(io, session, steps)
+        monkeypatch.undo()
+        if has_arrived:
+            await run(io, session, steps)
+        raise ConnectionLost("the network is down")
+
+    monkeypatch.setattr(ThreadIO, "run", losing)
+    assert shop.client.run(lambda tx: shop.spend(tx) and 7, key="k") == 7
+    assert shop.spent == (1, 0)
+
+
+@EACH
+def test_keys_differ_by_case_and_scope(shop: Shop) -> None:
+    requests = [("k", ""), ("K", ""), ("k", "alice"), ("k" * 255, "é" * 255)]
+    for _ in range(2):
+        for number, (key, scope) in enumerate(requests):
+            assert shop.client.run(lambda tx, n=number: shop.spend(tx) and n, key=key, scope=scope) == number
+    assert shop.spent == (4, 0)
+
+
+@SQLITE
+def test_other_fingerprint_is_refused(shop: Shop) -> None:
+    assert shop.client.run(lambda tx: 1, key="k", fingerprint={"a": 1, "b": {2, 3}}) == 1
+    assert shop.client.run(lambda tx: 2, key="k", fingerprint={"b": {3, 2}, "a": 1}) == 1
+    with pytest.raises(KeyReused):
+        shop.client.run(lambda tx: 3, key="k", fingerprint={"a": 2})
+
+
+@SQLITE
+def test_refusal_is_not_stored_not_retried_and_is_the_code_of_the_abort(shop: Shop) -> None:
+    errors = []
+
+    def buy(tx: Attempt) -> None:
+        shop.spend(tx)
+        errors.append(CardDeclined("no funds"))
+        raise errors[-1]
+
+    with pytest.raises(CardDeclined) as raised:
+        shop.client.run(buy, key="k")
+    assert errors == [raised.value]
+    (attempt,) = shop.store.attempts(request_key="k")
+    answer = shop.client.status(attempt.txid)
+    assert (answer.code, answer.cause) == ("CardDeclined", raftcoord.AbortCause.REFUSED)
+    assert (shop.client.run(lambda tx: 5, key="k"), shop.spent) == (5, (0, 0))
+
+
+@EACH
+def test_key_expires(shop: Shop) -> None:
+    client = shop.new_client(key_ttl=0.05)
+    client.run(lambda tx: 1, key="unused")
+    assert client.run(lambda tx: 1, key="k") == 1
+    until(lambda: client.run(lambda tx: 2, key="k") == 2, "the end of the key")
+    shop.store.delete_expired()
+    assert not shop.store.keys(request_key="unused")
+
+
+@SQLITE
+@pytest.mark.parametrize("key", ["", "k" * 256, "k ", "a\nb", 4711, b"k"], ids=lambda key: repr(key)[:9])
+def test_invalid_key_is_refused_before_the_function_runs(shop: Shop, key: Any) -> None:
+    with pytest.raises(LocalProtocolError, match="1 to 255 printable"):
+        shop.client.run(lambda tx: 1 / 0, key=key)
+
+
+@SQLITE
+def test_result_that_cannot_be_stored_commits_nothing(shop: Shop) -> None:
+    with pytest.raises(LocalProtocolError, match="the result of a function with a key"):
+        shop.client.run(shop.spend, key="k")
+    assert shop.spent == (0, 0)
+
+
+@SQLITE
+def test_transactional_computes_the_key_from_the_arguments(shop: Shop) -> None:
+    @raftcoord.transactional(key=lambda order: f"order-{order}")
+    def buy(tx: Attempt, order: int) -> None:
+        shop.spend(tx)
+
+    for order in (1, 2, 1):
+        buy(shop.client, order)
+    assert shop.spent == (2, 0)

@@ -1,0 +1,280 @@
+"""A step stands if and only if its transaction commits."""
+
+from __future__ import annotations
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+import raftcoord
+from raftcoord import Aborted, Attempt, ConfigError, LocalProtocolError, Unavailable, testing
+from raftcoord.steps.tables import JobState
+from tests.databases.connections import sync_drivers
+from tests.steps.provider import CardDeclined, Provider, async_charge, charge, charge_with_lookup, confirm, fail_once
+from tests.steps.shop import EACH, Crash, Shop
+from tests.support.until import until
+
+SQLITE = pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
+SERVERS = pytest.mark.parametrize("driver", sync_drivers("postgresql", "mariadb"), indirect=True)
+
+
+def crash_after_charge(shop: Shop, step: Any = charge, key: str = "k", **options: Any) -> None:
+    def buy(tx: Attempt) -> None:
+        tx.step(step, "visa", 500)
+        raise Crash
+
+    with pytest.raises(Crash):
+        shop.new_client(**options).run(buy, key=key, timeout=2)
+
+
+@EACH
+@pytest.mark.parametrize("order", ["step orders stock", "orders step stock", "stock step", "step"])
+def test_committed_step_stands_and_its_arguments_are_erased(shop: Shop, provider: Provider, order: str) -> None:
+    def buy(tx: Attempt) -> None:
+        for part in order.split():
+            assert tx.step(charge, "visa", 500) == "charge-1" if part == "step" else shop.spend(tx, part)
+
+    shop.client.run(buy, key="k")
+    assert (shop.run_worker(), provider.paid) == ([], [500])
+    assert shop.spent == ("orders" in order, "stock" in order)
+    assert [(job.state, job.arguments, job.result) for job in shop.steps()] == [(JobState.COMMITTED, None, None)]
+
+
+@EACH
+def test_failed_block_undoes_its_steps_at_once_in_reverse_order(shop: Shop, provider: Provider) -> None:
+    with pytest.raises(ZeroDivisionError), shop.client.transaction() as tx:  # noqa: PT012
+        shop.spend(tx)
+        tx.step(charge, "visa", 500)
+        tx.step(async_charge, "visa", 500)
+        tx.step(charge, "visa", 500)
+        _ = 1 / 0
+    assert (provider.refunded, shop.spent) == (["charge-3", "charge-2", "charge-1"], (0, 0))
+    assert not provider.refunds.keys() & provider.charges.keys()
+
+
+@EACH
+def test_next_attempt_takes_over_equal_steps_and_the_others_are_undone(shop: Shop, provider: Provider) -> None:
+    prices = [300, 400]
+
+    def buy(tx: Attempt) -> list[str]:
+        shop.spend(tx)
+        first = tx.step(charge, "visa", 500) if len(prices) == 2 else tx.step(charge, cents=500, card="visa")
+        charges = [first, tx.step(charge, "visa", 500), tx.step(charge, "visa", prices.pop(0))]
+        if prices:
+            raise Unavailable("try again")
+        return charges
+
+    assert shop.client.run(buy) == ["charge-1", "charge-2", "charge-4"]
+    assert (provider.paid, len(provider.calls)) == ([500, 500, 400], 4)
+    assert (shop.run_worker(), provider.paid) == ([], [500, 500, 400])
+
+
+@EACH
+@pytest.mark.parametrize("has_result", [True, False])
+def test_retry_takes_over_the_charge_of_a_dead_program(shop: Shop, provider: Provider, has_result: bool) -> None:
+    if not has_result:
+        fail_once(provider.after, "charge", Crash())
+    crash_after_charge(shop)
+    assert shop.client.run(lambda tx: tx.step(charge, "visa", 500), key="k") == "charge-1"
+    assert (shop.run_worker(), provider.paid, provider.refunded) == ([], [500], [])
+    assert "a retry took over" in shop.store.attempts(request_key="k")[0].reason
+
+
+@EACH
+def test_retry_after_the_undo_gets_a_new_charge(shop: Shop, provider: Provider) -> None:
+    crash_after_charge(shop)
+    assert (shop.run_worker(), provider.paid) == ([], [])
+    assert shop.client.run(lambda tx: tx.step(charge, "visa", 500), key="k") == "charge-2"
+    assert (shop.run_worker(), provider.paid) == ([], [500])
+
+
+@SERVERS
+@pytest.mark.parametrize("is_cleaned", [False, True])
+def test_undo_between_reading_and_claiming_wins(shop: Shop, provider: Provider, is_cleaned: bool) -> None:
+    crash_after_charge(shop)
+    (dead,) = shop.steps()
+
+    def buy(tx: Attempt) -> str:
+        tx.step(charge, "visa", 1)  # it reads the request's intents
+        assert shop.store.claim_for_undo(dead.id) == "undo"
+        if is_cleaned:
+            shop.store.settle_claims()
+        return tx.step(charge, "visa", 500)
+
+    assert shop.client.run(buy, key="k") == "charge-3"
+    assert (shop.run_worker(), provider.refunded) == ([], ["charge-1"])
+
+
+@EACH
+@pytest.mark.nightly
+def test_worker_cannot_undo_the_step_of_a_running_transaction(shop: Shop, provider: Provider) -> None:
+    with shop.client.transaction(timeout=60) as tx, ThreadPoolExecutor(1) as thread:
+        tx.step(charge, "visa", 500)
+        (job,) = shop.steps()
+        assert thread.submit(shop.store.claim_for_undo, job.id).result() is None
+    assert (shop.run_worker(), provider.paid) == ([], [500])
+
+
+@EACH
+def test_savepoint_undoes_only_the_steps_inside(shop: Shop, provider: Provider) -> None:
+    with shop.client.transaction() as tx:
+        tx.step(charge, "visa", 1)
+        with suppress(KeyError), tx.savepoint():
+            tx.step(charge, "visa", 2)
+            orders = shop.spend(tx)  # raftcoord's own branch is replaced inside the savepoint
+            raise KeyError
+        orders.cursor().execute("SAVEPOINT mine")
+        tx.step(charge, "visa", 3)
+        orders.cursor().execute("ROLLBACK TO SAVEPOINT mine")
+        take_back = tx.mark_calls()
+        tx.step(charge, "visa", 4)
+        take_back()
+        tx.step(charge, "visa", 5)
+    assert (provider.paid, shop.spent) == ([1, 5], (0, 0))
+    assert (shop.run_worker(), provider.paid) == ([], [1, 5])
+
+
+@SQLITE
+def test_refused_step_is_not_undone(shop: Shop, provider: Provider) -> None:
+    with pytest.raises(CardDeclined):
+        shop.client.run(lambda tx: tx.step(charge, "declined", 500))
+    assert (shop.run_worker(), len(provider.calls), provider.refunds) == ([], 1, {})
+    assert [job.state for job in shop.steps()] == [JobState.REFUSED]
+
+
+@EACH
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_failed_step_whose_error_is_caught(shop: Shop, provider: Provider, is_repeated: bool) -> None:
+    fail_once(provider.after, "charge", TimeoutError())
+    with shop.client.transaction() as tx:
+        shop.spend(tx)
+        with pytest.raises(TimeoutError):
+            tx.step(charge, "visa", 500)
+        if is_repeated:
+            tx.step(charge, "visa", 500)
+    assert (len(provider.charges), provider.paid, shop.spent) == (1, [500] * is_repeated, (1, 0))
+    assert (shop.run_worker(), provider.paid) == ([], [500] * is_repeated)
+
+
+@SQLITE
+def test_lookup_avoids_a_charge_and_is_repeated_for_a_late_call(shop: Shop, provider: Provider) -> None:
+    fail_once(provider.hooks, "charge", TimeoutError())
+    with pytest.raises(TimeoutError):
+        shop.client.run(lambda tx: tx.step(charge_with_lookup, "visa", 500))
+    assert (provider.charges, [job.state for job in shop.steps()]) == ({}, [JobState.RECHECK])
+    provider.charge(provider.calls[0], "visa", 500)  # the request that timed out arrives
+    assert (shop.run_worker(), provider.refunded) == ([], ["charge-1"])
+
+
+@SQLITE
+def test_call_is_not_repeated_after_the_lifetime_of_its_key(shop: Shop, provider: Provider) -> None:
+    @raftcoord.step(key_lifetime=0.001)
+    def forgetful(key: str, card: str, cents: int) -> None:
+        provider.calls.append(key)
+        time.sleep(0.002)
+        raise Crash
+
+    forgetful.undo(provider.refund)
+    crash_after_charge(shop, forgetful)
+    (job,) = shop.run_worker()
+    assert provider.calls == [job.id]
+    assert f"Look for the key {job.id} at the provider" in str(job.last_error)
+
+
+@SQLITE
+def test_failing_undo_holds_back_earlier_ones_until_the_worker_repeats_it(shop: Shop, provider: Provider) -> None:
+    fail_once(provider.hooks, "refund", OSError("503"))
+    with pytest.raises(KeyError):
+        shop.client.run(lambda tx: (tx.step(charge, "visa", 1), tx.step(charge, "visa", 2), {}[0]))
+    assert (provider.refunded, [job.last_error for job in shop.steps()]) == ([], [None, "OSError: 503"])
+    shop.new_client(worker=True)
+    until(lambda: provider.refunded == ["charge-2", "charge-1"], "both refunds")
+
+
+@SQLITE
+@pytest.mark.slow("it waits for the timeout of the transaction")
+def test_worker_undoes_after_the_grace_period_and_not_before(shop: Shop, provider: Provider) -> None:
+    crash_after_charge(shop, key="patient")
+    crash_after_charge(shop, key="impatient", undo_after=0.001)
+    shop.new_client(worker=True)
+    until(lambda: provider.refunded, "a refund")
+    assert provider.refunded == ["charge-2"]
+
+
+@SQLITE
+def test_result_that_cannot_be_stored_is_undone(shop: Shop) -> None:
+    result, undone = object(), []
+
+    @raftcoord.step
+    def opaque(key: str) -> object:
+        return result
+
+    opaque.undo(lambda key, result: undone.append(result))
+    with pytest.raises(LocalProtocolError, match="the result of step opaque"):
+        shop.client.run(lambda tx: tx.step(opaque))
+    assert undone == [result]
+
+
+@SQLITE
+def test_bad_input_is_refused_before_the_provider_is_called(shop: Shop, provider: Provider) -> None:
+    @raftcoord.step
+    def no_undo(key: str) -> None:
+        provider.calls.append(key)
+
+    mistakes: list[tuple[Any, ...]] = [
+        ("has no undo", no_undo),
+        ("is not a step", provider.charge),
+        ("missing a required argument: 'cents'", charge, "visa"),
+        ("cannot be stored", charge, object(), 1),
+        ("at most 65536", charge, "x" * 70_000, 1),
+    ]
+    with shop.client.transaction() as tx:
+        for text, *arguments in mistakes:
+            with pytest.raises(LocalProtocolError, match=text):
+                tx.step(*arguments)
+    with pytest.raises(LocalProtocolError, match=r"run it with tx\.step"):
+        charge("visa", 500)  # type: ignore[operator]
+    with pytest.raises(LocalProtocolError, match="two steps are named 'no_undo'"):
+        raftcoord.step(name="no_undo")(lambda key: None)
+    assert not provider.calls
+
+
+@SQLITE
+def test_step_after_the_timeout_is_not_called(shop: Shop, provider: Provider) -> None:
+    with pytest.raises(Aborted, match="timeout"), shop.client.transaction(timeout=0.001) as tx:  # noqa: PT012
+        time.sleep(0.002)
+        tx.step(charge, "visa", 500)
+    assert not provider.calls
+
+
+@EACH
+def test_connection_to_another_database_than_the_url_is_refused(shop: Shop, provider: Provider) -> None:
+    elsewhere = shop.stock if shop.orders.url.startswith("sqlite") else type(shop.orders)(shop.orders.server)
+    if elsewhere is not shop.stock:
+        shop.callback(elsewhere.close)
+    client = shop.new_client(resources={"orders": elsewhere.url})
+    with pytest.raises(ConfigError, match="does not lead to the database"), client.transaction() as tx:  # noqa: PT012
+        shop.spend(tx)
+        tx.step(charge, "visa", 500)
+    assert not provider.calls
+
+
+@pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
+def test_repeat_after_in_doubt_gets_the_result_and_settle_runs_the_task(shop: Shop, provider: Provider) -> None:
+    def buy(tx: Attempt) -> str:
+        shop.spend(tx)
+        shop.spend(tx, "stock")
+        tx.after_commit(confirm, 1)
+        return tx.step(charge, "visa", 500)
+
+    with testing.cluster(shop.resources) as cluster:
+        cluster.fail_next("after-decision")
+        results = []
+        for _ in range(2):
+            with suppress(raftcoord.InDoubt):
+                results.append(cluster.client().run(buy, key="k", timeout=30))
+        cluster.settle()
+    assert (results[-1], provider.paid, shop.spent, len(provider.mails)) == ("charge-1", [500], (1, 1), 1)

@@ -1,0 +1,91 @@
+"""Tasks and messages follow a commit, and only a commit."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+
+import raftcoord
+from raftcoord import limits
+from raftcoord.outbox.messages import waiting_in
+from raftcoord.steps import setup
+from raftcoord.steps.functions import TASKS
+from tests.steps.provider import CardDeclined, Provider, async_confirm, confirm, fail_once
+from tests.steps.shop import EACH, Shop
+from tests.support.until import until
+
+SQLITE = pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
+
+
+@EACH
+@pytest.mark.parametrize("home", ["first", "last", "never"])
+def test_only_committed_tasks_and_messages_remain(shop: Shop, provider: Provider, home: str) -> None:
+    def add(name: str) -> None:
+        tx.after_commit(confirm, name)
+        tx.publish(name, "customer", {"order": 1})
+
+    with suppress(KeyError), shop.client.transaction() as tx:
+        add("aborted")
+        raise KeyError
+    with shop.client.transaction() as tx:
+        if home == "first":
+            shop.spend(tx)
+        add("kept")
+        with suppress(KeyError), tx.savepoint():
+            add("savepoint")
+            raise KeyError
+        take_back = tx.mark_calls()
+        add("taken-back")
+        if home == "last":
+            shop.spend(tx)
+        take_back()
+    assert (shop.run_worker(), list(provider.mails.values())) == ([], ["kept"])
+    with setup.connected(shop.store.resource) as session:
+        assert [(each.topic, each.messages) for each in waiting_in(session)] == [("kept", 1)]
+
+
+@EACH
+def test_several_workers_run_each_task_once_and_close_waits(shop: Shop, provider: Provider) -> None:
+    calls = []
+    provider.hooks["mail"] = lambda: calls.append(1)
+    clients = [shop.new_client(worker=True) for _ in range(3)]
+    with clients[0].transaction(timeout=30) as tx:
+        for order in range(60):
+            tx.after_commit(async_confirm if order % 2 else confirm, order)
+    for client in clients:
+        client.close()
+    assert (sorted(provider.mails.values()), len(calls)) == (list(range(60)), 60)
+    assert shop.run_worker() == []
+
+
+@SQLITE
+def test_failed_task_is_repeated_with_the_same_key_after_a_pause(shop: Shop, provider: Provider) -> None:
+    fail_once(provider.hooks, "mail", OSError("the server is down"))
+    shop.client.run(lambda tx: tx.after_commit(confirm, 7))
+    (job,) = shop.run_worker()
+    assert (job.failures, job.last_error) == (1, "OSError: the server is down")
+    assert job.due_ms >= job.at_ms + limits.JOB_RETRY_MS_MIN // 2
+    shop.new_client(worker=True)
+    until(lambda: provider.mails == {job.id: 7}, "the mail")
+
+
+@SQLITE
+def test_refused_task_is_not_repeated(shop: Shop, provider: Provider) -> None:
+    fail_once(provider.hooks, "mail", CardDeclined("no such address"))
+    shop.client.run(lambda tx: tx.after_commit(confirm, 7))
+    assert (shop.run_worker(), provider.mails) == ([], {})
+
+
+@SQLITE
+def test_task_without_a_function_is_reported_and_kept(
+    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    gone = raftcoord.task(name="gone")(provider.mail)
+    shop.client.run(lambda tx: (tx.after_commit(gone, "secret"), tx.after_commit(confirm, 2)))
+    del TASKS["gone"]
+    monkeypatch.setattr(limits, "JOB_UNSERVED_MS", 0)
+    with shop.new_client(worker=True):
+        until(lambda: "the task gone is stored and kept" in caplog.text, "the report")
+    assert (list(provider.mails.values()), "secret" in caplog.text) == ([2], False)
+    assert [job.name for job in shop.run_worker()] == ["gone"]
