@@ -204,6 +204,7 @@ class atomic:
         client = self._client = self._chosen_client()
         self._transaction = tx = client.transaction(timeout=self._timeout, wait=self._wait).__enter__()
         calls = CallLog()
+        tx.before_work = functools.partial(calls.before_call, tx)
         tx.savepoint = functools.partial(self._in_savepoint, tx.savepoint)  # type: ignore[method-assign]
         tx.call = functools.partial(_call, tx, tx.call, calls)  # type: ignore[method-assign]
         try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
@@ -41,10 +42,15 @@ class Home:
         self._kept_ms = _milliseconds("key_ttl", key_ttl)
         self.opened: Store | None = None
         """The result of ``open``, once it has succeeded."""
-        self._opening = threading.Lock()
+        self._locks: dict[int, threading.Lock] = {}
         self._has_tried = False
         self.is_eager = False
         """Create the tables even if the program has defined no step or task."""
+
+    @property
+    def _opening(self) -> threading.Lock:
+        """One lock for each process, because a child would inherit it from a worker that is connecting."""
+        return self._locks.setdefault(os.getpid(), threading.Lock())
 
     def check_resources(self) -> None:
         """Raise ConfigError if there is no database that could be the home."""

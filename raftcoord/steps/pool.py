@@ -21,6 +21,9 @@ _T = TypeVar("_T")
 
 _FORK_WAIT_S: Final = 10.0
 
+_inherited: Final[list[deque[DriverSession]]] = []
+"""The sessions of a parent process. A finalizer of the driver could end them for the parent."""
+
 
 class SessionPool:
     """Sessions from ``connect``, for any thread. ``is_file``: they are connections to a SQLite file."""
@@ -36,6 +39,11 @@ class SessionPool:
 
     def take(self) -> tuple[DriverSession, bool]:
         """A session, and whether it was used before. Then the server may have closed it in the meantime."""
+        if os.getpid() != self._pid:  # the idle ones share their sockets with the parent, so do not even close them
+            _inherited.append(self._idle)
+            self._idle, self._pid = deque(), os.getpid()
+            if self._is_file:
+                _files.pools.add(self)
         try:
             return self._idle.pop(), True
         except IndexError:
@@ -43,7 +51,9 @@ class SessionPool:
 
     def give_back(self, session: DriverSession) -> None:
         """Keep a session that is in no transaction."""
-        if self._is_closed or len(self._idle) >= limits.HOME_IDLE_CONNECTIONS_MAX or session.is_closed():
+        if os.getpid() != self._pid:
+            _inherited.append(deque([session]))
+        elif self._is_closed or len(self._idle) >= limits.HOME_IDLE_CONNECTIONS_MAX or session.is_closed():
             session.close()
         else:
             self._idle.append(session)

@@ -58,13 +58,16 @@ class Undoer:
             else:
                 blocked_until = self._undo(job)
 
-    def undo_now(self, request: RequestId, ids: Collection[str]) -> None:
-        """Undo the open steps ``ids``. What cannot be undone now is left to the worker, without a grace period."""
+    def undo_now(self, request: RequestId, ids: Collection[str], attempts: Collection[str]) -> None:
+        """Undo the open steps ``ids``. What cannot be undone now is left to the worker.
+
+        The steps of the txids ``attempts`` lose their grace period. Those that a duplicate has taken over keep it.
+        """
         jobs = [job for job in self._steps.unfinished_of(request) if job.id in ids and job.state is JobState.OPEN]
         while jobs and self._undo(jobs[-1], postpones=False) is None:
             jobs.pop()
-        for job in jobs:
-            self._steps.update(self._steps.table.where(id=job.id, owner=job.owner, state=job.state), due_ms=wall_ms())
+        if left := [job.id for job in jobs]:
+            self._steps.update(self._steps.table.where(id=left, owner=attempts, state=JobState.OPEN), due_ms=wall_ms())
 
     def _postpone(self, job: Job, until_ms: int) -> None:
         unchanged = self._steps.table.where(id=job.id, owner=job.owner, state=UNFINISHED)

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
+
 import pytest
 
-from raftcoord import Client, ConfigError
+from raftcoord import Client, ConfigError, Unavailable
 from raftcoord.config import Config
+from raftcoord.databases.session import execute
+from raftcoord.steps.worker import StepWorker
 from tests.databases.connections import sync_drivers
+from tests.steps.provider import Provider, confirm
 from tests.steps.shop import Shop
 
 SQLITE = pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
@@ -38,3 +44,32 @@ def test_client_without_resources_names_the_fix(config: Config) -> None:
         client.run(lambda tx: 1, key="k")
     with pytest.raises(ConfigError, match="pass resources="):
         Client.from_config(config, worker=True)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
+def test_forked_child_uses_its_own_connections_and_lock(shop: Shop) -> None:
+    def backend() -> int:
+        return int(
+            shop.store._home.run(lambda session: execute(session, "SELECT pg_backend_pid()", reads=True)).rows[0][0]
+        )
+
+    parents, home = backend(), shop.client._settings.home
+    assert home is not None
+    with home._opening:  # as if the parent's worker were connecting
+        if (pid := os.fork()) == 0:
+            os._exit(int(home._opening.locked() or backend() == parents))
+    assert (os.waitpid(pid, 0)[1], backend()) == (0, parents)
+
+
+@SQLITE
+def test_task_is_taken_back_if_the_home_cannot_be_opened(shop: Shop, provider: Provider) -> None:
+    path = Path(shop.stock.url.partition(":///")[2])
+    client = shop.new_client(resources={"stock": f"{shop.stock.url}-later"})
+    with client.transaction() as tx:
+        with pytest.raises(Unavailable):
+            tx.after_commit(confirm, "failed")
+        Path(f"{path}-later").touch()
+        tx.after_commit(confirm, "kept")
+    assert client._settings.home is not None
+    assert (StepWorker(client._settings.home).run_pending(), list(provider.mails.values())) == ([], ["kept"])

@@ -278,3 +278,19 @@ def test_repeat_after_in_doubt_gets_the_result_and_settle_runs_the_task(shop: Sh
                 results.append(cluster.client().run(buy, key="k", timeout=30))
         cluster.settle()
     assert (results[-1], provider.paid, shop.spent, len(provider.mails)) == ("charge-1", [500], (1, 1), 1)
+
+
+@SQLITE
+def test_giving_up_keeps_the_grace_period_of_a_duplicate(
+    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def buy(tx: Attempt) -> None:
+        tx.step(charge, "visa", 500)
+        shop.store.steps.update("1 = 1", owner="the-duplicate")
+        raise KeyError
+
+    monkeypatch.setattr(shop.store, "claim_for_undo", lambda step_id: None)  # the duplicate holds the claim
+    with pytest.raises(KeyError):
+        shop.client.run(buy, key="k")
+    (job,) = shop.steps()
+    assert job.due_ms >= job.at_ms + 60_000

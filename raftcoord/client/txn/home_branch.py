@@ -110,12 +110,19 @@ class HomeBranch:
         self.request.home.check_resources()
         self._rows.append(_Message(message=PendingMessage(topic, key, message)))
 
-    async def write_if_enlisted(self) -> None:
-        """Write the new rows now if the home is enlisted, and otherwise when it is."""
-        async with self._turn:
-            store = await self._store()
-            if self._coordinator.branch_named(store.resource.name) is not None:
-                await self._write(store, await self._join(store))
+    async def write_if_enlisted(self, position: int) -> None:
+        """Write the new rows now if the home is enlisted, and otherwise when it is.
+
+        If that fails, the row at ``position`` is taken back, because the program may catch the error and commit.
+        """
+        try:
+            async with self._turn:
+                store = await self._store()
+                if self._coordinator.branch_named(store.resource.name) is not None:
+                    await self._write(store, await self._join(store))
+        except BaseException:
+            self._rows[position].is_wanted = False
+            raise
 
     async def step(self, step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """See Transaction.step."""
@@ -193,7 +200,9 @@ class HomeBranch:
         intent = store.steps.get(step_id)
         if intent is None or intent.state is not JobState.OPEN:
             return None
-        store.steps.update(where(id=step_id), owner=self._txid, txid=self._txid, settled_ms=due_ms)
+        store.steps.update(
+            where(id=step_id, state=JobState.OPEN), owner=self._txid, txid=self._txid, due_ms=due_ms, settled_ms=due_ms
+        )
         if intent.txid != self._txid and self.request.has_key:
             reason = "it ended without a commit, and a retry took over its steps"
             store.record_attempt(intent.request, intent.txid, reason, TxId.parse(intent.txid).ms)

@@ -60,6 +60,7 @@ class Request:
         if fingerprint is not None:
             self._fingerprint = values.digest(values.dump(fingerprint, "the fingerprint", _FINGERPRINT_BYTES_MAX))
         self._wait_s = wait_s
+        self._attempts: list[str] = []
         self.wait_ms = 0
         self.known: dict[str, KnownStep] = {}
         """The steps that its attempts have called or taken over, by id."""
@@ -92,6 +93,7 @@ class Request:
     def begin_attempt(self, txid: TxId, timeout: float) -> None:
         self.txid, self.has_met_key, self.is_duplicate, self.has_tasks = txid, False, False, False
         self.kept_steps = set()
+        self._attempts.append(str(txid))
         self.wait_ms = max(1, round(1000 * (timeout / 2 if self._wait_s is None else min(self._wait_s, timeout / 2))))
 
     def key_row(self, store: Store, result: str | None = None) -> StoredKey:
@@ -181,7 +183,7 @@ class Request:
         ids, self.open_steps = self.open_steps, set()
         store = self.home.open()
         try:
-            Undoer(store, self.known).undo_now(self.id, ids)
+            Undoer(store, self.known).undo_now(self.id, ids, self._attempts)
         except (SqlError, ConnectionLost) as error:
             _log.warning("steps are left to a worker to undo: %s", store.resource.scrub(str(error)))
 

@@ -123,8 +123,9 @@ class Transaction(TransactionBlock):
         It runs at least once, even if this program dies. The arguments are stored as for ``step``.
         """
         home = self._home_for_work()
+        position = home.position
         home.add_task(task, args, kwargs)
-        self._io.drive(home.write_if_enlisted())
+        self._io.drive(home.write_if_enlisted(position))
 
     def publish(self, topic: str, key: str, message: Payload) -> None:
         """Write ``message`` to the outbox of the home database. A relay sends it if this transaction commits.
@@ -132,8 +133,9 @@ class Transaction(TransactionBlock):
         Messages with the same ``topic`` and ``key`` are sent in the order of their commits. See raftcoord.outbox.put.
         """
         home = self._home_for_work()
+        position = home.position
         home.add_message(topic, key, message)
-        self._io.drive(home.write_if_enlisted())
+        self._io.drive(home.write_if_enlisted(position))
 
     @contextmanager
     def savepoint(self) -> Iterator[None]:
@@ -242,14 +244,16 @@ class AsyncTransaction(TransactionBlock):
     def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> Awaitable[None]:
         """See Transaction.after_commit. Await the result."""
         home = self._home_for_work()
+        position = home.position
         home.add_task(task, args, kwargs)
-        return _Write(lambda: self._io.drive(home.write_if_enlisted()))
+        return _Write(lambda: self._io.drive(home.write_if_enlisted(position)))
 
     def publish(self, topic: str, key: str, message: Payload) -> Awaitable[None]:
         """See Transaction.publish. Await the result."""
         home = self._home_for_work()
+        position = home.position
         home.add_message(topic, key, message)
-        return _Write(lambda: self._io.drive(home.write_if_enlisted()))
+        return _Write(lambda: self._io.drive(home.write_if_enlisted(position)))
 
     @asynccontextmanager
     async def savepoint(self) -> AsyncIterator[None]:
