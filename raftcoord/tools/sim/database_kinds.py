@@ -22,7 +22,7 @@ class PostgreSqlServer(SimServer):
 
     def _pg_name(self, connection: SimConnection, gid: str) -> Result:
         self.begun(connection).gid = gid
-        return rows([(gid, 100, True)])
+        return rows([(gid, True)])
 
     def _pg_mark(self, connection: SimConnection, gid: str) -> Result:
         self._pg_named(connection, gid).marked = gid
@@ -94,6 +94,7 @@ PostgreSqlServer.statements = table(
     (r"INSERT INTO raftcoord\.marks \(gid\) VALUES \(substr\('([^']+)'", PostgreSqlServer._pg_mark),
     (r"SELECT substr\('([^']+)', .* END\) WHERE txid_current", PostgreSqlServer._pg_has_only_read),
     (r"SELECT 1 WHERE NOT EXISTS \(SELECT FROM pg_locks ", lambda server, connection: rows([(1,)])),
+    (r"SELECT 1 WHERE current_setting\('max_prepared_transactions'\)", lambda server, connection: rows([(1,)])),
     (r"SELECT substr\('([^']+)'", PostgreSqlServer._pg_ask_name),
     (r"PREPARE TRANSACTION '([^']+)'$", PostgreSqlServer._pg_prepare),
     (r"COMMIT PREPARED '([^']+)'$", PostgreSqlServer._pg_commit_prepared),
