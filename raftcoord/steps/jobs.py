@@ -102,7 +102,7 @@ class Jobs:
         return self.select(f"{self._unfinished} AND due_ms <= {until_ms}{which} ORDER BY due_ms LIMIT {limit}")
 
     def lease(self, jobs: Collection[Job], state: JobState | None = None) -> list[Job]:
-        """Lease those of ``jobs`` that nobody has leased or taken over since they were read. Returns the new rows."""
+        """Lease those of ``jobs`` that were not leased or taken over since they were read. Returns the new rows."""
         if not jobs:
             return []
         owner, where = secrets.token_hex(8), self.table.where

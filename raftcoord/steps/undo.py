@@ -59,7 +59,7 @@ class Undoer:
                 blocked_until = self._undo(job)
 
     def undo_now(self, request: RequestId, ids: Collection[str], attempts: Collection[str]) -> None:
-        """Undo the open steps ``ids``. What cannot be undone now is left to the worker.
+        """Undo the open steps ``ids``. A worker repeats the undos that fail.
 
         The steps of the txids ``attempts`` lose their grace period. Those that a duplicate has taken over keep it.
         """

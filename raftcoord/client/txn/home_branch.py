@@ -1,4 +1,4 @@
-"""What one transaction writes to the home database: its key, the claims of its steps, its tasks and its messages.
+"""The rows of one transaction in the home database: its key, the claims of its steps, its tasks and its messages.
 
 raftcoord/steps/__init__.py describes the protocol. The rows are written as soon as the program's connection to the home
 is enlisted, so that every savepoint on that connection undoes them. Other savepoints take them back: they are then

@@ -179,7 +179,7 @@ class Request:
         return os.getpid() != self._pid
 
     def undo(self) -> None:
-        """Undo the steps that were not committed. What fails is left to a worker."""
+        """Undo the steps that were not committed. A worker repeats the undos that fail."""
         ids, self.open_steps = self.open_steps, set()
         store = self.home.open()
         try:
