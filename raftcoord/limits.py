@@ -702,6 +702,7 @@ JOB_PAGE_ROWS: Final = 500
 """Rows that a worker reads or deletes with one statement."""
 
 WORKER_THREADS_DEFAULT: Final = 8
+WORKER_THREADS_MAX: Final = 200
 """Undos and tasks that one worker runs at a time."""
 
 WORKER_STOP_MS: Final = 8_000

@@ -20,8 +20,9 @@ from raftcoord_cli.options import Commands, summary
 
 _SECTIONS: Final = {
     "Start": {"demo": "drill", "shell": "shell", "init": "cluster", "up": "cluster", "down": "cluster"},
-    "Transactions": {"submit": "submit", "txn": "txn", "lock": "lock"},
+    "Transactions": {"submit": "submit", "txn": "txn", "job": "job", "lock": "lock"},
     "Databases and services": {
+        "worker": "worker",
         "resource": "resource",
         "resolver": "resource",
         "participant": "participant",

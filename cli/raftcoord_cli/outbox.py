@@ -3,15 +3,72 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from raftcoord_cli.options import Commands, Number, Output, complete_resource, counted, with_cluster
+from raftcoord_cli.options import (
+    Commands,
+    Function,
+    Number,
+    Output,
+    complete_resource,
+    counted,
+    with_cluster,
+    with_options,
+)
 
 if TYPE_CHECKING:
     from raftcoord.config import Config
+
+
+def with_targets(*, required: bool) -> Callable[[Function], Function]:
+    """Add the options of relays."""
+    return with_options(
+        click.option(
+            "--to",
+            "targets",
+            metavar="TOPIC=URL",
+            multiple=True,
+            required=required,
+            help=(
+                "Where the messages of a topic go: http(s)://, kafka://, amqp(s)://, nats:// or redis(s)://. Again "
+                "for each topic."
+            ),
+        ),
+        click.option(
+            "--secret-file",
+            type=click.Path(path_type=Path),
+            help="The secret that signs webhooks; without it, RAFTCOORD_PARTICIPANT_SECRET.",
+        ),
+        click.option(
+            "--timeout",
+            type=Number(0.1, 3600),
+            default=60.0,
+            show_default=True,
+            metavar="SECONDS",
+            help="How long a webhook may take for one message. After that the message is sent again.",
+        ),
+    )
+
+
+def targets_by_topic(targets: tuple[str, ...]) -> dict[str, str]:
+    """The URLs in the options --to. Raises ConfigError."""
+    from raftcoord.databases.resource_config import expanded_url
+    from raftcoord.errors import ConfigError
+
+    by_topic: dict[str, str] = {}
+    for each in targets:
+        topic, equals, url = each.partition("=")
+        if not equals or not topic or not url or ":" in topic:
+            before = each.partition(":")[0]  # the rest may contain a password
+            raise ConfigError(f"--to {before}: write TOPIC=URL, such as --to orders=https://shop.example.org/hooks")
+        if topic in by_topic:
+            raise ConfigError(f"--to {topic}: this topic has a target already; keep one of the two")
+        by_topic[topic] = expanded_url(url, os.environ)
+    return by_topic
 
 
 @click.group(cls=Commands)
@@ -32,30 +89,7 @@ def init(resource: str, config: Config, output: Output) -> None:
 
 @outbox.command()
 @click.argument("resource", shell_complete=complete_resource)
-@click.option(
-    "--to",
-    "targets",
-    metavar="TOPIC=URL",
-    multiple=True,
-    required=True,
-    help=(
-        "Where the messages of a topic go: http(s)://, kafka://, amqp(s)://, nats:// or redis(s)://. Again "
-        "for each topic."
-    ),
-)
-@click.option(
-    "--secret-file",
-    type=click.Path(path_type=Path),
-    help="The secret that signs webhooks; without it, RAFTCOORD_PARTICIPANT_SECRET.",
-)
-@click.option(
-    "--timeout",
-    type=Number(0.1, 3600),
-    default=60.0,
-    show_default=True,
-    metavar="SECONDS",
-    help="How long a webhook may take for one message. After that the message is sent again.",
-)
+@with_targets(required=True)
 @with_cluster
 def run(
     resource: str,
@@ -70,20 +104,10 @@ def run(
     Each message is sent at least once, and messages of one key are sent in order. A target that is down delays only its
     own messages. You can run several: one sends, and another takes over when it ends.
     """
-    from raftcoord.databases.resource_config import expanded_url
-    from raftcoord.errors import ConfigError
     from raftcoord.outbox.serve import serve
     from raftcoord.participants.http.service import read_secret
 
-    by_topic: dict[str, str] = {}
-    for each in targets:
-        topic, equals, url = each.partition("=")
-        if not equals or not topic or not url or ":" in topic:
-            before = each.partition(":")[0]  # the rest may contain a password
-            raise ConfigError(f"--to {before}: write TOPIC=URL, such as --to orders=https://shop.example.org/hooks")
-        if topic in by_topic:
-            raise ConfigError(f"--to {topic}: this topic has a target already; keep one of the two")
-        by_topic[topic] = expanded_url(url, os.environ)
+    by_topic = targets_by_topic(targets)
     ready = {"outbox": resource, "topics": list(by_topic), "ready": True}
     serve(config, resource, by_topic, read_secret(secret_file), lambda line: output.line(ready, line), timeout)
 

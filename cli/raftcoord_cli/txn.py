@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from raftcoord_cli.errors import ABORTED, IN_DOUBT
+from raftcoord_cli.job import explain_key
 from raftcoord_cli.options import (
     Commands,
     Number,
@@ -114,14 +115,21 @@ def show(txid: str, config: Config, output: Output) -> int:
 
 
 @txn.command()
-@click.argument("txid")
+@click.argument("txid", required=False)
+@click.option("--key", help="Instead of TXID: show the attempts, steps, undos and tasks of this idempotency key.")
+@click.option("--scope", help="With --key: only this scope, such as the id of a user. [default: all]")
 @with_cluster
-def why(txid: str, config: Config, output: Output) -> None:
+def why(txid: str | None, key: str | None, scope: str | None, config: Config, output: Output) -> None:
     """Explain the state of a transaction, and what to do.
 
     The timeline comes from all nodes. Each remembers its latest few thousand transactions since its start, or more with
     past_mib in cluster.yaml. All times are UTC.
     """
+    if key and txid is None:
+        explain_key(key, scope, config, output)
+        return
+    if txid is None or key is not None or scope is not None:
+        raise click.UsageError("give either TXID, or --key KEY with an optional --scope")
     with connect(config, "txn") as client:
         found = client.why(txid)
     output.result(found.to_json(), why_text(found) + _hint(found))

@@ -6,7 +6,7 @@ import asyncio
 import os
 import sys
 import weakref
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from importlib import import_module
 from pathlib import Path
@@ -244,13 +244,18 @@ class AsyncClient(AsyncAdmin):
     def _with_home(
         self, resources: Sequence[ResourceConfig], name: str | None, worker: bool, undo_after: float, key_ttl: float
     ) -> Self:
+        from raftcoord.steps import bridge
         from raftcoord.steps.home import Home
         from raftcoord.steps.worker import StepWorker
 
         home = self._settings.home = Home(resources, name, undo_after=undo_after, key_ttl=key_ttl)
         if worker:
             requests = weakref.ref(self._requests)
-            self._settings.worker = StepWorker(home, lambda: getattr(requests(), "loop", None))
+
+            def run(work: Coroutine[Any, Any, Any]) -> Any:
+                return bridge.run_in(getattr(requests(), "loop", None), work)
+
+            self._settings.worker = StepWorker(home, lambda: bridge.awaiting_with(run))
             self._settings.worker.start()
         return self
 

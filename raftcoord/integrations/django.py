@@ -28,7 +28,7 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, NoReturn, ParamSpec, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar
 
 from asgiref.sync import iscoroutinefunction, sync_to_async
 from django.db import DatabaseError, InterfaceError, connections, transaction
@@ -36,16 +36,15 @@ from django.db import DatabaseError, InterfaceError, connections, transaction
 from raftcoord._internal.user_code import await_result, call_blocking
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
+from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.failures import unavailable
 from raftcoord.errors import Aborted, LocalProtocolError
 from raftcoord.integrations.common import CallLog, roll_back, synchronous_client
 from raftcoord.integrations.django_connections import BlockConnection
+from raftcoord.integrations.django_rehearsal import Rehearsal, RolledBackError
 from raftcoord.integrations.http import NOT_COMMITTED, after_commit
-from raftcoord.types import Payload, TxId, checked_branch
-
-if TYPE_CHECKING:
-    from raftcoord.client.locks import Lock
+from raftcoord.types import Payload
 
 __all__ = ["Rehearsal", "atomic", "in_thread"]
 
@@ -57,10 +56,6 @@ _of_task: Final[ContextVar[tuple[atomic, ...]]] = ContextVar("raftcoord_django_b
 
 _OUTERMOST: Final = "_raftcoord_block"
 """The attribute of Django's connection that holds the outermost block while it is open."""
-
-
-class _RolledBackError(Exception):
-    """Makes Django's Atomic and a savepoint roll back if there is no other exception."""
 
 
 _CUT_OFF = (
@@ -103,6 +98,8 @@ class atomic:
         self._wait = fields.WAIT.give(wait)
         self._transaction: Transaction | Rehearsal | None = None
         self._held: list[BlockConnection] = []
+        self._request: Request | None = None
+        """The request of which this block is one attempt."""
         self._is_async = False
         self._open: list[atomic] = []
         """The open blocks of the transaction, outermost first. They share this list."""
@@ -202,7 +199,11 @@ class atomic:
         for held in found:
             held.check_fit()
         client = self._client = self._chosen_client()
-        self._transaction = tx = client.transaction(timeout=self._timeout, wait=self._wait).__enter__()
+        if self._request is None:
+            tx = client.transaction(timeout=self._timeout, wait=self._wait)
+        else:
+            tx = Transaction(client, self._timeout, wait=self._wait, request=self._request)
+        self._transaction = tx = tx.__enter__()
         calls = CallLog()
         tx.before_work = functools.partial(calls.before_call, tx)
         tx.savepoint = functools.partial(self._in_savepoint, tx.savepoint)  # type: ignore[method-assign]
@@ -311,7 +312,7 @@ class atomic:
         while (inner := self._open[-1]) is not self:
             assert inner._savepoint is not None
             inner._is_cut_off = True
-            inner._leave_savepoint(inner._savepoint, _RolledBackError)
+            inner._leave_savepoint(inner._savepoint, RolledBackError)
 
     def _leave_savepoint(self, savepoint: AbstractContextManager[None], kind: type[BaseException] | None) -> None:
         """End an inner block. As in Django, ``set_rollback(True)`` undoes it without an exception."""
@@ -319,7 +320,7 @@ class atomic:
         if kind is None and not any(connections[alias].needs_rollback for alias in self._open[0]._branches):
             savepoint.__exit__(None, None, None)
         else:
-            savepoint.__exit__(_RolledBackError, _RolledBackError(), None)
+            savepoint.__exit__(RolledBackError, RolledBackError(), None)
 
     def _end(self, tx: Transaction, kind: type[BaseException] | None, error: BaseException | None) -> None:
         """End the transaction, release the connections, and run the on_commit hooks if it is committed."""
@@ -333,7 +334,7 @@ class atomic:
             failed = raised
         # If it may be committed, caches must treat it as committed: they then invalidate what it has changed.
         is_undone = kind is not None or isinstance(failed, Aborted)
-        undone_by = (error or failed or _RolledBackError()) if is_undone else None
+        undone_by = (error or failed or RolledBackError()) if is_undone else None
         for held in self._held:
             while not held.is_free:
                 try:
@@ -352,6 +353,12 @@ class atomic:
         finally:
             if failed is not None:
                 raise failed
+
+
+def open_transactions() -> list[Transaction | Rehearsal]:
+    """The transactions of the blocks that the current thread is in. Blocks without a common alias are separate."""
+    blocks = {getattr(each, _OUTERMOST, None) for each in connections.all(initialized_only=True)}
+    return [block._transaction for block in blocks if block is not None]
 
 
 def _call(
@@ -377,58 +384,3 @@ async def in_thread(act: Callable[..., _T], *arguments: Any) -> _T:
         _ = acting.cancelled() or acting.exception()  # read it, or asyncio logs a warning
         raise
     return acting.result()
-
-
-class Rehearsal:
-    """Replaces the Transaction in such a block. ``txid``: a new one, which is recorded nowhere. ``outcome``: None."""
-
-    outcome = None
-
-    def __init__(self, branches: Mapping[str, str]) -> None:
-        self.txid = TxId.new()
-        self._branches = {alias: checked_branch(name) for alias, name in branches.items()}
-        self._savepoints = contextlib.ExitStack()
-        self._savepoints.enter_context(self.savepoint())
-
-    @staticmethod
-    def is_on(branches: Mapping[str, str]) -> bool:
-        """Whether all these aliases are in transactions that only a TestCase has started."""
-        return bool(branches) and all(
-            connections[alias].in_atomic_block
-            and all(block._from_testcase for block in connections[alias].atomic_blocks)
-            for alias in branches
-        )
-
-    @contextlib.contextmanager
-    def savepoint(self) -> Iterator[None]:
-        """See Transaction.savepoint."""
-        with contextlib.ExitStack() as stack:
-            for alias in self._branches:
-                stack.enter_context(transaction.atomic(using=alias))
-            yield
-
-    def fence(self, branch: str, lock: Lock) -> None:
-        """See Transaction.fence. It only checks the lock, because the changes are rolled back anyway."""
-        lock.check()
-
-    def call(self, participant: str, payload: object, timeout: float | None = None) -> NoReturn:
-        """Raises LocalProtocolError, because a participant cannot take part in a transaction that is
-        never committed.
-        """
-        raise LocalProtocolError(
-            f"participant {participant!r} cannot be called in a TestCase, which rolls everything back; use a "
-            "TransactionTestCase"
-        )
-
-    def end(self, kind: type[BaseException] | None) -> None:
-        """Leave the savepoints. Raises Aborted where a real block would because of failed statements."""
-        refused = next((name for alias, name in self._branches.items() if connections[alias].needs_rollback), None)
-        error: Exception | None = None
-        if kind is not None:
-            error = _RolledBackError()
-        elif refused is not None:
-            reason = "a statement failed and its error was swallowed, or set_rollback(True) was called"
-            error = Aborted(self.txid, reason, refused)
-        self._savepoints.__exit__(None if error is None else type(error), error, None)
-        if isinstance(error, Aborted):
-            raise error

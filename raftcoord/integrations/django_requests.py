@@ -29,7 +29,7 @@ from django.utils.module_loading import import_string
 
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
-from raftcoord.errors import Aborted, InDoubt, Unavailable
+from raftcoord.errors import Aborted, InDoubt, Refused, Unavailable
 from raftcoord.integrations.common import synchronous_client
 from raftcoord.integrations.django import atomic, in_thread
 from raftcoord.integrations.http import NOT_COMMITTED, answer
@@ -110,6 +110,8 @@ class _RequestTransaction:
         """The error to answer with, if ``error`` comes from this transaction: a call has failed, or a
         connection is lost.
         """
+        if isinstance(error, Refused):
+            return error
         is_refusal = isinstance(error, NOT_COMMITTED) and not isinstance(error, InDoubt)
         txid = getattr(error, "txid", None) if is_refusal else None
         return error if txid is not None and txid == self.transaction.txid else self._block.lost(error)

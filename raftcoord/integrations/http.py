@@ -10,7 +10,17 @@ import logging
 from typing import Final, NamedTuple
 
 from raftcoord.databases.failures import cannot_connect
-from raftcoord.errors import Aborted, Declined, InDoubt, Overloaded, ParticipantUnavailable, Unavailable
+from raftcoord.errors import (
+    Aborted,
+    Declined,
+    InDoubt,
+    KeyReused,
+    Overloaded,
+    ParticipantUnavailable,
+    Refused,
+    RequestInProgress,
+    Unavailable,
+)
 
 __all__ = ["NOT_COMMITTED", "REFUSED", "RETRY_AFTER_S", "STATUSES", "Answered", "after_commit", "answer"]
 
@@ -93,8 +103,8 @@ def after_commit(error: Exception) -> RuntimeError:
 def answer(error: Exception, ask: str = "") -> tuple[dict[str, str], int, dict[str, str]]:
     """The body (JSON), the status and the headers for ``error``.
 
-    ``error`` is one of NOT_COMMITTED, or a driver's error for a failed connection, which is answered like Unavailable.
-    Any other error is raised again.
+    ``error`` is one of NOT_COMMITTED, a Refused, KeyReused, or a driver's error for a failed connection, which is
+    answered like Unavailable. Any other error is raised again.
 
     The body has a text for customers in ``error``, and the error's ``cause``, ``branch`` and ``code`` if it has them.
     The error itself, which can name nodes and commands, is only logged.
@@ -102,6 +112,13 @@ def answer(error: Exception, ask: str = "") -> tuple[dict[str, str], int, dict[s
     ``ask``: the path under which your application reports the outcome of a transaction, such as ``/transactions/``; the
     txid is appended. Without it there is no Location header, but the body still has the txid.
     """
+    if isinstance(error, Refused):
+        return {"error": str(error) or REFUSED.text, "code": error.code}, error.status, {}
+    if isinstance(error, KeyReused):
+        return {"error": "this idempotency key was used for a different request", "code": "KeyReused"}, 422, {}
+    if isinstance(error, RequestInProgress):
+        text = "a request with this idempotency key is in progress; repeat it later to get its response"
+        return {"error": text, "code": "RequestInProgress"}, 409, {"Retry-After": str(RETRY_AFTER_S)}
     if not isinstance(error, NOT_COMMITTED):
         if not cannot_connect(error):
             raise error

@@ -22,24 +22,33 @@ from __future__ import annotations
 
 import sys
 import warnings
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, Self, TypeVar
 
 from sqlalchemy import event, orm
 from sqlalchemy.engine import Connection, Engine, ExceptionContext, RootTransaction
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm.session import SessionTransaction, SessionTransactionState
 
 from raftcoord import limits
+from raftcoord._internal.user_code import call_blocking, check_signature
 from raftcoord.api import fields
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
-from raftcoord.client.transport.deadlines import TIMEOUT_S
+from raftcoord.client.transport.deadlines import ATTEMPTS, TIMEOUT_S
+from raftcoord.client.txn.request import Request
+from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases import registry
 from raftcoord.databases.failures import cannot_connect, unavailable
 from raftcoord.errors import Aborted, ConfigError, LocalProtocolError, Unavailable
 from raftcoord.integrations import sqlalchemy_branches
+from raftcoord.integrations.common import run_in_blocks
 from raftcoord.integrations.http import NOT_COMMITTED, after_commit
+from raftcoord.integrations.idempotency import DUPLICATE_WAIT_S, KeyOptions
 from raftcoord.integrations.sqlalchemy_atomic import Atomic, Attached, replace_steps
+from raftcoord.steps.functions import Step, Task
 from raftcoord.types import Outcome, Payload, TxId, checked_branch
 
 if TYPE_CHECKING:
@@ -50,6 +59,8 @@ if TYPE_CHECKING:
 
 __all__ = ["AsyncSession", "Session", "attach"]
 
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
 _E = TypeVar("_E", bound="Engine | AsyncEngine")
 
 
@@ -131,10 +142,7 @@ class Session(orm.Session):
         See Transaction.fence. Call it before the session reads the data that it will change, and outside of
         ``begin_nested``. Raises LockLost if another program has held the lock since; then roll the session back.
         """
-        found: dict[str, Any] = {}
-        for each in self._engines.values():
-            if attached := Attached.of(each.dialect):
-                found[attached.branch] = each
+        found = self._attached()
         if name not in found:
             known = ", ".join(sorted(found)) or "none"
             raise LocalProtocolError(
@@ -153,6 +161,73 @@ class Session(orm.Session):
         if not self.in_transaction():
             self.begin()
         return self._atomic.call(participant, payload, timeout)
+
+    def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        """Flush, and then run a step in this session's transaction. See Transaction.step."""
+        self._autoflush()  # a violated constraint should fail before the card is charged
+        return self._for_home("step").step(step, *args, **kwargs)
+
+    def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
+        """Schedule a task for after the commit. See Transaction.after_commit."""
+        self._for_home("after_commit").after_commit(task, *args, **kwargs)
+
+    def publish(self, topic: str, key: str, message: Payload) -> None:
+        """Write a message to the outbox. See Transaction.publish."""
+        self._for_home("publish").publish(topic, key, message)
+
+    def _for_home(self, method: str) -> Transaction:
+        return self._atomic.for_home(self.get_transaction() or self.begin(), method)
+
+    def run(
+        self,
+        work: Callable[[Self], _T],
+        *,
+        attempts: int = ATTEMPTS,
+        key: str | None = None,
+        scope: str = "",
+        fingerprint: object = None,
+    ) -> _T:
+        """Call ``work(session)`` in a new transaction and commit it, with the retries and the key of Client.run.
+
+            with sessions() as session:
+                order_id = session.run(buy, key="order-4711")
+
+        ``work`` must not commit or roll back. With a key, it must return a storable value instead of an ORM object.
+        """
+        check_signature(work, ["session"])
+        calling = partial(call_blocking, work, self, advice="use AsyncSession")
+        return self._run(calling, attempts, KeyOptions(key, scope, fingerprint))
+
+    def _run(self, work: Callable[[], _T], attempts: int, options: KeyOptions, *, is_http: bool = False) -> _T:
+        if self.in_transaction():
+            raise LocalProtocolError("run() begins its own transaction; use a new session. Nothing was done")
+        self._atomic.check_can_wait("run")
+        services = self._atomic.blocking_client._services()
+        request = Request(services, **options._asdict(), wait_s=DUPLICATE_WAIT_S if is_http else None)
+        block = partial(self._attempt, request)
+        return run_in_blocks(request, block, work, attempts, DBAPIError, caller_retries=is_http)
+
+    @contextmanager
+    def _attempt(self, request: Request) -> Iterator[Transaction]:
+        with self.begin():
+            self._atomic.request = request
+            try:
+                tx = self._for_home("run")
+                if request.has_key and (store := request.home.opened) and store.resource.name in self._attached():
+                    # This inserts the key, so that a duplicate waits before it locks rows or calls a step.
+                    self.connection(bind_arguments={"bind": self._attached()[store.resource.name]})
+                yield tx
+                if tx.is_over:
+                    raise LocalProtocolError(
+                        "the session was rolled back inside the function, so nothing is committed; raise an exception "
+                        "instead, or use begin_nested() around work that may fail"
+                    )
+            finally:
+                self._atomic.request = None
+
+    def _attached(self) -> dict[str, Any]:
+        """The attached engines of this session, by resource."""
+        return {found.branch: each for each in self._engines.values() if (found := Attached.of(each.dialect))}
 
 
 def __getattr__(name: str) -> Any:
@@ -261,6 +336,11 @@ def _commit(
     session: Session, transaction: SessionTransaction, tell_sqlalchemy: Callable[..., None]
 ) -> Callable[..., None]:
     def commit(*args: Any, **options: Any) -> None:
+        if session._atomic.request is not None:
+            raise LocalProtocolError(
+                "raftcoord commits this session after the function has returned; replace session.commit() with "
+                "session.flush(). Nothing was committed"
+            )
         is_committed = False
         if transaction.is_active:
             transaction._prepare_impl()  # flushes; if that fails, SQLAlchemy has rolled back

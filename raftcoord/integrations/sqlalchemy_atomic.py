@@ -28,12 +28,13 @@ from sqlalchemy.util import await_only
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.cluster_requests import ClusterRequests, Request
-from raftcoord.client.txn.services import ClientServices
+from raftcoord.client.txn import request as txn_request
+from raftcoord.client.txn.services import BlockClient, ClientServices
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations import sqlalchemy_branches
-from raftcoord.integrations.common import CallLog, roll_back
+from raftcoord.integrations.common import CallLog, check_awaited, roll_back
 from raftcoord.types import Branch, Outcome, Payload, TxId
 
 _T = TypeVar("_T")
@@ -163,6 +164,11 @@ class Atomic:
         self._transaction: Transaction | None = None
         self._last: Transaction | None = None
         self._xids: list[_Xid] = []
+        self._uses_home = False
+        self.unawaited: list[str] = []
+        """The methods of AsyncSession whose results were not awaited yet."""
+        self.request: txn_request.Request | None = None
+        """Set while the function of ``Session.run`` runs."""
 
     @property
     def txid(self) -> TxId | None:
@@ -189,7 +195,8 @@ class Atomic:
         self._taken.append(taken)
         if self._has_several and taken.is_own and taken.is_fresh:
             sqlalchemy_branches.session(connection, self._checked(taken)).check_fit()
-        if taken.is_branch_at_once or (len(self._taken) > 1 and any(each.is_own for each in self._taken)):
+        are_several = len(self._taken) > 1 and any(each.is_own for each in self._taken)
+        if taken.is_branch_at_once or are_several or self._uses_home:
             self._enlist(transaction)
         self._must_end = False
 
@@ -209,20 +216,45 @@ class Atomic:
 
     def call(self, participant: str, payload: Payload, timeout: float | None) -> Payload:
         """Let a participant prepare. The nodes then decide the commit, even with one engine or none."""
+        joint = self._joint("call", "call a participant")
+        self._calls.before_call(joint)
+        return joint.call(participant, payload, timeout)
+
+    def for_home(self, transaction: SessionTransaction, method: str) -> Transaction:
+        """The transaction for a key, step, task or message.
+
+        From here on each connection is a branch before its first savepoint. A rollback to that savepoint would
+        otherwise remove rows of the home that are older than the savepoint.
+        """
+        joint = self._joint(method, "use keys, steps, tasks or messages")
+        self._uses_home = self._must_end = True  # the second: if anything fails here
+        self._enlist(transaction)
+        self._must_end = False
+        self._calls.before_call(joint)
+        return joint
+
+    def _joint(self, method: str, action: str) -> Transaction:
         self._check_whole()
         if any(not taken.is_own for taken in self._taken):
             raise LocalProtocolError(
-                "the session has joined a transaction that is committed elsewhere, so it cannot call a "
-                "participant; call it there"
+                f"the session has joined a transaction that is committed elsewhere, so it cannot {action}; do that "
+                "in the outer session, and in tests use a test cluster"
             )
+        self.check_can_wait(method)
+        return self._transaction or self._begin()
+
+    def check_can_wait(self, method: str) -> None:
+        """Raise LocalProtocolError if the client is asynchronous and the caller is not."""
         if isinstance(self.client, AsyncClient) and not _is_in_greenlet():
             raise LocalProtocolError(
-                "this Session has an AsyncClient; use raftcoord's AsyncSession and `await session.call(...)`, or pass "
-                "a Client. Nothing was called"
+                f"this Session has an AsyncClient; use raftcoord's AsyncSession and `await session.{method}(...)`, or "
+                "pass a Client. Nothing was called"
             )
-        joint = self._transaction or self._begin()
-        self._calls.before_call(joint)
-        return joint.call(participant, payload, timeout)
+
+    @property
+    def blocking_client(self) -> BlockClient:
+        """The client for a synchronous Transaction."""
+        return _InGreenlet(self.client) if isinstance(self.client, AsyncClient) else self.client
 
     def savepoint_set(self, savepoint: object) -> None:
         """Note the calls that were made before ``savepoint``."""
@@ -242,6 +274,7 @@ class Atomic:
         SQLAlchemy "prepare".
         """
         self._check_whole()
+        check_awaited(self.unawaited)
         if self._transaction is None:
             return
         self._enlist(transaction)
@@ -306,7 +339,8 @@ class Atomic:
         for taken in self._taken:
             taken.users.discard(self)
         self._transaction, self._xids, self._taken, self._must_end = None, [], [], False
-        self._calls, self._savepoints, self._handled = CallLog(), {}, None
+        self._calls, self._savepoints, self._handled, self._uses_home = CallLog(), {}, None, False
+        self.unawaited = []
 
     def _check_whole(self) -> None:
         if self._must_end:
@@ -351,10 +385,8 @@ class Atomic:
         self._xids.append(xid)
 
     def _begin(self) -> Transaction:
-        client = self.client
         # Not client.transaction(), which warns inside another block: a program may use several sessions at a time.
-        blocking = _InGreenlet(client) if isinstance(client, AsyncClient) else client
-        transaction = Transaction(blocking, self._timeout, wait=self._wait)
+        transaction = Transaction(self.blocking_client, self._timeout, wait=self._wait, request=self.request)
         self._handled = sys.exception()
         self._transaction = self._last = transaction.__enter__()
         return transaction

@@ -192,6 +192,18 @@ def waiting_in(session: DriverSession) -> list[WaitingMessages]:
     ]
 
 
+def all_messages(session: DriverSession) -> list[OutboxMessage]:
+    """Every waiting message, for tests. A database without an outbox has none."""
+    columns = f"number, id, topic, message_key, {session.database.statements.outbox.body}, at_ms"
+    try:
+        rows = execute(session, f"SELECT {columns} FROM {table_in(session)} ORDER BY number", reads=True).rows
+    except SqlError as error:
+        if error.code not in NO_TABLE:
+            raise
+        return []
+    return [OutboxMessage._make((int(number), *map(text_of, texts), int(at_ms))) for number, *texts, at_ms in rows]
+
+
 class FirstMessage(NamedTuple):
     """The first waiting message of a topic. ``at_ms``: see ``OutboxMessage``."""
 

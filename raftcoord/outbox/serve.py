@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 from typing import Final
 
 from raftcoord.config import Config
@@ -40,32 +42,26 @@ def serve(
 
     Each topic has its own relay, so that a target that is down does not delay other topics. Raises ConfigError.
     """
+    stop = daemon.begin()
+    with relaying(config, resource, targets, secret, stop, timeout):
+        on_ready(f"raftcoord outbox {resource} ready: {', '.join(targets)}")
+        stop.wait()
+        log.info("stopping")
+
+
+@contextmanager
+def relaying(
+    config: Config, resource: str, targets: Mapping[str, str], secret: bytes, stop: threading.Event, timeout: float
+) -> Iterator[None]:
+    """Run the relays of ``serve`` in threads until the block ends. One that fails sets ``stop``."""
     url, unserved, relays = _url(config, resource), UnservedTopics(targets), list[OutboxRelay]()
     for topic, to in targets.items():
         adapter = adapter_for(to, secret, config, timeout)
         end_s = END_S if isinstance(adapter, Webhook) else _BROKER_END_S
         relays.append(OutboxRelay(url, checked_topic(topic), adapter, unserved=unserved, end_s=end_s))
-    stop = daemon.begin()
     logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # the relay logs why a message was not accepted
-    failed: list[Exception] = []
-
-    def run(relay: OutboxRelay) -> None:
-        try:
-            relay.run(stop)
-        except Exception as error:  # end the process; otherwise it would look healthy although a topic is not served
-            failed.append(error)
-            stop.set()
-
-    threads = [threading.Thread(target=run, args=(relay,), name=relay.topic, daemon=True) for relay in relays]
-    for thread in threads:
-        thread.start()
-    on_ready(f"raftcoord outbox {resource} ready: {', '.join(targets)}")
-    stop.wait()
-    log.info("stopping")
-    for thread in threads:
-        thread.join(_JOIN_S)
-    if failed:
-        raise failed[0]
+    with daemon.in_threads({relay.topic: partial(relay.run, stop) for relay in relays}, stop, _JOIN_S):
+        yield
 
 
 def make_tables(config: Config, resource: str) -> None:

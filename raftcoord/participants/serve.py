@@ -17,6 +17,7 @@ import os
 import re
 import sqlite3
 import sys
+import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -25,7 +26,8 @@ from pathlib import Path
 from typing import Final, cast
 
 from raftcoord._internal import logs, loops, permissions
-from raftcoord._internal.env import Env
+from raftcoord._internal.env import Env, monotonic
+from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord._internal.user_code import await_result, run_to_end
 from raftcoord.config import Address, Config, load_clusters
 from raftcoord.databases.steps import ConnectionLost, LoginRefused
@@ -113,6 +115,36 @@ def run(
             loops.run(_serve(created, name, clusters, on_ready, metrics))
         finally:
             run_to_end(created.close)
+
+
+def run_until(stop: threading.Event, given: Participant | Callable[[], Participant], name: str, config: Config) -> None:
+    """Like ``run``, for a thread: serve until ``stop`` is set, and then close the participant."""
+    keyring = keyring_for(config.tls, principal=Principal(Role.PARTICIPANT, checked_name(name, "participant")))
+    log = RateLimitedLogger(_log, monotonic)
+    participant = given if isinstance(given, Participant) else None
+    while participant is None:
+        try:
+            participant = run_to_end(cast("Callable[[], Participant]", given))
+        except StorageError as error:
+            if not (why := _outage(error)):
+                raise
+            log.warning("waiting for the database of participant %s: %s", name, why)
+            if stop.wait(1.0):
+                return
+        else:
+            if not isinstance(participant, Participant):
+                raise LocalProtocolError(f"the function for participant {name} must return a Participant")
+
+    def on_stop(end: Callable[[], None]) -> None:
+        if stop.is_set():
+            end()
+        else:
+            asyncio.get_running_loop().call_later(0.1, on_stop, end)
+
+    try:
+        loops.run(_serve(participant, name, [(config, keyring)], partial(_log.info, "%s"), None, on_stop))
+    finally:
+        run_to_end(participant.close)
 
 
 def _outage(error: Exception) -> str:
@@ -215,6 +247,7 @@ async def _serve(
     clusters: Sequence[tuple[Config, Keyring | None]],
     on_ready: Callable[[str], None],
     metrics: Address | None,
+    on_stop: Callable[[Callable[[], None]], object] = loops.handle_stop_signals,
 ) -> None:
     are_several = len(clusters) > 1
     names = [each.cluster for each, _ in clusters]
@@ -241,7 +274,7 @@ async def _serve(
                 worker.stop()
 
         loop = asyncio.get_running_loop()
-        loops.handle_stop_signals(stop)
+        on_stop(stop)
         if metrics is not None:
             from raftcoord.telemetry.metrics import served
 

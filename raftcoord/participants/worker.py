@@ -205,6 +205,11 @@ class Worker:
             if self._executor is None:
                 executor.shutdown()
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a request is waiting or running, or a branch is prepared."""
+        return bool(self._queue or self._running or self._doubts.txids())
+
     def stop(self) -> None:
         """End ``run`` after the running requests and their replies. The nodes send all other requests again."""
         self._stopping = True

@@ -14,7 +14,8 @@ import signal
 import stat
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Final, NoReturn, TypeVar
 
 from raftcoord._internal import logs, permissions
@@ -42,11 +43,44 @@ def begin() -> threading.Event:
     exit_with_parent()
     os.umask(permissions.UMASK)
     logs.to_stderr("%(asctime)s %(levelname)s %(message)s")
+    return stop_event()
+
+
+def stop_event() -> threading.Event:
+    """The event of ``begin``, for a process that keeps the application's logging and file permissions."""
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
     signal.signal(signal.SIGHUP, lambda *_: logs.on_hangup(stop.set))
     return stop
+
+
+@contextmanager
+def in_threads(work: Mapping[str, Callable[[], object]], stop: threading.Event, join_s: float) -> Iterator[None]:
+    """Run each function in a thread with its name. The end of the block sets ``stop``, and waits ``join_s`` for each.
+
+    A function that fails sets ``stop`` too, and its error is raised. Otherwise the process would look healthy.
+    """
+    failed: list[Exception] = []
+
+    def run(function: Callable[[], object]) -> None:
+        try:
+            function()
+        except Exception as error:
+            failed.append(error)
+            stop.set()
+
+    threads = [threading.Thread(target=run, args=(each,), name=name, daemon=True) for name, each in work.items()]
+    for thread in threads:
+        thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        for thread in threads:
+            thread.join(join_s)
+    if failed:
+        raise failed[0]
 
 
 def wait_for(what: str, attempt: Callable[[], _T], outage: Callable[[Exception], str]) -> _T | None:

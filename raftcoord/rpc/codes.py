@@ -55,6 +55,8 @@ _FORGOTTEN: Final = "forgotten"
 
 _FIRST: Final = "first"
 """In the detail of ``unavailable``: a retry can only succeed after the action that the message names."""
+FINAL: Final = "final"
+"""In the detail of an error: the client raises it without a retry. Only a test cluster sends it."""
 _NO_MEMBER: Final = "no_member"
 """In the detail of ``wrong_cluster``: it is the right cluster, but the node that dialed is not a member."""
 _SUPERSEDED: Final = "superseded"

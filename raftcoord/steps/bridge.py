@@ -10,7 +10,7 @@ import asyncio
 import contextvars
 import inspect
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
@@ -20,9 +20,8 @@ from raftcoord import limits
 from raftcoord._internal.user_code import await_result, name_of
 from raftcoord.outbox.event_loop import AdapterLoop
 
-_callers_loop: Final[contextvars.ContextVar[asyncio.AbstractEventLoop | None]] = contextvars.ContextVar(
-    "raftcoord_callers_loop", default=None
-)
+Runner = Callable[[Coroutine[Any, Any, Any]], Any]
+_runner: Final[contextvars.ContextVar[Runner | None]] = contextvars.ContextVar("raftcoord_runner", default=None)
 
 _own_loop: AdapterLoop
 _threads: ThreadPoolExecutor
@@ -40,13 +39,20 @@ os.register_at_fork(after_in_child=_start_anew)
 
 
 @contextmanager
-def awaiting_in(loop: asyncio.AbstractEventLoop | None) -> Iterator[None]:
-    """Inside, ``call`` awaits in ``loop`` if it runs. The caller must not be in the thread of that loop."""
-    token = _callers_loop.set(loop)
+def awaiting_with(runner: Runner) -> Iterator[None]:
+    """Inside, ``call`` passes coroutines to ``runner``, which blocks until they end."""
+    token = _runner.set(runner)
     try:
         yield
     finally:
-        _callers_loop.reset(token)
+        _runner.reset(token)
+
+
+def run_in(loop: asyncio.AbstractEventLoop | None, work: Coroutine[Any, Any, Any]) -> Any:
+    """Await ``work`` in ``loop`` if that runs. The caller must not be in the thread of that loop."""
+    if loop is None or not loop.is_running():
+        return _own_loop.run(work)
+    return asyncio.run_coroutine_threadsafe(work, loop).result()
 
 
 def call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -54,11 +60,8 @@ def call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     result = function(*args, **kwargs)
     if not inspect.isawaitable(result):
         return result
-    loop, awaited = _callers_loop.get(), await_result(lambda: result)
     try:
-        if loop is None or not loop.is_running():
-            return _own_loop.run(awaited)
-        return asyncio.run_coroutine_threadsafe(awaited, loop).result()
+        return (_runner.get() or _own_loop.run)(await_result(lambda: result))
     except CancelledError as error:
         raise RuntimeError(f"{name_of(function)} was cancelled") from error
 
@@ -68,5 +71,5 @@ async def call_from_loop(function: Callable[..., Any], /, *args: Any, **kwargs: 
     if inspect.iscoroutinefunction(function):
         return await await_result(function, *args, **kwargs)
     loop, context = asyncio.get_running_loop(), contextvars.copy_context()
-    context.run(_callers_loop.set, loop)
+    context.run(_runner.set, partial(run_in, loop))
     return await loop.run_in_executor(_threads, partial(context.run, call, function, *args, **kwargs))

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, P
 from raftcoord import limits
 from raftcoord._internal.user_code import check_signature, name_of
 from raftcoord.errors import LocalProtocolError
+from raftcoord.steps import values
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -122,6 +123,25 @@ class Task(_Registered, Generic[_P]):
     """Work that follows a commit. ``@raftcoord.task`` creates it, and ``tx.after_commit`` schedules it."""
 
     _KIND, _USAGE = "task", "after_commit"
+
+
+def step_arguments(step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
+    """The arguments as they are stored. Raises LocalProtocolError if the step cannot run with them."""
+    if not isinstance(step, Step):
+        raise LocalProtocolError(f"{step!r:.80} is not a step; decorate the function with @raftcoord.step")
+    if step._undo is None:
+        raise LocalProtocolError(
+            f"the step {step.name} has no undo; add a function with @{step.name}.undo. For work that cannot be "
+            "undone, use @raftcoord.task and tx.after_commit. Nothing was called"
+        )
+    return values.dump(step._bind(args, kwargs), f"the arguments of step {step.name}", limits.STEP_VALUE_BYTES_MAX)
+
+
+def task_arguments(task: Task[...], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
+    """The arguments as they are stored. Raises LocalProtocolError if the task cannot run with them."""
+    if not isinstance(task, Task):
+        raise LocalProtocolError(f"{task!r:.80} is not a task; decorate the function with @raftcoord.task")
+    return values.dump(task._bind(args, kwargs), f"the arguments of task {task.name}", limits.STEP_VALUE_BYTES_MAX)
 
 
 class _StepDecorator(Protocol):

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import Final
 
 from raftcoord import limits
 from raftcoord.databases.resource_config import ResourceConfig
@@ -13,6 +15,8 @@ from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Un
 from raftcoord.steps import setup
 from raftcoord.steps.functions import STEPS, TASKS
 from raftcoord.steps.store import Store
+
+_log: Final = logging.getLogger("raftcoord.steps")
 
 
 class Home:
@@ -68,6 +72,8 @@ class Home:
                 if self.opened is None:
                     resource = self._choose()
                     with setup.connected(resource) as session:
+                        if self._name is not None and setup.find_tables(session) is None:
+                            self._warn_of_other_homes()
                         self.opened = Store(resource, setup.create_tables(session, resource), self._kept_ms)
         return self.opened
 
@@ -93,6 +99,16 @@ class Home:
     def close(self) -> None:
         if self.opened is not None:
             self.opened.close()
+
+    def _warn_of_other_homes(self) -> None:
+        """This is no error, because each application of a cluster can have its own home."""
+        if others := homes_among([each for each in self.resources if each.name != self._name])[0]:
+            _log.warning(
+                "%r becomes a new home. The keys, steps and tasks in %s do not move there: a repeat of an earlier "
+                "request would run again, and their undos and tasks need a worker with that home",
+                self._name,
+                ", ".join(repr(str(each.name)) for each in others),
+            )
 
     def _choose(self) -> ResourceConfig:
         if self._name is not None or len(self.resources) == 1:

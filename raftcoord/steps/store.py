@@ -195,6 +195,13 @@ class Store:
         self._in_home(self._claims.delete, self._claims.where(id=[*committed, *undone]))
         return len(claims) == limits.JOB_PAGE_ROWS
 
+    def delete_all(self) -> None:
+        """Empty the tables, for tests. An intent goes before its claim, or a worker would undo it."""
+        for table in (self.steps.table, self._attempts):
+            self._in_journal(table.delete, "1 = 1")
+        for table in (self._claims, self.tasks.table, self._keys):
+            self._in_home(table.delete, "1 = 1")
+
     def delete_expired(self) -> bool:
         """Delete a page of old rows from each table. Returns whether there may be more."""
         keys, attempts = delete_due(self._home, self._keys), delete_due(self._journal, self._attempts)

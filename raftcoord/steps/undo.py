@@ -124,7 +124,8 @@ class Undoer:
         elif not may_repeat(job, step):
             raise RaftcoordError(
                 "the result of the call is unknown, and the provider may have forgotten its key, so it is not "
-                f"repeated. Look for the key {job.id} at the provider, undo the call by hand, and give this undo up"
+                f"repeated. Look for the key {job.id} at the provider, undo the call by hand, and use "
+                "`raftcoord job give-up`"
             )
         else:
             try:

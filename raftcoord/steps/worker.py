@@ -6,14 +6,13 @@ each leases a row before it calls its function. A worker only takes rows whose f
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import logging
 import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from queue import SimpleQueue
 from typing import Final
@@ -40,21 +39,23 @@ _RENEW_S: Final = limits.JOB_LEASE_MS / 3000
 _CLEAN_S: Final = 10.0
 """How often old rows are deleted, and missing functions reported (s)."""
 _ALWAYS_MS: Final = 1 << 62
-_NO_FUNCTION: Final = "no worker has a function with this name; start one that imports it, or give this up"
+_NO_FUNCTION: Final = (
+    "no worker has a function with this name; start one that imports it, or use `raftcoord job give-up`"
+)
 
 
 class StepWorker:
-    """The worker for ``home``. ``loop``: returns the event loop for asynchronous functions, if the program has one."""
+    """The worker for ``home``. ``around``: surrounds each undo and task, in the thread that runs it."""
 
     def __init__(
         self,
         home: Home,
-        loop: Callable[[], asyncio.AbstractEventLoop | None] = lambda: None,
+        around: Callable[[], AbstractContextManager[None]] = nullcontext,
         threads: int = limits.WORKER_THREADS_DEFAULT,
     ) -> None:
         home.check_resources()
         self._home = home
-        self._loop = loop
+        self._around = around
         self._threads = threads
         self._pid = 0
         self._starting = threading.Lock()
@@ -201,7 +202,7 @@ class StepWorker:
     def _serve(self, queue: SimpleQueue[Callable[[], None] | None]) -> None:
         while (work := queue.get()) is not None:
             try:
-                with bridge.awaiting_in(self._loop()):
+                with self._around():
                     work()
             except RaftcoordError as error:  # the row is due again when its lease ends
                 self._log.warning("the worker could not record the end of a job: %s", str(error))

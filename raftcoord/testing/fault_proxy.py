@@ -20,8 +20,7 @@ from raftcoord.types import Verdict
 
 _HOST: Final = "127.0.0.1"
 _HEADER_BYTES: Final = 4
-_LOST: Final = "nothing: the answer was lost on purpose, by fail_next('after-decision')"
-"""Replaces a lost response. The client cannot read it, so it raises InDoubt without waiting for its timeout."""
+_LOST: Final = "the response was lost on purpose, by fail_next('after-decision')"
 
 
 class DecisionFault(enum.StrEnum):
@@ -87,7 +86,7 @@ class Relay:
 
     async def _serve(self, client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
         """Forward frames until one end closes its connection."""
-        lost: set[int] = set()  # the numbers of requests whose responses get lost
+        lost: dict[int, bytes] = {}  # the txids of the requests whose responses get lost, by number
         try:
             node, to_node = await asyncio.open_connection(_HOST, self.upstream)
         except OSError:
@@ -110,7 +109,7 @@ class Relay:
             to_client.close()
             await asyncio.gather(*ways, to_node.wait_closed(), to_client.wait_closed(), return_exceptions=True)
 
-    def _refusal(self, body: bytes, lost: set[int]) -> bytes | None:
+    def _refusal(self, body: bytes, lost: dict[int, bytes]) -> bytes | None:
         """The response to a request that must fail, or None if the node gets the request."""
         if not self.planned and not self._refused:
             return None
@@ -118,12 +117,12 @@ class Relay:
             case [frames.REQUEST, number, method, [bytes(txid), second, *_]] if _decides(method, second):
                 if txid not in self._refused and self.planned:
                     if self.planned.popleft() is DecisionFault.AFTER:
-                        lost.add(number)
+                        lost[number] = txid
                         return None
                     self._refused.add(txid)  # including retries of the client
                 if txid in self._refused:
-                    why = "it refuses this transaction on purpose, by fail_next('before-decision')"
-                    return _frame((frames.RESPONSE, number, [codes.UNAVAILABLE, why, {}], None))
+                    why = "the test cluster refuses this transaction on purpose, by fail_next('before-decision')"
+                    return _frame((frames.RESPONSE, number, [codes.UNAVAILABLE, why, {codes.FINAL: True}], None))
         return None
 
 
@@ -132,7 +131,7 @@ def _decides(method: str, second: Any) -> bool:
     return method in (SUBMIT.method, SAGA.method) or (method == DECIDE.method and second == Verdict.COMMIT)
 
 
-def _without(body: bytes, lost: set[int]) -> bytes | None:
+def _without(body: bytes, lost: dict[int, bytes]) -> bytes | None:
     """The replacement for a response that must be lost, or None.
 
     Errors are forwarded, because they are not decisions.
@@ -140,8 +139,8 @@ def _without(body: bytes, lost: set[int]) -> bytes | None:
     if lost:
         match frames.decode(body):
             case [frames.RESPONSE, number, None, _] if number in lost:
-                lost.discard(number)
-                return _frame((frames.RESPONSE, number, None, _LOST))
+                detail = {"txid": lost.pop(number), "why": _LOST, codes.FINAL: True}
+                return _frame((frames.RESPONSE, number, [codes.IN_DOUBT, _LOST, detail], None))
     return None
 
 

@@ -10,22 +10,27 @@ import asyncio
 import atexit
 import os
 import threading
-from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar, cast
 
 from raftcoord._internal import loops
 from raftcoord._internal.env import Env
+from raftcoord._internal.user_code import run_to_end
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Address, Config, NodeConfig, Timing
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.consensus.sync_thread import SyncThread
+from raftcoord.databases.postgresql.checks import PREPARE_DISABLED
 from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.databases.steps import SqlError
 from raftcoord.errors import ConfigError, Halt, LocalProtocolError, Unavailable
 from raftcoord.node.node import Node
+from raftcoord.outbox.inbox import ensure_inbox
+from raftcoord.outbox.messages import OutboxMessage, all_messages, ensure_tables
 from raftcoord.participants.http.participant import HttpParticipant
 from raftcoord.participants.http.service import trusted
 from raftcoord.participants.interface import Participant
@@ -33,7 +38,9 @@ from raftcoord.participants.worker import Worker
 from raftcoord.resolver import serve
 from raftcoord.resolver.listing import make_marks
 from raftcoord.resolver.resource import Resource
+from raftcoord.steps import setup
 from raftcoord.steps.home import Home, homes_among
+from raftcoord.steps.store import Store
 from raftcoord.steps.worker import StepWorker
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.telemetry.events import Applied
@@ -47,6 +54,8 @@ _ANY: Final = Address("127.0.0.1", 0)
 
 _TIMING: Final = Timing(heartbeat_ms=10, election_ms_min=30, election_ms_max=31)
 """With a single node, a short election timeout only means that it leads sooner."""
+
+_SETTLE_S: Final = 20.0
 
 _T = TypeVar("_T")
 
@@ -71,6 +80,10 @@ class OneNodeCluster:
         self._served: dict[str, tuple[Worker, asyncio.Task[None]]] = {}
         self._resolving: list[Resource] = []
         self._open = ExitStack()
+        self._to_close: list[Any] = []
+        self._earlier_messages: set[str] = set()
+        self.closes_participants = False
+        """Whether the cluster closes every participant that it serves, at its end."""
         self._is_closed = False
         self._pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name="raftcoord test cluster", daemon=True)
@@ -90,24 +103,30 @@ class OneNodeCluster:
         self._check_open()
         return AsyncClient.from_config(self.config, name="test")
 
-    def serve(self, participant: Participant | str, name: str) -> None:
+    def serve(self, participant: Participant | Callable[[], Participant] | str, name: str) -> None:
         """Serve ``participant`` as ``name`` until the cluster is closed, or until you serve another one
         under this name.
 
         It is connected when this returns, so each test can use a participant with its own state. A string is the URL of
-        a service on this machine, as for ``raftcoord participant http``.
+        a service on this machine, as for ``raftcoord participant http``. A function creates the participant, and the
+        cluster closes that one at its end.
         """
         self._check_here()
         if isinstance(participant, str):
             participant = HttpParticipant(trusted(participant, b""))
-            self._open.callback(participant.close)
-        self._do(self._admit(participant, name))
+            self._to_close.append(participant)
+        elif not isinstance(participant, Participant | type) and callable(participant):
+            participant = run_to_end(participant)
+            self._to_close.append(participant)
+        elif self.closes_participants:
+            self._to_close.append(participant)
+        self._do(self._admit(cast("Participant", participant), name))
 
     def fail_next(self, when: str) -> None:
         """Make the next transaction fail when it asks for its decision. Later ones work as usual.
 
-        "before-decision": the node refuses the decision until the timeout of the transaction. ``submit`` raises
-        Unavailable, and a transaction over databases raises Aborted. Nothing was changed.
+        "before-decision": the node refuses the decision. ``submit`` raises Unavailable at once, and a transaction over
+        databases raises Aborted. Nothing was changed.
 
         "after-decision": the decision is recorded, and the response is lost. The client raises InDoubt at once, and
         ``resolve`` returns the outcome.
@@ -134,15 +153,55 @@ class OneNodeCluster:
         """Cancel planned faults that have not happened yet."""
         self._relay.planned.clear()
 
+    @property
+    def messages(self) -> list[OutboxMessage]:
+        """The committed messages that wait in the outboxes of all resources, except those from before ``reset``."""
+        return [message for message in self._all_messages() if message.id not in self._earlier_messages]
+
+    def _all_messages(self) -> list[OutboxMessage]:
+        found: dict[str, OutboxMessage] = {}  # two resources can be the same database
+        for resource in self.config.resources:
+            with setup.connected(resource) as session:
+                found |= {message.id: message for message in all_messages(session)}
+        return list(found.values())
+
+    def reset(self) -> None:
+        """Prepare for the next test: ``heal``, finish prepared branches, and forget keys, steps, tasks and messages.
+
+        The fixtures call it. Without it, two tests with the same key would get the same result.
+        """
+        self._check_open()
+        self.heal()
+        if any(map(_has_prepared, self.config.resources)):
+            self._finish_databases()
+        for resource, prefix in homes_among(self.config.resources)[0].items():
+            with closing(Store(resource, prefix, 0)) as store, store.reporting():
+                store.delete_all()
+        self._earlier_messages = {message.id for message in self._all_messages()}
+
+    def _finish_databases(self) -> None:
+        for each in serve.once(self.config) if self.config.resources else ():
+            if each.trouble:
+                raise Unavailable(f"resource {each.name} ({each.where}): {each.trouble}")
+
+    async def _finish_participants(self) -> None:
+        def busy() -> list[str]:
+            return [name for name, (worker, running) in self._served.items() if worker.is_busy and not running.done()]
+
+        if not await loops.wait_until(lambda: not busy(), _SETTLE_S):
+            raise Unavailable(
+                f"after {_SETTLE_S:g} s, {', '.join(busy())} has not carried out every outcome; its log has the reason"
+            )
+
     def settle(self) -> None:
-        """Wait until every decision is carried out in the databases, then run all undos and tasks without their delays.
+        """Wait until databases and participants have carried out every outcome, then run all undos and tasks at once.
 
         Raises Unavailable if that is not possible, for example because an undo or task raises an exception.
         """
         self._check_open()
-        for each in serve.once(self.config) if self.config.resources else ():
-            if each.trouble:
-                raise Unavailable(f"resource {each.name} ({each.where}): {each.trouble}")
+        self._finish_databases()
+        if os.getpid() == self._pid:
+            self._do(self._finish_participants())
         for resource in homes_among(self.config.resources)[0]:
             with closing(Home([resource])) as home:
                 if left := StepWorker(home).run_pending():
@@ -175,6 +234,8 @@ class OneNodeCluster:
         with suppress(RuntimeError):  # the node halted, which closed the loop
             self._loop.call_soon_threadsafe(self._stop.set)
         self._thread.join()
+        for participant in self._to_close:
+            run_to_end(participant.close)
         if self._halted is not None:
             raise Halt(f"the node of the test cluster halted: {self._halted}") from self._halted
 
@@ -291,6 +352,11 @@ class OneNodeCluster:
                     await client.forget_participant(name, "the test")
 
 
+def _has_prepared(resource: ResourceConfig) -> bool:
+    with setup.connected(resource) as session:
+        return any(each.here for each in session.run(session.dialect.list_prepared(None)))
+
+
 @contextmanager
 def _resolver(config: Config) -> Iterator[list[Resource]]:
     """Create the markers in the resources of ``config``, and resolve them as the resolver's process does."""
@@ -298,7 +364,10 @@ def _resolver(config: Config) -> Iterator[list[Resource]]:
         cluster = client.cluster_id()
     for each in config.resources:
         for finding in make_marks(config, each, cluster).findings:
-            if finding.fatal:
+            if finding.fatal and finding is not PREPARE_DISABLED:
                 raise ConfigError(f"resource {each.name} ({each.shown()}): {finding.what}; {finding.fix}")
+        with setup.connected(each) as session, suppress(SqlError):  # the user may lack the right, and need no outbox
+            ensure_tables(session)
+            ensure_inbox(session)
     with serve.resolving(config, threading.Event()) as resources:
         yield resources

@@ -8,17 +8,25 @@ The cluster is imported by the first test that uses it, so other test runs are n
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import pytest
 
 from raftcoord import testing
+from raftcoord.errors import ConfigError, Unavailable
 
 if TYPE_CHECKING:
     from raftcoord.client.synchronous import Client
     from raftcoord.testing.one_node import OneNodeCluster
 
-__all__ = ["raftcoord_client", "raftcoord_cluster", "raftcoord_resources", "raftcoord_session_cluster"]
+__all__ = [
+    "raftcoord_client",
+    "raftcoord_cluster",
+    "raftcoord_django",
+    "raftcoord_resources",
+    "raftcoord_session_cluster",
+]
 
 
 @pytest.fixture(scope="session")
@@ -36,9 +44,10 @@ def raftcoord_session_cluster(raftcoord_resources: Mapping[str, str]) -> Iterato
 
 @pytest.fixture
 def raftcoord_cluster(raftcoord_session_cluster: OneNodeCluster) -> Iterator[OneNodeCluster]:
-    """The same cluster for one test. Planned faults are cancelled after the test."""
+    """The same cluster for one test. After the test, its planned faults, keys, steps and tasks are dropped."""
     yield raftcoord_session_cluster
-    raftcoord_session_cluster.heal()
+    with suppress(ConfigError, Unavailable):  # the test may have removed or stopped its databases
+        raftcoord_session_cluster.reset()
 
 
 @pytest.fixture
@@ -46,3 +55,12 @@ def raftcoord_client(raftcoord_cluster: OneNodeCluster) -> Iterator[Client]:
     """A synchronous client of the cluster, which is closed after the test."""
     with raftcoord_cluster.client() as client:
         yield client
+
+
+@pytest.fixture
+def raftcoord_django(transactional_db: None) -> Iterator[OneNodeCluster]:
+    """With pytest-django: a cluster for the test databases, which ``raftcoord.django.atomic`` uses in this test."""
+    from raftcoord.django.testing import cluster
+
+    with cluster() as made:
+        yield made

@@ -1,4 +1,4 @@
-"""The recipe of docs/exactly-once.md, killed by itself before the STOP-th step of its transaction (from 1; 0: never).
+"""A job that stores its txids, killed by itself before the STOP-th step of its transaction (from 1; 0: never).
 
 ``python -m tests.databases.exactly_once_program CONFIG STOP URL OTHER_URL NOTES_URL``: OTHER_URL is a second SQLite
 file to work on, or "".
@@ -16,16 +16,34 @@ from typing import Any
 from raftcoord import Client
 from raftcoord.databases import drivers
 from tests.support.block_steps import before_each_step
-from tests.support.pages import block
 
+RECIPE = """
+from raftcoord import State
+
+
+def pay(rc, connection, notes, order_id):
+    attempts = notes.cursor()
+    attempts.execute("SELECT txid FROM attempts WHERE order_id = %s", (order_id,))
+    for (txid,) in attempts.fetchall():
+        state = rc.resolve(txid).state  # decides it, if nothing was decided
+        if state is State.COMMITTED:
+            return
+        if state is not State.ABORTED:
+            raise LookupError(f"attempt {txid} is too old to tell")
+    with rc.transaction(timeout=10) as tx:
+        attempts.execute("INSERT INTO attempts (order_id, txid) VALUES (%s, %s)", (order_id, str(tx.txid)))
+        ledger = tx.enlist(connection, "ledger")
+        ledger.cursor().execute("UPDATE accounts SET amount = amount - 10 WHERE name = 'alice'")
+"""
+"""From the manual of 0.2.0. Programs that follow it must keep working."""
 WORK = re.compile(r"^( +)ledger\.cursor\(\)\.execute\(.*\n", re.MULTILINE)
 
 
 def recipe(notes_url: str, other: Any) -> Any:
-    """The function of the page; for notes in SQLite with its placeholder; with work on a second resource if
+    """The function of RECIPE; for notes in SQLite with its placeholder; with work on a second resource if
     there is one.
     """
-    program = block("python exactly once")
+    program = RECIPE
     if notes_url.startswith("sqlite"):
         program = program.replace("%s", "?")
     if other is not None:

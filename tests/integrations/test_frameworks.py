@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,13 +21,14 @@ from sqlalchemy import MetaData, create_engine
 
 from raftcoord import Client
 from raftcoord.config import Config
+from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.integrations.world import Banks
 from tests.support.paths import ROOT, program_environment
 from tests.support.until import until
 
-DOCS = (ROOT / "docs" / "frameworks.md").read_text()
+DOCS = "".join((ROOT / "docs" / page).read_text() for page in ("frameworks.md", "django.md"))
 EXAMPLES = dict(re.findall(r"^```python (\w+)\n(.*?)^```$", DOCS, re.MULTILINE | re.DOTALL))
 BUYING = [name for name in EXAMPLES if name not in ("celery_submit", "alembic")]
 """Those that take 10 from alice in the ledger, and write an order."""
@@ -64,10 +66,6 @@ class Account(Base):
     __tablename__ = "accounts"
     name: Mapped[str] = mapped_column(primary_key=True)
     amount: Mapped[int]
-
-class Seen(Base):
-    __tablename__ = "seen"
-    task: Mapped[str] = mapped_column(primary_key=True)
 
 class Order(Base):
     __tablename__ = "orders"
@@ -181,7 +179,6 @@ def the_banks(postgresql: DatabaseServer, mariadb: DatabaseServer, config: Confi
     made.orders.sql(
         "CREATE TABLE orders (id INT AUTO_INCREMENT PRIMARY KEY, customer VARCHAR(20) NOT NULL, amount BIGINT NOT NULL)"
     )
-    made.ledger.sql("CREATE TABLE seen (task VARCHAR(100) PRIMARY KEY)")
     yield made
     made.close()
 
@@ -190,7 +187,7 @@ def the_banks(postgresql: DatabaseServer, mariadb: DatabaseServer, config: Confi
 def banks(the_banks: Banks) -> Banks:
     the_banks.reset()
     the_banks.orders.sql("DELETE FROM orders")
-    the_banks.ledger.sql("DELETE FROM seen")
+    the_banks.ledger.sql("DROP TABLE IF EXISTS raftcoord.rc_keys")
     return the_banks
 
 
@@ -205,16 +202,14 @@ def visit(banks: Banks, directory: Path, framework: str, fate: str) -> str:
             pg=banks.ledger, my=banks.orders
         ),
         "models": "" if framework == "zope" else models,
-        "receipts": "def send_receipt(name): print('receipt for', name)",
         "urls": "urlpatterns = []",
     }
     for name, text in files.items():
         (shop / f"{name}.py").write_text(text)
     (directory / "example.py").write_text(EXAMPLES[framework])
     (directory / "visit.py").write_text(ABORTING + VISITS[framework])
-    assert banks.config.path is not None
-    (directory / "cluster.yaml").unlink(missing_ok=True)
-    (directory / "cluster.yaml").symlink_to(banks.config.path)
+    resources = tuple(ResourceConfig.of_program(name, getattr(banks, name).url) for name in ("ledger", "orders"))
+    (directory / "cluster.yaml").write_text(replace(banks.config, resources=resources).to_yaml())
     done = subprocess.run(
         [sys.executable, "visit.py"],
         cwd=directory,
@@ -234,14 +229,13 @@ def orders(banks: Banks) -> list[tuple[object, ...]]:
 
 def test_every_block_of_the_docs_is_an_example_that_is_run() -> None:
     assert EXAMPLES.keys() == VISITS.keys()
-    assert DOCS.count("```python") == len(EXAMPLES)
+    assert DOCS.count("```python") == len(EXAMPLES) + 2  # tests/steps/test_fastapi.py and tests/django run those
 
 
 @pytest.mark.parametrize("framework", BUYING)
 def test_the_example_of_the_docs_runs_as_written(banks: Banks, client: Client, tmp_path: Path, framework: str) -> None:
     told = visit(banks, tmp_path, framework, "COMMIT")
-    receipt = "receipt for alice\n" if framework == "django" else ""
-    assert told.replace('"', "") == f"{receipt}200 bought\n"
+    assert told.replace('"', "") == "200 bought\n"
     assert (banks.ledger.balance(), orders(banks)) == (90, [("alice", 10)])
     assert not banks.prepared(client)
 
@@ -262,7 +256,7 @@ def test_a_task_whose_worker_is_killed_after_the_commit_is_done_once(
     """The broker delivers it again under the same id."""
     visit(banks, tmp_path, "celery", "KILL")
     assert (banks.ledger.balance(), orders(banks)) == (90, [("alice", 10)])
-    assert visit(banks, tmp_path, "celery", "COMMIT") == "200 bought before\n"
+    assert visit(banks, tmp_path, "celery", "COMMIT") == "200 bought\n"
     assert (banks.ledger.balance(), orders(banks)) == (90, [("alice", 10)])
 
 

@@ -94,4 +94,5 @@ def test_every_example_uses_the_shared_table(path: Path) -> None:
     text = path.read_text()
     blocks = re.findall(r"^```python.*?\n(.*?)^```$", text, re.M | re.S) if path.suffix == ".md" else [text]
     for block in blocks:
-        assert not re.search(r"\b(202|409|500|502|503|504)\b", block), "use raftcoord.integrations.http.answer"
+        code = re.sub(r".*\bassert .*", "", block)  # a test may expect a status
+        assert not re.search(r"\b(202|409|500|502|503|504)\b", code), "use raftcoord.integrations.http.answer"

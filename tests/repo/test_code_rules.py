@@ -37,9 +37,10 @@ LEVELS = (
     ("steps",),
     ("client", "node"),
     ("integrations", "node.http", "resolver"),
-    ("node.main",),
+    ("fastapi", "node.main", "worker"),
     ("admin", "node.__main__", "testing"),
-    ("tools",),
+    ("django",),
+    ("testing.plugin", "tools"),
     ("raftcoord_cli",),
     ("databases.resolver", "lab", "metrics_port", "sim"),  # former names, which only forward
 )

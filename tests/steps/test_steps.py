@@ -294,3 +294,12 @@ def test_giving_up_keeps_the_grace_period_of_a_duplicate(
         shop.client.run(buy, key="k")
     (job,) = shop.steps()
     assert job.due_ms >= job.at_ms + 60_000
+
+
+@pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
+def test_lookup_decides_after_a_repeated_call_was_refused(shop: Shop, provider: Provider) -> None:
+    for hooks, error in ((provider.after, Crash()), (provider.hooks, CardDeclined())):
+        fail_once(hooks, "charge", error)
+        with pytest.raises(type(error)):
+            shop.client.run(lambda tx: tx.step(charge_with_lookup, "visa", 500), key="k")
+    assert provider.refunded == ["charge-1"]

@@ -13,7 +13,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from raftcoord import Attempt, Client, ConfigError
+from raftcoord import Attempt, Client, ConfigError, testing
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.tools.database_servers import DatabaseServer
@@ -128,6 +128,9 @@ def test_stock_postgresql_commits_alone_and_can_be_read(
                 tx.enlist(connection, "orders").execute("SELECT 1")
                 tx.enlist(second, "file").execute(SPEND)
     assert (bank.balance(), file.balance(), provider.paid, len(provider.mails)) == (99, 98, [500], 1)
+    with testing.cluster({"orders": bank.url}) as cluster:
+        cluster.reset()
+        assert (cluster.client().run(lambda tx: "new", key="k"), cluster.messages) == ("new", [])
     bank.close()
     file.close()
 

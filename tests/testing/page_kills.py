@@ -40,10 +40,7 @@ PAGE = ROOT / "docs" / "exactly-once.md"
 AMOUNT = 10
 START = 1_000_000
 TABLES = {
-    "ledger": (
-        f"CREATE TABLE accounts (name, amount); INSERT INTO accounts VALUES ('alice', {START}); "
-        "CREATE TABLE seen (message PRIMARY KEY);"
-    ),
+    "ledger": f"CREATE TABLE accounts (name, amount); INSERT INTO accounts VALUES ('alice', {START});",
     "orders": "CREATE TABLE orders (message, amount);",
 }
 KINDS = ("databases", "participants", "forms")

@@ -337,3 +337,25 @@ def test_the_cluster_starts_although_the_process_pauses() -> None:
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=30, check=True)
     assert done.stdout == "started\n"
+
+
+def test_planned_faults_name_themselves_and_do_not_wait_for_the_timeout() -> None:
+    with testing.cluster() as cluster, cluster.client() as client:
+        for fault, error in (("before-decision", Unavailable), ("after-decision", InDoubt)):
+            cluster.fail_next(fault)
+            with pytest.raises(error, match=fault) as raised:
+                client.decide(TxId.new(), COMMIT, timeout=600)
+            assert "release" not in str(raised.value)
+
+
+def test_participant_from_a_function_is_closed_with_the_cluster(tmp_path: Path) -> None:
+    closed = []
+
+    class Bank(SqliteParticipant):
+        def close(self) -> None:
+            closed.append(super().close())
+
+    with testing.cluster() as cluster:
+        cluster.serve(lambda: Bank(tmp_path / "bank.db"), "bank")
+        assert not closed
+    assert closed

@@ -175,6 +175,8 @@ class Failover:
 
         Returns if another try is allowed. Otherwise raises the error that is certain, or FateUnknown.
         """
+        if failure.detail.get(codes.FINAL) is True and not self.fate_unknown:
+            raise codes.to_error(failure)
         name = str(link)
         self._why[name] = reason_of(failure)
         (self._overloaded.add if failure.code == codes.OVERLOADED else self._overloaded.discard)(name)

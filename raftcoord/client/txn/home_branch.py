@@ -31,7 +31,7 @@ from raftcoord.databases.steps import ConnectionLost, SqlError, Steps
 from raftcoord.errors import AbortCause, ConfigError, LocalProtocolError, RaftcoordError, Refused, Unavailable
 from raftcoord.outbox.messages import PendingMessage, schemas_with_outbox
 from raftcoord.steps import tables, values
-from raftcoord.steps.functions import Step, Task
+from raftcoord.steps.functions import Step, Task, step_arguments, task_arguments
 from raftcoord.steps.jobs import Job, error_text
 from raftcoord.steps.store import Store, identity_of
 from raftcoord.steps.tables import JobState, is_locked
@@ -101,10 +101,9 @@ class HomeBranch:
         return values.load(self._result)
 
     def add_task(self, task: Task[...], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
-        if not isinstance(task, Task):
-            raise LocalProtocolError(f"{task!r:.80} is not a task; decorate the function with @raftcoord.task")
+        arguments = task_arguments(task, args, kwargs)
         self.request.home.check_resources()
-        self._rows.append(_Task(job=self._new_job(task.name, _arguments(task, args, kwargs), JobState.WAITING)))
+        self._rows.append(_Task(job=self._new_job(task.name, arguments, JobState.WAITING)))
 
     def add_message(self, topic: str, key: str, message: Payload) -> None:
         self.request.home.check_resources()
@@ -126,14 +125,7 @@ class HomeBranch:
 
     async def step(self, step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """See Transaction.step."""
-        if not isinstance(step, Step):
-            raise LocalProtocolError(f"{step!r:.80} is not a step; decorate the function with @raftcoord.step")
-        if step._undo is None:
-            raise LocalProtocolError(
-                f"the step {step.name} has no undo; add a function with @{step.name}.undo. For work that cannot be "
-                "undone, use @raftcoord.task and tx.after_commit. Nothing was called"
-            )
-        arguments = _arguments(step, args, kwargs)
+        arguments = step_arguments(step, args, kwargs)
         self._running += 1
         try:
             async with self._turn:
@@ -216,10 +208,13 @@ class HomeBranch:
                 return values.load(intent.result)
             except DoesNotFit as error:
                 raise LocalProtocolError(f"the result of step {step.name} cannot be restored: {error}") from None
+        is_repeat = intent.txid != self._txid or intent.id in request.known
         request.known[intent.id] = KnownStep(step, UNKNOWN)
         try:
             result = await request.call(function)
         except Refused as refusal:
+            if is_repeat and step._lookup is not None:  # the earlier call may have had an effect, so the undo looks
+                raise
             is_unknown = store.steps.table.where(state=JobState.OPEN, result=None)
             with suppress(SqlError, ConnectionLost):  # a worker then repeats the call, and gets the same refusal
                 await request.call(
@@ -411,8 +406,3 @@ class HomeBranch:
         """When a worker may undo a step: a grace period after the timeout of this transaction."""
         left_ms: int = round(max(0.0, self._coordinator.left()) * 1000)
         return wall_ms() + left_ms + self.request.home.undo_after_ms
-
-
-def _arguments(function: Step[..., Any] | Task[...], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
-    what = f"the arguments of {function._KIND} {function.name}"
-    return values.dump(function._bind(args, kwargs), what, limits.STEP_VALUE_BYTES_MAX)

@@ -55,10 +55,8 @@ class Request:
         self._services = services
         self._pid = os.getpid()
         self.has_key = key is not None
-        self.id = RequestId("", secrets.token_hex(16)) if key is None else _checked_id(key, scope)
-        self._fingerprint = ""
-        if fingerprint is not None:
-            self._fingerprint = values.digest(values.dump(fingerprint, "the fingerprint", _FINGERPRINT_BYTES_MAX))
+        self.id = RequestId("", secrets.token_hex(16)) if key is None else checked_id(key, scope)
+        self._fingerprint = fingerprint_digest(fingerprint)
         self._wait_s = wait_s
         self._attempts: list[str] = []
         self.wait_ms = 0
@@ -115,7 +113,7 @@ class Request:
         if row is None:
             return None
         if row.fingerprint != self._fingerprint and row.fingerprint and self._fingerprint:
-            raise KeyReused(f"the key {self.id.key!r} was used for another request; use a new key. Nothing was done")
+            raise key_reused(self.id)
         if row.result is None:
             raise LocalProtocolError(
                 f"the key {self.id.key!r} has no result, because the function committed {store.resource.name!r} "
@@ -192,7 +190,19 @@ _FINGERPRINT_BYTES_MAX: Final = 1 << 30
 """A fingerprint is only hashed."""
 
 
-def _checked_id(key: object, scope: object) -> RequestId:
+def fingerprint_digest(fingerprint: object) -> str:
+    """The hash that is stored with a key; "" for None."""
+    if fingerprint is None:
+        return ""
+    return values.digest(values.dump(fingerprint, "the fingerprint", _FINGERPRINT_BYTES_MAX))
+
+
+def key_reused(request: RequestId) -> KeyReused:
+    return KeyReused(f"the key {request.key!r} was used for another request; use a new key. Nothing was done")
+
+
+def checked_id(key: object, scope: object) -> RequestId:
+    """Raises LocalProtocolError if the key or the scope is invalid."""
     for name, text, least in (("key", key, 1), ("scope", scope, 0)):
         is_valid = isinstance(text, str) and least <= len(text) <= limits.REQUEST_KEY_LENGTH_MAX
         if not (is_valid and isinstance(text, str) and is_printable(text) and text == text.strip()):

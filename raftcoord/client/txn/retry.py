@@ -32,6 +32,7 @@ from raftcoord._internal.backoff import backoff
 from raftcoord._internal.user_code import await_result, call_blocking, check_signature, name_of
 from raftcoord.api.fields import DECIDED
 from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.context import TransactionBlock
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.request import Request, StoredResult
 from raftcoord.client.txn.services import BlockClient
@@ -160,26 +161,34 @@ class Attempt(Transaction):
         has_returned = False
         try:
             with self._borrowed, self:
-                result = self.store_result(_carried_out(call_blocking(work, self, advice="use AsyncClient")))
-                check_in_time(self._coordinator)
+                result = work_done(self, call_blocking(work, self, advice="use AsyncClient"))
                 has_returned = True
         except InDoubt as doubt:
             if not has_returned:
                 raise
-            check_committed(doubt, self._settled(doubt))
-            if self._request is not None:
-                self._request.committed()
+            self._io.drive(resolve_doubt(self, doubt))
         return result
 
-    def _settled(self, doubt: InDoubt) -> Answer:
-        """The recorded outcome.
 
-        If no node answers, raise ``doubt``: Unavailable would mean that nothing has happened.
-        """
-        try:
-            return self._io.drive(self._services.requests.resolve(doubt.txid, self._coordinator.timeout))
-        except RaftcoordError:
-            raise doubt from None
+def work_done(tx: TransactionBlock, result: _T) -> _T:
+    """Store the function's result for the commit, and return it as a repeat gets it. Raises TookTooLong."""
+    stored = tx.store_result(_carried_out(result))
+    check_in_time(tx._coordinator)
+    return stored
+
+
+async def resolve_doubt(tx: TransactionBlock, doubt: InDoubt) -> None:
+    """Return if ``tx`` is committed, or raise Aborted.
+
+    If no node answers, raise ``doubt``: Unavailable would mean that nothing has happened.
+    """
+    try:
+        answer = await tx._services.requests.resolve(doubt.txid, tx._coordinator.timeout)
+    except RaftcoordError:
+        raise doubt from None
+    check_committed(doubt, answer)
+    if tx._request is not None:
+        tx._request.committed()
 
 
 def _carried_out(result: _T) -> _T:
@@ -211,7 +220,7 @@ def run_request(
     request: Request,
     once: Callable[[], _T],
     policy: RetryPolicy,
-    last: Callable[[], Transaction | None] = lambda: None,
+    last: Callable[[], TransactionBlock | None],
     *,
     caller_retries: bool = False,
 ) -> _T:
@@ -220,38 +229,53 @@ def run_request(
     ``once``: runs one transaction for the request. ``last``: returns that transaction, whose participants are released
     before the next attempt. ``caller_retries``: after a retryable error the caller is told to repeat the request, so
     the steps wait for their grace period.
+
+    This is no coroutine, because that would turn a StopIteration of the application into a RuntimeError.
     """
     try:
         while True:
             try:
-                stored = request.stored() if request.has_key else None
+                stored = run_now(request.call(request.stored)) if request.has_key else None
                 result: _T = once() if stored is None else stored.value
                 break
             except Exception as raised:
-                if request.is_forked():
+                following = None if request.is_forked() else run_now(_what_follows(request, raised, policy, last()))
+                if following is None:
                     raise
-                error, stored = run_now(_after_failure(request, raised))
-                if stored is not None:
-                    result = stored.value
-                    break
-                pause_s, tx = policy.pause_after(error, has_key=request.has_key), last()
-                while pause_s is not None and tx is not None and not tx.wait_until_released():
-                    pause_s = policy.pause_after(error, has_key=request.has_key)
-                try:
-                    if pause_s is None and error is raised:
-                        raise
-                    if pause_s is None:
-                        raise error from raised
-                finally:
-                    del error  # its traceback has this frame, which would keep the connections alive
-            sleep(pause_s)
+            if isinstance(following, StoredResult):
+                result = following.value
+                break
+            run_now(request.call(sleep, following))
     except Exception as failure:
         if _must_undo(request, failure, caller_retries):
-            request.undo()
+            run_now(request.call(request.undo))
         raise
     if request.must_undo(None):
-        request.undo()
+        run_now(request.call(request.undo))
     return result
+
+
+async def _what_follows(
+    request: Request, raised: Exception, policy: RetryPolicy, tx: TransactionBlock | None
+) -> StoredResult | float | None:
+    """After a failed attempt: the result if the request is committed anyway, or the seconds until the next attempt.
+
+    None: the caller raises ``raised``. An error that replaces it is raised here.
+    """
+    error, stored = await _after_failure(request, raised)
+    if stored is not None:
+        return stored
+    try:
+        pause_s = policy.pause_after(error, has_key=request.has_key)
+        while True:
+            if pause_s is None or tx is None or await tx._coordinator.wait_until_released():
+                break
+            pause_s = policy.pause_after(error, has_key=request.has_key)
+        if pause_s is None and error is not raised:
+            raise error from raised
+        return pause_s
+    finally:
+        del error  # its traceback has this frame, which would keep the connections alive
 
 
 async def _after_failure(request: Request, error: Exception) -> tuple[Exception, StoredResult | None]:
@@ -311,25 +335,16 @@ class AsyncAttempt(AsyncTransaction):
         has_returned = False
         try:
             async with self._borrowed, self:
-                result: _T = self.store_result(_carried_out(await await_result(_started, work, self)))
-                check_in_time(self._coordinator)
+                result: _T = work_done(self, await await_result(started, work, self))
                 has_returned = True
         except InDoubt as doubt:
             if not has_returned:
                 raise
-            check_committed(doubt, await self._settled(doubt))
-            if self._request is not None:
-                self._request.committed()
+            await resolve_doubt(self, doubt)
         return result
 
-    async def _settled(self, doubt: InDoubt) -> Answer:
-        try:
-            return await self._services.requests.resolve(doubt.txid, self._coordinator.timeout)
-        except RaftcoordError:
-            raise doubt from None
 
-
-def _started(work: Callable[[AsyncAttempt], Awaitable[_T]], attempt: AsyncAttempt) -> Awaitable[_T]:
+def started(work: Callable[[Any], Awaitable[_T]], attempt: object) -> Awaitable[_T]:
     """The awaitable of ``work``.
 
     A plain function cannot have awaited ``tx.enlist`` or ``tx.call``, so it must not commit.
@@ -349,49 +364,26 @@ async def run_async(
     """See AsyncClient.run."""
     check_signature(work, ["tx"])
     attempt: AsyncAttempt | None = None
-
-    async def once() -> _T:
-        nonlocal attempt
-        attempt = AsyncAttempt(client, timeout, wait, request=request)
-        return await attempt.carry_out(work)
-
     policy = RetryPolicy(attempts, client._services().settings.env.rng)
-    return await run_request_async(request, once, policy, lambda: attempt)
-
-
-async def run_request_async(
-    request: Request,
-    once: Callable[[], Awaitable[_T]],
-    policy: RetryPolicy,
-    last: Callable[[], AsyncTransaction | None] = lambda: None,
-    *,
-    caller_retries: bool = False,
-) -> _T:
-    """See run_request."""
     try:
         while True:
             try:
                 stored = await request.call(request.stored) if request.has_key else None
-                result: _T = await once() if stored is None else stored.value
+                if stored is not None:
+                    result: _T = stored.value
+                    break
+                attempt = AsyncAttempt(client, timeout, wait, request=request)
+                result = await attempt.carry_out(work)
                 break
             except Exception as raised:
-                error, stored = await _after_failure(request, raised)
-                if stored is not None:
-                    result = stored.value
-                    break
-                pause_s, tx = policy.pause_after(error, has_key=request.has_key), last()
-                while pause_s is not None and tx is not None and not await tx._coordinator.wait_until_released():
-                    pause_s = policy.pause_after(error, has_key=request.has_key)
-                try:
-                    if pause_s is None and error is raised:
-                        raise
-                    if pause_s is None:
-                        raise error from raised
-                finally:
-                    del error  # its traceback has this frame, which would keep the connections alive
-            await asyncio.sleep(pause_s)
+                if (following := await _what_follows(request, raised, policy, attempt)) is None:
+                    raise
+            if isinstance(following, StoredResult):
+                result = following.value
+                break
+            await asyncio.sleep(following)
     except Exception as failure:
-        if _must_undo(request, failure, caller_retries):
+        if request.must_undo(failure):
             await request.call(request.undo)
         raise
     if request.must_undo(None):

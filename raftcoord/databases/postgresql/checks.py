@@ -13,6 +13,8 @@ from raftcoord.databases.steps import INIT, Finding, SqlError, Statement, Steps
 _PRIMARY: Final = (
     "write the primary's host into the resource's url, or add ?target_session_attrs=read-write and all hosts"
 )
+PREPARE_DISABLED: Final = Finding("max_prepared_transactions is 0", MAX_PREPARED, True)
+"""Such a server can still be read, and can commit a transaction by itself."""
 _MAJOR_MIN: Final = 12
 _BUGS: Final = (
     ("after a crash during a checkpoint it may not start", {12: 16, 13: 12, 14: 9, 15: 4}),
@@ -66,7 +68,7 @@ class PostgreSqlChecks(Checks):
             fix = f'ALTER ROLE "{user}" SET default_transaction_read_only = off'
             found.append(Finding("default_transaction_read_only is on for this user", fix, True))
         if not allowed:
-            found.append(Finding("max_prepared_transactions is 0", MAX_PREPARED, True))
+            found.append(PREPARE_DISABLED)
         elif allowed < connections:
             what = (
                 f"max_prepared_transactions is {allowed}, below max_connections ({connections}); {prepared} are in use"

@@ -1,0 +1,149 @@
+"""raftcoord job: the undos and tasks that workers run, and the text of ``txn why --key``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from raftcoord_cli.options import Commands, Output, confirm, connect, counted, when, with_cluster, with_who, with_yes
+from raftcoord_cli.reports import safe
+
+if TYPE_CHECKING:
+    from raftcoord.admin.jobs import AttemptRow, Homes, JobRow, RequestHistory
+    from raftcoord.config import Config
+
+_STATES: Final = {
+    "open": "called; it is undone unless its transaction or a retry commits",
+    "undoing": "must be undone",
+    "recheck": "not found at the provider; the look-up is repeated",
+    "not-called": "did not reach the provider",
+    "given-up": "given up",
+}
+_LEDGER_S: Final = 2.0
+
+
+@click.group(cls=Commands)
+def job() -> None:
+    """Inspect failing undos and tasks."""
+
+
+@job.command()
+@click.option("--all", "every", is_flag=True, help="Also the unfinished ones that are neither failing nor overdue.")
+@click.option("--limit", type=click.IntRange(1, 10_000), default=50, show_default=True, help="How many, oldest first.")
+@with_cluster
+def ls(every: bool, limit: int, config: Config, output: Output) -> None:
+    """List the undos and tasks that are failing or overdue."""
+    with _homes(config) as homes:
+        rows = homes.unfinished(limit + 1, only_problems=not every)
+    lines = [
+        f"{row.id}  {when(row.at_ms)}  {f'key {safe(row.key)}  ' * bool(row.key)}{_job_text(row)}"
+        for row in rows[:limit]
+    ]
+    if has_more := len(rows) > limit:
+        lines.append("there are more; raise --limit")
+    nothing = "no undo or task is " + ("unfinished" if every else "failing or overdue")
+    output.result({"jobs": [row._asdict() for row in rows[:limit]], "more": has_more}, "\n".join(lines) or nothing)
+
+
+@job.command()
+@click.argument("ids", metavar="[ID]...", nargs=-1)
+@click.option("--all", "every", is_flag=True, help="All that are failing, instead of ID.")
+@with_cluster
+def retry(ids: tuple[str, ...], every: bool, config: Config, output: Output) -> None:
+    """Have a worker retry failing undos or tasks now, instead of after their pause."""
+    if every == bool(ids):
+        raise click.UsageError("give either ID or --all")
+    with _homes(config) as homes:
+        count = homes.retry(ids or None)
+    text = f"{counted(count, 'job is', 'jobs are')} due now" if count else "no such job is pausing after a failure"
+    output.result({"retried": count}, text)
+
+
+@job.command("give-up")
+@click.argument("job_id", metavar="ID")
+@with_who
+@click.option("--why", required=True, help="The reason, such as 'refunded by hand'. It is stored with the job.")
+@with_yes
+@with_cluster
+def give_up(job_id: str, who: str, why: str, yes: bool, config: Config, output: Output) -> None:
+    """Stop retrying an undo or task permanently, and erase its arguments.
+
+    A call that is running is not interrupted. The earlier steps of the same request are still undone.
+    """
+    if not why.strip():
+        raise click.UsageError("--why needs a reason")
+    with _homes(config) as homes:
+        row = homes.find(job_id)
+        confirm(f"give up the {'undo of ' * (row.kind == 'step')}{row.kind} {safe(row.name)} permanently?", yes)
+        row = homes.give_up(job_id, who, why)
+    output.result(row._asdict(), f"{row.id}  {_job_text(row)}")
+
+
+def explain_key(key: str, scope: str | None, config: Config, output: Output) -> None:
+    """Print the attempts, steps, undos and tasks of the requests with ``key``."""
+    with _homes(config) as homes:
+        found = homes.history(key, scope)
+    found = [each._replace(attempts=[_with_outcome(row, config) for row in each.attempts]) for each in found]
+    nothing = (
+        f"the key {key!r} is not stored: it was never used, has expired, or its transaction has not reached a step or "
+        "its commit"
+    )
+    text = "\n".join(line for each in found for line in _history_lines(key, each))
+    output.result({"key": key, "requests": [each.to_json() for each in found]}, text or nothing)
+
+
+@contextmanager
+def _homes(config: Config) -> Iterator[Homes]:
+    from raftcoord.admin.jobs import homes_of
+
+    with homes_of(config) as homes:
+        for name, error in homes.unreachable.items():
+            click.echo(f"warning: {name} was not searched: {safe(error)}", err=True)
+        yield homes
+
+
+def _with_outcome(attempt: AttemptRow, config: Config) -> AttemptRow:
+    """Ask the nodes about an attempt whose end the home does not show. Its branch may still be prepared."""
+    from raftcoord.errors import Overloaded, Unavailable
+    from raftcoord.types import State
+
+    if attempt.state != "unknown":
+        return attempt
+    try:
+        with connect(config, "txn") as client:
+            answer = client.status(attempt.txid, timeout=_LEDGER_S)
+    except (Unavailable, Overloaded):
+        return attempt._replace(reason="no node answers")
+    if answer.state in (State.COMMITTED, State.ABORTED):
+        return attempt._replace(
+            state="committed" if answer.state is State.COMMITTED else "failed", reason=answer.reason
+        )
+    return attempt._replace(reason="it is still running, or its program ended before the commit")
+
+
+def _history_lines(key: str, history: RequestHistory) -> Iterator[str]:
+    scope = f", scope {safe(history.scope)}" * bool(history.scope)
+    yield f"key {safe(key)}{scope} in {history.resource}: {'COMMITTED' if history.is_committed else 'no commit found'}"
+    for attempt in history.attempts:
+        reason = f": {safe(attempt.reason)}" * bool(attempt.reason)
+        yield f"  {when(attempt.at_ms)}  attempt {attempt.txid}  {attempt.state}{reason}"
+        yield from (f"      {row.id}  {_job_text(row)}" for row in history.jobs if row.txid == attempt.txid)
+
+
+def _job_text(row: JobRow) -> str:
+    from raftcoord import limits
+    from raftcoord._internal.env import wall_ms
+
+    parts = [f"{row.kind} {safe(row.name)}: {_STATES.get(row.state, row.state)}"]
+    if row.failures:
+        parts.append(counted(row.failures, "failure"))
+    if row.due_ms is not None and row.due_ms < wall_ms() - limits.JOB_UNSERVED_MS:
+        parts.append(f"overdue since {when(row.due_ms)}, so check that a worker runs")
+    elif row.due_ms is not None:
+        parts.append(f"due at {when(row.due_ms)}")
+    if row.last_error:
+        parts.append(safe(row.last_error))
+    return "; ".join(parts)

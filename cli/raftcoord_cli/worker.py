@@ -1,0 +1,82 @@
+"""raftcoord worker: one process for the background work of an application."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from raftcoord_cli.options import Output, complete_resource, import_from_here, with_cluster
+from raftcoord_cli.outbox import targets_by_topic, with_targets
+
+if TYPE_CHECKING:
+    from raftcoord.config import Config
+
+
+@click.command()
+@click.argument("modules", metavar="[MODULE]...", nargs=-1)
+@click.option(
+    "--home",
+    metavar="RESOURCE",
+    shell_complete=complete_resource,
+    help="The database with the keys, steps and tasks. [default: the one that has their tables, or the first]",
+)
+@click.option("--threads", type=click.IntRange(1, 200), default=8, show_default=True, help="Undos and tasks at a time.")
+@click.option("--resolver", is_flag=True, help="Also run the resolver.")
+@click.option(
+    "--participant",
+    "participants",
+    metavar="NAME=MODULE:OBJECT",
+    multiple=True,
+    help="Also serve a participant. OBJECT is a Participant, or a function that returns one. Repeatable.",
+)
+@with_targets(required=False)
+@with_cluster
+def worker(
+    modules: tuple[str, ...],
+    home: str | None,
+    threads: int,
+    resolver: bool,
+    participants: tuple[str, ...],
+    targets: tuple[str, ...],
+    secret_file: Path | None,
+    timeout: float,
+    config: Config,
+    output: Output,
+) -> None:
+    """Run the undos and tasks that MODULE defines, until Ctrl-C.
+
+    Any number of workers can run. With --to, it also sends the messages in the outbox of the home database. For a
+    program with Client.local, pass its directory to -c. A Django project uses `manage.py raftcoord_worker`.
+    """
+    from raftcoord.errors import ConfigError
+    from raftcoord.participants.http.service import read_secret
+    from raftcoord.steps.home import Home
+    from raftcoord.worker import Relays, function_names, import_application, serve
+
+    if not (modules or resolver or participants or targets):
+        raise click.UsageError("name the MODULE that defines your steps and tasks, such as shop.payments")
+    has_timeout = click.get_current_context().get_parameter_source("timeout") is click.core.ParameterSource.COMMANDLINE
+    if not targets and (secret_file or has_timeout):
+        raise click.UsageError("--secret-file and --timeout apply to relays; add --to TOPIC=URL")
+    import_from_here()
+    for module in modules:
+        import_application(module)
+    served = {}
+    for each in participants:
+        name, _, source = each.partition("=")
+        if ":" not in source or name in served:
+            raise click.UsageError(f"--participant {each}: write NAME=MODULE:OBJECT, once for each name")
+        served[name] = import_application(source)
+    if modules and not function_names() and not served:
+        raise ConfigError(
+            f"{', '.join(modules)} defines no @raftcoord.step or @raftcoord.task; name a module that does"
+        )
+
+    def on_ready(running: list[str]) -> None:
+        output.line({"worker": running, "ready": True}, f"raftcoord worker ready: {', '.join(running)}")
+
+    relays = Relays(targets_by_topic(targets), read_secret(secret_file) if targets else b"", timeout)
+    chosen = Home(config.resources, home)
+    serve(config, chosen, on_ready, threads=threads, has_resolver=resolver, relays=relays, participants=served)

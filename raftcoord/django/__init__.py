@@ -1,0 +1,23 @@
+"""The Django app. Add "raftcoord.django" to INSTALLED_APPS, and run ``migrate``.
+
+    from raftcoord.django import atomic, tx
+
+    @atomic("default", "stock", key="Idempotency-Key")
+    def buy(request):
+        Item.objects.using("stock").filter(name="tea").update(amount=F("amount") - 1)
+        order = Order.objects.create(charge=tx.step(charge, request.POST["card"], 500))
+        tx.after_commit(confirm, order.id)
+        return JsonResponse({"order": order.id}, status=201)
+
+The resources come from DATABASES. Without the setting RAFTCOORD, the app starts a node on this machine.
+"""
+
+from __future__ import annotations
+
+from raftcoord.django.blocks import atomic
+from raftcoord.django.current import CurrentTransaction, tx
+from raftcoord.django.runtime import client
+from raftcoord.errors import Refused
+from raftcoord.steps.functions import step, task
+
+__all__ = ["CurrentTransaction", "Refused", "atomic", "client", "step", "task", "tx"]

@@ -1,0 +1,108 @@
+"""The system checks, which ``manage.py check``, ``runserver`` and ``migrate`` run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from django.core import checks
+from django.db import DatabaseError, connections
+
+from raftcoord.config import Config
+from raftcoord.databases import drivers
+from raftcoord.databases.postgresql.dialect import MAX_PREPARED
+from raftcoord.django import blocks, conf, runtime
+from raftcoord.errors import RaftcoordError, Unavailable
+from raftcoord.steps.functions import STEPS
+from raftcoord.steps.home import Home
+
+
+def check_settings(**_: Any) -> list[Any]:
+    """The mistakes in the settings, the decorators and the steps."""
+    runtime.import_views()
+    try:
+        options = conf.load()
+        Home((), undo_after=options.undo_after, key_ttl=options.key_ttl)
+        for aliases in blocks.DECORATED:
+            options.branches(aliases)
+        found = [*_databases(options), *_cluster(options)]
+    except RaftcoordError as error:
+        return [checks.Error(str(error), id="raftcoord.E001")]
+    return found + [
+        checks.Error(f"the step {name} has no undo", hint=f"Add a function with @{name}.undo.", id="raftcoord.E004")
+        for name, step in STEPS.items()
+        if step._undo is None
+    ]
+
+
+def _databases(options: conf.AppSettings) -> Iterator[Any]:
+    hint = 'Correct its entry in DATABASES, or leave it out of RAFTCOORD["DATABASES"].'
+    for alias in options.resources:
+        try:
+            if not conf.is_in_memory(alias):
+                drivers.Connector(options.resource(alias).url())
+        except Unavailable:  # checks must also pass where the database is not running, such as in a build
+            pass
+        except RaftcoordError as error:
+            yield checks.Error(f"database {alias!r}: {error}", hint=hint, id="raftcoord.E002")
+        if not connections[alias].settings_dict["AUTOCOMMIT"]:
+            yield checks.Error(f"database {alias!r}: AUTOCOMMIT is off", hint=hint, id="raftcoord.E002")
+
+
+def _cluster(options: conf.AppSettings) -> Iterator[Any]:
+    if options.config is None or runtime.is_testing():
+        return
+    known = [str(each.name) for each in Config.load(options.config).resources]
+    for alias, name in options.resources.items():
+        if name not in known:
+            yield checks.Error(
+                f"{options.config} has no resource {name!r}, so no resolver would finish transactions in {alias!r}",
+                hint='Add it there, or map aliases to resources: RAFTCOORD["DATABASES"] = {"default": "orders"}.',
+                id="raftcoord.E003",
+            )
+
+
+def check_servers(databases: Sequence[str] | None = None, **_: Any) -> list[Any]:
+    """The PostgreSQL servers that cannot prepare, if there is a second database."""
+    try:
+        aliases = conf.load().resources
+    except RaftcoordError:  # check_settings reports it
+        return []
+    return [
+        checks.Warning(
+            f"the server of {alias!r} has max_prepared_transactions = 0, so a transaction cannot write to both this "
+            "database and another one",
+            hint=MAX_PREPARED,
+            id="raftcoord.W001",
+        )
+        for alias in databases or ()
+        if alias in aliases and len(aliases) > 1 and _cannot_prepare(connections[alias])
+    ]
+
+
+def _cannot_prepare(wrapper: Any) -> bool:
+    if wrapper.vendor != "postgresql":
+        return False
+    try:
+        with wrapper.cursor() as cursor:
+            cursor.execute("SHOW max_prepared_transactions")
+            return bool(cursor.fetchone()[0] == "0")
+    except DatabaseError:  # Django reports that it cannot connect
+        return False
+
+
+def check_deployment(**_: Any) -> list[Any]:
+    """For ``check --deploy``: decisions that are on one disk only."""
+    try:
+        options = conf.load()
+    except RaftcoordError:
+        return []
+    if options.config is not None:
+        return []
+    return [
+        checks.Warning(
+            f"raftcoord stores its decisions only in {options.directory}",
+            hint='Keep that directory across deployments, or run three nodes and set RAFTCOORD["CONFIG"].',
+            id="raftcoord.W002",
+        )
+    ]

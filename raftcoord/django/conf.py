@@ -1,0 +1,199 @@
+"""Reads the setting RAFTCOORD, and turns the entries of DATABASES into resources."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Mapping
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import quote
+
+from django.conf import settings
+from django.db import connections
+
+from raftcoord import limits
+from raftcoord.databases import registry
+from raftcoord.databases.options import Options
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.errors import ConfigError, Unavailable, did_you_mean
+
+_PATH: Final = ((str, os.PathLike), "a path")
+_SECONDS: Final = ((int, float), "a number of seconds")
+_KEYS: Final[dict[str, tuple[Any, str]]] = {
+    "CONFIG": _PATH,
+    "CREDENTIALS": _PATH,
+    "DIRECTORY": _PATH,
+    "DATABASES": ((list, tuple, Mapping), "a list of aliases, or a dictionary from aliases to resources"),
+    "HOME": (str, "an alias"),
+    "WORKER": (bool, "True or False"),
+    "UNDO_AFTER": _SECONDS,
+    "KEY_TTL": _SECONDS,
+}
+_ONLY_FOR_DJANGO: Final = frozenset(
+    {
+        *("pool", "isolation_level", "server_side_binding", "assume_role", "cursor_factory", "prepare_threshold"),
+        *("charset", "collation", "use_unicode", "sql_mode", "conv", "autocommit", "client_flag", "local_infile"),
+    }
+)
+"""OPTIONS that concern the application's queries, and not how a connection reaches the database."""
+
+
+@dataclass(frozen=True)
+class AppSettings:
+    """``resources``: their names by alias, with ``home`` first. ``config``: None for a node in ``directory``."""
+
+    resources: dict[str, str]
+    home: str
+    config: Path | None
+    credentials: Path | None
+    directory: Path
+    worker: bool
+    undo_after: float
+    key_ttl: float
+
+    def resource(self, alias: str) -> ResourceConfig:
+        """Raises ConfigError."""
+        return ResourceConfig.of_program(self.resources[alias], url_of(alias))
+
+    def urls(self) -> dict[str, str]:
+        """The URL of each resource. Raises ConfigError."""
+        return {name: url_of(alias) for alias, name in self.resources.items()}
+
+    def branches(self, aliases: tuple[str, ...]) -> dict[str, str]:
+        """The resources of ``aliases``, or all. Every block gets the same order, in which it locks SQLite files."""
+        for alias in aliases:
+            if alias not in self.resources:
+                raise ConfigError(
+                    f"atomic() names the alias {alias!r}, but the databases for raftcoord are "
+                    f"{', '.join(self.resources)}{did_you_mean(alias, list(self.resources))}"
+                )
+        return {alias: name for alias, name in self.resources.items() if alias in aliases or not aliases}
+
+
+def load() -> AppSettings:
+    """The current settings. Raises ConfigError."""
+    given = _checked(getattr(settings, "RAFTCOORD", {}))
+    resources = _resources(given.get("DATABASES"))
+    home = given.get("HOME", "default")
+    if home not in resources:
+        raise ConfigError(
+            f"keys, steps and tasks are stored in the database {home!r}, which raftcoord does not use; set "
+            f'RAFTCOORD["HOME"] to one of: {", ".join(resources) or "none is supported"}'
+        )
+    base = _base_directory()
+    return AppSettings(
+        resources={home: resources[home], **resources},
+        home=home,
+        config=base / given["CONFIG"] if "CONFIG" in given else None,
+        credentials=base / given["CREDENTIALS"] if "CREDENTIALS" in given else None,
+        directory=base / given.get("DIRECTORY", "raftcoord-data"),
+        worker=given.get("WORKER", True),
+        undo_after=given.get("UNDO_AFTER", limits.UNDO_AFTER_S_DEFAULT),
+        key_ttl=given.get("KEY_TTL", limits.REQUEST_KEY_S_DEFAULT),
+    )
+
+
+def _checked(given: object) -> dict[str, Any]:
+    if not isinstance(given, Mapping):
+        raise ConfigError('the setting RAFTCOORD must be a dictionary, such as {"CONFIG": "cluster.yaml"}')
+    for key, value in given.items():
+        if key not in _KEYS:
+            advice = did_you_mean(str(key).upper(), list(_KEYS)) or f"; its keys are {', '.join(_KEYS)}"
+            raise ConfigError(f"the setting RAFTCOORD has the unknown key {key!r}{advice}")
+        if value is not None and not isinstance(value, _KEYS[key][0]):
+            raise ConfigError(f'RAFTCOORD["{key}"] must be {_KEYS[key][1]}, not {value!r:.60}')
+    found = {key: value for key, value in given.items() if value is not None}
+    if "CONFIG" in found and "DIRECTORY" in found:
+        raise ConfigError("RAFTCOORD has both CONFIG, for your cluster, and DIRECTORY, for a local node; remove one")
+    if "CREDENTIALS" in found and "CONFIG" not in found:
+        raise ConfigError('RAFTCOORD["CREDENTIALS"] needs CONFIG, because a local node does not use TLS')
+    return found
+
+
+def _resources(given: Any) -> dict[str, str]:
+    vendors = [each.django for each in registry.DATABASES]
+    usable = [alias for alias in connections if connections[alias].vendor in vendors]
+    if given is None:
+        given = [alias for alias in usable if not connections[alias].settings_dict["TEST"]["MIRROR"]]
+    for alias in given:
+        if alias not in usable:
+            raise ConfigError(
+                f'RAFTCOORD["DATABASES"] names {alias!r}, which is no alias with a supported ENGINE; choose from: '
+                f"{', '.join(usable)}"
+            )
+    found = (
+        dict(given)
+        if isinstance(given, Mapping)
+        else {alias: re.sub("[^a-z0-9]", "-", alias.lower()) for alias in given}
+    )
+    if len(set(found.values())) < len(found):
+        raise ConfigError(f'two aliases have the same resource ({found}); name them in RAFTCOORD["DATABASES"]')
+    return found
+
+
+def _base_directory() -> Path:
+    """Relative paths must not depend on the working directory, or each process could start its own node."""
+    if hasattr(settings, "BASE_DIR"):
+        return Path(settings.BASE_DIR)
+    file = getattr(sys.modules.get(os.environ.get("DJANGO_SETTINGS_MODULE", "")), "__file__", None)
+    return Path(file).parent if file else Path.cwd()
+
+
+def is_in_memory(alias: str) -> bool:
+    return bool(connections[alias].vendor == "sqlite" and connections[alias].is_in_memory_db())
+
+
+def url_of(alias: str) -> str:
+    """The URL with which raftcoord's own connections reach the database of ``alias``. Raises ConfigError."""
+    vendor, given = connections[alias].vendor, connections[alias].settings_dict
+    if is_in_memory(alias):
+        raise ConfigError(
+            f"the SQLite database {alias!r} is in memory, and raftcoord needs a file. For tests, add "
+            f'"TEST": {{"NAME": "test-{alias}.db"}} to its entry in DATABASES'
+        )
+    name = str(given["NAME"] or "")
+    if not name or name.startswith("file:"):
+        raise ConfigError(f'raftcoord needs a plain database or file name in DATABASES["{alias}"]["NAME"]')
+    if vendor == "sqlite":
+        return f"sqlite:///{quote(str(Path(name).absolute()))}"
+    options = _connection_options(given["OPTIONS"])
+    hosts, ports = str(given["HOST"] or ""), str(given["PORT"] or "")
+    if not hosts:
+        hosts, ports = _default_place(alias, options, ports)
+    if vendor == "mysql" and hosts.startswith("/"):
+        options["unix_socket"], hosts = hosts, "localhost"
+    each_port = ports.split(",") if "," in ports else [ports] * (hosts.count(",") + 1)
+    places = ",".join(map(_place, hosts.split(","), each_port))
+    login = quote(given["USER"] or "", safe="") + (f":{quote(given['PASSWORD'], safe='')}" if given["PASSWORD"] else "")
+    return f"{vendor}://{login}{'@' * bool(login)}{places}/{quote(name, safe='')}{options.query()}"
+
+
+def _connection_options(given: Mapping[str, Any]) -> Options:
+    options = Options()
+    for name, value in given.items():
+        if name == "ssl" and isinstance(value, Mapping):
+            options.update({f"ssl_{part}": str(each) for part, each in value.items() if each is not None})
+        elif name not in _ONLY_FOR_DJANGO and value is not None:
+            options[name] = str(value)
+    return options
+
+
+def _default_place(alias: str, options: Options, port: str) -> tuple[str, str]:
+    """Host and port without HOST. libpq takes them from its build, the environment or a service file, so ask it."""
+    if connections[alias].vendor != "postgresql":
+        return options.pop("host", "localhost"), options.pop("port", port)
+    wrapper = connections[alias]
+    try:
+        with closing(wrapper.Database.connect(**wrapper.get_connection_params())) as connection:
+            return str(connection.info.host), str(connection.info.port)
+    except wrapper.Database.Error as error:
+        raise Unavailable(f"cannot connect to the database {alias!r}: {error}") from None
+
+
+def _place(host: str, port: str) -> str:
+    written = f"[{host.strip('[]')}]" if ":" in host and not host.startswith("/") else quote(host, safe="")
+    return f"{written}:{port}" if port else written

@@ -1,0 +1,40 @@
+"""``manage.py raftcoord_worker``."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from typing import Any
+
+from django.core.management import BaseCommand, CommandError
+
+from raftcoord import limits
+from raftcoord.django import runtime
+from raftcoord.errors import RaftcoordError
+from raftcoord.processes import daemon
+from raftcoord.worker import function_names, import_application
+
+
+class Command(BaseCommand):  # type: ignore[misc]
+    help = "Runs raftcoord's undos and tasks until Ctrl-C."
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        parser.add_argument("modules", nargs="*", help="Modules with steps or tasks that no view imports.")
+        parser.add_argument(
+            "--threads", type=int, default=limits.WORKER_THREADS_DEFAULT, help="How many undos and tasks run at a time."
+        )
+
+    def handle(self, *_: Any, modules: list[str], threads: int, **__: Any) -> None:
+        if not 1 <= threads <= limits.WORKER_THREADS_MAX:
+            raise CommandError(f"--threads must be from 1 to {limits.WORKER_THREADS_MAX}")
+        try:
+            runtime.import_views()
+            for name in modules:
+                import_application(name)
+            stop = daemon.stop_event()
+            runtime.start(threads)
+        except RaftcoordError as error:
+            raise CommandError(str(error)) from None
+        self.stdout.write(f"raftcoord worker ready: {', '.join(function_names()) or 'no steps or tasks'}")
+        self.stdout.flush()
+        stop.wait()
+        runtime.client().close()

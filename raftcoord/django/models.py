@@ -1,0 +1,1 @@
+"""The app has no models. Django sends ``post_migrate`` only to apps that have this module."""

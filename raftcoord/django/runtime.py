@@ -1,0 +1,146 @@
+"""The client and the worker of a Django process. Both start at their first use, and so after a server has forked."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import sys
+import threading
+from collections.abc import Coroutine, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from asgiref.sync import async_to_sync
+from django.conf import settings
+from django.db import close_old_connections
+from django.urls import get_resolver
+
+from raftcoord import limits
+from raftcoord._internal.env import monotonic
+from raftcoord._internal.user_code import await_result
+from raftcoord.client.synchronous import Client
+from raftcoord.django import conf
+from raftcoord.errors import ConfigError
+from raftcoord.steps import bridge
+from raftcoord.steps.worker import StepWorker
+
+_log: Final = logging.getLogger("raftcoord.django")
+
+_START_AGAIN_S: Final = 10.0
+"""The shortest time between two attempts of requests to start the worker (s)."""
+
+
+@dataclass
+class _Process:
+    client: Client | None = None
+    starting: threading.Lock = field(default_factory=threading.Lock)
+    start_at: float = 0.0
+
+
+_processes: Final[dict[int, _Process]] = {}
+"""By pid, because some servers fork without running Python's hooks."""
+
+
+def _process() -> _Process:
+    return _processes.get(os.getpid()) or _processes.setdefault(os.getpid(), _Process())
+
+
+def client() -> Client:
+    """The client of this process, for locks, ``submit`` or ``resolve``. Raises ConfigError."""
+    process = _process()
+    if process.client is None:
+        if is_testing():
+            raise ConfigError(
+                "this test commits a transaction, so it needs a test cluster: derive it from "
+                "raftcoord.django.testing.TransactionTestCase, or use the pytest fixture raftcoord_django. A TestCase "
+                'needs none if it lists every alias of the block, for example with databases = "__all__"'
+            )
+        start(limits.WORKER_THREADS_DEFAULT if conf.load().worker else 0)
+    assert process.client is not None
+    return process.client
+
+
+def start(threads: int) -> None:
+    """Create this process's client unless it exists, and a worker unless ``threads`` is 0."""
+    process = _process()
+    with process.starting:
+        if process.client is None:
+            process.client = _new_client(conf.load())
+            atexit.register(process.client.close)
+        shared = process.client._settings
+        if threads and shared.worker is None:
+            assert shared.home is not None
+            shared.worker = StepWorker(shared.home, _around_job, threads)
+            shared.worker.start()
+
+
+def home_options(options: conf.AppSettings) -> dict[str, Any]:
+    """The arguments of a client that concern the home database."""
+    return {"home": options.resources[options.home], "undo_after": options.undo_after, "key_ttl": options.key_ttl}
+
+
+def _new_client(options: conf.AppSettings) -> Client:
+    urls, home = options.urls(), home_options(options)
+    if options.config is None:
+        return Client.local(options.directory, urls, **home)
+    return Client.from_config(options.config, credentials=options.credentials, resources=urls, **home)
+
+
+@contextmanager
+def using(replacement: Client) -> Iterator[None]:
+    """Make ``replacement`` the client of this process, for a test."""
+    process = _process()
+    earlier, process.client = process.client, replacement
+    try:
+        yield
+    finally:
+        process.client = earlier
+
+
+def is_testing() -> bool:
+    """Whether Django's test environment is set up. Tests must not reach the cluster of the real databases."""
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+
+
+def start_worker_soon(**_: Any) -> None:
+    """Start the worker in the background at any request, so that refunds do not wait for the next order."""
+    process = _process()
+    if process.client is None and monotonic() >= process.start_at and not is_testing():
+        process.start_at = monotonic() + _START_AGAIN_S
+        threading.Thread(target=_start_worker, name="raftcoord start", daemon=True).start()
+
+
+def _start_worker() -> None:
+    try:
+        if conf.load().worker:
+            client()
+    except Exception as error:
+        _log.error("the worker could not start, and a later request tries again: %s", error)
+
+
+def import_views() -> None:
+    """Import the URL configuration, which defines the steps and tasks of all views."""
+    if getattr(settings, "ROOT_URLCONF", None):
+        _ = get_resolver().urlconf_module
+
+
+def awaiting_like_django() -> AbstractContextManager[None]:
+    """Inside, the asynchronous queries of a step, undo or task run in the calling thread, on its connections."""
+    return bridge.awaiting_with(_run)
+
+
+def _run(work: Coroutine[Any, Any, Any]) -> Any:
+    return async_to_sync(await_result)(lambda: work)
+
+
+@contextmanager
+def _around_job() -> Iterator[None]:
+    """Close broken and expired connections, as Django does around a request."""
+    close_old_connections()
+    try:
+        with awaiting_like_django():
+            yield
+    finally:
+        close_old_connections()

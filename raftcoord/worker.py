@@ -1,0 +1,105 @@
+"""The process of ``raftcoord worker``: undos and tasks, and optionally the resolver, relays and participants."""
+
+from __future__ import annotations
+
+import importlib
+import traceback
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, closing
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from raftcoord._internal import logs
+from raftcoord._internal.user_code import check_signature
+from raftcoord.config import Config
+from raftcoord.errors import ConfigError, Unavailable
+from raftcoord.outbox.serve import relaying
+from raftcoord.participants.interface import Participant
+from raftcoord.participants.serve import run_until
+from raftcoord.processes import daemon
+from raftcoord.resolver.serve import resolving
+from raftcoord.steps.functions import STEPS, TASKS
+from raftcoord.steps.home import Home
+from raftcoord.steps.worker import StepWorker
+
+_PARTICIPANT_STOP_S: Final = 30.0
+
+
+class Relays(NamedTuple):
+    """The relays for the outbox of the home database. ``targets``: a URL for each topic."""
+
+    targets: Mapping[str, str]
+    secret: bytes
+    timeout_s: float
+
+
+def import_application(name: str) -> Any:
+    """The module ``name``, or the object MODULE:NAME. Raises ConfigError."""
+    module, _, attribute = name.partition(":")
+    module = module.removeprefix("./").removesuffix(".py").replace("/", ".")
+    try:
+        found = importlib.import_module(module)
+    except Exception as error:
+        if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
+            raise ConfigError(f"there is no module {module!r}; run this in your project, or set PYTHONPATH") from None
+        frame = traceback.extract_tb(error.__traceback__)[-1]
+        is_django = type(error).__module__ == "django.core.exceptions"
+        raise ConfigError(
+            f"importing {module} failed at {frame.filename}:{frame.lineno}: {type(error).__name__}: {error}"
+            + (" In a Django project, use `manage.py raftcoord_worker`" if is_django else "")
+        ) from error
+    if attribute and not hasattr(found, attribute):
+        raise ConfigError(f"the module {module} does not define {attribute!r}")
+    return getattr(found, attribute) if attribute else found
+
+
+def function_names() -> list[str]:
+    """The steps and tasks of this process, for the line that reports that it is ready."""
+    return [*(f"step {name}" for name in STEPS), *(f"task {name}" for name in TASKS)]
+
+
+def serve(
+    config: Config,
+    home: Home,
+    on_ready: Callable[[list[str]], None],
+    *,
+    threads: int,
+    has_resolver: bool,
+    relays: Relays,
+    participants: Mapping[str, Any],
+) -> None:
+    """Work until SIGTERM or SIGINT. ``on_ready`` gets a list of what runs. Raises ConfigError.
+
+    ``participants``: by name, each a Participant or a function that creates one.
+    """
+    for given in participants.values():
+        if not isinstance(given, Participant):
+            check_signature(given, [])
+    running = [
+        *function_names(),
+        *["resolver"] * has_resolver,
+        *(f"relay {topic}" for topic in relays.targets),
+        *(f"participant {name}" for name in participants),
+    ]
+    daemon.exit_with_parent()
+    logs.to_stderr("%(asctime)s %(levelname)s %(message)s")
+    stop = daemon.stop_event()
+    with ExitStack() as stack:
+        if has_resolver:
+            stack.enter_context(resolving(config, stop))
+        serving = {name: partial(run_until, stop, given, name, config) for name, given in participants.items()}
+        stack.enter_context(daemon.in_threads(serving, stop, _PARTICIPANT_STOP_S))
+        if config.resources or STEPS or TASKS or relays.targets:
+            stack.enter_context(closing(home))
+            store = daemon.wait_for("the home database", home.open, _outage)
+            if store is None:
+                return
+            stack.enter_context(closing(StepWorker(home, threads=threads))).start()
+            resource = store.resource.name
+            stack.enter_context(relaying(config, resource, relays.targets, relays.secret, stop, relays.timeout_s))
+        on_ready(running)
+        stop.wait()
+
+
+def _outage(error: Exception) -> str:
+    return str(error) if isinstance(error, Unavailable) else ""

@@ -1,0 +1,289 @@
+"""The tests that test_app.py runs with pytest-django inside the shop. This module is also the URL configuration."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from decimal import Decimal
+from io import BytesIO
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.core import checks
+from django.db import connections, transaction
+from django.http import HttpResponse, JsonResponse
+from django.test import AsyncClient, Client, RequestFactory
+from django.urls import path
+from django.views import View
+from rest_framework.decorators import api_view
+from rest_framework.response import Response
+from shop.models import Item, Order
+
+from raftcoord import ConfigError, KeyReused, LocalProtocolError
+from raftcoord.django import atomic, blocks, conf, runtime, task, tx
+from raftcoord.django.testing import stub
+from raftcoord.participants.steps import RemoteStep
+from tests.steps import provider as providers
+from tests.steps.provider import Provider, async_charge, charge, confirm
+from tests.support.until import until
+
+KEY = "Idempotency-Key"
+COMMITS = pytest.mark.django_db(transaction=True, databases="__all__")
+ROLLS_BACK = pytest.mark.django_db(databases="__all__")
+
+
+def order(card: str) -> int:
+    made = Order.objects.create(item="tea", charge=tx.step(charge, card, 500))
+    Item.objects.using("stock").create(name=made.charge, amount=1)
+    tx.after_commit(confirm, made.id)
+    tx.publish("orders", "alice", {"order": made.id})
+    return made.id
+
+
+@atomic(key=KEY, timeout=60)
+def plain(request: Any) -> Any:
+    form = json.loads(request.body) if request.content_type == "application/json" else request.POST
+    response = JsonResponse({"order": order(form["card"])}, status=form.get("status", 201), headers={"Location": "/1"})
+    response.set_cookie("cart", "a b", httponly=True, samesite="Lax")
+    return response
+
+
+@atomic(key=KEY)
+async def asynchronous(request: Any) -> Any:
+    made = await Order.objects.acreate(charge=await tx.astep(async_charge, json.loads(request.body)["card"], 500))
+    await tx.aafter_commit(confirm, made.id)
+    return JsonResponse({"order": made.id}, status=201)
+
+
+@api_view(["POST"])
+@atomic(key=KEY)
+def rest(request: Any) -> Any:
+    return Response({"order": order(request.data["card"])}, status=201)
+
+
+class Orders(View):
+    @atomic("stock", "default", key=KEY)
+    def post(self, request: Any) -> Any:
+        return JsonResponse({"order": order(json.loads(request.body)["card"])}, status=201)
+
+
+VIEWS = {"plain": plain, "asynchronous": asynchronous, "rest": rest, "class": Orders.as_view()}
+urlpatterns = [path(name, view) for name, view in VIEWS.items()]
+
+
+def post(view: str = "plain", key: str | None = "k", **body: Any) -> Any:
+    headers = {} if key is None else {KEY: key}
+    return Client().post(f"/{view}", body or {"card": "visa"}, "application/json", headers=headers)
+
+
+@pytest.fixture(autouse=True)
+def provider(monkeypatch: pytest.MonkeyPatch) -> Provider:
+    monkeypatch.setattr(providers, "current", Provider())
+    return providers.current
+
+
+@pytest.fixture(params=[pytest.param(True, marks=COMMITS), pytest.param(False, marks=ROLLS_BACK)])
+def either(request: pytest.FixtureRequest) -> None:
+    """Runs a test with a cluster, and as a TestCase, which must behave the same."""
+    if request.param:
+        request.getfixturevalue("raftcoord_django")
+
+
+def test_each_kind_of_view_follows_the_draft(either: None, provider: Provider) -> None:
+    for count, view in enumerate(VIEWS, 1):
+        assert [post(view, key).status_code for key in (None, "k" * 256)] == [400, 400]
+        declined = post(view, view, card="declined")
+        assert (declined.status_code, declined.json()["code"]) == (409, "CardDeclined")
+        first, again = post(view, view, card="visa", z=1), post(view, f'"{view}"', z=1, card="visa")
+        assert (first.status_code, again.status_code, again.content) == (201, 201, first.content)
+        assert (dict(again.items()), again.cookies) == ({**first.headers, "Idempotent-Replayed": "true"}, first.cookies)
+        assert post(view, view, card="other").status_code == 422
+        assert (Order.objects.count(), provider.paid) == (count, [500] * count)
+
+
+def test_error_status_rolls_back_and_frees_the_key(either: None, provider: Provider) -> None:
+    assert post(card="visa", status=400).status_code == 400
+    assert (Order.objects.count(), Item.objects.using("stock").count(), provider.refunded) == (0, 0, ["charge-1"])
+    assert post().status_code == 201
+
+
+def test_no_caller_gets_the_response_of_another(either: None) -> None:
+    def send(user: int | None, token: str = "", file: bytes = b"a") -> Any:
+        headers = {KEY: "k", "Authorization": token}
+        request = RequestFactory().post("/", {"card": "visa", "file": BytesIO(file)}, headers=headers)
+        request.user = SimpleNamespace(pk=user)
+        return plain(request)
+
+    assert send(0).content == send(0, "renewed").content != send(1).content
+    assert send(1, file=b"b").status_code == 422
+    assert [send(None, token).status_code for token in ("alice", "alice", "bob")] == [201, 201, 422]
+
+
+def test_savepoint_in_any_database_takes_a_step_back(either: None, provider: Provider) -> None:
+    with atomic():
+        tx.step(charge, "visa", 1)
+        for inner in (atomic(), transaction.atomic(), transaction.atomic(using="stock")):
+            with suppress(KeyError), inner:
+                tx.step(charge, "visa", 10 + len(provider.charges))
+                raise KeyError
+    assert (provider.paid, len(provider.refunded)) == ([1], 3)
+
+
+def test_function_with_a_key_returns_its_stored_result(either: None) -> None:
+    @atomic(key=lambda number: number)
+    def pay(number: int) -> tuple[int, Decimal]:
+        return order("visa"), Decimal("1.10")
+
+    assert pay(7) == pay(7) == (Order.objects.get().id, Decimal("1.10"))
+    with pytest.raises(KeyReused):
+        atomic(key=lambda number: number)(lambda number: None)(7)
+    with pytest.raises(LocalProtocolError, match="outermost"), atomic():
+        pay(8)
+
+
+@COMMITS
+def test_retry_after_503_takes_over_the_charge(raftcoord_django: Any, provider: Provider) -> None:
+    raftcoord_django.fail_next("before-decision")
+    assert [post().status_code, post().status_code] == [503, 201]
+    raftcoord_django.settle()
+    assert (len(provider.charges), provider.refunded, len(provider.mails)) == (1, [], 1)
+    assert [json.loads(each.body) for each in raftcoord_django.messages] == [{"order": Order.objects.get().id}]
+
+
+@COMMITS
+def test_concurrent_duplicate_gets_409(raftcoord_django: Any, provider: Provider, monkeypatch: Any) -> None:
+    monkeypatch.setattr(blocks, "DUPLICATE_WAIT_S", 0.05)
+    release = threading.Event()
+    provider.hooks["charge"] = release.wait
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(post)
+        pool.submit(connections.close_all)
+        try:
+            until(lambda: provider.calls)
+            duplicate = post()
+        finally:
+            release.set()
+    assert (duplicate.status_code, duplicate["Retry-After"]) == (409, "1")
+    assert (first.result().status_code, len(provider.calls)) == (201, 1)
+
+
+@COMMITS
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_asynchronous_mistakes_commit_nothing(raftcoord_django: Any) -> None:
+    async def main() -> None:
+        for method, message in ((tx.after_commit, "await tx.aafter_commit"), (tx.aafter_commit, "`await` is missing")):
+            with pytest.raises(LocalProtocolError, match=message):
+                async with atomic():
+                    _ = await Order.objects.acreate(), method(confirm, 1)
+        sent = [
+            AsyncClient().post("/asynchronous", {"card": "visa"}, "application/json", headers={KEY: key})
+            for key in "aab"
+        ]
+        assert [each.status_code for each in await asyncio.gather(*sent)] == [201] * 3
+
+    async_to_sync(main)()
+    assert Order.objects.count() == 2
+
+
+@task
+async def note(key: str, text: str) -> None:
+    await Order.objects.acreate(item=text)
+
+
+@COMMITS
+def test_worker_runs_asynchronous_queries_and_closes_their_connection(raftcoord_django: Any) -> None:
+    runtime.start(1)
+    with atomic():
+        tx.after_commit(note, "done")
+    assert until(Order.objects.first).item == "done"
+
+
+@COMMITS
+def test_settle_waits_for_a_participant_which_is_then_closed(raftcoord_django: Any, tmp_path: Any) -> None:
+    undone = []
+
+    class Parcels(RemoteStep):
+        def do(self, txid: Any, payload: Any) -> int:
+            return 17
+
+        def undo(self, txid: Any, payload: Any, result: Any) -> None:
+            threading.Event().wait(0.5)
+            undone.append(result)
+
+    raftcoord_django.serve(Parcels("parcels", conf.url_of("stock")), "parcels")
+    with suppress(KeyError), atomic("default"):
+        raise KeyError(tx.call("parcels", {}))
+    raftcoord_django.settle()
+    assert undone == [17]
+
+
+@COMMITS
+def test_committing_test_without_a_cluster_names_the_fix() -> None:
+    with pytest.raises(ConfigError, match="raftcoord_django"):
+        post()
+
+
+@ROLLS_BACK
+def test_test_case_has_stubs_and_tasks(provider: Provider, django_capture_on_commit_callbacks: Any) -> None:
+    with django_capture_on_commit_callbacks(execute=True) as hooks, stub("parcels", len), atomic():
+        tx.after_commit(confirm, tx.call("parcels", [1, 2]))
+    assert (len(hooks), list(provider.mails.values())) == (1, [2])
+
+
+@ROLLS_BACK
+def test_migrate_has_created_the_tables() -> None:
+    prefix = "raftcoord." * (connections["default"].vendor == "postgresql")
+    with connections["default"].cursor() as cursor:
+        cursor.execute(f"SELECT count(*) FROM {prefix}rc_keys")
+        assert cursor.fetchone() == (0,)
+
+
+@ROLLS_BACK
+def test_misuse_is_refused_before_the_provider_is_called(provider: Provider) -> None:
+    with pytest.raises(LocalProtocolError, match="only inside"):
+        tx.step(charge, "visa", 1)
+    with pytest.raises(LocalProtocolError, match="use @atomic"), atomic(key=KEY):
+        pass
+    with pytest.raises(LocalProtocolError, match="not a view"):
+        atomic(key=KEY)(order)("visa")
+    with pytest.raises(LocalProtocolError, match=r"write @atomic\(\)"):
+        atomic(HttpResponse)
+    assert provider.calls == []
+
+
+@pytest.mark.parametrize(
+    ("setting", "message"),
+    [
+        ({"config": "x"}, "did you mean 'CONFIG'"),
+        ({"CONFIG": "a", "DIRECTORY": "b"}, "remove one"),
+        ({"WORKER": "no"}, "True or False"),
+        ({"UNDO_AFTER": -1}, "above 0"),
+        ({"HOME": "orders"}, "one of: default, stock"),
+        ({"DATABASES": ["default"]}, "names the alias 'stock'"),
+    ],
+)
+def test_check_reports_a_wrong_setting(settings: Any, setting: Any, message: str) -> None:
+    settings.RAFTCOORD = setting
+    (found,) = checks.run_checks(tags=["raftcoord"])
+    assert message in found.msg
+
+
+@pytest.mark.parametrize(
+    ("vendor", "given", "url"),
+    [
+        ("postgresql", {"HOST": "/run/pg", "PASSWORD": "@${x}/"}, "postgresql://u:%40%24%7Bx%7D%2F@%2Frun%2Fpg/a%20b"),
+        ("postgresql", {"HOST": "a,::1", "PORT": 5}, "postgresql://u@a:5,[::1]:5/a%20b"),
+        ("postgresql", {"OPTIONS": {"sslmode": "require", "pool": True}}, "postgresql://u@h/a%20b?sslmode=require"),
+        ("mysql", {"HOST": "/run/my"}, "mysql://u@localhost/a%20b?unix_socket=/run/my"),
+        ("mysql", {"OPTIONS": {"ssl": {"ca": "/ca"}}}, "mysql://u@h/a%20b?ssl_ca=/ca"),
+    ],
+)
+def test_url_has_the_connection_settings(monkeypatch: Any, vendor: str, given: Any, url: str) -> None:
+    entry = {"NAME": "a b", "USER": "u", "PASSWORD": "", "HOST": "h", "PORT": "", "OPTIONS": {}, **given}
+    monkeypatch.setattr(conf, "connections", {"x": SimpleNamespace(vendor=vendor, settings_dict=entry)})
+    assert conf.url_of("x") == url

@@ -1,0 +1,51 @@
+"""The Django app, in the shop of docs/examples. A process has one set of settings, so each test starts its own."""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+from pathlib import Path
+
+import pytest
+
+from raftcoord.tools.database_servers import DatabaseServer
+from tests.django import trials
+from tests.django.example import SOURCE, Example, entry
+from tests.support.pages import block
+
+pytestmark = pytest.mark.slow("it runs the tests of a Django project")
+
+
+def test_shop_passes_its_tests_without_starting_a_node(tmp_path: Path) -> None:
+    shop = Example(tmp_path)
+    assert "Ran 5 tests" in shop.run("manage.py", "test")
+    assert not (shop.path / "raftcoord-data").exists()
+
+
+def test_guide_shows_the_code_of_the_shop() -> None:
+    assert block("python shop/views.py") == (SOURCE / "shop" / "views.py").read_text()
+    assert block("python shop/tests.py") in (SOURCE / "shop" / "tests.py").read_text()
+
+
+@pytest.mark.parametrize(
+    "kind", ["postgresql", *(pytest.param(each, marks=pytest.mark.nightly) for each in ("mariadb", "sqlite"))]
+)
+def test_app_passes_its_suite(kind: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    shop = Example(tmp_path, ROOT_URLCONF="test_suite")
+    shop.append("settings", 'INSTALLED_APPS += ["django.contrib.auth", "django.contrib.contenttypes"]')
+    if kind != "sqlite":
+        server: DatabaseServer = request.getfixturevalue(kind)
+        databases = {alias: entry(server, f"shop_{secrets.token_hex(4)}") for alias in ("default", "stock")}
+        shop.append("settings", f"import pymysql\npymysql.install_as_MySQLdb()\nDATABASES = {databases!r}")
+    shutil.copy(Path(__file__).with_name("suite.py"), shop.path / "test_suite.py")
+    with (shop.path / "test_suite.py").open("a") as file:
+        file.write(block("python", "@pytest.mark.django_db").replace("/orders", "/plain") + "FORM = {'card': 'visa'}")
+    warnings = "error:Error when trying to teardown"  # a connection was left open
+    output = shop.run("-m", "pytest", "-q", "--ds", "shop.settings", "--tb=short", "-W", warnings, "test_suite.py")
+    assert " passed" in output
+
+
+@pytest.mark.nightly
+@pytest.mark.cluster
+def test_shop_under_gunicorn_keeps_exact_books_through_kills() -> None:
+    assert trials.kills(300, 12)["charged twice"] == 0

@@ -1,0 +1,40 @@
+"""SQLAlchemy sessions over the databases of a Shop."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from sqlalchemy import NullPool, String, create_engine, make_url
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
+
+from raftcoord import AsyncClient
+from raftcoord.fastapi import AsyncSession, Session, attach
+from tests.databases.banks import Bank
+from tests.steps.shop import Shop
+
+_SYNC = {"postgresql": "postgresql+psycopg", "mariadb": "mysql+pymysql", "sqlite": "sqlite"}
+_ASYNC = {"postgresql": "postgresql+asyncpg", "mariadb": "mysql+aiomysql"}
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Account(Base):
+    __tablename__ = "accounts"
+    name: Mapped[str] = mapped_column(String(20), primary_key=True)
+    amount: Mapped[int] = mapped_column(default=7)
+
+
+def engine_of(bank: Bank, name: str) -> Any:
+    return attach(create_engine(make_url(bank.url).set(drivername=_SYNC[bank.kind]), poolclass=NullPool), name)
+
+
+def sessions_of(shop: Shop) -> Any:
+    return sessionmaker(engine_of(shop.orders, "orders"), class_=Session, client=shop.client, timeout=60)
+
+
+def async_sessions_of(shop: Shop, client: AsyncClient) -> Any:
+    engine = create_async_engine(make_url(shop.orders.url).set(drivername=_ASYNC[shop.orders.kind]), poolclass=NullPool)
+    return async_sessionmaker(attach(engine, "orders"), class_=AsyncSession, client=client, timeout=60)

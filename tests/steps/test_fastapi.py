@@ -1,0 +1,165 @@
+"""``raftcoord.fastapi.atomic`` and the header Idempotency-Key."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+from fastapi import BackgroundTasks, FastAPI, Header, HTTPException, Response, UploadFile
+from pydantic import BaseModel
+
+from raftcoord import Config, LocalProtocolError
+from raftcoord.fastapi import AsyncSession, Session, atomic
+from raftcoord.integrations import sqlalchemy
+from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord.tools.database_servers import DatabaseServer
+from tests.steps.engines import Account, async_sessions_of, sessions_of
+from tests.steps.provider import Provider, charge
+from tests.steps.shop import Shop
+from tests.support.pages import block
+from tests.support.until import async_until
+
+KEY = "Idempotency-Key"
+EXAMPLE_HEAD = """
+from contextlib import asynccontextmanager
+from fastapi import FastAPI
+from pydantic import create_model
+from sqlalchemy import Column, Integer, Text, create_engine
+from sqlalchemy.orm import declarative_base, sessionmaker
+from tests.steps.provider import charge, confirm
+
+OrderForm, current_user_id = create_model("OrderForm", item=(str, "tea"), card=(str, "visa")), lambda: 1
+
+class Order(declarative_base()):
+    __tablename__ = "orders"
+    id, item, charge = Column(Integer, primary_key=True), Column(Text), Column(Text)
+"""
+
+
+class Form(BaseModel):
+    card: str = "visa"
+    status: int | None = None
+
+
+class Receipt(BaseModel):
+    amount: int
+
+
+def user_id(user: int | None = Header(None)) -> int | None:
+    return user
+
+
+def application(sessions: Any, async_sessions: Any, background: list[str]) -> FastAPI:
+    app = FastAPI()
+
+    def finish(session: Any, charge_id: str, form: Form, response: Response, tasks: BackgroundTasks) -> Account:
+        tasks.add_task(background.append, charge_id)
+        response.headers["Location"], response.status_code = charge_id, form.status
+        if form.status == 404:
+            raise HTTPException(404)
+        session.add(account := Account(name=charge_id))
+        return account
+
+    @app.post("/plain", status_code=201)
+    @atomic(sessions, key=KEY, scope=user_id)
+    def plain(session: Session, form: Form, response: Response, tasks: BackgroundTasks) -> Receipt:
+        account = finish(session, session.step(charge, form.card, 500), form, response, tasks)
+        return Receipt(amount=0) if form.status else account
+
+    @app.post("/async", status_code=201, response_model=Receipt)
+    @atomic(async_sessions, key=KEY, scope=user_id)
+    async def asynchronous(session: AsyncSession, form: Form, response: Response, tasks: BackgroundTasks) -> Any:
+        account = finish(session, await session.step(charge, form.card, 500), form, response, tasks)
+        return Receipt(amount=0) if form.status else account
+
+    @app.post("/upload")
+    @atomic(sessions, key=KEY)
+    def upload(session: Session, file: UploadFile) -> str:
+        return file.file.read().decode()
+
+    return app
+
+
+def web_client(app: FastAPI) -> httpx.AsyncClient:
+    return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop")
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "aiomysql"], indirect=True)
+@pytest.mark.parametrize("path", ["/plain", "/async"])
+async def test_endpoint_follows_the_draft(
+    shop: Shop, provider: Provider, path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sqlalchemy, "DUPLICATE_WAIT_S", 0.05)
+    background: list[str] = []
+    async with (
+        shop.async_client() as client,
+        web_client(application(sessions_of(shop), async_sessions_of(shop, client), background)) as web,
+    ):
+
+        async def post(user: str = "1", **form: Any) -> httpx.Response:
+            return await web.post(path, json=form, headers={KEY: "k", "User": user})
+
+        assert (await web.post(path, json={})).status_code == 400
+        assert (await post(card="declined")).json() == {"error": "the card was declined", "code": "CardDeclined"}
+        assert [(await post(status=status)).status_code for status in (403, 404)] == [403, 404]
+        assert (provider.paid, background) == ([], [])
+
+        release, calls = threading.Event(), len(provider.calls)
+        provider.hooks["charge"] = release.wait
+        running = asyncio.create_task(post())
+        try:
+            await async_until(lambda: len(provider.calls) > calls)
+            assert (await post()).status_code == 409
+        finally:
+            release.set()
+        first, again = await running, await post()
+        assert (first.status_code, first.json()) == (again.status_code, again.json()) == (201, {"amount": 7})
+        assert dict(again.headers) == {**first.headers, "idempotent-replayed": "true"}
+        assert (await post(card="other")).status_code == 422
+        assert (await post("2")).headers["Location"] != first.headers["Location"]
+    assert (provider.paid, background) == ([500, 500], ["charge-3", "charge-4"])
+
+
+@pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
+async def test_upload_is_compared_by_content_and_anonymous_callers_by_credentials(shop: Shop) -> None:
+    app = application(sessions_of(shop), None, [])
+    async with web_client(app) as web:
+        responses = [
+            await web.post("/upload", files={"file": content}, headers={KEY: "k", "Authorization": token})
+            for content, token in ((b"a", "alice"), (b"a", "alice"), (b"b", "alice"), (b"a", "bob"))
+        ]
+    assert ([each.status_code for each in responses], responses[1].json()) == ([200, 200, 422, 422], "a")
+    assert [each["name"] for each in app.openapi()["paths"]["/upload"]["post"]["parameters"]] == [KEY]
+
+
+def test_endpoint_without_a_session_parameter_is_refused() -> None:
+    def buy(form: Form) -> None: ...
+
+    with pytest.raises(LocalProtocolError, match="first parameter"):
+        atomic(Session)(buy)
+
+
+@pytest.mark.cluster
+@pytest.mark.slow("it starts a node and a resolver")
+async def test_example_of_the_manual_needs_no_setup(
+    postgresql: DatabaseServer, provider: Provider, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    url = postgresql.make("fastapi_example").partition("://")[2]
+    names: dict[str, Any] = {"__name__": "example"}
+    code = block("python", "from raftcoord.fastapi").replace("shop@127.0.0.1/orders", url)
+    exec(compile(EXAMPLE_HEAD + code, "example", "exec", dont_inherit=True), names)
+    engine = names["sessions"].kw["bind"]
+    names["Order"].metadata.create_all(engine)
+    try:
+        async with names["lifespan"](None), web_client(names["app"]) as web:
+            for _ in range(2):
+                assert (await web.post("/orders", json={}, headers={KEY: "k"})).json() == {"order": 1}
+    finally:
+        engine.dispose()
+        LocalCluster(Config.load("raftcoord-data")).stop_all()
+    assert (provider.paid, list(provider.mails.values())) == ([950], [1])
