@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import re
 import sys
@@ -13,6 +14,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from django.conf import settings
+from django.core.signals import setting_changed
 from django.db import connections
 
 from raftcoord import limits
@@ -74,6 +76,7 @@ class AppSettings:
         return {alias: name for alias, name in self.resources.items() if alias in aliases or not aliases}
 
 
+@functools.cache
 def load() -> AppSettings:
     """The current settings. Raises ConfigError."""
     given = _checked(getattr(settings, "RAFTCOORD", {}))
@@ -95,6 +98,9 @@ def load() -> AppSettings:
         undo_after=given.get("UNDO_AFTER", limits.UNDO_AFTER_S_DEFAULT),
         key_ttl=given.get("KEY_TTL", limits.REQUEST_KEY_S_DEFAULT),
     )
+
+
+setting_changed.connect(lambda **_: load.cache_clear(), weak=False)
 
 
 def _checked(given: object) -> dict[str, Any]:

@@ -32,9 +32,11 @@ from raftcoord.steps.undo import Undoer
 
 log: Final = logging.getLogger("raftcoord.steps")
 
-_POLL_S: Final = 0.5
-_GATHER_S: Final = 0.03
+_POLL_S: Final = 0.4
+_GATHER_S: Final = 0.2
 """The shortest pause between two rounds, so that the tasks of several commits share their statements (s)."""
+_HURRY_S: Final = 0.01
+"""The same while work is waiting (s)."""
 _RENEW_S: Final = limits.JOB_LEASE_MS / 3000
 _CLEAN_S: Final = 10.0
 """How often old rows are deleted, and missing functions reported (s)."""
@@ -76,6 +78,8 @@ class StepWorker:
         """The requests whose steps are being undone."""
         self._done: deque[str] = deque()
         """The tasks that have returned, to be recorded."""
+        self._is_behind = False
+        """More tasks were due than the threads could take."""
         self._renew_at = self._clean_at = self._settle_at = 0.0
 
     def start(self) -> None:
@@ -141,7 +145,9 @@ class StepWorker:
             is_busy = has_more or self._tasks or self._requests
             if is_stopping and (not is_busy or monotonic() >= self._stop_at):
                 return
-            threading.Event().wait(_GATHER_S)
+            threading.Event().wait(_HURRY_S)
+            if not has_more and not self._is_behind:
+                self._stopping.wait(_GATHER_S)
             if not has_more and not is_stopping:
                 self._woken.wait(_POLL_S)
 
@@ -168,6 +174,7 @@ class StepWorker:
             self._renew_at = now + _RENEW_S
         if (room := 2 * self._threads - len(self._tasks)) > 0:
             due = [job for job in store.tasks.due(tuple(TASKS), now_ms, room) if job.id not in self._tasks]
+            self._is_behind = len(due) == room
             for job in store.tasks.lease(due):
                 self._tasks[job.id] = job
                 self._queue.put(partial(self._run_task, store, job))
