@@ -13,6 +13,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
+from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from fastapi import BackgroundTasks, Depends, Header, Request, Response
@@ -45,7 +46,7 @@ def atomic(
     sessions: Callable[[], Session | AsyncSession],
     *,
     key: str | None = None,
-    scope: Callable[..., Any] | None = None,
+    scope: Callable[..., Any] | EllipsisType | None = ...,
     attempts: int = 1,
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Run an endpoint in one transaction, which is committed before the response is sent.
@@ -55,10 +56,18 @@ def atomic(
     and raftcoord's own errors become JSON responses.
 
     ``key``: the header with the idempotency key. A repeat gets the stored response. ``scope``: a dependency that
-    returns the user's id, so that each user has separate keys. ``attempts``: as in Client.run.
+    returns the user's id, so that each user has separate keys; None for an endpoint without users. ``attempts``: as in
+    Client.run.
     """
     if key is not None and not isinstance(key, str):
         raise LocalProtocolError('key must be the name of a header, such as "Idempotency-Key"')
+    if isinstance(scope, EllipsisType):
+        if key is not None:
+            raise LocalProtocolError(
+                "key needs scope=..., or one user could get the stored response of another; pass a dependency that "
+                "returns the user's id, or None if the endpoint has no users"
+            )
+        scope = None
     if scope is not None and (key is None or not callable(scope)):
         raise LocalProtocolError("scope needs key=..., and must be a dependency function that returns the user's id")
 
@@ -146,13 +155,13 @@ def _dependency(header: str | None, scope: Callable[..., Any] | None) -> Callabl
         sent = None
         if header is not None and request.method not in idempotency.SAFE_METHODS:
             sent = _SentKey(header, key, user, await _fingerprint(request, is_anonymous=user is None))
-        return _Call(request.scope["route"], response, background, sent)
+        return _Call(request, response, background, sent)
 
     return new_call
 
 
 async def _fingerprint(request: Request, *, is_anonymous: bool) -> object:
-    """Without a scope, the credentials are part of it, so that no caller gets the response of another one."""
+    """Without a scope, the header Authorization is part of it."""
     try:
         await request.body()
     except RuntimeError:  # FastAPI has read the stream as a form
@@ -177,8 +186,13 @@ class _SentKey(NamedTuple):
 class _Call:
     """One request. ``settings``: the Response on which the endpoint and its dependencies set headers and a status."""
 
-    def __init__(self, route: Any, settings: Response, background: BackgroundTasks, sent: _SentKey | None) -> None:
-        self._route = route
+    def __init__(
+        self, request: Request, settings: Response, background: BackgroundTasks, sent: _SentKey | None
+    ) -> None:
+        self._request = request
+        # In newer releases, the route does not have the defaults from include_router.
+        self._route = request.scope.get("fastapi", {}).get("effective_route_context") or request.scope["route"]
+        self._earlier_status = settings.status_code
         self._settings = settings
         self._background = background
         self._sent = sent
@@ -194,9 +208,13 @@ class _Call:
         return KeyOptions(idempotency.header_key(sent.header, sent.value), scope, sent.fingerprint)
 
     def forget_attempt(self) -> None:
-        """Drop the background tasks and headers of an attempt that was rolled back."""
+        """Drop the background tasks, headers and status of an attempt that was rolled back, and rewind uploads."""
         del self._background.tasks[self._earlier_tasks :]
         self._settings.raw_headers[:] = self._earlier_headers
+        self._settings.status_code = self._earlier_status
+        for _, field in self._request._form.multi_items() if self._request._form else ():
+            if not isinstance(field, str) and not field.file.closed:
+                field.file.seek(0)
 
     def returned(self, session: Session, result: Any) -> StoredResponse | None:
         """Build the response inside the transaction, and return what is stored with the key."""
@@ -211,7 +229,9 @@ class _Call:
         if self._sent is not None:
             if not hasattr(response, "body"):
                 raise LocalProtocolError("a streaming response cannot be stored with a key; return its content")
-            stored = int(response.status_code), response.headers.items(), bytes(response.body)
+            stored = idempotency.to_store(
+                response.status_code, response.headers.items(), bytes(response.body), self.options()
+            )
         self._made = stored, response
         return stored
 

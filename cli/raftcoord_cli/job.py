@@ -86,7 +86,7 @@ def explain_key(key: str, scope: str | None, config: Config, output: Output) -> 
     """Print the attempts, steps, undos and tasks of the requests with ``key``."""
     with _homes(config) as homes:
         found = homes.history(key, scope)
-    found = [each._replace(attempts=[_with_outcome(row, config) for row in each.attempts]) for each in found]
+    found = [each._replace(attempts=[_with_outcome(row, each, config) for row in each.attempts]) for each in found]
     nothing = (
         f"the key {key!r} is not stored: it was never used, has expired, or its transaction has not reached a step or "
         "its commit"
@@ -105,7 +105,7 @@ def _homes(config: Config) -> Iterator[Homes]:
         yield homes
 
 
-def _with_outcome(attempt: AttemptRow, config: Config) -> AttemptRow:
+def _with_outcome(attempt: AttemptRow, history: RequestHistory, config: Config) -> AttemptRow:
     """Ask the nodes about an attempt whose end the home does not show. Its branch may still be prepared."""
     from raftcoord.errors import Overloaded, Unavailable
     from raftcoord.types import State
@@ -121,6 +121,8 @@ def _with_outcome(attempt: AttemptRow, config: Config) -> AttemptRow:
         return attempt._replace(
             state="committed" if answer.state is State.COMMITTED else "failed", reason=answer.reason
         )
+    if any(row.txid == attempt.txid and row.state in ("undoing", "undone", "given-up") for row in history.jobs):
+        return attempt._replace(state="failed", reason="its program ended before the commit")
     return attempt._replace(reason="it is still running, or its program ended before the commit")
 
 

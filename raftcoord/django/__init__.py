@@ -2,7 +2,7 @@
 
     from raftcoord.django import atomic, tx
 
-    @atomic("default", "stock", key="Idempotency-Key")
+    @atomic(key="Idempotency-Key")
     def buy(request):
         Item.objects.using("stock").filter(name="tea").update(amount=F("amount") - 1)
         order = Order.objects.create(charge=tx.step(charge, request.POST["card"], 500))

@@ -8,6 +8,7 @@ from django.apps import AppConfig
 from django.core import checks as django_checks
 from django.core.management import CommandError
 from django.core.signals import request_started
+from django.db import connections
 from django.db.models.signals import post_migrate
 
 from raftcoord.django import checks, conf, runtime
@@ -21,6 +22,8 @@ class RaftcoordConfig(AppConfig):  # type: ignore[misc]
     verbose_name = "raftcoord"
 
     def ready(self) -> None:
+        self.real_names = {alias: entry["NAME"] for alias, entry in connections.settings.items()}
+        """The names of the databases before a test run replaces them."""
         django_checks.register(checks.check_settings, "raftcoord")
         django_checks.register(checks.check_servers, django_checks.Tags.database)
         django_checks.register(checks.check_deployment, "raftcoord", deploy=True)

@@ -6,9 +6,11 @@ of the request's queries, and the function runs in the event loop.
 
 from __future__ import annotations
 
+import asyncio
 import functools
-from collections.abc import Callable
-from contextlib import AsyncExitStack, ExitStack
+import itertools
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, ExitStack, suppress
 from typing import Any, Final, ParamSpec, TypeVar, cast
 
 from asgiref.sync import async_to_sync, iscoroutinefunction, sync_to_async
@@ -19,7 +21,7 @@ from raftcoord.api import fields
 from raftcoord.client.txn.request import Request
 from raftcoord.django import conf, runtime, views
 from raftcoord.django.current import CurrentTransaction, checking_awaits, tx
-from raftcoord.errors import LocalProtocolError
+from raftcoord.errors import ConfigError, LocalProtocolError, Unavailable
 from raftcoord.integrations import django as integration
 from raftcoord.integrations import django_rehearsal
 from raftcoord.integrations.common import run_in_blocks
@@ -125,31 +127,60 @@ class atomic:
         if isinstance(function, type):
             raise LocalProtocolError(f"@atomic cannot decorate the class {function.__name__}; decorate its method post")
         DECORATED.add(self._aliases)
-        is_async = iscoroutinefunction(function)
+        name = f"{function.__module__}.{name_of(function)}"
 
         def plain(*args: Any, **kwargs: Any) -> Any:
-            def work() -> Any:
-                with checking_awaits():
-                    if is_async:
-                        return async_to_sync(await_result)(function, *args, **kwargs)
-                    calling = functools.wraps(function)(lambda: function(*args, **kwargs))
-                    return call_blocking(calling, advice="decorate the `async def` function itself")
-
-            with runtime.awaiting_like_django():
-                return self._call(name_of(function), work, args, kwargs)
+            calling = functools.wraps(function)(lambda: function(*args, **kwargs))
+            work = functools.partial(call_blocking, calling, advice="decorate the `async def` function itself")
+            return self._call(name, work, args, kwargs)
 
         async def asynchronous(*args: Any, **kwargs: Any) -> Any:
-            return await sync_to_async(plain)(*args, **kwargs)
+            is_left = False
 
-        wrapper: Any = functools.wraps(function)(asynchronous if is_async else plain)
+            async def work() -> Any:
+                if is_left:  # it was cancelled while the transaction began, which does not stop the thread
+                    raise asyncio.CancelledError
+                return await self._in_time(name, await_result(function, *args, **kwargs))
+
+            try:
+                return await sync_to_async(self._call)(name, lambda: async_to_sync(work)(), args, kwargs)
+            finally:
+                is_left = True
+
+        wrapper: Any = functools.wraps(function)(asynchronous if iscoroutinefunction(function) else plain)
         # For these aliases, this transaction replaces that of ATOMIC_REQUESTS.
-        exempt = self._aliases or conf.load().resources
-        wrapper._non_atomic_requests = {*getattr(function, "_non_atomic_requests", ()), *exempt}
+        exempt = set(getattr(function, "_non_atomic_requests", ()))
+        with suppress(ConfigError):  # the system check reports it, and so does each call
+            wrapper._raftcoord_aliases = set(self._aliases or conf.load().resources) - exempt
+            wrapper._non_atomic_requests = exempt | wrapper._raftcoord_aliases
         return cast("Callable[_P, _T]", wrapper)
 
-    def _call(self, name: str, work: Callable[[], Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        if self._key is None:
-            return self._run(work, KeyOptions())
+    async def _in_time(self, name: str, work: Awaitable[_T]) -> _T:
+        try:
+            async with asyncio.timeout(self._timeout) as limit:
+                return await work
+        except TimeoutError:
+            if not limit.expired():
+                raise
+        raise Unavailable(
+            f"{name} was cancelled at its timeout of {self._timeout:g} s, and nothing was committed. If it awaited a "
+            "task from outside, that task's queries were waiting for this transaction"
+        )
+
+    def _call(self, name: str, function: Callable[[], Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        attempts = itertools.count()
+
+        def work() -> Any:
+            if next(attempts):
+                views.rewind_uploads(views.request_among(args))
+            with checking_awaits():
+                return function()
+
+        with runtime.awaiting_like_django():
+            return self._run(work, KeyOptions()) if self._key is None else self._with_key(name, work, args, kwargs)
+
+    def _with_key(self, name: str, work: Callable[[], Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        assert self._key is not None
         key = self._key if isinstance(self._key, str) else functools.partial(self._key, *args, **kwargs)
         scope = self._scope and functools.partial(self._scope, *args, **kwargs)
         if (request := views.request_among(args)) is not None:

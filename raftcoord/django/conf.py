@@ -185,6 +185,9 @@ def _connection_options(given: Mapping[str, Any]) -> Options:
             options.update({f"ssl_{part}": str(each) for part, each in value.items() if each is not None})
         elif name not in _ONLY_FOR_DJANGO and value is not None:
             options[name] = str(value)
+    if role := given.get("assume_role"):
+        escaped = re.sub(r"([\\ ])", r"\\\1", role)
+        options["options"] = f"{options.get('options', '')} -c role={escaped}".strip()
     return options
 
 

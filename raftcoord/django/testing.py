@@ -8,9 +8,10 @@ from typing import Any
 from unittest import mock
 
 from django import test
+from django.apps import apps
+from django.db import connections
 
 from raftcoord import testing
-from raftcoord.client.synchronous import Client
 from raftcoord.django import conf, runtime
 from raftcoord.errors import ConfigError
 from raftcoord.integrations.django_rehearsal import STUBS
@@ -25,18 +26,29 @@ def cluster() -> Iterator[OneNodeCluster]:
 
     At the end it closes its connections and the participants that it serves, so that Django can drop the databases.
     """
-    if not runtime.is_testing():
-        raise ConfigError("a test cluster deletes the stored keys, steps and tasks, so it only starts in a test")
     options = conf.load()
-    with testing.cluster(options.urls()) as made, runtime.awaiting_like_django():
+    if not _is_test_database(options.home):
+        raise ConfigError(
+            f"a test cluster deletes the stored keys, steps and tasks, and {options.home!r} is not a test database; "
+            'give the test databases="__all__". Nothing was changed'
+        )
+    urls = {name: conf.url_of(alias) for alias, name in options.resources.items() if _is_test_database(alias)}
+    with testing.cluster(urls) as made, runtime.awaiting_like_django():
         made.closes_participants = True
         made.reset()
-        with Client.from_config(made.config, name="test", **runtime.home_options(options)) as client:
+        with made.client(**runtime.home_options(options)) as client:
             try:
                 with runtime.using(client):
                     yield made
             finally:
                 made.reset()  # a prepared branch would block Django's flush
+
+
+def _is_test_database(alias: str) -> bool:
+    """Django creates test databases only for the aliases that tests have requested."""
+    entry = connections[alias].settings_dict
+    is_replaced = entry["NAME"] != apps.get_app_config("raftcoord").real_names[alias]
+    return runtime.is_testing() and bool(is_replaced or entry["NAME"] == entry["TEST"]["NAME"])
 
 
 class TransactionTestCase(test.TransactionTestCase):  # type: ignore[misc]

@@ -42,7 +42,7 @@ def respond(
             )
         if response.status_code >= idempotency.FIRST_ERROR_STATUS:
             raise ErrorResponse(response)
-        made.append((None if options.key is None else _stored(request, response), response))
+        made.append((None if options.key is None else _stored(request, response, options), response))
         return made[-1][0]
 
     try:
@@ -57,9 +57,9 @@ def respond(
 
 
 def _options(request: Any, key: str | Callable[[], object], scope: Callable[[], object] | None) -> KeyOptions:
-    if request.method in idempotency.SAFE_METHODS:
-        return KeyOptions()
     if isinstance(key, str):
+        if request.method in idempotency.SAFE_METHODS:
+            return KeyOptions()
         text = idempotency.header_key(key, request.headers.get(key))
     elif (value := key()) is None:
         return KeyOptions()
@@ -69,7 +69,7 @@ def _options(request: Any, key: str | Callable[[], object], scope: Callable[[], 
     fingerprint = [request.method, request.get_full_path(), _content(request)]
     if user is not None:
         return KeyOptions(text, idempotency.id_text(user, "scope"), fingerprint)
-    # Anonymous callers share a scope, and the view may authenticate them itself. None must get another's response.
+    # Anonymous callers share a scope, and the view may authenticate them itself.
     credentials = [request.headers.get("Authorization"), request.COOKIES.get(settings.SESSION_COOKIE_NAME)]
     return KeyOptions(text, "", fingerprint + credentials)
 
@@ -87,7 +87,7 @@ def _content(request: Any) -> object:
     return idempotency.form_fingerprint(fields)
 
 
-def _stored(request: Any, response: Any) -> StoredResponse:
+def _stored(request: Any, response: Any, options: KeyOptions) -> StoredResponse:
     if response.streaming:
         raise LocalProtocolError("a streaming response cannot be stored with a key; return its content")
     if not isinstance(request, HttpRequest):  # Django REST framework chooses the renderer after the view
@@ -95,7 +95,7 @@ def _stored(request: Any, response: Any) -> StoredResponse:
     if hasattr(response, "render"):
         response.render()
     cookies = [(_COOKIE, each.OutputString()) for each in response.cookies.values()]
-    return int(response.status_code), [*response.items(), *cookies], response.content
+    return idempotency.to_store(response.status_code, [*response.items(), *cookies], response.content, options)
 
 
 def _replayed(stored: StoredResponse) -> Any:
@@ -109,3 +109,11 @@ def _replayed(stored: StoredResponse) -> Any:
             response[name] = value
     response[idempotency.REPLAYED] = "true"
     return response
+
+
+def rewind_uploads(request: Any) -> None:
+    """Let the next attempt read the files from their start."""
+    parsed: Any = getattr(request, "_files", None)  # request.FILES would consume a body that the view reads itself
+    for _, files in parsed.lists() if hasattr(parsed, "lists") else ():
+        for file in files:
+            file.seek(0)

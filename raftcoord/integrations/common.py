@@ -15,6 +15,7 @@ from raftcoord.client.txn.retry import RetryPolicy, resolve_doubt, run_request, 
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.failures import transient_cause, unavailable
 from raftcoord.errors import InDoubt, LocalProtocolError
+from raftcoord.integrations.http import after_commit
 
 _T = TypeVar("_T")
 _JITTER: Final = random.SystemRandom()
@@ -89,8 +90,10 @@ def run_in_blocks(
             if not has_returned or last is None:
                 raise
             run_now(resolve_doubt(last, doubt))
-        except wrapped as error:
-            if error.__cause__ is None or not transient_cause(error.__cause__):
+        except Exception as error:
+            if last is not None and last._coordinator.has_committed:  # it must not be retried or answered as a refusal
+                raise after_commit(error) from error
+            if not isinstance(error, wrapped) or error.__cause__ is None or not transient_cause(error.__cause__):
                 raise
             raise unavailable(error) from error
         return result

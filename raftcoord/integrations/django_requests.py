@@ -81,7 +81,8 @@ class AtomicRequests:
 
     def begin(self, view: Any) -> _RequestTransaction | None:
         """Start the transaction for a call of ``view``, or return None if the view is exempt."""
-        if self._branches.keys() & getattr(view, "_non_atomic_requests", set()):
+        aliases, its_own = self._branches.keys(), getattr(view, "_raftcoord_aliases", set[str]())
+        if aliases <= its_own or aliases & (getattr(view, "_non_atomic_requests", set()) - its_own):
             return None
         block = atomic(self._client, self._branches, timeout=self._timeout, wait=self._wait)
         return _RequestTransaction(block, [connections[alias] for alias in self._branches])

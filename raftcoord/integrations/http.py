@@ -96,7 +96,7 @@ _log: Final = logging.getLogger("raftcoord.http")
 
 
 def after_commit(error: Exception) -> RuntimeError:
-    """Wraps one of NOT_COMMITTED that a hook raised after the commit, because it belongs to another transaction."""
+    """Wraps the error of a hook after the commit, which could be mistaken for a failure of the transaction."""
     return RuntimeError(f"the transaction is committed, and work after the commit has failed: {error}")
 
 

@@ -105,6 +105,11 @@ def _file_digest(file: IO[bytes]) -> bytes:
     return digest.digest()
 
 
+def to_store(status: int, headers: Iterable[tuple[str, str]], body: bytes, options: KeyOptions) -> StoredResponse:
+    """Cookies are not stored for anonymous callers, because another caller with the same key would get them."""
+    return int(status), [each for each in headers if options.scope or each[0].lower() != "set-cookie"], bytes(body)
+
+
 def answer(error: Exception, *, has_key: bool) -> tuple[dict[str, str], int, dict[str, str]]:
     """Like ``http.answer``. With a key, a client can repeat a request whose outcome is unknown."""
     if has_key and isinstance(error, InDoubt | ConnectionLost):

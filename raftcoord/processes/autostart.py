@@ -194,7 +194,8 @@ def _check_same_database(known: ResourceConfig, given: ResourceConfig, path: Pat
             "Nothing was changed, because the resolver would no longer finish transactions in the first database. For "
             "a second database, such as one for tests, use another name or directory. If the database has moved, stop "
             f"the programs, wait until `raftcoord resource ls -c {directory}` lists no prepared branch, and change the "
-            "url in that file"
+            f"url in that file. To start afresh in development, run `raftcoord down -c {directory}` and delete that "
+            "directory"
         )
 
 

@@ -9,17 +9,20 @@ from __future__ import annotations
 import asyncio
 import enum
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord.api.operations import DECIDE, SAGA, SUBMIT
-from raftcoord.errors import LocalProtocolError, RemoteProtocolError
+from raftcoord.databases.steps import CannotPrepare, ConnectionLost
+from raftcoord.errors import AbortCause, LocalProtocolError, RemoteProtocolError
 from raftcoord.rpc import codes, frames
 from raftcoord.types import Verdict
 
 _HOST: Final = "127.0.0.1"
 _HEADER_BYTES: Final = 4
+_REFUSED: Final = "the test cluster refuses this transaction on purpose, by fail_next('before-decision')"
 _LOST: Final = "the response was lost on purpose, by fail_next('after-decision')"
 
 
@@ -53,6 +56,16 @@ class Relay:
         self._refused: set[bytes] = set()
         self._serving: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
+
+    @contextmanager
+    def failing_commit(self) -> Iterator[None]:
+        """Apply the next fault to a commit that needs no decision, and so does not pass this proxy."""
+        fault = self.planned.popleft() if self.planned else None
+        if fault is DecisionFault.BEFORE:
+            raise CannotPrepare(_REFUSED, AbortCause.UNAVAILABLE)
+        yield
+        if fault is DecisionFault.AFTER:
+            raise ConnectionLost(_LOST)
 
     async def start(self) -> int:
         """Start to listen. Returns the port."""
@@ -121,8 +134,7 @@ class Relay:
                         return None
                     self._refused.add(txid)  # including retries of the client
                 if txid in self._refused:
-                    why = "the test cluster refuses this transaction on purpose, by fail_next('before-decision')"
-                    return _frame((frames.RESPONSE, number, [codes.UNAVAILABLE, why, {codes.FINAL: True}], None))
+                    return _frame((frames.RESPONSE, number, [codes.UNAVAILABLE, _REFUSED, {codes.FINAL: True}], None))
         return None
 
 

@@ -93,15 +93,16 @@ class OneNodeCluster:
         """The addresses of the node, for programs that create their own client with ``from_addresses``."""
         return [str(node.client) for node in self.config.nodes]
 
-    def client(self) -> Client:
-        """A new client. The cluster closes it at its end, unless you have."""
-        self._check_open()
-        return self._open.enter_context(Client.from_config(self.config, name="test"))
+    def client(self, **options: Any) -> Client:
+        """A new client, which the cluster closes at its end. ``options``: those of Client.from_config."""
+        return self._open.enter_context(Client(self.async_client(**options)))
 
-    def async_client(self) -> AsyncClient:
+    def async_client(self, **options: Any) -> AsyncClient:
         """A new client for one event loop. Close it there."""
         self._check_open()
-        return AsyncClient.from_config(self.config, name="test")
+        client = AsyncClient.from_config(self.config, **{"name": "test", **options})
+        client._settings.around_home_commit = self._relay.failing_commit
+        return client
 
     def serve(self, participant: Participant | Callable[[], Participant] | str, name: str) -> None:
         """Serve ``participant`` as ``name`` until the cluster is closed, or until you serve another one

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
+from django.apps import apps
 from django.core import checks
 from django.db import connections, transaction
 from django.http import HttpResponse, JsonResponse
@@ -24,9 +25,10 @@ from rest_framework.decorators import api_view
 from rest_framework.response import Response
 from shop.models import Item, Order
 
-from raftcoord import ConfigError, KeyReused, LocalProtocolError
+from raftcoord import ConfigError, KeyReused, LocalProtocolError, Refused, Unavailable
 from raftcoord.django import atomic, blocks, conf, runtime, task, tx
-from raftcoord.django.testing import stub
+from raftcoord.django.testing import cluster, stub
+from raftcoord.integrations.django_requests import AtomicRequests
 from raftcoord.participants.steps import RemoteStep
 from tests.steps import provider as providers
 from tests.steps.provider import Provider, async_charge, charge, confirm
@@ -101,7 +103,7 @@ def test_each_kind_of_view_follows_the_draft(either: None, provider: Provider) -
         assert (declined.status_code, declined.json()["code"]) == (409, "CardDeclined")
         first, again = post(view, view, card="visa", z=1), post(view, f'"{view}"', z=1, card="visa")
         assert (first.status_code, again.status_code, again.content) == (201, 201, first.content)
-        assert (dict(again.items()), again.cookies) == ({**first.headers, "Idempotent-Replayed": "true"}, first.cookies)
+        assert (dict(again.items()), again.cookies) == ({**first.headers, "Idempotent-Replayed": "true"}, {})
         assert post(view, view, card="other").status_code == 422
         assert (Order.objects.count(), provider.paid) == (count, [500] * count)
 
@@ -120,6 +122,7 @@ def test_no_caller_gets_the_response_of_another(either: None) -> None:
         return plain(request)
 
     assert send(0).content == send(0, "renewed").content != send(1).content
+    assert send(2).cookies == send(2).cookies != {}
     assert send(1, file=b"b").status_code == 422
     assert [send(None, token).status_code for token in ("alice", "alice", "bob")] == [201, 201, 422]
 
@@ -140,8 +143,9 @@ def test_function_with_a_key_returns_its_stored_result(either: None) -> None:
         return order("visa"), Decimal("1.10")
 
     assert pay(7) == pay(7) == (Order.objects.get().id, Decimal("1.10"))
+    pay.__wrapped__.__module__ = "shipping"
     with pytest.raises(KeyReused):
-        atomic(key=lambda number: number)(lambda number: None)(7)
+        atomic(key=lambda number: number)(pay.__wrapped__)(7)
     with pytest.raises(LocalProtocolError, match="outermost"), atomic():
         pay(8)
 
@@ -269,6 +273,7 @@ def test_misuse_is_refused_before_the_provider_is_called(provider: Provider) -> 
 )
 def test_check_reports_a_wrong_setting(settings: Any, setting: Any, message: str) -> None:
     settings.RAFTCOORD = setting
+    atomic()(order)
     (found,) = checks.run_checks(tags=["raftcoord"])
     assert message in found.msg
 
@@ -279,6 +284,7 @@ def test_check_reports_a_wrong_setting(settings: Any, setting: Any, message: str
         ("postgresql", {"HOST": "/run/pg", "PASSWORD": "@${x}/"}, "postgresql://u:%40%24%7Bx%7D%2F@%2Frun%2Fpg/a%20b"),
         ("postgresql", {"HOST": "a,::1", "PORT": 5}, "postgresql://u@a:5,[::1]:5/a%20b"),
         ("postgresql", {"OPTIONS": {"sslmode": "require", "pool": True}}, "postgresql://u@h/a%20b?sslmode=require"),
+        ("postgresql", {"OPTIONS": {"assume_role": "r"}}, "postgresql://u@h/a%20b?options=-c%20role%3Dr"),
         ("mysql", {"HOST": "/run/my"}, "mysql://u@localhost/a%20b?unix_socket=/run/my"),
         ("mysql", {"OPTIONS": {"ssl": {"ca": "/ca"}}}, "mysql://u@h/a%20b?ssl_ca=/ca"),
     ],
@@ -287,3 +293,93 @@ def test_url_has_the_connection_settings(monkeypatch: Any, vendor: str, given: A
     entry = {"NAME": "a b", "USER": "u", "PASSWORD": "", "HOST": "h", "PORT": "", "OPTIONS": {}, **given}
     monkeypatch.setattr(conf, "connections", {"x": SimpleNamespace(vendor=vendor, settings_dict=entry)})
     assert conf.url_of("x") == url
+
+
+@COMMITS
+def test_failing_hook_is_not_reported_as_a_refusal(raftcoord_django: Any) -> None:
+    def hook() -> None:
+        raise Refused
+
+    @atomic(key=lambda request: request.GET["token"], attempts=3)
+    def view(request: Any) -> Any:
+        transaction.on_commit(hook)
+        return HttpResponse(order("visa"))
+
+    with pytest.raises(RuntimeError, match="is committed"):
+        view(RequestFactory().get("/?token=1"))
+    assert int(view(RequestFactory().get("/?token=1")).content) == Order.objects.get().id
+
+
+@COMMITS
+def test_next_attempt_rereads_uploads_and_waits_for_a_lost_decision(raftcoord_django: Any) -> None:
+    @atomic(attempts=2, wait="completed", timeout=60)
+    def view(request: Any) -> None:
+        Order.objects.filter(id=order("visa")).update(item=request.FILES["file"].read().decode())
+
+    raftcoord_django.fail_next("before-decision")
+    raftcoord_django.fail_next("after-decision")
+    view(RequestFactory().post("/", {"file": BytesIO(b"text")}))
+    assert Order.objects.get().item == "text"
+
+
+@COMMITS
+def test_cancelled_or_stuck_asynchronous_function_commits_nothing(raftcoord_django: Any, monkeypatch: Any) -> None:
+    begun, cancelled, client = threading.Event(), threading.Event(), runtime.client()
+    monkeypatch.setattr(runtime, "client", lambda: (begun.set(), cancelled.wait(), client)[-1])
+
+    @atomic(timeout=1)
+    async def create(seconds: float) -> None:
+        await asyncio.sleep(seconds, await Order.objects.acreate())
+
+    async def main() -> None:
+        running = asyncio.create_task(create(0))
+        await asyncio.to_thread(begun.wait)
+        running.cancel()
+        await asyncio.wait([running], timeout=1)
+        cancelled.set()
+        with pytest.raises(Unavailable, match="timeout of 1 s"):
+            await create(100)
+
+    async_to_sync(main)()
+    assert not Order.objects.exists()
+
+
+@ROLLS_BACK
+def test_middleware_stays_on_for_a_view_that_covers_some_aliases() -> None:
+    requests = AtomicRequests(runtime.client, conf.load().resources)
+    assert requests.begin(plain) is None
+    begun = requests.begin(atomic("stock")(order))
+    assert begun is not None
+    begun.end(None, 200)
+
+
+@COMMITS
+def test_cluster_leaves_real_databases_alone(monkeypatch: Any) -> None:
+    def make_real(alias: str) -> None:
+        monkeypatch.setitem(
+            apps.get_app_config("raftcoord").real_names, alias, connections[alias].settings_dict["NAME"]
+        )
+        monkeypatch.setitem(connections[alias].settings_dict["TEST"], "NAME", None)
+
+    make_real("stock")
+    with cluster() as made:
+        assert [each.name for each in made.config.resources] == ["default"]
+    make_real("default")
+    with pytest.raises(ConfigError, match="not a test database"), cluster():
+        pass
+
+
+@COMMITS
+def test_one_database_charges_once_through_a_slow_provider_and_faults(
+    raftcoord_django: Any, provider: Provider
+) -> None:
+    def send(timeout: float) -> int:
+        view = atomic("default", key=KEY, timeout=timeout)(lambda _: HttpResponse(tx.step(charge, "visa", 1)))
+        return view(RequestFactory().post("/", headers={KEY: "k"})).status_code
+
+    provider.hooks["charge"] = lambda: threading.Event().wait(1)
+    raftcoord_django.fail_next("before-decision")
+    raftcoord_django.fail_next("after-decision")
+    assert [send(1), send(60), send(60)] == [503, 503, 200]
+    raftcoord_django.settle()
+    assert (len(provider.charges), provider.refunded) == (1, [])

@@ -84,6 +84,8 @@ def test_step_in_its_grace_period_is_shown_and_kept(shop: Shop, provider: Provid
     assert json.loads(cli("job", "retry", "--all", "-o", "json")) == {"retried": 0}
     shop.store.steps.update("1 = 1", due_ms=wall_ms() - 60_000)
     assert "check that a worker runs" in cli("job", "ls")
+    shop.run_worker()
+    assert "failed: its program ended" in cli("txn", "why", "--key", "o'rder 4711")
 
 
 @SQLITE

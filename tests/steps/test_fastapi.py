@@ -9,10 +9,11 @@ from typing import Any
 
 import httpx
 import pytest
-from fastapi import BackgroundTasks, FastAPI, Header, HTTPException, Response, UploadFile
+from fastapi import APIRouter, BackgroundTasks, FastAPI, Header, HTTPException, Response, UploadFile
+from fastapi.responses import PlainTextResponse
 from pydantic import BaseModel
 
-from raftcoord import Config, LocalProtocolError
+from raftcoord import Config, LocalProtocolError, Unavailable
 from raftcoord.fastapi import AsyncSession, Session, atomic
 from raftcoord.integrations import sqlalchemy
 from raftcoord.processes.local_cluster import LocalCluster
@@ -76,10 +77,18 @@ def application(sessions: Any, async_sessions: Any, background: list[str]) -> Fa
         account = finish(session, await session.step(charge, form.card, 500), form, response, tasks)
         return Receipt(amount=0) if form.status else account
 
-    @app.post("/upload")
-    @atomic(sessions, key=KEY)
-    def upload(session: Session, file: UploadFile) -> str:
-        return file.file.read().decode()
+    router = APIRouter()
+
+    @router.post("/upload")
+    @atomic(sessions, key=KEY, scope=None, attempts=2)
+    def upload(session: Session, file: UploadFile, response: Response) -> str:
+        background.append(file.file.read().decode())
+        if len(background) == 1:
+            response.status_code = 202
+            raise Unavailable("try again")
+        return background[-1]
+
+    app.include_router(router, default_response_class=PlainTextResponse)
 
     return app
 
@@ -132,15 +141,17 @@ async def test_upload_is_compared_by_content_and_anonymous_callers_by_credential
             await web.post("/upload", files={"file": content}, headers={KEY: "k", "Authorization": token})
             for content, token in ((b"a", "alice"), (b"a", "alice"), (b"b", "alice"), (b"a", "bob"))
         ]
-    assert ([each.status_code for each in responses], responses[1].json()) == ([200, 200, 422, 422], "a")
+    assert ([each.status_code for each in responses], responses[1].text) == ([200, 200, 422, 422], "a")
     assert [each["name"] for each in app.openapi()["paths"]["/upload"]["post"]["parameters"]] == [KEY]
 
 
-def test_endpoint_without_a_session_parameter_is_refused() -> None:
+def test_endpoint_without_a_session_or_scope_is_refused() -> None:
     def buy(form: Form) -> None: ...
 
     with pytest.raises(LocalProtocolError, match="first parameter"):
         atomic(Session)(buy)
+    with pytest.raises(LocalProtocolError, match="needs scope"):
+        atomic(Session, key=KEY)
 
 
 @pytest.mark.cluster

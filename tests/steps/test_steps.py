@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -303,3 +305,22 @@ def test_lookup_decides_after_a_repeated_call_was_refused(shop: Shop, provider: 
         with pytest.raises(type(error)):
             shop.client.run(lambda tx: tx.step(charge_with_lookup, "visa", 500), key="k")
     assert provider.refunded == ["charge-1"]
+
+
+@pytest.mark.nightly
+def test_type_checker_sees_the_arguments_of_a_step() -> None:
+    program = """
+import raftcoord
+from raftcoord.django import tx
+from raftcoord.fastapi import AsyncSession, Session
+
+@raftcoord.step
+async def charge(key: str, cents: int) -> str: return ""
+
+async def buy(plain: raftcoord.Transaction, one: Session, other: AsyncSession) -> list[str]:
+    return [plain.step(charge, X), tx.step(charge, X), one.step(charge, X), await other.step(charge, X)]
+""".replace("), ", "),\n")
+    for argument, errors in (("1", 0), ("'1'", 4)):
+        command = [sys.executable, "-m", "mypy", "--config-file=", "--follow-imports=silent", "--cache-dir=/dev/null"]
+        done = subprocess.run([*command, "-c", program.replace("X", argument)], capture_output=True, text=True)
+        assert done.stdout.count("error:") == done.stdout.count("[arg-type]") == errors, done.stdout

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
@@ -97,6 +98,8 @@ class ClientSettings:
     supervisor: Supervisor | None = None
     home: Home | None = None
     worker: StepWorker | None = None
+    around_home_commit: Callable[[], AbstractContextManager[None]] = nullcontext
+    """Surrounds a commit that the home database makes without the nodes. A test cluster injects its faults here."""
 
     def new_txid(self) -> TxId:
         """A new txid. In a simulation it depends only on the seed."""

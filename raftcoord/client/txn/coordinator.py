@@ -160,6 +160,7 @@ class ClientCoordinator:
         self.outcome: Outcome | None = None
         """The recorded outcome, once it is known."""
         self.is_over = False
+        self.has_committed = False
         self.timeout = timeout
         self.locks = locks
         self._io = io
@@ -465,6 +466,13 @@ class ClientCoordinator:
     async def commit(self) -> None:
         """The block ended without an exception. Raises Aborted, InDoubt, or LocalProtocolError for a broken rule."""
         await self._end(self._commit())
+        self.has_committed = True
+
+    async def resolved_as_committed(self) -> None:
+        """After InDoubt. With ``wait="completed"``, wait until the resolver has committed the branches."""
+        if self._waits_for_all:
+            self._left_to_resolver = tuple(each.gid.branch for each in self._writers())
+            await self._wait_until_complete()
 
     async def abandon(self, because: BaseException | None = None) -> None:
         """The block ended with an exception: roll back."""
@@ -622,7 +630,9 @@ class ClientCoordinator:
         try:
             self._check_time()
             self._stage = CommitStage.COMMITTING_ALONE
-            await self._io.run(session, session.dialect.commit_one_phase(branch.gid, patience_s))
+            is_home = branch.facts.home is not None and self.home is not None
+            with self._services.settings.around_home_commit() if is_home else contextlib.nullcontext():
+                await self._io.run(session, session.dialect.commit_one_phase(branch.gid, patience_s))
         except ConnectionLost as error:
             await self._close(branch)
             await self._roll_back_all()

@@ -187,6 +187,7 @@ async def resolve_doubt(tx: TransactionBlock, doubt: InDoubt) -> None:
     except RaftcoordError:
         raise doubt from None
     check_committed(doubt, answer)
+    await tx._coordinator.resolved_as_committed()
     if tx._request is not None:
         tx._request.committed()
 
@@ -296,7 +297,9 @@ async def _after_failure(request: Request, error: Exception) -> tuple[Exception,
 
 
 def _must_undo(request: Request, error: Exception, caller_retries: bool) -> bool:
-    will_be_repeated = caller_retries and request.has_key and is_retryable(error, has_key=True)
+    # After a slow step, the caller's retry gets its stored result at once.
+    can_pass = isinstance(error, TookTooLong) or is_retryable(error, has_key=True)
+    will_be_repeated = caller_retries and request.has_key and can_pass
     return request.must_undo(error) and not will_be_repeated
 
 

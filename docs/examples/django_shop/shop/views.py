@@ -31,7 +31,7 @@ def confirm(key, order):
     provider.mail(order, idempotency_key=key)
 
 
-@atomic("default", "stock", key="Idempotency-Key")
+@atomic(key="Idempotency-Key")
 def buy(request):
     item, card = request.POST["item"], request.POST["card"]
     if not Item.objects.using("stock").filter(name=item, amount__gt=0).update(amount=F("amount") - 1):
