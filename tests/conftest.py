@@ -171,6 +171,12 @@ def mariadb(_servers: SharedServers) -> DatabaseServer:
     return _servers.use("mariadb")
 
 
+@pytest.fixture(scope="session")
+def mysql(_servers: SharedServers) -> DatabaseServer:
+    """A MySQL without fsync, which all workers share."""
+    return _servers.use("mysql")
+
+
 def _running(server: DatabaseServer) -> Iterator[DatabaseServer]:
     try:
         server.start()

@@ -179,9 +179,14 @@ def hops(output: Output, **given: Any) -> None:
 
 @bench.command()
 @click.option(
-    "--pairs", multiple=True, help="postgresql, mariadb or mixed: two servers each. Repeatable. [default: all three]"
+    "--pairs",
+    multiple=True,
+    help="postgresql, mariadb, mixed or mysql: two servers each. Repeatable. [default: the first three]",
 )
-@click.option("--workers", type=int, multiple=True, help="Threads that transfer. Repeatable. [default: 1, 8, 32]")
+@click.option("--driver", help="Such as psycopg2, asyncpg, mysql-connector or sqlalchemy. [default: psycopg, PyMySQL]")
+@click.option(
+    "--workers", type=int, multiple=True, help="Threads or tasks that transfer. Repeatable. [default: 1, 8, 32]"
+)
 @click.option(
     "--processes", type=click.IntRange(1), help="How many processes share the threads. [default: one for each core]"
 )
@@ -199,7 +204,7 @@ def databases(output: Output, **given: Any) -> None:
 
     coordinated: the same statements in `with client.transaction()`.
 
-    The same threads and connections (psycopg 3, PyMySQL) do both, alternating about every second. Afterwards the
+    The same threads and connections do both, alternating about every second. Afterwards the
     balances, payments and prepared transactions are checked.
 
     ratio: coordinated transfers/s divided by plain ones, while the nodes share the cores; the range is that of
@@ -207,6 +212,8 @@ def databases(output: Output, **given: Any) -> None:
 
     without nodes: the same from the processor time of clients and databases only, as if the nodes ran on
     other machines.
+
+    round trips: to one database for one transfer, including the UPDATE and the INSERT.
     """
     from raftcoord.tools.bench import databases
 
@@ -367,6 +374,7 @@ def _databases_table(report: BenchReport) -> PrintedTable:
         "ratio": 1,
         "of single turns": 6,
         "without nodes": 2,
+        "round trips": 3,
         "p50 ms": 3,
         "p99 ms": 5,
         "CPU us": 4,
@@ -378,6 +386,9 @@ def _databases_table(report: BenchReport) -> PrintedTable:
         ratios = (_ratio(each.ratio), turns, _ratio(each.ratio_without_nodes))
         for kind, rate, beside in (("plain", each.plain, ("", "", "")), ("coordinated", each.coordinated, ratios)):
             latencies = (f"{rate.latency_ms_p50:.2f}", f"{rate.latency_ms_p99:.2f}")
+            trips = str(each.round_trips.get(kind, ""))
             cpu = _cpu_cells(rate.cpu_us_per_operation, roles)
-            rows.append((each.pair, str(each.workers), kind, f"{rate.rate_per_s:,.0f}", *beside, *latencies, *cpu))
+            rows.append(
+                (each.pair, str(each.workers), kind, f"{rate.rate_per_s:,.0f}", *beside, trips, *latencies, *cpu)
+            )
     return _known(columns, rows)

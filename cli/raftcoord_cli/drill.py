@@ -67,6 +67,7 @@ _CRASHES: Final = (
         "--at-a-time", "lanes", type=int, help="Programs side by side, each on its own databases. [default: 3]"
     ),
 )
+_MYSQL: Final = click.option("--mysql", is_flag=True, help="Use MySQL instead of MariaDB, and kill its server too.")
 _NAMED: Final = "raftcoord.drills"
 
 
@@ -187,7 +188,7 @@ def _complete(ctx: click.Context, parameter: click.Parameter, incomplete: str) -
     "--file", "files", multiple=True, type=FILE, help="A drill of your own: a YAML file of steps; may be repeated."
 )
 @click.option("--dry-run", is_flag=True, help="Check everything, show what would be done, and do nothing.")
-@with_options(*_FAULTS, *_STAGING, *_TRANSFERS, *_CRASHES, _SEED, _NODES, _KEEP, *_REPORTS)
+@with_options(*_FAULTS, *_STAGING, *_TRANSFERS, *_CRASHES, _MYSQL, _SEED, _NODES, _KEEP, *_REPORTS)
 @with_output
 def run(names: tuple[str, ...], files: tuple[Path, ...], dry_run: bool, output: Output, **given: Any) -> int:
     """Run drills on temporary clusters, or on the running cluster of --cluster.
@@ -224,11 +225,11 @@ def run(names: tuple[str, ...], files: tuple[Path, ...], dry_run: bool, output: 
 
 @drill.group(cls=Commands)
 def databases() -> None:
-    """Run the drills with real PostgreSQL, MariaDB and SQLite."""
+    """Run the drills with real PostgreSQL, MariaDB, MySQL and SQLite."""
 
 
 @databases.command()
-@with_options(*_CRASHES, _NODES, _KEEP, *_REPORTS)
+@with_options(*_CRASHES, _MYSQL, _NODES, _KEEP, *_REPORTS)
 @with_output
 def crashes(output: Output, **given: Any) -> int:
     """Kill a program, or a database server, at every point of a transaction.
@@ -240,7 +241,7 @@ def crashes(output: Output, **given: Any) -> int:
 
 
 @databases.command()
-@with_options(*_TRANSFERS, _SEED, _NODES, _KEEP, *_REPORTS)
+@with_options(*_TRANSFERS, _MYSQL, _SEED, _NODES, _KEEP, *_REPORTS)
 @with_output
 def transfers(output: Output, **given: Any) -> int:
     """Pay orders between databases while programs, nodes and the resolver are killed.

@@ -85,6 +85,10 @@ class Root(Commands):
         if "NO_COLOR" in os.environ:
             extra["color"] = False
         try:
+            if not hasattr(os, "fork"):  # checked here first, so that --help need not import the package
+                from raftcoord._internal.portable import require_unix
+
+                require_unix("the command raftcoord, which also starts the nodes,")
             code = super().main(arguments, prog_name or "raftcoord", **extra)
         except click.ClickException as error:
             sys.exit(report_usage(error, as_json))

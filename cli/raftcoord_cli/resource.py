@@ -72,7 +72,9 @@ def init(name: str | None, config: Config, output: Output) -> int:
         lines += [click.style(f"  {finding.what}: {finding.fix}", fg="yellow") for finding in findings]
         unfit += [each.name] * any(finding.fatal for finding in findings)
     if unfit:
-        lines.append(click.style(f"no branch can be prepared in {', '.join(unfit)} until that is fixed", fg="red"))
+        lines.append(
+            click.style(f"two-phase commit cannot be used in {', '.join(unfit)} until that is fixed", fg="red")
+        )
     output.result({"resources": rows}, "\n".join(lines))
     return max(code, USAGE if unfit else 0)
 

@@ -15,7 +15,7 @@ from typing import Final
 
 from raftcoord.limits import ClockBounds
 
-_STEADY: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_STEADY: Final = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 """On Linux, only this clock includes the time for which the machine was suspended. None includes the time for which a
 virtual machine was paused by its host.
 """
@@ -33,7 +33,7 @@ class Env:
     rng: random.Random
     clocks: ClockBounds = ClockBounds()
     busy_s: Callable[[], float] = lambda: 0.0
-    steady_s: Callable[[], float] = lambda: time.clock_gettime(_STEADY)
+    steady_s: Callable[[], float] = lambda: time.monotonic() if _STEADY is None else time.clock_gettime(_STEADY)
 
     @classmethod
     def real(cls) -> Env:

@@ -13,7 +13,6 @@ growing until it succeeds.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import logging
 import os
 import sys
@@ -23,8 +22,12 @@ from pathlib import Path
 from typing import IO, Final
 
 from raftcoord import limits
+from raftcoord._internal import portable
 from raftcoord._internal.sanitize import JsonLine, OneLine
 from raftcoord.errors import ConfigError
+
+if portable.IS_UNIX:
+    import fcntl
 
 FILE_VARIABLE: Final = "RAFTCOORD_LOG_FILE"
 """Names the file to which stdout and stderr of this process are redirected, if the process is to rotate it."""

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from raftcoord._internal import portable
 from raftcoord.errors import ConfigError
 
 UMASK: Final = 0o077
@@ -36,21 +37,21 @@ def make_directory(directory: Path) -> None:
 def make_file(path: Path) -> None:
     """Create the empty file ``path`` (0600) if it is missing. Raises OSError."""
     try:
-        os.close(os.open(path, os.O_RDONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
+        os.close(os.open(path, os.O_RDONLY | os.O_CREAT | os.O_EXCL, 0o600))
     except FileExistsError:
         if not path.exists():  # a link whose target does not exist yet
-            os.close(os.open(path, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))
+            os.close(os.open(path, os.O_RDONLY | os.O_CREAT, 0o600))
 
 
 def replace_file(path: Path, text: str) -> None:
     """Replace the content of ``path`` (0600) with ``text`` atomically. Raises OSError."""
     made = path.with_name(f".{path.name}.new")
     made.unlink(missing_ok=True)
-    descriptor = os.open(made, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    descriptor = os.open(made, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:
         file.write(text)
         file.flush()
-        os.fsync(descriptor)
+        portable.sync(descriptor)
     made.replace(path)
 
 
@@ -63,6 +64,8 @@ def mode_for_others(path: Path) -> str:
 def secret_mode_for_others(path: Path) -> str:
     """The same for a secret that this process reads. A file of root may be readable for its group, as in containers."""
     status = path.stat()
+    if not portable.IS_UNIX:  # the mode does not show who has access
+        return ""
     is_given = status.st_uid == 0 and os.getuid() != 0
     mode = stat.S_IMODE(status.st_mode)
     return f"{mode:04o}" if mode & (_OTHERS & ~stat.S_IRGRP if is_given else _OTHERS) else ""

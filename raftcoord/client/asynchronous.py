@@ -14,6 +14,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from raftcoord import limits
+from raftcoord._internal import portable
 from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api import fields, operations
@@ -275,6 +276,7 @@ class AsyncClient(AsyncAdmin):
 
         It takes up to a few seconds when it has to start the node: call it before the event loop runs.
         """
+        portable.require_unix("the node that Client.local starts")
         from raftcoord.processes.autostart import ensure_running
         from raftcoord.processes.supervisor import LocalSupervisor
         from raftcoord.steps.setup import create_missing_marks

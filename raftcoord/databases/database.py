@@ -166,7 +166,7 @@ class OutboxSql(NamedTuple):
         "INSERT INTO {table} (consumer, id, at_ms) VALUES ({consumer}, {id}, {at_ms}) ON CONFLICT DO "
         "NOTHING RETURNING id"
     )
-    """Inserts a row and returns its id, or returns nothing if the row exists."""
+    """Inserts a row. If the row exists, it returns an empty result or fails with a code of ``StepSql.taken``."""
     alone: str = ""
     """Takes a lock for the length of the session, and returns 1 if no other session has it. Not necessary if the file
     can be locked.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import abc
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Final, TypeVar
 
 from raftcoord import limits
 from raftcoord.databases import gid as gids
@@ -37,6 +37,7 @@ from raftcoord.types import TxId, checked_branch, checked_cluster_id, first_txid
 NAMING: Final = f"gid >= '{owners.FIRST}' AND gid < '{owners.LAST}'"
 """The condition for rows that name an owner."""
 
+_T = TypeVar("_T")
 _SAVEPOINT: Final = "raftcoord_seen"
 
 
@@ -79,6 +80,10 @@ class Dialect(abc.ABC):
     def cause_of(self, error: SqlError) -> AbortCause:
         """The cause of an abort after this error. REFUSED means that the same transaction would fail again."""
         return AbortCause.OTHER
+
+    def with_lock_wait(self, steps: Steps[_T], wait_ms: int) -> Steps[_T]:
+        """Limit the wait of ``StepSql.insert_new`` in ``steps``, on a server where the statement cannot do that."""
+        return steps
 
     def can_prepare(self) -> Steps[bool]:
         """Whether the server's settings allow prepared branches. Without them, a branch can read, or commit alone."""

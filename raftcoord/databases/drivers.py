@@ -2,7 +2,7 @@
 
 A driver's module is imported only for a connection of that driver. Sessions raise SqlError if the server refused a
 statement, and ConnectionLost for any other error of the driver, because it is then not known whether the statement was
-executed. They read rows as tuples, whatever row factory the program uses, and never call the tpc_* methods of drivers.
+executed. They read rows as tuples, whatever row factory the program uses.
 """
 
 from __future__ import annotations

@@ -7,6 +7,7 @@ from typing import Final
 
 from raftcoord.databases.database import Database
 from raftcoord.databases.mariadb import DATABASE as MARIADB
+from raftcoord.databases.mariadb import MYSQL
 from raftcoord.databases.postgresql import DATABASE as POSTGRESQL
 from raftcoord.databases.sqlite import DATABASE as SQLITE
 
@@ -16,10 +17,13 @@ DATABASES: Final[tuple[Database, ...]] = (
     SQLITE,
 )
 
+VARIANTS: Final = (MYSQL,)
+"""Servers that use the URLs and drivers of one of DATABASES."""
+
 
 def named(name: str) -> Database:
     """The kind ``name``. Raises KeyError."""
-    return {database.name: database for database in DATABASES}[name]
+    return {database.name: database for database in (*DATABASES, *VARIANTS)}[name]
 
 
 def of_url(url: str) -> Database | None:

@@ -82,6 +82,10 @@ class ResourceConfig:
         url = self.url(environ)
         return _known(url).place.shown(url)
 
+    def location(self) -> str:
+        """A text that is equal for two resources in one database, whichever scheme they use. Raises ConfigError."""
+        return f"{self.database().name} {self.shown().partition(' ')[2]}"
+
     def database(self) -> Database:
         """The kind of database. Raises ConfigError."""
         return _known(self.url())
@@ -95,11 +99,11 @@ class ResourceConfig:
 
     def elsewhere(self, resources: Iterable[ResourceConfig]) -> frozenset[str]:
         """The names of those ``resources`` whose url leads to another database, or cannot be read here."""
-        here = self.shown()
+        here = self.location()
 
         def where(resource: ResourceConfig) -> str:
             try:
-                return resource.shown()
+                return resource.location()
             except ConfigError:  # a variable of its url is not set
                 return ""
 

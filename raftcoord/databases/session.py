@@ -30,7 +30,7 @@ class BaseSession(abc.ABC):
 
     database: Database
     at_once = False
-    """The driver can send several statements in one round trip, and show the command tag of each."""
+    """The driver can send several statements in one round trip."""
     overlaps = False
     """A protocol can be started, and other sessions used before its answer is read."""
     freezes = False
@@ -104,8 +104,6 @@ class BaseSession(abc.ABC):
             raise error if self.was_closed_here() else Unavailable(str(error))
         if self.is_failed():
             raise self.unfit("is in a failed transaction", "rollback() it before it is enlisted")
-        if self.is_autocommit():
-            raise self.unfit("is in autocommit mode", "switch that off before it is enlisted; the block commits")
         if self.is_in_transaction():
             raise self.unfit("has a transaction open", "commit() or rollback() it before it is enlisted")
 
@@ -142,10 +140,6 @@ class DriverSession(BaseSession):
         transaction.
         """
         return False
-
-    def leave_autocommit(self) -> None:
-        """Make a connection that raftcoord has opened fit for a branch. Raises ConnectionLost."""
-        self.connection.autocommit = False
 
     def enter(self) -> None:
         """Prepare the connection for a branch, before its first statement."""
@@ -201,6 +195,8 @@ class OverlappingSession(DriverSession):
         first = next(steps)
         self._started, self._send_error = (steps, first), None
         try:
+            for sql in () if self.at_once else first.ahead:
+                self.execute(Statement(sql))
             self.send(first)
         except (SqlError, ConnectionLost) as error:
             self._send_error = error

@@ -49,6 +49,11 @@ class Statement(NamedTuple):
 
     Raise NotReplicated if that is cancelled.
     """
+    proof: str = ""
+    """PostgreSQL only: a query that returns the command tag if the statement has taken effect.
+
+    A driver that cannot read the tag sends it in the same round trip.
+    """
 
 
 class Result(NamedTuple):

@@ -7,17 +7,19 @@ setting and no round trip.
 
 from __future__ import annotations
 
+import _socket
 import contextlib
 import math
-import os
 import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from time import sleep
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 
 from raftcoord import limits
+from raftcoord._internal import portable
 from raftcoord._internal.env import monotonic
+from raftcoord._internal.portable import KEEPIDLE
 from raftcoord._internal.signal_safe import holding
 from raftcoord.databases.steps import ConnectionLost
 
@@ -26,7 +28,7 @@ CONNECT_S: Final = limits.RESOURCE_CONNECT_MS // 1000
 
 KEEPALIVE_OPTIONS: Final = {
     "keepalives": "SO_KEEPALIVE",
-    "keepalives_idle": "TCP_KEEPIDLE",
+    "keepalives_idle": KEEPIDLE,
     "keepalives_interval": "TCP_KEEPINTVL",
     "keepalives_count": "TCP_KEEPCNT",
     "tcp_user_timeout": "TCP_USER_TIMEOUT",
@@ -160,7 +162,7 @@ def _forked() -> None:
     _watch = _WatchdogThread()
 
 
-os.register_at_fork(after_in_child=_forked)
+portable.at_fork(after_in_child=_forked)
 
 
 class RunningTimer(Protocol):
@@ -242,9 +244,20 @@ def _too_late(seconds: float) -> ConnectionLost:
     return ConnectionLost(f"the database did not answer within {seconds:.3g} s, so the connection was closed")
 
 
+@contextlib.contextmanager
+def borrowed(fileno: int) -> Iterator[socket.socket]:
+    """A socket object for a driver's connection. Its descriptor stays open, and keeps its blocking mode."""
+    # With SOCK_NONBLOCK, Python does not apply its default timeout, which would make the descriptor non-blocking.
+    sock = _socket.socket(-1, socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), 0, fileno)
+    try:
+        yield cast("socket.socket", sock)
+    finally:
+        sock.detach()
+
+
 def shut_down(fileno: int) -> None:
     """Shut down the connection with this socket, while a driver may be reading from it."""
-    with socket.socket(fileno=os.dup(fileno)) as copy:
+    with borrowed(fileno) as copy:
         copy.shutdown(socket.SHUT_RDWR)
 
 
@@ -264,7 +277,7 @@ def keep_alive(fileno: int, given: Mapping[str, int]) -> None:
         "tcp_user_timeout": limits.RESOURCE_SILENT_MS,
         **given,
     }
-    with contextlib.suppress(OSError), socket.socket(fileno=os.dup(fileno)) as copy:
+    with contextlib.suppress(OSError), borrowed(fileno) as copy:
         copy.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, values.pop("keepalives", 1))
         for option, value in values.items():
             name = KEEPALIVE_OPTIONS[option]

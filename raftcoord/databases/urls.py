@@ -81,6 +81,8 @@ class ServerPlace(Place):
 
     port: int
     several: bool = False
+    keeps_scheme: bool = False
+    """The schemes name different products, so messages show the one that the user wrote."""
 
     has_login = True
     slashes = "://"
@@ -118,20 +120,20 @@ class ServerPlace(Place):
             return "names no database", ""
         if read.fragment:
             return "has a '#', which is written %23 in a URL", ""
-        return "", _canonical(self.schemes[0], read)
+        return "", _canonical(read.scheme.partition("+")[0] if self.keeps_scheme else self.schemes[0], read)
 
     def shown(self, url: str) -> str:
         """Kind, database, host and port."""
         read = urlsplit(url)
         places = [(host or _socket(read.query) or "this machine", port) for host, port in parse_hosts(read.netloc)]
         where = " or ".join(f"{host}{f':{port}' if port else ''}" for host, port in places)
-        return f"{self.schemes[0]} {unquote(read.path)[1:]} at {where}"
+        return f"{read.scheme if self.keeps_scheme else self.schemes[0]} {unquote(read.path)[1:]} at {where}"
 
     def locations(self, url: str) -> set[object]:
         read = urlsplit(url)
         options = frozenset(option for option in parse_qsl(read.query) if option[0] in _LOCATION_OPTIONS)
         return {
-            (read.scheme, _normal_host(host), port or self.port, unquote(read.path), options)
+            (self.schemes[0], _normal_host(host), port or self.port, unquote(read.path), options)
             for host, port in parse_hosts(read.netloc)
         }
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from django import test
@@ -15,7 +15,9 @@ from raftcoord import testing
 from raftcoord.django import conf, runtime
 from raftcoord.errors import ConfigError
 from raftcoord.integrations.django_rehearsal import STUBS
-from raftcoord.testing.one_node import OneNodeCluster
+
+if TYPE_CHECKING:
+    from raftcoord.testing.one_node import OneNodeCluster
 
 __all__ = ["TransactionTestCase", "cluster", "stub"]
 

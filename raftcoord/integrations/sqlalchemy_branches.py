@@ -16,6 +16,7 @@ from sqlalchemy.pool import ManagesConnection, PoolResetState
 from sqlalchemy.util import await_only
 
 from raftcoord.databases import drivers
+from raftcoord.databases.postgresql.drivers import forget_ended_transaction
 from raftcoord.databases.session import AsyncDriverSession, DriverSession, OverlappingSession
 from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement, Steps
 from raftcoord.errors import LocalProtocolError
@@ -65,11 +66,15 @@ class _PooledBase(DriverSession):
 
     def __init__(self, outer: Connection, inner: DriverSession | AsyncDriverSession) -> None:
         super().__init__(inner.connection, inner.branch)
-        self.database = inner.database
+        self.database, self.dialect = inner.database, inner.dialect
         self.at_once, self.freezes = inner.at_once, inner.freezes
         self._outer = outer
         self._inner = inner
         self._info = outer.connection.info
+
+    @property
+    def lock_wait_s(self) -> float:  # type: ignore[override]
+        return self._inner.lock_wait_s
 
     def enter(self) -> None:
         """Mark the connection, so that the pool refuses it until ``clean``."""
@@ -107,6 +112,8 @@ class _PooledBase(DriverSession):
             super().check_fit()
         else:
             self._inner.check_fit()
+        if self.is_autocommit():  # the session may already have committed statements on it
+            raise self.unfit("is in autocommit mode", "use an engine without isolation_level='AUTOCOMMIT'")
 
     def check_work(self) -> None:
         self._inner.check_work()
@@ -169,10 +176,17 @@ class _PooledAsync(_PooledBase):
     def fileno(self) -> int:
         """The socket, so that the client can end a wait for an answer. Only psycopg has a method for that."""
         connection = self.connection
+        if self.database.server is None:
+            return -1
         if hasattr(connection, "fileno"):
             return int(connection.fileno())
         transport = connection._transport if hasattr(connection, "_transport") else connection._writer.transport
         return int(transport.get_extra_info("socket").fileno())
+
+    def enter(self) -> None:
+        super().enter()
+        if not self.database.joins:  # otherwise SQLAlchemy begins the transaction
+            await_only(self._inner.enter())
 
     def taken_back(self) -> None:
         self._inner.taken_back()
@@ -216,7 +230,12 @@ class _PooledAsyncpg(_PooledAsync):
         return Result(rows, None, -1)
 
     def _clean(self) -> None:
-        self._adapted.rollback()  # resets SQLAlchemy's object; on the server no transaction is open
+        adapted = self._adapted
+        if hasattr(adapted, "_transaction") and forget_ended_transaction(self.connection):
+            adapted._transaction = None
+            if hasattr(adapted, "_started"):  # SQLAlchemy 2.0
+                adapted._started = False
+        adapted.rollback()
 
     @property
     def _adapted(self) -> Any:

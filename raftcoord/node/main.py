@@ -66,6 +66,7 @@ would walk all decisions and delay every answer.
 """
 
 
+_MACOS_FILES_MAX: Final = 10_240
 _MMAP_THRESHOLD: Final = (-3, 128 << 10)
 """glibc's parameter M_MMAP_THRESHOLD with its initial value (mallopt(3)). Larger blocks are returned when freed."""
 
@@ -221,10 +222,11 @@ def raise_open_files() -> None:
     Each client needs one, and the usual soft limit is 1024, or 256 on macOS.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    try:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    except (ValueError, OSError):  # macOS reports "unlimited" but refuses it
-        log.info("at most %d files can be open at a time: raise it with `ulimit -n`", soft)
+    for wanted in (hard, max(soft, _MACOS_FILES_MAX)):  # macOS reports "unlimited" but refuses it
+        with contextlib.suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            return
+    log.info("at most %d files can be open at a time: raise it with `ulimit -n`", soft)
 
 
 def give_memory_back() -> None:

@@ -11,11 +11,13 @@ does the work, so the id is there if and only if the work was done.
 from __future__ import annotations
 
 import time
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from typing import Any, Final
 
 from raftcoord._internal.sanitize import is_printable
 from raftcoord.databases.database import Database
+from raftcoord.databases.failures import _codes
 from raftcoord.databases.session import AsyncDriverSession, DriverSession, execute
 from raftcoord.databases.steps import ConnectionLost, SqlError, Steps
 from raftcoord.errors import LocalProtocolError
@@ -39,9 +41,10 @@ def is_new(connection: Any, consumer: str, message_id: str) -> bool:
     if isinstance(session, DriverSession):
         with suppress(SqlError, ConnectionLost):  # the driver raises its own error below
             schemas = session.run(_schemas(database))
-    with note_missing_tables(), closing(connection.cursor()) as cursor:
+    with note_missing_tables(), _unless_taken(database), closing(connection.cursor()) as cursor:
         cursor.execute(_insert(database, schemas, consumer, message_id))
-        return bool(cursor.fetchall())
+        return not cursor.description or bool(cursor.fetchall())
+    return False
 
 
 async def is_new_async(connection: Any, consumer: str, message_id: str) -> bool:
@@ -52,14 +55,25 @@ async def is_new_async(connection: Any, consumer: str, message_id: str) -> bool:
         with suppress(SqlError, ConnectionLost):
             schemas = await session.run(_schemas(database))
     sql = _insert(database, schemas, consumer, message_id)
-    with note_missing_tables():
+    with note_missing_tables(), _unless_taken(database):
         if hasattr(connection, "fetch"):  # asyncpg
             return bool(await connection.fetch(sql))
         if hasattr(connection, "execute"):
             return bool(await (await connection.execute(sql)).fetchall())
         async with connection.cursor() as cursor:
             await cursor.execute(sql)
-            return bool(await cursor.fetchall())
+            return True
+    return False
+
+
+@contextmanager
+def _unless_taken(database: Database) -> Iterator[None]:
+    """Suppress the error with which MariaDB and MySQL report an existing row. The transaction continues after it."""
+    try:
+        yield
+    except Exception as error:
+        if database.statements.steps.taken.isdisjoint(_codes(error)):
+            raise
 
 
 def ensure_inbox(session: DriverSession) -> None:

@@ -297,7 +297,7 @@ def _statements(database: Database, schemas: list[str], message: _NewMessage) ->
     now_ms = time.time_ns() // 1_000_000
     if outbox.in_turn:
         yield outbox.in_turn.format(
-            f"INSERT INTO {table}_keys (topic, message_key, at_ms) VALUES ({message.where}, {now_ms})"
+            f"INSERT INTO {table}_keys (topic, message_key, at_ms) VALUES ({message.where}, {now_ms})", at_ms=now_ms
         )
     yield (
         f"INSERT INTO {table} (id, topic, message_key, {outbox.body}, at_ms) "

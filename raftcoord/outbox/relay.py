@@ -11,7 +11,6 @@ sends a message only after the earlier ones of its key were accepted.
 
 from __future__ import annotations
 
-import fcntl
 import inspect
 import logging
 import os
@@ -25,6 +24,7 @@ from dataclasses import dataclass
 from queue import Empty, SimpleQueue
 from typing import Any, Final, NamedTuple, Protocol, Self
 
+from raftcoord._internal import portable
 from raftcoord._internal.backoff import backoff
 from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
 from raftcoord._internal.user_code import check_signature
@@ -47,6 +47,9 @@ from raftcoord.outbox.messages import (
     schemas_with_outbox,
     waiting_in,
 )
+
+if portable.IS_UNIX:
+    import fcntl
 
 log: Final = logging.getLogger("raftcoord.outbox")
 
@@ -537,6 +540,7 @@ class _TopicLock:
     def _acquire(self) -> bool:
         database = self.session.database
         if path := database.place.file(self._url):
+            portable.require_unix("the relay for a SQLite file")
             self._file = os.open(f"{path}.outbox-{self._topic}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
                 fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)

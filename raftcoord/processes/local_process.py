@@ -292,7 +292,8 @@ class LocalProcess:
         except (ValueError, KeyError, TypeError):
             return None, None
         seen = look_at(pid)
-        return (pid, seen) if seen is not None and seen.started == started else (None, None)
+        is_same = seen is not None and (seen.started == started or _started_in_local_time(pid) == str(started))
+        return (pid, seen) if is_same else (None, None)
 
     def _environment(self) -> dict[str, str]:
         inherited = {name: value for name, value in os.environ.items() if name not in self._without}
@@ -413,10 +414,20 @@ def _look_in_proc(pid: int) -> ProcessState | None:
     return None if ended else ProcessState(f"{boot} {start_ticks}", state in "Tt")
 
 
-def _look_with_ps(pid: int) -> ProcessState | None:
+def _started_in_local_time(pid: int) -> str | None:
+    """The start of a process as releases up to 0.2.0 wrote it without /proc."""
+    seen = None if Path("/proc/self/stat").exists() else _look_with_ps(pid, in_utc=False)
+    return seen.started if seen else None
+
+
+def _look_with_ps(pid: int, *, in_utc: bool = True) -> ProcessState | None:
     command = ["ps", "-o", "stat=,lstart=", "-p", str(pid)]
     shown = subprocess.run(
-        command, capture_output=True, text=True, check=False, env={**os.environ, "LC_ALL": "C"}
+        command,
+        capture_output=True,
+        text=True,
+        check=False,
+        env={**os.environ, "LC_ALL": "C", **({"TZ": "UTC"} if in_utc else {})},
     ).stdout
     state, _, started = shown.strip().partition(" ")
     return None if not state or state.startswith("Z") else ProcessState(started.strip(), state.startswith("T"))

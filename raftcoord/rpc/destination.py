@@ -23,6 +23,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
+from raftcoord._internal import portable
 from raftcoord._internal.env import monotonic
 
 LOOKUP_S_MAX: Final = 10.0
@@ -125,7 +126,7 @@ def destination(host: str, port: int) -> Destination:
     return Destination(host, port)
 
 
-os.register_at_fork(after_in_child=destination.cache_clear)  # the child has none of the threads that look up names
+portable.at_fork(after_in_child=destination.cache_clear)  # the child has none of the threads that look up names
 
 
 def _addresses(host: str, port: int, flags: int = 0) -> list[Address]:

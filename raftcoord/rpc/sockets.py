@@ -6,6 +6,8 @@ import select
 import socket
 from typing import Any
 
+from raftcoord._internal.portable import KEEPIDLE
+
 
 def written(peer: Any) -> str:
     """The address of the other end as text. ``peer``: as the socket returns it."""
@@ -20,11 +22,15 @@ def keep_alive(sock: Any, silent_ms: int) -> None:
     This covers unacknowledged data, and idle connections, which the kernel probes. The kernel also ends a connection if
     the program at the other end has read nothing for that long, because it is suspended for example (tcp(7)).
     """
-    if sock is None or not hasattr(socket, "TCP_KEEPIDLE"):
+    if sock is None or not hasattr(socket, KEEPIDLE):
         return
     probe_s = max(1, silent_ms // 3000)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in ((socket.TCP_KEEPIDLE, probe_s), (socket.TCP_KEEPINTVL, probe_s), (socket.TCP_KEEPCNT, 3)):
+    for option, value in (
+        (getattr(socket, KEEPIDLE), probe_s),
+        (socket.TCP_KEEPINTVL, probe_s),
+        (socket.TCP_KEEPCNT, 3),
+    ):
         sock.setsockopt(socket.IPPROTO_TCP, option, value)
     if hasattr(socket, "TCP_USER_TIMEOUT"):  # Linux
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, silent_ms)

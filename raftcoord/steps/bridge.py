@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import inspect
-import os
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import contextmanager
@@ -17,6 +16,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftcoord import limits
+from raftcoord._internal import portable
 from raftcoord._internal.user_code import await_result, name_of
 from raftcoord.outbox.event_loop import AdapterLoop
 
@@ -35,7 +35,7 @@ def _start_anew() -> None:
 
 
 _start_anew()
-os.register_at_fork(after_in_child=_start_anew)
+portable.at_fork(after_in_child=_start_anew)
 
 
 @contextmanager

@@ -135,9 +135,9 @@ def homes_among(
     for resource in resources:
         try:
             file = resource.database().place.file(resource.url())
-            if resource.shown() in places or (file is not None and not file.exists()):
+            if resource.location() in places or (file is not None and not file.exists()):
                 continue
-            places.add(resource.shown())  # two resources can be the same database
+            places.add(resource.location())  # two resources can be the same database
             with setup.connected(resource) as session:
                 if (prefix := setup.find_tables(session)) is not None:
                     found[resource] = prefix

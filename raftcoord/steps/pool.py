@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from raftcoord import limits
+from raftcoord._internal import portable
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import ConnectionLost, SqlError
 
@@ -144,6 +145,6 @@ class _Files:
 
 
 _files: Final = _Files()
-os.register_at_fork(
+portable.at_fork(
     before=_files.before_fork, after_in_parent=_files.after_fork_in_parent, after_in_child=_files.after_fork_in_child
 )

@@ -110,7 +110,6 @@ class Store:
     def _connect_for_branch(self) -> DriverSession:
         session = drivers.connect(self._url)
         session.branch, session.answer_s = self.resource.name, None
-        session.leave_autocommit()
         return session
 
     def _in_home(self, protocol: Callable[..., Steps[_T]], *args: Any) -> _T:

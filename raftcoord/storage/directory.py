@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 import shutil
 from pathlib import Path
 from typing import Final
 
 from raftcoord import limits
-from raftcoord._internal import permissions
+from raftcoord._internal import permissions, portable
 from raftcoord.errors import ConfigError, StorageError
+
+if portable.IS_UNIX:
+    import fcntl
 
 _HOLDER_FILE: Final = "LOCK"
 

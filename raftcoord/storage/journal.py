@@ -20,14 +20,13 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from raftcoord._internal import permissions
+from raftcoord._internal import permissions, portable
 from raftcoord.errors import check
 from raftcoord.storage.errors import NO_SPACE
 from raftcoord.storage.records import Entry
@@ -44,14 +43,6 @@ ROOM_TIMES: Final = 4
 HardState = tuple[int, int | None]
 """(term, vote)."""
 
-if sys.platform == "darwin":
-    import fcntl
-
-    def _sync(descriptor: int) -> None:
-        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # on macOS, fsync does not reach the disk itself
-else:
-    _sync = os.fdatasync
-
 
 class JournalDisk:
     """Writes and syncs of the journal."""
@@ -67,7 +58,7 @@ class JournalDisk:
 
     def sync(self, descriptor: int) -> None:
         """Sync the file. Everything written before is on disk when this returns."""
-        _sync(descriptor)
+        portable.sync(descriptor, data_only=True)
 
 
 JOURNAL_DISK: Final = JournalDisk()

@@ -34,7 +34,7 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from raftcoord._internal import permissions
+from raftcoord._internal import permissions, portable
 from raftcoord.storage.directory import Reading
 from raftcoord.storage.schema import PAGE_BYTES
 
@@ -149,7 +149,7 @@ class PageSums:
                 for first, run in _runs(pages):
                     known[first - 1 : first - 1 + run] = found = self._read(first, run)
                     os.pwrite(descriptor, found.tobytes(), (first - 1) * _SUM_BYTES)
-                os.fsync(descriptor)  # so that the next start is fast even after a power failure
+                portable.sync(descriptor)  # so that the next start is fast even after a power failure
             finally:
                 os.close(descriptor)
         except OSError as error:

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from raftcoord._internal import portable
 from raftcoord.core.ledger import TABLES
 from raftcoord.core.tables.table import Rows
 from raftcoord.core.tables.version import NEWEST
@@ -112,7 +113,7 @@ def sync_file(path: Path) -> None:
     """Sync a file or a directory to disk. A new file name is durable only after its directory is synced."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        portable.sync(descriptor)
     finally:
         os.close(descriptor)
 

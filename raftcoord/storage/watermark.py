@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from raftcoord._internal import permissions
+from raftcoord._internal import permissions, portable
 from raftcoord.storage.schema import sync_file
 
 MARK_FILE: Final = "node.mark"
@@ -82,7 +82,7 @@ class Watermark:
 
     def sync(self) -> None:
         """Sync the mark, so that it survives a power failure."""
-        os.fsync(self._descriptor)
+        portable.sync(self._descriptor)
 
     def close(self) -> None:
         os.close(self._descriptor)

@@ -20,6 +20,8 @@ from tempfile import mkdtemp
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
+from raftcoord._internal.portable import require_unix
+
 if TYPE_CHECKING:
     from raftcoord.testing.one_node import OneNodeCluster
 
@@ -36,6 +38,7 @@ def cluster(resources: Mapping[str, str] = _NONE) -> Iterator[OneNodeCluster]:
     a resolver finishes branches that programs leave prepared. Raises ConfigError or Unavailable if a database
     cannot take part.
     """
+    require_unix("the node of a test cluster")
     from raftcoord.testing.one_node import OneNodeCluster
 
     with _directory() as directory, OneNodeCluster(directory, resources) as made:

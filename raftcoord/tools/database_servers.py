@@ -31,10 +31,10 @@ memory as well.
 """
 
 
-def missing() -> dict[str, str]:
-    """The servers that are not installed, with the reason."""
+def missing(*, variants: bool = False) -> dict[str, str]:
+    """The servers that are not installed, with the reason. ``variants``: including MySQL."""
     found = {}
-    for database in registry.DATABASES:
+    for database in (*registry.DATABASES, *(registry.VARIANTS if variants else ())):
         if database.server is not None:
             try:
                 database.server.find()

@@ -14,7 +14,7 @@ from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from tests.databases.connections import ASYNC, SYNC, Made
+from tests.databases.connections import ASYNC, ON_MYSQL, SYNC, Made
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -57,7 +57,7 @@ def client(config: Config) -> Iterator[Client]:
 @pytest.fixture
 def driver(request: pytest.FixtureRequest) -> Made:
     """The driver of the parameter. Coroutine tests get an asynchronous one."""
-    return (ASYNC if inspect.iscoroutinefunction(request.function) else SYNC)[request.param]
+    return (ASYNC if inspect.iscoroutinefunction(request.function) else SYNC)[request.param.removesuffix(ON_MYSQL)]
 
 
 @pytest.fixture
@@ -68,7 +68,8 @@ def bank(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bank]:
     if kind == "postgresql":
         made = PostgreSqlBank(request.getfixturevalue("postgresql"))
     elif kind == "mariadb":
-        made = MariaDbBank(request.getfixturevalue("mariadb"))
+        is_mysql = request.node.callspec.params["driver"].endswith(ON_MYSQL)
+        made = MariaDbBank(request.getfixturevalue("mysql" if is_mysql else "mariadb"))
     else:
         made = SqliteBank(tmp_path / "bank.db")
     yield made

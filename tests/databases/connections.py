@@ -37,6 +37,10 @@ def import_or_skip(name: str) -> Any:
         pytest.skip(f"NOT TESTED: the driver {name}, which is not installed")
 
 
+def _connector(bank: Bank, *, use_pure: bool) -> Any:
+    return import_or_skip("mysql.connector").connect(database=bank.database, use_pure=use_pure, **my(bank))
+
+
 SYNC: dict[str, Made] = {
     "psycopg": ("postgresql", lambda bank: import_or_skip("psycopg").connect(bank.url)),
     "psycopg2": ("postgresql", lambda bank: import_or_skip("psycopg2").connect(bank.url)),
@@ -44,6 +48,8 @@ SYNC: dict[str, Made] = {
     "pymysql": ("mariadb", lambda bank: import_or_skip("pymysql").connect(database=bank.database, **my(bank))),
     "mysqlclient": ("mariadb", lambda bank: import_or_skip("MySQLdb").connect(database=bank.database, **my(bank))),
     "mariadb": ("mariadb", lambda bank: import_or_skip("mariadb").connect(database=bank.database, **my(bank))),
+    "mysql-connector": ("mariadb", lambda bank: _connector(bank, use_pure=False)),
+    "mysql-connector-pure": ("mariadb", lambda bank: _connector(bank, use_pure=True)),
     "sqlite3": ("sqlite", lambda bank: bank.connect()),
 }
 ASYNC: dict[str, Made] = {
@@ -52,7 +58,10 @@ ASYNC: dict[str, Made] = {
     "asyncmy": ("mariadb", lambda bank: import_or_skip("asyncmy").connect(database=bank.database, **my(bank))),
     "aiomysql": ("mariadb", lambda bank: import_or_skip("aiomysql").connect(db=bank.database, **my(bank))),
     "sqlite3": ("sqlite", lambda bank: bank.connect()),
+    "aiosqlite": ("sqlite", lambda bank: import_or_skip("aiosqlite").connect(bank.path, timeout=2)),
 }
+ON_MYSQL = "-on-mysql"
+"""After the name of a driver in a test parameter: the fixture ``bank`` uses MySQL instead of MariaDB."""
 
 SERVERS = ("postgresql", "mariadb")
 
@@ -77,6 +86,7 @@ def async_drivers(*kinds: str, always: tuple[str, ...] = ("asyncpg", "sqlite3"))
 
 def _parameters(drivers: dict[str, Made], always: tuple[str, ...], kinds: tuple[str, ...]) -> list[Any]:
     chosen = [name for name, (kind, _) in drivers.items() if not kinds or kind in kinds]
+    chosen += [name + ON_MYSQL for name in chosen if name in ("pymysql", "mysql-connector", "aiomysql")]
     return [name if name in always else nightly(name)[0] for name in chosen]
 
 

@@ -28,7 +28,7 @@ def test_guide_shows_the_code_of_the_shop() -> None:
 
 
 @pytest.mark.parametrize(
-    "kind", ["postgresql", *(pytest.param(each, marks=pytest.mark.nightly) for each in ("mariadb", "sqlite"))]
+    "kind", ["postgresql", *(pytest.param(each, marks=pytest.mark.nightly) for each in ("mariadb", "mysql", "sqlite"))]
 )
 def test_app_passes_its_suite(kind: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     shop = Example(tmp_path, ROOT_URLCONF="test_suite")

@@ -27,10 +27,11 @@ from tests.integrations.recipes.model import Address, User
 from tests.integrations.shop import AsyncAstray, Shop, abort_once, in_doubt, spongebob, url
 from tests.integrations.world import Astray
 
-MODULES = {"mysqldb": "MySQLdb", "mariadbconnector": "mariadb"}
+MODULES = {"mysqldb": "MySQLdb", "mariadbconnector": "mariadb", "mysqlconnector": "mysql.connector"}
 SYNC = [
     ("psycopg", "pymysql"),
     *nightly(("psycopg2", "pymysql"), ("pg8000", "pymysql"), ("psycopg", "mysqldb"), ("psycopg", "mariadbconnector")),
+    *nightly(("psycopg", "mysqlconnector")),
 ]
 FIRST = ("asyncpg", "asyncmy")
 ASYNC = [FIRST, *nightly(("psycopg", "aiomysql"))]

@@ -31,7 +31,7 @@ from tests.outbox.programs import made, program
 from tests.outbox.targets import Remembering, relaying, speaking
 from tests.support.until import until
 
-KINDS = ("sqlite", "postgresql", "mariadb")
+KINDS = ("sqlite", "postgresql", "mariadb", pytest.param("mysql", marks=pytest.mark.nightly))
 
 
 @pytest.fixture(params=KINDS)

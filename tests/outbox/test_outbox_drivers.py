@@ -7,6 +7,7 @@ import sqlite3
 import subprocess
 import sys
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -30,9 +31,10 @@ from tests.outbox.programs import made
 from tests.outbox.targets import speaking
 
 DRIVERS = [driver for database in registry.DATABASES for driver in database.drivers]
+DRIVERS += [replace(each, kind="mysql", name=f"{each.name}-on-mysql") for each in DRIVERS if each.kind == "mariadb"]
 SYNCHRONOUS = [driver for driver in DRIVERS if not driver.asynchronous]
 ASYNCHRONOUS = [driver for driver in DRIVERS if driver.asynchronous]
-BY_DEFAULT = ("sqlite3", "psycopg", "pymysql", "asyncpg")
+BY_DEFAULT = ("sqlite3", "psycopg", "pymysql", "asyncpg", "aiomysql-on-mysql")
 
 
 def parameters(drivers: list[Driver]) -> list[Any]:

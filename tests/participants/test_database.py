@@ -74,6 +74,11 @@ class TestMariaDb(SeatsConformance):
     kind = "mariadb"
 
 
+@pytest.mark.nightly
+class TestMySql(SeatsConformance):
+    kind = "mysql"
+
+
 # -- kill -9
 
 

@@ -14,7 +14,7 @@ from tests.databases.banks import Bank
 from tests.steps.shop import Shop
 
 _SYNC = {"postgresql": "postgresql+psycopg", "mariadb": "mysql+pymysql", "sqlite": "sqlite"}
-_ASYNC = {"postgresql": "postgresql+asyncpg", "mariadb": "mysql+aiomysql"}
+_ASYNC = {"postgresql": "postgresql+asyncpg", "mariadb": "mysql+aiomysql", "sqlite": "sqlite+aiosqlite"}
 
 
 class Base(DeclarativeBase):

@@ -18,6 +18,7 @@ from raftcoord.fastapi import AsyncSession, Session, atomic
 from raftcoord.integrations import sqlalchemy
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.tools.database_servers import DatabaseServer
+from tests.databases.connections import nightly
 from tests.steps.engines import Account, async_sessions_of, sessions_of
 from tests.steps.provider import Provider, charge
 from tests.steps.shop import Shop
@@ -97,7 +98,7 @@ def web_client(app: FastAPI) -> httpx.AsyncClient:
     return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop")
 
 
-@pytest.mark.parametrize("driver", ["asyncpg", "aiomysql"], indirect=True)
+@pytest.mark.parametrize("driver", ["asyncpg", "aiomysql", "aiomysql-on-mysql", *nightly("aiosqlite")], indirect=True)
 @pytest.mark.parametrize("path", ["/plain", "/async"])
 async def test_endpoint_follows_the_draft(
     shop: Shop, provider: Provider, path: str, monkeypatch: pytest.MonkeyPatch

@@ -14,7 +14,7 @@ from tests.steps.engines import Account, async_sessions_of, engine_of, sessions_
 from tests.steps.provider import Provider, async_charge, charge, confirm, fail_once
 from tests.steps.shop import SPEND, Shop
 
-KINDS = pytest.mark.parametrize("driver", ["psycopg", "pymysql", "sqlite3"], indirect=True)
+KINDS = pytest.mark.parametrize("driver", ["psycopg", "pymysql", "pymysql-on-mysql", "sqlite3"], indirect=True)
 
 
 @KINDS
@@ -69,7 +69,7 @@ def test_function_cannot_end_the_transaction(shop: Shop, provider: Provider, end
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-@pytest.mark.parametrize("driver", ["asyncpg", "aiomysql"], indirect=True)
+@pytest.mark.parametrize("driver", ["asyncpg", "aiomysql", "aiomysql-on-mysql", "aiosqlite"], indirect=True)
 async def test_async_session_has_keys_steps_and_tasks(shop: Shop, provider: Provider) -> None:
     async def buy(session: AsyncSession) -> str:
         await session.execute(text(SPEND))

@@ -1,4 +1,4 @@
-"""One PostgreSQL and one MariaDB for all workers of a test run.
+"""One server of each kind for all workers of a test run.
 
 The first worker that needs a server starts it. Each worker that uses the server holds a shared lock on a file. The
 worker that started it waits for the exclusive lock, and then stops it.
@@ -32,7 +32,7 @@ def initialized_once(directory: Path) -> Iterator[None]:
     run = DatabaseServer._run
 
     def run_or_copy(server: DatabaseServer, *command: str) -> str:
-        if Path(command[0]).name not in ("initdb", "mariadb-install-db"):
+        if Path(command[0]).name not in ("initdb", "mariadb-install-db", "mysqld"):
             return run(server, *command)
         first, data = directory / f"{server.database.name}.data", server.directory / "data"
         with first.with_suffix(".copying").open("w") as copying:

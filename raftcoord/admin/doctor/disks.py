@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftcoord._internal import permissions
+from raftcoord._internal import permissions, portable
 from raftcoord.admin.doctor.findings import Row, Severity
 from raftcoord.config import Config, NodeConfig
 from raftcoord.errors import ConfigError
@@ -138,14 +138,13 @@ def speed(directory: Path, clock: Callable[[], float] = time.perf_counter) -> Sp
 
     Raises OSError.
     """
-    sync = getattr(os, "fdatasync", os.fsync)
     took: list[float] = []
     with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
         until = clock() + PROBE_S_MAX
         while len(took) < PROBES and (not took or clock() < until):
             file.write(bytes(_PROBE_BYTES))
             began = clock()
-            sync(file.fileno())
+            portable.sync(file.fileno(), data_only=True)
             took.append(clock() - began)
     return Speed(statistics.median(took), max(took), len(took))
 

@@ -390,8 +390,7 @@ class ClientCoordinator:
         That is not left to SQLite: in an event loop, a statement that blocks would also stop the transaction that
         uses the file.
         """
-        until = self._io.time() + min(session.lock_wait_s, self.left())
-        has_entered, failures = False, 0
+        began, has_entered, failures = self._io.time(), False, 0
         while True:
             try:
                 if not has_entered:
@@ -402,7 +401,7 @@ class ClientCoordinator:
                 if not isinstance(error, Occupied) and error.code not in session.database.transient:
                     raise
                 pause_s = backoff(failures, _POLL_S_MIN, _POLL_S_MAX)
-                if self._io.time() + pause_s > until:
+                if self._io.time() + pause_s > min(began + session.lock_wait_s, self._deadline):
                     raise Occupied(str(error)) from None
             await self._io.sleep(pause_s)
             failures += 1

@@ -335,7 +335,9 @@ class HomeBranch:
                     raise
                 return False
 
-        is_new = await self._coordinator.run_in(branch, insert())
+        is_new = await self._coordinator.run_in(
+            branch, branch.session.dialect.with_lock_wait(insert(), request.wait_ms)
+        )
         request.has_met_key, request.is_duplicate = True, not is_new
         if not is_new:
             raise self._fatal(request.in_progress())

@@ -41,7 +41,7 @@ class _ThreadedSession(AsyncDriverSession):
 
     def __init__(self, session: DriverSession) -> None:
         super().__init__(session.connection, session.branch)
-        self.database = session.database
+        self.database, self.dialect = session.database, session.dialect
         self._session = session
         self._lock = threading.Lock()  # a cancelled statement continues in its thread
 
@@ -53,6 +53,9 @@ class _ThreadedSession(AsyncDriverSession):
 
     def hang_up(self) -> None:
         shut_down(self._session.fileno())
+
+    async def enter(self) -> None:
+        self._session.enter()
 
     async def execute(self, statement: Statement) -> Result:
         result: Result = await call_from_loop(self._locked, partial(self._session._execute_all, statement))

@@ -79,9 +79,9 @@ class Transaction(TransactionBlock):
     def enlist(self, connection: _T, branch: str) -> _T:
         """Let the database that ``connection`` leads to take part, and return the connection to work with.
 
-        ``branch``: the name of the database below ``resources`` in cluster.yaml. The connection must be open, not in
-        autocommit mode, and in no transaction. The block commits or rolls back; do not do it yourself. The connection
-        that is returned is the same one, except for sqlite3: use the returned one there.
+        ``branch``: the name of the database below ``resources`` in cluster.yaml. The connection must be open and in no
+        transaction. Autocommit is suspended during the block. The block commits or rolls back; do not do it yourself.
+        The connection that is returned is the same one, except for sqlite3: use the returned one there.
 
         If the database is not set up or cannot be reached, it raises LocalProtocolError, ConfigError or Unavailable,
         and nothing was changed.

@@ -1,8 +1,9 @@
-"""MariaDB and MySQL, with the same protocols. URLs may begin with mysql:// too."""
+"""MariaDB and MySQL, which share their drivers and URLs. A session detects its server from the greeting."""
 
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import Any, Final
 
 from raftcoord.databases.database import (
@@ -16,8 +17,8 @@ from raftcoord.databases.database import (
     StepSql,
 )
 from raftcoord.databases.mariadb.checks import MariaDbChecks
-from raftcoord.databases.mariadb.dialect import TRANSIENT, MariaDb
-from raftcoord.databases.mariadb.server import BINARY_LOG, MariaDbRecipe, find
+from raftcoord.databases.mariadb.dialect import TRANSIENT, MariaDb, MySql
+from raftcoord.databases.mariadb.server import BINARY_LOG, MariaDbRecipe, MySqlRecipe, find, find_mysql
 from raftcoord.databases.urls import ServerPlace, Url
 
 _PORT: Final = 3306
@@ -50,7 +51,7 @@ def _connected(module: Any, url: str, database: str) -> Any:
 DATABASE: Final = Database(
     name="mariadb",
     title="MariaDB",
-    place=ServerPlace(("mariadb", "mysql"), _PORT),
+    place=ServerPlace(("mariadb", "mysql"), _PORT, keeps_scheme=True),
     dialect=MariaDb(),
     checks=MariaDbChecks(),
     statements=Statements(
@@ -80,11 +81,10 @@ DATABASE: Final = Database(
             body="`body`",  # a reserved word in sql_mode=ORACLE
             name="VARCHAR({}) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
             # It must change the row: after a crash, a prepared transaction keeps only the locks of changed rows.
-            in_turn="{} ON DUPLICATE KEY UPDATE at_ms = GREATEST(at_ms + 1, VALUES(at_ms))",
+            in_turn="{} ON DUPLICATE KEY UPDATE at_ms = GREATEST(at_ms + 1, {at_ms})",
             # A condition NOT EXISTS would lock the gap between ids, and consumers of different messages would deadlock.
-            # aiomysql would show the warning about a repeated message, so the server must not keep it.
-            once="SET STATEMENT max_error_count = 0 FOR INSERT IGNORE INTO {table} (consumer, id, at_ms) "
-            "VALUES ({consumer}, {id}, {at_ms}) RETURNING id",
+            # After INSERT IGNORE, aiomysql would show a warning about each repeated message.
+            once="INSERT INTO {table} (consumer, id, at_ms) VALUES ({consumer}, {id}, {at_ms})",
             alone="SELECT GET_LOCK(MD5(CONCAT('rc_outbox', DATABASE(), {})), 0)",
         ),
     ),
@@ -112,6 +112,14 @@ DATABASE: Final = Database(
         ),
         Driver(
             "mariadb",
+            "mysql-connector",
+            "mysql.connector",
+            f"{_SESSIONS}:ConnectorSession",
+            _opened,
+            sqlalchemy=("mysqlconnector",),
+        ),
+        Driver(
+            "mariadb",
             "asyncmy",
             "asyncmy",
             f"{_SESSIONS}:AsyncmySession",
@@ -129,7 +137,7 @@ DATABASE: Final = Database(
             sqlalchemy=("aiomysql",),
         ),
     ),
-    package="PyMySQL",
+    package="PyMySQL[rsa]",
     transient=TRANSIENT,
     advice={
         "1142": _MARKS_GRANT,
@@ -144,11 +152,16 @@ DATABASE: Final = Database(
         "before you repair anything by hand"
     ),
     instead={
-        "mysql": "connect with PyMySQL, mysqlclient or mariadb",
+        "mysql.connector.aio": "connect with asyncmy or aiomysql",
+        "mysql.connector.pooling.MySQLConnectionPool": "enlist a connection from get_connection()",
         "aiomysql.pool": _ACQUIRED,
         "asyncmy.pool": _ACQUIRED,
         "mariadb.connectionpool": "enlist a connection from get_connection()",
     },
     django="mysql",
     server=ServerKind(find, MariaDbRecipe, BINARY_LOG),
+)
+
+MYSQL: Final = replace(
+    DATABASE, name="mysql", title="MySQL", dialect=MySql(), server=ServerKind(find_mysql, MySqlRecipe, BINARY_LOG)
 )

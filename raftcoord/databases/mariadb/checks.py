@@ -222,8 +222,8 @@ def _by_version(version: str, binlog: bool) -> Iterator[Finding]:
     - before 8.0.30: after a crash during XA PREPARE or XA COMMIT, the binary log may differ from InnoDB (WL#11300,
       commit c1401ad of mysql/mysql-server, and MySQL 8.0 reference manual, Restrictions on XA Transactions)
     - 9.7.4 with its binary log on did not list all prepared branches after kill -9 and a restart: usually one was
-      missing, once 49 of 81. Their XA PREPARE was in the binary log, and nothing had rolled them back. Other versions
-      were not tried.
+      missing, once 49 of 81. Their XA PREPARE was in the binary log, and nothing had rolled them back. 8.0.33, 8.4.2
+      and 9.6.0 lost none.
     """
     read = re.match(r"(\d+)\.(\d+)(?:\.(\d+))?", version)
     if read is None:
@@ -232,7 +232,7 @@ def _by_version(version: str, binlog: bool) -> Iterator[Finding]:
     mariadb = "mariadb" in version.lower()
     if number < ((10, 5) if mariadb else (5, 7, 7)):
         what = f"server {version} loses prepared XA transactions when their session ends or the server restarts"
-        yield Finding(what, "use MariaDB 10.11", True)
+        yield Finding(what, "use MariaDB 10.11" if mariadb else "use MySQL 8.0 or later", True)
     elif mariadb and binlog:
         what = f"server {version}: after a crash the binary log may differ from InnoDB by XA transactions (MDEV-21469)"
         yield Finding(what, "after a crash, compare the replicas with this server or create them again", False)
@@ -244,8 +244,8 @@ def _by_version(version: str, binlog: bool) -> Iterator[Finding]:
     elif not mariadb and binlog and number < (8, 0, 30):
         what = f"server {version}: after a crash the binary log may differ from InnoDB by XA transactions (WL#11300)"
         yield Finding(what, "use MySQL 8.0.30 or later", False)
-    if not mariadb:
-        what = f"server {version} is MySQL, which raftcoord does not support"
-        if binlog:
-            what += "; version 9.7 with its binary log on lost prepared branches when it was killed"
-        yield Finding(what, "use MariaDB 10.11, or PostgreSQL 15 or later", False)
+    if not mariadb and number >= (9, 7):
+        what = f"MySQL {version} is not supported: 9.7 with its binary log on lost prepared branches when it was killed"
+        yield Finding(
+            what, "use MySQL 8.0 to 9.6; `raftcoord drill databases transfers --mysql` tests a release", False
+        )

@@ -23,8 +23,9 @@ knowledge base, XA Transactions and Error Codes 1397 to 1402, 1613, 1614; X/Open
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, TypeVar
 
 from raftcoord.databases import gid as gids
 from raftcoord.databases import owners
@@ -46,6 +47,8 @@ from raftcoord.databases.steps import (
 from raftcoord.errors import AbortCause
 from raftcoord.types import checked_cluster_id
 
+_T = TypeVar("_T")
+
 XAER_NOTA: Final = "1397"
 XAER_RMFAIL: Final = "1399"
 XAER_OUTSIDE: Final = "1400"
@@ -57,18 +60,16 @@ TRANSIENT: Final = {
     "1205": AbortCause.LOCKED,
     "1213": AbortCause.DEADLOCK,
     "1412": AbortCause.SERIALIZATION,
+    "3572": AbortCause.LOCKED,  # MySQL's ER_LOCK_NOWAIT
     XA_RBTIMEOUT: AbortCause.LOCKED,
     XA_RBDEADLOCK: AbortCause.DEADLOCK,
 }
 """ER_CHECKREAD (a row was changed after the snapshot), ER_LOCK_WAIT_TIMEOUT, ER_LOCK_DEADLOCK, ER_TABLE_DEF_CHANGED."""
 NO_SUCH_SESSION: Final = "1094"
-PARSE_ERROR: Final = "1064"
 IS_NULL: Final = "1048"
 """ER_BAD_NULL_ERROR. ``prepare`` causes it if the connection uses another database."""
 _COMPOUND: Final = "NOT ATOMIC"
-"""MySQL does not have this syntax, and quotes it in its error. A syntax error without it is an error of the program
-that the driver had not read yet.
-"""
+_NO_RECOVER_RIGHT: Final = ("1227", "1401")
 TABLE_IS_MISSING: Final = ("1146", "1046")
 """No such table; no database selected."""
 
@@ -78,6 +79,7 @@ _CAUSES: Final = {
     # ER_TOO_MANY_CONCURRENT_TRXS
     **dict.fromkeys(("1021", "1037", "1041", "1114", "1206", "1637"), AbortCause.EXHAUSTED),
     "1290": AbortCause.UNAVAILABLE,  # ER_OPTION_PREVENTS_STATEMENT: read_only, as during a switchover
+    "3024": AbortCause.TIMEOUT,  # MySQL's ER_QUERY_TIMEOUT
     "1969": AbortCause.TIMEOUT,  # ER_STATEMENT_TIMEOUT
     # Missing rights, tables and columns, a duplicate key, ER_TRANS_CACHE_FULL, SIGNAL in a trigger, a READ
     # ONLY transaction
@@ -103,7 +105,7 @@ _CREATE: Final = (
 
 
 class MariaDb(Dialect):
-    """The Dialect of MariaDB and MySQL."""
+    """The Dialect of MariaDB. Except for ``prepare``, its statements also work in MySQL."""
 
     name = "mariadb"
     marks = "raftcoord_marks"
@@ -173,26 +175,22 @@ class MariaDb(Dialect):
 
         Each fails if the server has rolled the branch back, and then the next is not run.
 
-        They are one compound statement, to save round trips. MySQL refuses its syntax without running any of it, and
-        gets them one by one, without the lock. If the connection uses another database than ``place``, the program may
-        have worked in the wrong one, for example because a pool gave it such a connection. The marker is then NULL,
-        which the table refuses.
+        If the connection uses another database than ``place``, the program may have worked in the wrong one, for
+        example because a pool gave it such a connection. The marker is then NULL, which the table refuses.
         """
-        marker, xid = f"'{gid}'", gid.xid
+        marker = f"'{gid}'"
         if place:
             here = place.removeprefix("`").removesuffix("`.").replace("``", "`").encode().hex().upper()
             marker = f"IF(HEX(DATABASE()) <=> '{here}', {marker}, NULL)"
-        each = (f"INSERT INTO {place}{self.marks} (gid) VALUES ({marker})", f"XA END {xid}", f"XA PREPARE {xid}")
         try:
-            try:
-                yield Statement(f"BEGIN {_COMPOUND} DO GET_LOCK('{gid}', 0); {'; '.join(each)}; END")
-            except SqlError as error:
-                if error.code != PARSE_ERROR or _COMPOUND not in error.text:
-                    raise
-                for sql in each:
-                    yield Statement(sql)
+            yield self._preparing(gid, f"INSERT INTO {place}{self.marks} (gid) VALUES ({marker})")
         except SqlError as error:
             raise _branch_error(error) from error.__cause__
+
+    def _preparing(self, gid: Gid, insert: str) -> Statement:
+        """A compound statement, which takes one round trip."""
+        xid = gid.xid
+        return Statement(f"BEGIN {_COMPOUND} DO GET_LOCK('{gid}', 0); {insert}; XA END {xid}; XA PREPARE {xid}; END")
 
     def commit_prepared_here(self, gid: Gid) -> Steps[BranchStatus]:
         """On the session that prepared the branch, success proves the commit."""
@@ -207,7 +205,7 @@ class MariaDb(Dialect):
 
     def commit_one_phase(self, gid: Gid, within_s: float) -> Steps[None]:
         yield from ()
-        raise CannotPrepare("a branch of MariaDB can only be committed in two phases")
+        raise CannotPrepare("an XA branch can only be committed in two phases")
 
     def rollback(self, gid: Gid, *, touched: bool) -> Steps[None]:
         with contextlib.suppress(SqlError):  # the server has rolled the branch back, or it is prepared
@@ -289,6 +287,44 @@ class MariaDb(Dialect):
 
     def add_owner(self, owner: Owner) -> Steps[None]:
         yield Statement(f"INSERT IGNORE INTO raftcoord_marks (gid) VALUES ('{owner}')", outside=True)
+
+
+class MySql(MariaDb):
+    """The Dialect of MySQL, which has no compound statements.
+
+    It needs no named lock, because XA PREPARE detaches the branch from its session. A proxy can report MySQL in front
+    of MariaDB, so the statement has the lock in a comment that only MariaDB executes.
+    """
+
+    def begin(self, gid: Gid, *, checked: bool) -> Steps[Marks]:
+        try:
+            if not checked:
+                yield Statement("XA RECOVER", reads=True)
+        except SqlError as error:
+            if error.code not in _NO_RECOVER_RIGHT:
+                raise
+            user, _, host = text_of((yield Statement("SELECT CURRENT_USER()", reads=True)).rows[0][0]).rpartition("@")
+            raise NotSetUp(
+                "this MySQL user may not list prepared branches, so their rows would stay locked after a crash; run: "
+                f"GRANT XA_RECOVER_ADMIN ON *.* TO '{user}'@'{host}'"
+            ) from None
+        return (yield from super().begin(gid, checked=checked))
+
+    def _preparing(self, gid: Gid, insert: str) -> Statement:
+        locking = f"/*M! BEGIN {_COMPOUND} DO GET_LOCK('{gid}', 0); */ {insert} /*M! ; END */"
+        return Statement(f"XA PREPARE {gid.xid}", ahead=(locking, f"XA END {gid.xid}"))
+
+    def with_lock_wait(self, steps: Steps[_T], wait_ms: int) -> Steps[_T]:
+        setting = "@@session.innodb_lock_wait_timeout"
+        restore = Statement(f"SET {setting} = @raftcoord_wait")
+        yield Statement(f"SET @raftcoord_wait = {setting}, {setting} = {math.ceil(wait_ms / 1000)}")
+        try:
+            result = yield from steps
+        except SqlError:
+            yield restore
+            raise
+        yield restore
+        return result
 
 
 def _releasing(sql: str, gid: Gid) -> str:

@@ -1,4 +1,4 @@
-"""MariaDB and MySQL through PyMySQL, mysqlclient, mariadb, asyncmy and aiomysql.
+"""MariaDB and MySQL through PyMySQL, mysqlclient, mariadb, mysql-connector, asyncmy and aiomysql.
 
 XA statements are allowed at any point, so the drivers need no special handling. When autocommit is off, a query outside
 of a branch starts a transaction, and ``clean`` ends it.
@@ -9,18 +9,28 @@ from __future__ import annotations
 import abc
 import asyncio
 import contextlib
+import ctypes
 import secrets
 from functools import cache
+from importlib import import_module
 from typing import Any, Final, Self
 
-from raftcoord.databases.mariadb import DATABASE
+from raftcoord.databases.mariadb import DATABASE, MYSQL
 from raftcoord.databases.mariadb.options import CHARSET, NAMES, TIMEOUTS, tls_of
 from raftcoord.databases.options import Tls, TlsMode
-from raftcoord.databases.session import AsyncDriverSession, BaseSession, DriverSession, OverlappingSession
+from raftcoord.databases.session import (
+    NO_BRANCH,
+    AsyncDriverSession,
+    BaseSession,
+    DriverSession,
+    OverlappingSession,
+    execute,
+)
 from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement
-from raftcoord.databases.timeouts import CONNECT_S, shut_down, within
+from raftcoord.databases.timeouts import CONNECT_S, borrowed, shut_down, within
 from raftcoord.databases.urls import UNREADABLE, Url
-from raftcoord.errors import ConfigError
+from raftcoord.errors import ConfigError, Unavailable
+from raftcoord.types import Branch
 
 _CLIENT_ERRORS: Final = range(2000, 3000)
 """Errors of the client library, not of the server (MySQL reference manual, Client Error Message Reference)."""
@@ -41,11 +51,11 @@ _LOST: Final = (1040, 1053, 1152, 1153, 1158, 1159, 1160, 1161, 1184, 1203, 1226
 """The server closed the connection: too many connections, shutdown, aborted, packet errors, killed, timed out."""
 
 
-def _classified(error: BaseException, code: object) -> SqlError | ConnectionLost:
+def _classified(error: BaseException, code: object, server: str) -> SqlError | ConnectionLost:
     text = str(error.args[1]) if len(error.args) > 1 else str(error)
     text = text.strip().partition("\n")[0]
     if not isinstance(code, int) or code < 1000 or code in _CLIENT_ERRORS or code in _LOST:
-        return ConnectionLost(f"the connection to MariaDB failed: {text or type(error).__name__}")
+        return ConnectionLost(f"the connection to {server} failed: {text or type(error).__name__}")
     return SqlError(str(code), text)
 
 
@@ -58,6 +68,18 @@ class _MariaDbBase(BaseSession):
 
     database = DATABASE
     _queried = False
+
+    def __init__(self, connection: Any, branch: Branch = NO_BRANCH) -> None:
+        super().__init__(connection, branch)
+        try:
+            server = DATABASE if "mariadb" in self._version().lower() else MYSQL
+        except Exception:  # the connection is closed, which check_fit reports
+            server = DATABASE
+        self.dialect, self._title = server.dialect, server.title
+
+    def _version(self) -> str:
+        """The version in the server's greeting."""
+        return str(self.connection.get_server_info())
 
     def is_autocommit(self) -> bool:
         return bool(self.connection.get_autocommit())
@@ -88,7 +110,8 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
         except (TypeError, ValueError):
             raise ConfigError(UNREADABLE) from None
         except Exception as error:
-            raise _classified(error, getattr(error, "errno", _code(error))) from None
+            server = MYSQL if url.startswith(MYSQL.name) else DATABASE
+            raise _classified(error, getattr(error, "errno", _code(error)), server.title) from None
         try:
             with within(made, given["connect_timeout"]):
                 if tls is not None:
@@ -109,14 +132,20 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
         """MariaDB's C library falls back to plain text unless it must verify the server."""
         rows = self.execute(Statement("SHOW SESSION STATUS LIKE 'Ssl_cipher'", reads=True)).rows
         if tls.mode is not TlsMode.DISABLED and not any(cipher for _, cipher in rows):
-            raise ConnectionLost(f"the connection to MariaDB failed: {_NO_TLS}")
+            raise ConnectionLost(f"the connection to {self._title} failed: {_NO_TLS}")
 
     def is_closed(self) -> bool:
         return not self.connection.open
 
-    def leave_autocommit(self) -> None:
-        """The drivers read the mode from the server's response."""
-        self.execute(Statement("SET autocommit = 0"))
+    def is_begun(self) -> bool:
+        """If the driver does not show the server's status, a savepoint does: it lasts only inside a transaction."""
+        if hasattr(self.connection, "server_status"):
+            return super().is_begun()
+        try:
+            execute(self, "SAVEPOINT raftcoord_probe", "RELEASE SAVEPOINT raftcoord_probe")
+        except SqlError:
+            return False
+        return True
 
     def _code(self, error: Exception) -> object:
         return _code(error)
@@ -132,7 +161,7 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
             finally:
                 cursor.close()
         except Exception as error:
-            raise _classified(error, self._code(error)) from error
+            raise _classified(error, self._code(error), self._title) from error
 
     def clean(self) -> None:
         if self._queried:
@@ -175,13 +204,13 @@ class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
         try:
             self.connection._execute_command(_QUERY, statement.sql)
         except Exception as error:
-            raise _classified(error, self._code(error)) from error
+            raise _classified(error, self._code(error), self._title) from error
 
     def answer(self, statement: Statement) -> Result:
         try:
             return Result([], None, self.connection._read_query_result())
         except Exception as error:
-            raise _classified(error, self._code(error)) from error
+            raise _classified(error, self._code(error), self._title) from error
 
     def close(self) -> None:
         """PyMySQL's ``with connection:`` raises for a closed connection, and that error would hide an InDoubt."""
@@ -239,6 +268,9 @@ class MariaDbSession(_MariaDbSyncSession):
             given |= {f"ssl_{name}": value for name, value in _tls_files(tls).items()}
         return mariadb.connect(**given)
 
+    def _version(self) -> str:
+        return str(self.connection.server_info)
+
     def is_autocommit(self) -> bool:
         return bool(self.connection.autocommit)
 
@@ -267,6 +299,99 @@ class MariaDbSession(_MariaDbSyncSession):
         return getattr(error, "errno", None)
 
 
+class ConnectorSession(_MariaDbSyncSession):
+    """MySQL Connector/Python, with or without its C extension and its pool."""
+
+    def __init__(self, connection: Any, branch: Branch = NO_BRANCH) -> None:
+        self._inner = getattr(connection, "_cnx", connection)
+        super().__init__(connection, branch)
+
+    @property
+    def lasting(self) -> Any:
+        return self._inner
+
+    @classmethod
+    def takes_option(cls, name: str, value: str) -> bool:
+        return name not in ("ssl_capath", "ssl_cipher") and super().takes_option(name, value)
+
+    @classmethod
+    def _open(cls, given: dict[str, Any], tls: Tls | None) -> Any:
+        if tls is not None and tls.mode is TlsMode.DISABLED:
+            given = {**given, "ssl_disabled": True}
+        elif tls is not None:
+            given = {**given, **{f"ssl_{name}": value for name, value in _tls_files(tls).items()}}
+            given["ssl_verify_cert"] = tls.mode >= TlsMode.VERIFY_CA
+            given["ssl_verify_identity"] = tls.mode is TlsMode.VERIFY_IDENTITY
+        connect = import_module("mysql.connector").connect
+        return connect(**given, charset=CHARSET, collation=f"{CHARSET}_general_ci", use_pure=True)
+
+    def _version(self) -> str:
+        return str(self._inner._handshake["server_version_original"])
+
+    def is_autocommit(self) -> bool:
+        return bool(self._inner._autocommit)  # the public property sends a query
+
+    def is_closed(self) -> bool:
+        """``is_connected`` would send a ping."""
+        inner = getattr(self.connection, "_cnx", self._inner)  # None after it was returned to its pool
+        if (extension := getattr(inner, "_cmysql", None)) is not None:
+            return not extension.connected()
+        sock = getattr(getattr(inner, "_socket", None), "sock", None)
+        return sock is None or sock.fileno() < 0
+
+    def check_fit(self) -> None:
+        super().check_fit()
+        if self.fileno() < 0:
+            if not self._inner.is_connected():
+                raise Unavailable(str(self.unfit("is closed", "open a new one")))
+            raise self.unfit("hides its socket, so no timeout would apply", "open it with use_pure=True")
+
+    def fileno(self) -> int:
+        if self.is_closed():
+            return -1
+        if not hasattr(self._inner, "_cmysql"):
+            return int(self._inner._socket.sock.fileno())
+        return _socket_of_extension(self._inner)
+
+    def close(self) -> None:
+        """End the session first. A pool only resets it, and would keep a prepared branch."""
+        with contextlib.suppress(Exception):
+            if not self.is_closed():
+                shut_down(self.fileno())
+        with contextlib.suppress(Exception):
+            if getattr(self.connection, "_cnx", self._inner) is not None:
+                self._inner.disconnect()
+
+    def _cursor(self) -> Any:
+        """``connection.cursor()`` would send a ping."""
+        if self.connection.unread_result:
+            self.connection.consume_results()
+        if hasattr(self._inner, "_cmysql"):
+            return import_module("mysql.connector.cursor_cext").CMySQLCursorBuffered(self._inner)
+        return import_module("mysql.connector.cursor").MySQLCursorBuffered(self._inner)
+
+    def _code(self, error: Exception) -> object:
+        return getattr(error, "errno", None)
+
+
+def _socket_of_extension(connection: Any) -> int:
+    """The socket of mysql-connector's C extension, which has no method for it; -1 if it cannot be verified.
+
+    The object begins with the struct MYSQL, and that with NET, whose ``fd`` follows five pointers (mysql_com.h).
+    """
+    extension, offset = connection._cmysql, object.__basicsize__ + 5 * ctypes.sizeof(ctypes.c_void_p)
+    if type(extension).__basicsize__ < offset + ctypes.sizeof(ctypes.c_int):
+        return -1
+    fileno = ctypes.c_int.from_address(id(extension) + offset).value
+    try:
+        with borrowed(fileno) as sock:
+            peer = sock.getpeername()
+    except (OSError, ValueError):
+        return -1
+    is_ours = peer[1] == connection.server_port if isinstance(peer, tuple) else bool(peer)
+    return fileno if is_ours else -1
+
+
 class _AsyncSession(_MariaDbBase, AsyncDriverSession):
     """For all asynchronous drivers."""
 
@@ -281,7 +406,7 @@ class _AsyncSession(_MariaDbBase, AsyncDriverSession):
                 rows = [tuple(row) for row in await cursor.fetchall()] if cursor.description else []
                 return Result(rows, None, len(rows) if cursor.description else cursor.rowcount)
         except Exception as error:
-            raise _classified(error, _code(error)) from error
+            raise _classified(error, _code(error), self._title) from error
 
     async def clean(self) -> None:
         if self._queried:

@@ -1,4 +1,4 @@
-"""Runs a temporary MariaDB server, for tests, demos and benchmarks."""
+"""Runs a temporary MariaDB or MySQL server, for tests, demos and benchmarks."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import os
 import shutil
 import signal
 import socket
+import subprocess
+import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
@@ -36,7 +38,7 @@ class MariaDbRecipe:
     stop_signal = signal.SIGTERM
 
     def __init__(self, directory: Path, port: int, durable: bool, settings: Mapping[str, str]) -> None:
-        self.binary, self.install = find()
+        self.binary, self.install = self._find()
         self.user = "root" if os.geteuid() == 0 else None
         self.socket = directory / "socket"
         self._directory = directory
@@ -52,6 +54,9 @@ class MariaDbRecipe:
             "innodb-flush-log-at-trx-commit": 1 if durable else 2,
             **settings,
         }
+
+    def _find(self) -> tuple[str, str]:
+        return find()
 
     def prepare(self, run: Callable[..., str]) -> None:
         run(
@@ -77,3 +82,42 @@ class MariaDbRecipe:
 
     def url(self, database: str = "") -> str:
         return f"mariadb://root@127.0.0.1:{self._port}/{database}"
+
+
+def find_mysql() -> str:
+    """The path of MySQL's server: on PATH, or in the folder "mysql" of the virtual environment.
+
+    Raises ServerNotInstalled.
+    """
+    own = Path(sys.prefix, "mysql")
+    for directory in (*os.get_exec_path(), "/usr/sbin", str(own / "bin")):
+        if server := shutil.which("mysqld", path=directory):
+            done = subprocess.run([server, "--version"], capture_output=True, text=True, check=False)
+            if done.returncode == 0 and "MariaDB" not in done.stdout:  # MariaDB installs a mysqld too
+                return server
+    get = f"put its mysqld on PATH, or run: micromamba create -p {own} -c conda-forge mysql-server=8.4"
+    raise ServerNotInstalled(f"no MySQL server was found ({get})", "MySQL")
+
+
+class MySqlRecipe(MariaDbRecipe):
+    """See MariaDbRecipe."""
+
+    def __init__(self, directory: Path, port: int, durable: bool, settings: Mapping[str, str]) -> None:
+        own = {"innodb-redo-log-capacity": "16M", "loose-mysqlx": "OFF", "performance-schema": "OFF"}
+        super().__init__(directory, port, durable, {**own, "secure-file-priv": "NULL", **settings})
+        del self._settings["innodb-log-file-size"]
+
+    def _find(self) -> tuple[str, str]:
+        server = find_mysql()
+        return server, server
+
+    def prepare(self, run: Callable[..., str]) -> None:
+        grants = self._directory / "grants.sql"
+        grants.write_text("CREATE USER root@'127.0.0.1';\nGRANT ALL ON *.* TO root@'127.0.0.1' WITH GRANT OPTION;\n")
+        run(
+            self.install, "--no-defaults", "--initialize-insecure", f"--datadir={self._directory / 'data'}",
+            f"--init-file={grants}", "--innodb-redo-log-capacity=16M", *self._as_user(),
+        )  # fmt: skip
+
+    def url(self, database: str = "") -> str:
+        return f"mysql://root@127.0.0.1:{self._port}/{database}"

@@ -227,7 +227,10 @@ class PostgreSql(Dialect):
         proof = _in_branch(text, f"{_DEFAULT_ROLE} AND {_DURABLE}")
         marker = f"INSERT INTO raftcoord.marks (gid) VALUES ({proof})" if marks else f"SELECT {proof}"
         try:
-            done = yield Statement(f"PREPARE TRANSACTION '{text}'", ahead=(*_DEFERRED, marker), replicated=True)
+            listed = f"SELECT 'PREPARE TRANSACTION' FROM pg_catalog.pg_prepared_xact() WHERE gid = '{text}'"
+            done = yield Statement(
+                f"PREPARE TRANSACTION '{text}'", ahead=(*_DEFERRED, marker), replicated=True, proof=listed
+            )
         except SqlError as error:
             raise _branch_error(error) from error.__cause__
         _check_tag("PREPARE TRANSACTION", done.tag)

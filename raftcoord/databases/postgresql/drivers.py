@@ -32,6 +32,7 @@ from raftcoord.databases.steps import (
     Result,
     SqlError,
     Statement,
+    text_of,
 )
 from raftcoord.databases.timeouts import CONNECT_S, shut_down, within
 from raftcoord.databases.urls import UNREADABLE, Url
@@ -50,6 +51,9 @@ _FATAL_ERROR: Final = 7
 """PGRES_FATAL_ERROR of ExecStatusType (libpq-fe.h)."""
 _ENDS: Final = re.compile(r"(COMMIT|ROLLBACK)$|PREPARE TRANSACTION ")
 """Statements after which no transaction is open."""
+_ENDS_PREPARED: Final = re.compile(r"(COMMIT|ROLLBACK) PREPARED '([^']+)'")
+_READY: Final = 1
+"""psycopg2's STATUS_READY: it has not begun a transaction."""
 _WAITING_FUNCTION: Final = "SyncRepWaitForLSN"
 """The source of the warning about a cancelled wait for a standby.
 
@@ -124,7 +128,9 @@ class _PostgreSqlBase(BaseSession):
     """For all drivers except asyncpg."""
 
     database = DATABASE
-    _switched = False
+    at_once = True
+    _given_autocommit: bool | None = None
+    """The connection's own mode, while this session has switched it."""
 
     def is_closed(self) -> bool:
         return bool(self.connection.closed)
@@ -161,26 +167,32 @@ class _PostgreSqlSyncSession(_PostgreSqlBase, DriverSession):
         ((pid,),) = self.execute(Statement("SELECT pg_backend_pid()", reads=True, outside=True)).rows
         return int(pid) != self.greeted_pid()
 
+    def enter(self) -> None:
+        if self.connection.autocommit:
+            self._switch(autocommit=False)
+
     def clean(self) -> None:
-        """Also if no transaction is open: after PREPARE TRANSACTION, some drivers think that there is one."""
-        if not self.connection.autocommit:
+        if not self.connection.autocommit and (self.is_in_transaction() or self.is_closed()):
             self.connection.rollback()
-        if self._switched:
-            self.connection.autocommit = self._switched = False
+        if self._given_autocommit is not None:
+            self.connection.autocommit, self._given_autocommit = self._given_autocommit, None
 
     def _step_outside(self, statement: Statement) -> None:
         if self._must_switch(statement):
-            self.connection.autocommit = self._switched = True
+            self._switch(autocommit=True)
+
+    def _switch(self, *, autocommit: bool) -> None:
+        if self._given_autocommit is None:
+            self._given_autocommit = not autocommit
+        self.connection.autocommit = autocommit
 
 
 class _Psycopg(_PostgreSqlBase):
     """For both kinds of psycopg 3."""
 
-    at_once = True
-
     def check_fit(self) -> None:
         """The status IDLE also means that the connection is open, so the other checks are rarely needed."""
-        if self.connection.pgconn.transaction_status != _IDLE or self.connection.autocommit:
+        if self.connection.pgconn.transaction_status != _IDLE:
             super().check_fit()
 
     def is_broken(self) -> bool:
@@ -313,8 +325,7 @@ class AsyncPsycopgSession(_Psycopg, AsyncDriverSession):
                 with self._watched(statement):
                     return _last_of(await conn.wait(psycopg.generators.execute(conn.pgconn)), conn)
             if self._must_switch(statement):
-                await self.connection.set_autocommit(True)
-                self._switched = True
+                await self._switch(autocommit=True)
             async with psycopg.AsyncCursor(conn, row_factory=psycopg.rows.tuple_row) as cursor:
                 await cursor.execute("; ".join((*statement.ahead, statement.sql)), prepare=False)
                 while cursor.nextset():
@@ -324,12 +335,21 @@ class AsyncPsycopgSession(_Psycopg, AsyncDriverSession):
         except psycopg.Error as error:
             raise _classified(error, error.sqlstate) from error
 
+    async def enter(self) -> None:
+        if self.connection.autocommit:
+            await self._switch(autocommit=False)
+
+    async def _switch(self, *, autocommit: bool) -> None:
+        if self._given_autocommit is None:
+            self._given_autocommit = not autocommit
+        await self.connection.set_autocommit(autocommit)
+
     async def clean(self) -> None:
-        if not self.connection.autocommit:
+        if not self.connection.autocommit and self.is_in_transaction():
             await self.connection.rollback()
-        if self._switched:
-            await self.connection.set_autocommit(False)
-            self._switched = False
+        if self._given_autocommit is not None:
+            await self.connection.set_autocommit(self._given_autocommit)
+            self._given_autocommit = None
 
     async def close(self) -> None:
         with contextlib.suppress(Exception):
@@ -339,7 +359,8 @@ class AsyncPsycopgSession(_Psycopg, AsyncDriverSession):
 class Psycopg2Session(_PostgreSqlSyncSession):
     """psycopg2.
 
-    It does not notice that PREPARE TRANSACTION ends the transaction, so it starts no other before ``clean``.
+    It does not detect that a statement has ended its transaction. Only ``rollback()`` resets it, and the server logs a
+    warning unless a transaction is open then. So an empty one is begun for it.
     """
 
     @classmethod
@@ -366,17 +387,15 @@ class Psycopg2Session(_PostgreSqlSyncSession):
         return bool(self.connection.closed != 1)
 
     def is_failed(self) -> bool:
-        import psycopg2.extensions
-
-        return bool(self.connection.info.transaction_status == psycopg2.extensions.TRANSACTION_STATUS_INERROR)
+        return bool(self.connection.get_transaction_status() == _IN_ERROR)
 
     def is_in_transaction(self) -> bool:
-        import psycopg2.extensions
+        return bool(self.connection.status != _READY or self.connection.get_transaction_status() != _IDLE)
 
-        return bool(self.connection.status != psycopg2.extensions.STATUS_READY)
-
-    def _must_switch(self, statement: Statement) -> bool:
-        return super()._must_switch(statement) and not self.is_in_transaction()
+    def clean(self) -> None:
+        if self.connection.status != _READY and self.connection.get_transaction_status() == _IDLE:
+            self._execute(Statement("BEGIN"))
+        super().clean()
 
     def execute(self, statement: Statement) -> Result:
         """psycopg2 shows only the severity and text of a notice, so any warning counts as that about the standby."""
@@ -398,12 +417,23 @@ class Psycopg2Session(_PostgreSqlSyncSession):
         import psycopg2
         import psycopg2.extensions
 
+        conn = self.connection
         try:
-            self._step_outside(statement)
-            with self.connection.cursor(cursor_factory=psycopg2.extensions.cursor) as cursor:
-                cursor.execute(statement.sql)
+            would_begin = self._must_switch(statement) and conn.status == _READY
+            if would_begin and (ending := _ENDS_PREPARED.fullmatch(statement.sql)):
+                (conn.tpc_commit if ending[1] == "COMMIT" else conn.tpc_rollback)(ending[2])
+                conn.rollback()  # sends nothing, and delivers the notices
+                return Result([], None, -1)
+            with conn.cursor(cursor_factory=psycopg2.extensions.cursor) as cursor:
+                if would_begin:  # autocommit would not prevent that inside `with connection:`
+                    cursor.execute("ROLLBACK")
+                after = ("BEGIN", statement.proof) if statement.proof and not conn.autocommit else ()
+                cursor.execute("; ".join((*statement.ahead, statement.sql, *after)))
                 rows = cursor.fetchall() if cursor.description else []
-                return Result(rows, _tag_of(cursor.statusmessage), cursor.rowcount)
+                if not after:
+                    return Result(rows, _tag_of(cursor.statusmessage), cursor.rowcount)
+            conn.rollback()
+            return Result([], text_of(rows[0][0]) if rows else None, -1)
         except psycopg2.Error as error:
             raise _classified(error, error.pgcode) from error
 
@@ -465,23 +495,28 @@ class Pg8000Session(_PostgreSqlSyncSession):
     def execute(self, statement: Statement) -> Result:
         import pg8000.dbapi
 
+        is_joined = bool(_ENDS.match(statement.sql))  # otherwise the rows matter, and pg8000 would merge them
+        for sql in () if is_joined else statement.ahead:
+            self.execute(Statement(sql))
         try:
             self._step_outside(statement)
             cursor = self.connection.cursor()
             try:
                 notices = self.connection.notices
                 newest = notices[-1] if notices else None
-                cursor.execute(statement.sql)
+                cursor.execute(
+                    "; ".join((*statement.ahead, statement.sql, statement.proof)) if is_joined else statement.sql
+                )
                 if statement.replicated:
                     received = takewhile(lambda notice: notice is not newest, reversed(notices))
                     if any(notice.get(b"R") == _WAITING_FUNCTION.encode() for notice in received):
                         raise _not_replicated()
-                if _ENDS.match(statement.sql) and self.is_in_transaction():
+                if is_joined and self.is_in_transaction():
                     raise ConnectionLost(
                         "an answer on this connection was never read, so later answers may belong to other statements"
                     )
                 rows = [tuple(row) for row in cursor.fetchall()] if cursor.description else []
-                return Result(rows, None, cursor.rowcount)
+                return Result(rows, text_of(rows[-1][0]) if statement.proof and rows else None, cursor.rowcount)
             finally:
                 cursor.close()
         except (pg8000.dbapi.Error, OSError) as error:
@@ -492,6 +527,7 @@ class AsyncpgSession(AsyncDriverSession):
     """asyncpg, with or without its pool."""
 
     database = DATABASE
+    at_once = True
     _transaction: Any = None
 
     def __init__(self, connection: Any, branch: Branch = NO_BRANCH) -> None:
@@ -528,6 +564,8 @@ class AsyncpgSession(AsyncDriverSession):
         self._check_held()
         try:
             if statement.reads:
+                if statement.ahead:
+                    await self.connection.execute("; ".join(statement.ahead))
                 rows = [tuple(row) for row in await self.connection.fetch(statement.sql)]
                 return Result(rows, None, len(rows))
             inner = self._inner
@@ -536,7 +574,7 @@ class AsyncpgSession(AsyncDriverSession):
                 if statement.replicated
                 else _UNWATCHED
             ):
-                status = await self.connection.execute(statement.sql)
+                status = await self.connection.execute("; ".join((*statement.ahead, statement.sql)))
         except NotReplicated:
             raise
         except Exception as error:
@@ -552,14 +590,24 @@ class AsyncpgSession(AsyncDriverSession):
             raise BranchEnded(POOLED)
 
     async def clean(self) -> None:
-        """End the transaction object, which still seems to be open. For the server this ROLLBACK has no effect."""
         transaction, self._transaction = self._transaction, None
-        if transaction is not None:
+        if transaction is not None and (self.is_closed() or not forget_ended_transaction(self._inner)):
             await transaction.rollback()
 
     async def close(self) -> None:
         with contextlib.suppress(Exception):
             self.connection.terminate()  # close() would wait for answers that may never come
+
+
+def forget_ended_transaction(connection: Any) -> bool:
+    """Drop asyncpg's transaction object if the server has ended the transaction. Returns whether it did.
+
+    Its ``rollback`` would cost a round trip, and the server would log a warning.
+    """
+    if connection.is_in_transaction() or not hasattr(connection, "_top_xact"):
+        return False
+    connection._top_xact = None
+    return True
 
 
 def _pg8000_code(error: Exception) -> str | None:

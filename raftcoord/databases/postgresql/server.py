@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import os
-import pwd
 import re
 import shutil
 import signal
@@ -15,7 +14,11 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
+from raftcoord._internal import portable
 from raftcoord.databases.database import ServerNotInstalled
+
+if portable.IS_UNIX:
+    import pwd
 
 DEBIAN = Path("/usr/lib/postgresql")
 """Debian installs all versions here, outside of PATH."""
@@ -47,7 +50,8 @@ def find() -> Path:
 class PostgreSqlRecipe:
     """See ServerRecipe. The superuser is postgres."""
 
-    stop_signal = signal.SIGQUIT  # "immediate": without a checkpoint, and it frees its shared memory
+    stop_signal = getattr(signal, "SIGQUIT", signal.SIGTERM)
+    """The immediate shutdown: without a checkpoint, and it frees its shared memory. Windows lacks the name."""
 
     def __init__(self, directory: Path, port: int, durable: bool, settings: Mapping[str, str]) -> None:
         self.bin = find()

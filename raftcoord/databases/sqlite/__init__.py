@@ -42,8 +42,17 @@ DATABASE: Final = Database(
             tops=("sqlite3", "_sqlite3"),
             sqlalchemy=("pysqlite",),
         ),
+        Driver(
+            "sqlite",
+            "aiosqlite",
+            "aiosqlite",
+            "raftcoord.databases.sqlite.threaded:AiosqliteSession",
+            _opened,
+            asynchronous=True,
+            class_name="Connection",
+            sqlalchemy=("aiosqlite",),
+        ),
     ),
     transient=TRANSIENT,
-    instead={"aiosqlite": "enlist a connection of sqlite3, which AsyncClient.transaction() takes too"},
     django="sqlite",
 )

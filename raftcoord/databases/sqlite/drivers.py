@@ -29,10 +29,12 @@ _EXTRA: Final = 3
 In journal mode DELETE, the default, SQLite commits by deleting the journal, and with FULL it does not sync the
 directory after that. So a power failure can bring the journal back, and SQLite then rolls the prepared branch back.
 """
+_FULL_SYNC: Final = "PRAGMA fullfsync = 1"
+"""On macOS, fsync does not flush the disk's cache."""
 _MODES: Final = {mode: mode for mode in ("ro", "rw", "rwc")}
 _BUSY_S: Final = 5.0
 """sqlite3's default for how long a statement waits for the file lock (s)."""
-_RESTORED: Final = ("synchronous", "recursive_triggers", "query_only")
+_RESTORED: Final = ("synchronous", "recursive_triggers", "query_only", "fullfsync")
 _LEGACY: Final = -1
 """sqlite3.LEGACY_TRANSACTION_CONTROL, new in Python 3.12."""
 _FILE_FAILED: Final = re.compile(r"SQLITE_IOERR|SQLITE_CORRUPT|SQLITE_NOTADB|SQLITE_CANTOPEN")
@@ -108,9 +110,6 @@ class SqliteSession(DriverSession):
         """isolation_level None, or autocommit=True."""
         return self.connection.isolation_level is None or getattr(self.connection, "autocommit", _LEGACY) is True
 
-    def leave_autocommit(self) -> None:
-        self.connection.isolation_level = ""
-
     def is_in_transaction(self) -> bool:
         return bool(self.connection.in_transaction)
 
@@ -133,6 +132,7 @@ class SqliteSession(DriverSession):
             settings = {name: self._setting(name) for name in _RESTORED}
             if settings["synchronous"] < _EXTRA:
                 self.execute(Statement(f"PRAGMA synchronous = {_EXTRA}"))
+            self.execute(Statement(_FULL_SYNC))
         finally:
             self.execute(Statement(f"PRAGMA busy_timeout = {wait_ms}"))
         self._before = (self.connection.isolation_level, settings)
@@ -170,7 +170,7 @@ class SqliteSession(DriverSession):
     def clean(self) -> None:
         self._end()
         if self.connection.in_transaction:
-            self.connection.rollback()
+            self.connection.execute("ROLLBACK")  # rollback() does nothing with autocommit=True
         if self._before is not None:
             isolation_level, settings = self._before
             self._before = None
@@ -236,6 +236,7 @@ def _open(path: str, mode: str = "rw", timeout_s: float = _BUSY_S) -> sqlite3.Co
     )
     try:
         made.execute(f"PRAGMA synchronous = {_EXTRA}")
+        made.execute(_FULL_SYNC)
     except sqlite3.Error:
         made.close()
         raise

@@ -25,6 +25,9 @@ from raftcoord.databases.steps import CannotPrepare, Finding, Statement, Steps
 REPLACES: Final = re.compile(r"\bREPLACE\b(?!\s*\()", re.IGNORECASE)
 """REPLACE as a conflict clause or statement, not the function replace()."""
 
+VIRTUAL_TABLES: Final = "SELECT name, sql FROM main.sqlite_master WHERE type = 'table' AND sql LIKE 'CREATE VIRTUAL%'"
+
+_BUILT_IN: Final = re.compile(r"\bUSING\s+\W?(fts[345]|fts5vocab|fts4aux|rtree|rtree_i32)\b", re.IGNORECASE)
 _IGNORES: Final = re.compile(r"\bRAISE\s*\(\s*IGNORE\b", re.IGNORECASE)
 _KEYS: Final = ", ".join(f"{side}{number}" for side in "on" for number in range(KEY_COLUMNS_MAX))
 _TABLES: Final = (
@@ -65,13 +68,19 @@ def check_usable() -> Steps[None]:
         )
     if (yield Statement("SELECT 1 FROM sqlite_temp_master LIMIT 1", reads=True)).rows:
         raise CannotPrepare("the connection has temporary tables, which no other program can finish; drop them")
-    virtual = yield Statement(
-        "SELECT name FROM sqlite_master WHERE type = 'table' AND sql LIKE 'CREATE VIRTUAL%'", reads=True
-    )
-    if virtual.rows:
-        raise CannotPrepare(
-            f"table {virtual.rows[0][0]!r} is virtual, and SQLite cannot freeze virtual tables; keep it in another file"
-        )
+    for name, sql in (yield Statement(VIRTUAL_TABLES, reads=True)).rows:
+        if not _BUILT_IN.search(sql):
+            raise CannotPrepare(
+                f"table {name!r} is virtual, and the resolver may not have its module; keep it in another file"
+            )
+
+
+def _virtual_and_shadow_tables() -> Steps[set[str]]:
+    """These get no triggers. The Recorder refuses to change them, so other writers cannot conflict with a branch."""
+    if not (yield Statement(VIRTUAL_TABLES, reads=True)).rows:
+        return set()
+    sql = "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type IN ('virtual', 'shadow')"
+    return {name for (name,) in (yield Statement(sql, reads=True)).rows}
 
 
 def create_tables() -> Steps[None]:
@@ -84,19 +93,20 @@ def create_tables() -> Steps[None]:
         "AND substr(t.name, 1, 7) <> 'sqlite_' AND substr(t.name, 1, 10) <> 'raftcoord_'",
         reads=True,
     )
+    skipped = yield from _virtual_and_shadow_tables()
     existing: dict[str, set[str]] = {}
     for table, trigger in found.rows:
         existing.setdefault(table, set()).update({trigger} - {None})
     for table, triggers in existing.items():
         wanted = {f"raftcoord_{kind}_{event}_{table}" for kind in ("freeze", "seen") for event in _EVENTS}
-        if triggers != wanted:
+        if triggers != wanted and table not in skipped:
             for stale in sorted(triggers):
                 yield Statement(f"DROP TRIGGER {quoted(stale)}")
             yield from _create_triggers(table)
-    yield from _keep_rowids()
+    yield from _keep_rowids(skipped)
 
 
-def _keep_rowids() -> Steps[None]:
+def _keep_rowids(skipped: set[str]) -> Steps[None]:
     """Keep VACUUM from changing rowids, by which a prepared branch finds its rows.
 
     It changes them in tables without a primary key and without an index. So those get an index, which contains no rows
@@ -110,7 +120,8 @@ def _keep_rowids() -> Steps[None]:
         reads=True,
     )
     for table, index in found.rows:
-        yield Statement(f"CREATE INDEX main.{quoted(index)} ON {quoted(table)} ((1)) WHERE 0")
+        if table not in skipped:
+            yield Statement(f"CREATE INDEX main.{quoted(index)} ON {quoted(table)} ((1)) WHERE 0")
 
 
 def show_all_changes() -> Steps[None]:

@@ -14,10 +14,11 @@ from __future__ import annotations
 import re
 import sqlite3
 from collections.abc import Iterable, Iterator
+from contextlib import closing
 from typing import Any, Final, Self
 
-from raftcoord.databases.sqlite.file import REPLACES
-from raftcoord.databases.steps import CannotPrepare
+from raftcoord.databases.sqlite.file import REPLACES, VIRTUAL_TABLES
+from raftcoord.databases.steps import CannotPrepare, text_of
 from raftcoord.errors import LocalProtocolError
 
 _BEFORE_FIRST_WORD: Final = re.compile(r"(?:\s|;|--[^\n]*(?:\n|$)|/\*.*?(?:\*/|$))*", re.DOTALL)
@@ -48,6 +49,9 @@ class Recorder:
         """
         self._unseen = False
         """There was a change that no trigger saw."""
+        self._has_virtual: bool | None = None
+        self._checked = ""
+        """The last statement that was found to change no virtual table."""
         self.row_factory = connection.row_factory
 
     @property
@@ -140,6 +144,7 @@ class Recorder:
                 "REPLACE in a file with triggers of your own",
                 "set PRAGMA recursive_triggers = ON before it is enlisted, or write ON CONFLICT ... DO UPDATE",
             )
+        self._refuse_virtual(sql, parameters)
         before = conn.total_changes
         try:
             real.execute(sql, parameters)
@@ -153,6 +158,23 @@ class Recorder:
         if to_savepoint:
             self._restart_count()
         return rows
+
+    def _refuse_virtual(self, sql: str, parameters: Any) -> None:
+        """Raise LocalProtocolError if the compiled statement, including its triggers, writes to a virtual table."""
+        if self._has_virtual is None:
+            self._has_virtual = self._read(VIRTUAL_TABLES) is not None
+        if not self._has_virtual or sql == self._checked:
+            return
+        version = self._read("PRAGMA schema_version")[0]  # a cached EXPLAIN is not compiled again for a new schema
+        with closing(self._connection.cursor()) as cursor:
+            cursor.row_factory = None
+            program = cursor.execute(f"EXPLAIN /* {version} */ {_from_first_word(sql)}", parameters).fetchall()
+        if any(text_of(row[1]) == "VUpdate" for row in program):
+            raise _refused(
+                "a statement or trigger that writes to a virtual table, such as an FTS5 index,",
+                "update that table after the commit, for example in a task",
+            )
+        self._checked = sql
 
     def _failed(self, changed: int, *, keeps_changes: bool) -> None:
         """Count a statement that failed. SQLite counts its changes, and has undone them unless it ``keeps_changes``."""

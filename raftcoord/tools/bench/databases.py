@@ -19,7 +19,7 @@ import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from time import perf_counter
 from typing import Final
 
@@ -29,7 +29,9 @@ from raftcoord.processes.commands import python
 from raftcoord.resolver.listing import cluster_of
 from raftcoord.tools.bench import transfer_process
 from raftcoord.tools.bench.measurement import BenchOptions, BenchReport, measured_on
-from raftcoord.tools.bench.transfer_process import ACCOUNTS, BRANCHES, COORDINATED, PLAIN
+from raftcoord.tools.bench.round_trips import CountingProxy
+from raftcoord.tools.bench.transfer_process import ACCOUNTS, COORDINATED, PLAIN
+from raftcoord.tools.bench.transferrers import BRANCHES, drivers_for
 from raftcoord.tools.bench.usage import CLIENTS, DATABASES, NODES, CpuMeter, node_pids, per_operation_us, used_between
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.tools.drills.client_history import percentile
@@ -42,8 +44,10 @@ KINDS: Final = {
     "postgresql": ("postgresql", "postgresql"),
     "mariadb": ("mariadb", "mariadb"),
     "mixed": ("postgresql", "mariadb"),
+    "mysql": ("mysql", "mysql"),
 }
 WARM_UP_S: Final = 0.5
+_COUNT_S: Final = 0.2
 _ROUND_S: Final = 1.0
 """About how long one kind runs until the other one continues (seconds)."""
 
@@ -85,14 +89,21 @@ class Compared:
     ratio_min: float
     ratio_max: float
     ratio_without_nodes: float = math.nan
+    driver: str = ""
+    round_trips: Mapping[str, float] = field(default_factory=dict)
+    """For each kind: the round trips of one branch, including the statements of the transfer."""
 
 
 def databases(options: BenchOptions, on_result: Callable[[Compared], None] = lambda compared: None) -> BenchReport:
     """Compare them; blocks. Raises ConfigError if a server or a driver is not installed."""
+    pairs = [pair for pair in options.pairs if drivers_for(options.driver, KINDS[pair])]
+    if len(pairs) < len(options.pairs) and options.pairs != BenchOptions().pairs:
+        served = [pair for pair, kinds in KINDS.items() if drivers_for(options.driver, kinds)]
+        raise ConfigError(f"the driver {options.driver} works only with --pairs {' or '.join(served)}")
 
     def compare_all(cluster: DrillCluster, stop: threading.Event) -> BenchReport:
         results = []
-        for pair in options.pairs:
+        for pair in pairs:
             with ExitStack() as stack:
                 banks = [
                     stack.enter_context(closing(Bank(kind, branch)))
@@ -100,8 +111,10 @@ def databases(options: BenchOptions, on_result: Callable[[Compared], None] = lam
                 ]
                 for bank in banks:  # as `raftcoord resource init` does; otherwise each transfer would look up the owner
                     bank.banks.belong_to(cluster_of(cluster.config))
+                round_trips = _round_trips(cluster, options.driver, banks)
                 for workers in options.workers:
-                    results.append(_compare(cluster, options, pair, workers, banks, stop))
+                    compared = _compare(cluster, options, pair, workers, banks, stop)
+                    results.append(replace(compared, driver=options.driver, round_trips=round_trips))
                     on_result(results[-1])
         return BenchReport("databases", options.nodes, tuple(results))
 
@@ -161,12 +174,22 @@ class Turn:
 
 
 class _Workers:
-    """The processes that transfer. ``threads``: of each."""
+    """The processes that transfer. ``threads``: of each. ``urls``: replace those of the banks."""
 
-    def __init__(self, cluster: DrillCluster, threads: Sequence[int], name: str, banks: Sequence[Bank]) -> None:
-        urls, self._processes = [bank.banks.url for bank in banks], list[subprocess.Popen[str]]()
+    def __init__(
+        self,
+        cluster: DrillCluster,
+        threads: Sequence[int],
+        name: str,
+        banks: Sequence[Bank],
+        driver: str,
+        urls: Sequence[str] = (),
+    ) -> None:
+        urls, self._processes = urls or [bank.banks.url for bank in banks], list[subprocess.Popen[str]]()
         for number, count in enumerate(threads):
-            command = python(transfer_process.__name__, str(cluster.config_path), str(count), f"{name}-{number}", *urls)
+            command = python(
+                transfer_process.__name__, str(cluster.config_path), str(count), f"{name}-{number}", driver, *urls
+            )
             pipe = subprocess.PIPE
             self._processes.append(
                 subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True, start_new_session=True)
@@ -208,6 +231,20 @@ class _Workers:
             process.communicate()
 
 
+def _round_trips(cluster: DrillCluster, driver: str, banks: Sequence[Bank]) -> dict[str, float]:
+    """See Compared. One worker counts them before the measurement, which the proxies would slow down."""
+    found = {}
+    with ExitStack() as stack:
+        proxies = [stack.enter_context(closing(CountingProxy(bank.banks.url))) for bank in banks]
+        worker = stack.enter_context(closing(_Workers(cluster, [1], "count", banks, driver, [p.url for p in proxies])))
+        for kind in (PLAIN, COORDINATED):
+            worker.measure(kind, _COUNT_S)  # the first transactions on a connection check the database
+            before = sum(proxy.round_trips for proxy in proxies)
+            branches = len(worker.measure(kind, _COUNT_S).took_ms) * len(proxies)
+            found[kind] = round((sum(proxy.round_trips for proxy in proxies) - before) / branches, 1)
+    return found
+
+
 def _compare(
     cluster: DrillCluster,
     options: BenchOptions,
@@ -221,7 +258,7 @@ def _compare(
     before = _counted(banks)
     measured: dict[str, list[Turn]] = {PLAIN: [], COORDINATED: []}
     ratios = []
-    with closing(_Workers(cluster, threads, f"{pair}-{workers}", banks)) as at_work:
+    with closing(_Workers(cluster, threads, f"{pair}-{workers}", banks, options.driver)) as at_work:
         counted = sum(len(at_work.measure(kind, WARM_UP_S).took_ms) for kind in measured)
         rounds = max(1, round(options.seconds / _ROUND_S / 2))
         for _ in range(rounds):

@@ -32,7 +32,7 @@ WORKERS_MAX: Final = 60
 SECONDS_MAX: Final = 3_600.0
 DELAY_MS_MAX: Final = 1_000.0
 RATE_MAX: Final = 100_000.0
-PAIRS: Final = ("postgresql", "mariadb", "mixed")
+PAIRS: Final = ("postgresql", "mariadb", "mixed", "mysql")
 WARM_UP_S: Final = 0.5
 PACE_S: Final = 0.005
 """How often a load with a fixed rate begins operations (seconds)."""
@@ -53,20 +53,22 @@ class BenchOptions:
     RATE_MAX; 0: as many as possible.
 
     Of databases: ``pairs``: of PAIRS; ``workers``: threads that transfer, one measurement for each number, 1 to
-    WORKERS_MAX; ``processes``: how many processes share the threads; 0: one for each core.
+    WORKERS_MAX; ``processes``: how many processes share the threads; 0: one for each core; ``driver``: its name, or
+    "sqlalchemy"; "": the first one of each database.
     """
 
     in_flight: tuple[int, ...] = (1, 64, 512)
     seconds: float = 5.0
     nodes: int = 3
     seed: int = 1
-    pairs: tuple[str, ...] = PAIRS
+    pairs: tuple[str, ...] = PAIRS[:3]
     workers: tuple[int, ...] = (1, 8, 32)
     processes: int = 0
     prefer: str = LEADER
     tls: bool = False
     delay_ms: float = 0.0
     rate_per_s: float = 0.0
+    driver: str = ""
 
     def __post_init__(self) -> None:
         for what, numbers, most in (

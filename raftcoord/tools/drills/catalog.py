@@ -244,7 +244,7 @@ _ALL: Final = (
         "Every order is paid exactly once in both databases, and no lock is left, although processes are killed.",
         run=transfers.run,
         takes=transfers.TAKES,
-        lacks=lack_of_databases,
+        lacks=lambda options: lack_of_databases(mysql=options.mysql),
     ),
     Drill(
         crash_matrix.NAME,

@@ -30,7 +30,7 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftcoord.client.synchronous import Client
-from raftcoord.databases.registry import DATABASES, named
+from raftcoord.databases.registry import DATABASES, VARIANTS, named
 from raftcoord.errors import RaftcoordError
 from raftcoord.tools import database_servers as servers
 from raftcoord.tools.drills import crash_program, programs
@@ -47,7 +47,7 @@ from raftcoord.tools.drills.trial import report_on
 from raftcoord.types import Branch, State, TxId
 
 NAME: Final = "databases-crash-matrix"
-TAKES: Final = frozenset(("pairs", "drivers", "few", "victims", "lanes"))
+TAKES: Final = frozenset(("pairs", "drivers", "few", "victims", "lanes", "mysql"))
 LANES: Final = 3
 OPENING_CENTS: Final = 1_000_000
 FOUNDED_S: Final = 30.0
@@ -115,9 +115,14 @@ def run(options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillR
     """Run the matrix; blocks. Databases and drivers that are not installed are listed as not tested."""
     began_s = time.monotonic()
     wanted = chosen(options.pairs, options.drivers)
+    if options.mysql:
+        wanted = [
+            DriverPair(*(replace(each, kind="mysql") if each.kind == "mariadb" else each for each in pair))
+            for pair in wanted
+        ]
     installed = [pair for pair in wanted if pair.first.installed and pair.second.installed]
-    absent = servers.missing()
-    missing = {each.name: absent[each.title] for each in DATABASES if each.title in absent}
+    absent = servers.missing(variants=options.mysql)
+    missing = {each.name: absent[each.title] for each in (*DATABASES, *VARIANTS) if each.title in absent}
     here = [pair for pair in installed if not {pair.first.kind, pair.second.kind} & missing.keys()]
     picked = covering(here) if options.few else here
     not_installed = {driver.name for pair in wanted for driver in pair if not driver.installed}

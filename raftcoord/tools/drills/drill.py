@@ -93,7 +93,7 @@ class Drill:
     nodes: int | None = None
     file: str = ""
     run: Callable[[DrillOptions, OnEvent], DrillReport] | None = None
-    lacks: Callable[[], str] = lambda: ""
+    lacks: Callable[[DrillOptions], str] = lambda options: ""
     takes: frozenset[str] = UNDER_LOAD
     nodes_min: int = 3
 
@@ -110,7 +110,7 @@ class Drill:
 
     def lack(self, options: DrillOptions) -> str:
         """Why it cannot run on this machine, or on the cluster of ``options``; "" if it can."""
-        if lacks := self.lacks() or next(filter(None, (fault.lacks() for fault in self.all_faults)), ""):
+        if lacks := self.lacks(options) or next(filter(None, (fault.lacks() for fault in self.all_faults)), ""):
             return lacks
         return "" if options.cluster is None else user_nodes.refusal(self.all_faults, options)
 

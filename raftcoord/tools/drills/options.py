@@ -33,6 +33,7 @@ FLAGS: Final = {
     "few": "--few",
     "victims": "--kill",
     "lanes": "--at-a-time",
+    "mysql": "--mysql",
 }
 """The options that not every drill takes, by their names on the command line."""
 
@@ -54,7 +55,7 @@ class DrillOptions:
 
     ``pairs``, ``drivers``: only these; ``few``: a few pairs of drivers that include all kinds and all drivers, and
     servers are killed only for the first; ``victims``: PROGRAM, SERVER or both; ``lanes``: programs at a time, 1
-    to LANES_MAX.
+    to LANES_MAX; ``mysql``: a MySQL server instead of MariaDB.
     """
 
     seed: int = 1
@@ -74,6 +75,7 @@ class DrillOptions:
     few: bool = False
     victims: tuple[str, ...] = ()
     lanes: int | None = None
+    mysql: bool = False
 
     def __post_init__(self) -> None:
         if self.nodes not in NODES:

@@ -6,6 +6,8 @@ depends on the machine.
 
 MariaDB sometimes answers OK to a commit from another session, and still keeps the branch, locked and not listed, until
 it is restarted. The resolver records that as damage, and says to restart the server. This drill does so, and counts it.
+
+With MySQL instead of MariaDB, that server is killed too, because some of its releases lose prepared branches.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ from raftcoord.tools.drills.faults.databases import (
     PayingPrograms,
     kill_program,
     kill_resolver,
+    kill_server,
     two_databases,
 )
 from raftcoord.tools.drills.faults.nodes import kill_node
@@ -43,7 +46,7 @@ from raftcoord.tools.drills.trial import Trial, run_trial
 from raftcoord.types import State
 
 NAME: Final = "databases-transfers"
-TAKES: Final = frozenset(("transfers", "workers", "orders", "duration_s"))
+TAKES: Final = frozenset(("transfers", "workers", "orders", "duration_s", "mysql"))
 TRANSFERS: Final = 2_000
 WORKERS: Final = 8
 LEFT: Final = 0.5
@@ -59,10 +62,10 @@ _ORDERS_PER_S_MAX: Final = 200
 """How many orders are generated for each second of a duration."""
 
 _SPARE_CENTS: Final = 1_000_000_00
-_ORDERS_PER_KILL: Final = {"program": (8, 80), "node": (16, 160), "resolver": (16, 160)}
+_ORDERS_PER_KILL: Final = {"program": (8, 80), "node": (16, 160), "resolver": (16, 160), "mysql": (50, 150)}
 """A kill follows after this many more orders, and not after a time, so that a slow machine makes progress as well."""
 
-_DOWN_S: Final = {"program": (0.0, 0.0), "node": (0.3, 1.5), "resolver": (0.3, 1.5)}
+_DOWN_S: Final = {"program": (0.0, 0.0), "node": (0.3, 1.5), "resolver": (0.3, 1.5), "mysql": (0.0, 0.0)}
 _LOOK_EVERY_S: Final = 1.0
 _CLIENTS: Final = 2
 
@@ -70,7 +73,7 @@ _CLIENTS: Final = 2
 def run(options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
     """Run it; blocks. ConfigError if a server is not installed."""
     orders = tuple(both_ways(orders_of(options)))
-    databases = two_databases(opening_for(orders, _SPARE_CENTS))
+    databases = two_databases(opening_for(orders, _SPARE_CENTS), "mysql" if options.mysql else "mariadb")
     plan = ClusterPlan(options.nodes, options.seed, databases=databases, clients=_CLIENTS)
     return run_trial(plan, on_event, lambda trial: _Transfers(trial, orders, options).run())
 
@@ -106,9 +109,10 @@ class _Transfers:
         work = f"{len(self._orders)} orders" if options.duration_s is None else f"orders for {options.duration_s:g} s"
         trial.event("start", f"{work}, {setting}")
         with trial.interruptible():
-            async with self._damage_repaired():
+            async with contextlib.nullcontext() if options.mysql else self._damage_repaired():
                 async with programs.at_work(), trial.showing_progress(), asyncio.TaskGroup() as group:
-                    kills = [group.create_task(self._keep_killing(victim)) for victim in _ORDERS_PER_KILL]
+                    victims = [each for each in _ORDERS_PER_KILL if each != "mysql" or options.mysql]
+                    kills = [group.create_task(self._keep_killing(victim)) for victim in victims]
                     began_s = trial.now_s()
                     await self._until_paid()
                     load_s = trial.now_s() - began_s
@@ -164,7 +168,11 @@ class _Transfers:
         trial, rng = self._trial, random.Random(f"{self._options.seed}-{victim}")
         await self._have_paid(rng.randint(1, _ORDERS_PER_KILL[victim][0]))
         while not self._is_over:
-            acts: dict[str, Act] = {"node": kill_node, "resolver": kill_resolver}
+            acts: dict[str, Act] = {
+                "node": kill_node,
+                "resolver": kill_resolver,
+                "mysql": partial(kill_server, "mysql"),
+            }
             if victim == "program":
                 acts[victim] = partial(kill_program, rng.choice(self._programs.all))
             await trial.strike(acts[victim], rng.uniform(*_DOWN_S[victim]), lambda: self._is_over)

@@ -39,18 +39,18 @@ ORDERS: Final = Branch("orders")
 """The resource in MariaDB: all other banks."""
 
 
-def two_databases(opening: Opening) -> Mapping[Branch, PlannedDatabase]:
-    """The home bank of ``opening`` in PostgreSQL, the others in MariaDB."""
+def two_databases(opening: Opening, second: str = "mariadb") -> Mapping[Branch, PlannedDatabase]:
+    """The home bank of ``opening`` in PostgreSQL, the others in the kind of server ``second``."""
     others = {bank: accounts for bank, accounts in opening.items() if bank != HOME_BANK}
     return {
         LEDGER: PlannedDatabase("postgresql", {HOME_BANK: opening[HOME_BANK]}),
-        ORDERS: PlannedDatabase("mariadb", others),
+        ORDERS: PlannedDatabase(second, others),
     }
 
 
-def lack_of_databases() -> str:
+def lack_of_databases(*, mysql: bool = False) -> str:
     """Which of the two servers and their drivers are not installed, and how to install them; "" if all are."""
-    absent = [*servers.missing().values()]
+    absent = [why for title, why in servers.missing(variants=mysql).items() if not (mysql and title == "MariaDB")]
     if not all(importlib.util.find_spec(driver) for driver in ("psycopg", "pymysql")):
         absent.append("the drivers psycopg and PyMySQL are not both installed (pip install 'raftcoord[databases]')")
     return "; ".join(absent)

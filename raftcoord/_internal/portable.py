@@ -1,0 +1,43 @@
+"""System calls that differ between Linux, macOS and Windows. On Windows, only the client is supported."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+from collections.abc import Callable
+from typing import Final
+
+from raftcoord.errors import ConfigError
+
+IS_UNIX: Final = hasattr(os, "fork")
+
+KEEPIDLE: Final = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"
+"""The name of the socket option for the idle time before the first probe. macOS has the second one."""
+
+
+def require_unix(what: str) -> None:
+    """Raise ConfigError on Windows."""
+    if not IS_UNIX:
+        raise ConfigError(
+            f"{what} does not run on Windows. Run it in WSL (wsl --install) or on a Linux server; a Windows program "
+            "can connect to those nodes with Client.from_config"
+        )
+
+
+def at_fork(**hooks: Callable[[], object]) -> None:
+    """``os.register_at_fork``, on systems that can fork."""
+    if IS_UNIX:
+        os.register_at_fork(**hooks)
+
+
+def sync(descriptor: int, *, data_only: bool = False) -> None:
+    """Return when the file is on disk. ``data_only``: its modification time need not be. Raises OSError."""
+    if sys.platform == "darwin":
+        import fcntl
+
+        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # fsync does not flush the disk's cache there
+    elif data_only:
+        os.fdatasync(descriptor)
+    else:
+        os.fsync(descriptor)

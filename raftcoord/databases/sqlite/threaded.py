@@ -1,0 +1,105 @@
+"""SQLite through aiosqlite: a SqliteSession that runs in the connection's thread.
+
+During a branch, the Recorder replaces the sqlite3 connection inside aiosqlite's, so the program keeps its own object.
+A cancelled protocol continues in the thread, and ``close`` runs after it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any, TypeVar
+
+from raftcoord.databases.session import AsyncDriverSession
+from raftcoord.databases.sqlite import DATABASE
+from raftcoord.databases.sqlite.drivers import SqliteSession
+from raftcoord.databases.steps import NeverSent, Result, Statement, Steps
+
+_T = TypeVar("_T")
+
+
+class AiosqliteSession(AsyncDriverSession):
+    """A connection of aiosqlite."""
+
+    database = DATABASE
+    freezes = True
+    overlaps = False
+    _must_check_work = False
+
+    @cached_property
+    def _inner(self) -> SqliteSession:
+        return SqliteSession(self.connection._conn, self.branch)
+
+    def is_closed(self) -> bool:
+        return self.connection._connection is None or not self.connection._running
+
+    def was_closed_here(self) -> bool:
+        return True
+
+    def is_autocommit(self) -> bool:
+        return self.connection.isolation_level is None
+
+    def is_in_transaction(self) -> bool:
+        return bool(self.connection.in_transaction)
+
+    def hang_up(self) -> None:
+        """A file cannot stop answering."""
+
+    def check_work(self) -> None:
+        """The check needs the thread, so it runs before the next statement."""
+        self._must_check_work = True
+
+    async def _in_thread(self, work: Callable[[], _T]) -> _T:
+        if self.is_closed():
+            raise NeverSent("the connection to the SQLite file was closed inside the block")
+        must_check, self._must_check_work = self._must_check_work, False
+
+        def checked() -> _T:
+            if must_check:
+                self._inner.check_work()
+            return work()
+
+        result: _T = await self.connection._execute(checked)
+        return result
+
+    async def enter(self) -> None:
+        self.lock_wait_s = await self._in_thread(lambda: self._inner.lock_wait_s)
+        await self._in_thread(self._inner.enter)
+        self.connection._connection = _InBranch(self._inner)
+
+    async def execute(self, statement: Statement) -> Result:
+        return await self._in_thread(lambda: self._inner.execute(statement))
+
+    async def run(self, steps: Steps[_T]) -> _T:
+        return await self._in_thread(lambda: self._inner.run(steps))
+
+    async def clean(self) -> None:
+        await self._in_thread(self._inner.clean)
+        self.connection._connection = self._inner.connection
+
+    async def close(self) -> None:
+        with contextlib.suppress(Exception):
+            await self.connection.close()
+
+
+class _InBranch:
+    """The Recorder, with the members that aiosqlite needs in addition."""
+
+    isolation_level = None
+
+    def __init__(self, session: SqliteSession) -> None:
+        self._session = session
+        self.close = session.close  # aiosqlite ends its thread even if this fails, which would leave the file locked
+        self.interrupt = session.connection.interrupt
+
+    @property
+    def row_factory(self) -> Any:
+        return self._session.given.row_factory
+
+    @row_factory.setter
+    def row_factory(self, factory: Any) -> None:
+        self._session.given.row_factory = self._session.connection.row_factory = factory
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._session.given, name)
