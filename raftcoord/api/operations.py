@@ -343,6 +343,12 @@ class CompleteRequest(NamedTuple):
     branches: Annotated[tuple[str, ...] | None, fields.optional(fields.BRANCHES)]
 
 
+class CompleteManyRequest(NamedTuple):
+    """Report that branches of several transactions have carried out their outcomes. One error refuses them all."""
+
+    branches: Annotated[BranchesByTxid, fields.BRANCHES_BY_TXID]
+
+
 class Listing(NamedTuple):
     """List transactions: the newest ``limit`` whose txid is below ``before``."""
 
@@ -497,6 +503,9 @@ WATCH: Final = Operation("watch", WatchRequest, WATCH_PAGE, _named("watch", _OBS
 IN_FLIGHT: Final = Operation("in_flight", InFlightRequest, WATCH_PAGE, _named("in_flight", _OBSERVER), reads=True)
 PAUSE_COMMITS: Final = Operation("pause_commits", PauseCommitsRequest, answers.PAUSED, _named("pause_commits", _CLIENT))
 COMPLETE: Final = Operation("complete", CompleteRequest, answers.DONE, _named("complete", _CLIENT, _RESOLVER))
+COMPLETE_MANY: Final = Operation(
+    "complete_many", CompleteManyRequest, answers.DONE, _named("complete_many", _CLIENT, _RESOLVER)
+)
 NODE: Final = Operation("node", EmptyRequest, answers.STATUS, _named("node", _OBSERVER), any_cluster=True, reads=True)
 TRANSACTIONS: Final = Operation("txns", Listing, answers.ROWS, _named("txns", _OBSERVER), as_map=True, reads=True)
 FINISHED: Final = Operation("finished", EmptyRequest, answers.FINISHED_SPAN, _named("finished", _OBSERVER), reads=True)
@@ -563,6 +572,7 @@ OPERATIONS: Final[tuple[Operation[Any, Any], ...]] = (
     IN_FLIGHT,
     PAUSE_COMMITS,
     COMPLETE,
+    COMPLETE_MANY,
     NODE,
     TRANSACTIONS,
     FINISHED,

@@ -57,7 +57,7 @@ from raftcoord.storage.write import Write
 
 MembersDone = Callable[[Members | RaftcoordError], None]
 
-STORE_DELAY: Final = 0.05
+STORE_DELAY: Final = 0.5
 """How long applied decisions may wait before they are stored in the ledger (s). The log on disk has them already."""
 
 STORE_DECISIONS: Final = 512

@@ -283,25 +283,36 @@ def record(
 
 def complete(applied: AppliedState, txid: TxId, branches: tuple[str, ...] | None) -> Query[None]:
     """Record that ``branches`` (None: all) have carried out the outcome. Does nothing if the decision was forgotten."""
-    if applied.ledger.decision(txid) is None:
+    return complete_many(applied, ((txid, branches),))
+
+
+def complete_many(applied: AppliedState, reports: tuple[tuple[TxId, tuple[str, ...] | None], ...]) -> Query[None]:
+    """``complete`` for several transactions, with one command. If one report is refused, none is recorded."""
+    if any(applied.ledger.decision(txid) is None for txid, _ in reports):
         yield from read_barrier("nothing was completed: this node could not confirm the decision in time; retry")
+    new = tuple((txid, found) for txid, branches in reports if (found := _outstanding(applied, txid, branches)))
+    if new:
+        try:
+            yield Propose(Complete(new))
+        except NotKnown:
+            why = "it is decided, but no majority has confirmed its completion in time; complete it again, that is safe"
+            raise InDoubt(new[0][0], why) from None
+
+
+def _outstanding(applied: AppliedState, txid: TxId, branches: tuple[str, ...] | None) -> tuple[str, ...]:
+    """Those of ``branches`` that are not recorded as complete yet."""
     decision = applied.ledger.decision(txid)
     if decision is None:
         if txid.ms >= applied.ledger.horizon_ms:
             why = f": {LOST_REASON}" if applied.ledger.in_gap(txid) else "; decide it first"
             raise LocalProtocolError(f"transaction {txid} is not decided, so nothing can be complete{why}")
-        return
-    for branch in sorted(branches or ()):
-        if not recorded_by_operator(decision, applied):
+        return ()
+    if branches is None or branches == decision.outstanding:
+        return decision.outstanding
+    if not recorded_by_operator(decision, applied):
+        for branch in sorted(branches):
             check_has_branch(decision, branch)
-    left = decision.outstanding
-    acknowledged = left if branches is None else tuple(branch for branch in left if branch in branches)
-    if acknowledged:
-        try:
-            yield Propose(Complete(((txid, acknowledged),)))
-        except NotKnown:
-            why = "it is decided, but no majority has confirmed its completion in time; complete it again, that is safe"
-            raise InDoubt(txid, why) from None
+    return tuple(branch for branch in decision.outstanding if branch in branches)
 
 
 # -- what is refused ----------------------------------------------------------------------------------------------

@@ -273,6 +273,13 @@ class RequestHandlers:
                 callers.check_own(caller, branch)
         self._ask(outcome_queries.complete(self._replica, request.txid, request.branches), answer)
 
+    def complete_many(self, request: operations.CompleteManyRequest, caller: Caller, answer: OnAnswer) -> None:
+        if caller.name:
+            for _, branches in request.branches:
+                for branch in branches:
+                    callers.check_own(caller, branch)
+        self._ask(outcome_queries.complete_many(self._replica, request.branches), answer)
+
     # -- damage ---------------------------------------------------------------------------------------------------
 
     def report_damage(self, request: operations.DamageReport, caller: Caller, answer: OnAnswer) -> None:

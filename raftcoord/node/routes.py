@@ -29,6 +29,7 @@ def add_routes(
     add(operations.RESOLVE, handlers.resolve)
     add(operations.RESOLVE_BRANCH, handlers.resolve_branch)
     add(operations.COMPLETE, handlers.complete)
+    add(operations.COMPLETE_MANY, handlers.complete_many)
     add(operations.PAUSE_COMMITS, pauses.ask)
     add(operations.NODE, handlers.describe)
     add(operations.TRANSACTIONS, handlers.list_transactions)

@@ -30,6 +30,7 @@ GIVEN: dict[str, tuple[tuple[Any, ...], list[Any]]] = {
     "watch": ((7, "01A2", 5000), [7, "01a2", 5000]),
     "in_flight": ((None, ["a", "b"]), [None, ["a", "b"]]),
     "pause_commits": (("a1" * 16, ["a", "b"]), ["a1" * 16, ["a", "b"]]),
+    "complete_many": (({TXID: ["a"]},), [[[bytes(TXID), ["a"]]]]),
     "complete": ((TXID, None), [bytes(TXID), None]),
     "node": ((), []),
     "txns": ((State.ABORTED, 7, TXID), [{"state": "aborted", "limit": 7, "before": bytes(TXID)}]),

@@ -38,6 +38,8 @@ def import_or_skip(name: str) -> Any:
 
 
 def _connector(bank: Bank, *, use_pure: bool) -> Any:
+    if not use_pure and not import_or_skip("mysql.connector").HAVE_CEXT:
+        pytest.skip("NOT TESTED: the C extension of mysql-connector, which cannot be loaded")
     return import_or_skip("mysql.connector").connect(database=bank.database, use_pure=use_pure, **my(bank))
 
 

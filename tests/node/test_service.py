@@ -276,6 +276,17 @@ async def test_a_participant_may_not_decide() -> None:
 # -- complete -----------------------------------------------------------------------------------------------------
 
 
+async def test_many_completions_are_one_command_or_none() -> None:
+    async with serving_one() as served:
+        client, txids = await Caller.of(served), [new_txid(), new_txid()]
+        for txid in txids:
+            await client.decide(txid, Verdict.COMMIT, "a", "b")
+        await client.refused("complete_many", [[bytes(txids[0]), ["a"]], [bytes(txids[1]), ["zebra"]]])
+        assert await client.ask("complete_many", [[bytes(txids[1]), ["b", "a"]], [bytes(txids[0]), ["b"]]]) is True
+        assert [served.decision(txid).outstanding for txid in txids] == [("a",), ()]
+        assert len(served.proposed(Complete)) == 1
+
+
 async def test_complete_names_branches_or_means_all() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()

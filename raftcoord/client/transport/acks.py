@@ -10,29 +10,65 @@ import contextlib
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final
 
 from raftcoord._internal.env import monotonic
-from raftcoord.api.operations import COMPLETE, CompleteRequest
+from raftcoord.api.operations import COMPLETE, COMPLETE_MANY
 from raftcoord.client.transport.blocking_link import spawn
 from raftcoord.client.transport.deadlines import TIMEOUT_S
 from raftcoord.client.transport.failover import PATIENCE_S
-from raftcoord.errors import RaftcoordError
-from raftcoord.rpc import codes
-from raftcoord.rpc.blocking import PendingCall, SharedConnection
-from raftcoord.rpc.codes import RpcError
+from raftcoord.client.transport.requests import RequestExecutor
+from raftcoord.errors import LocalProtocolError, RaftcoordError
+from raftcoord.limits import BRANCHES_SETTLED_MAX
 from raftcoord.types import TxId
 
-GATHER_S: Final = 0.05
+GATHER_S: Final = 0.1
 """How long the first report of a batch waits for others (s)."""
-
-BATCH_MAX: Final = 256
-"""Reports that are sent at a time. A node accepts 4,096 open requests on one connection."""
 
 CLOSE_S: Final = 1.0
 """How long closing a client waits for its reports (s)."""
 
-_Complete = Callable[[TxId, tuple[str, ...]], Coroutine[Any, Any, None]]
+IDLE_S: Final = 1.0
+"""How long the thread waits for more reports before it ends (s). To start one takes as long as half a request."""
+
+_AT_ONCE: Final = 8
+"""Batches that an asynchronous client sends before it waits for the answers."""
+
+Batch = dict[TxId, tuple[str, ...]]
+"""The committed branches of each transaction."""
+
+_Queue = deque[tuple[TxId, tuple[str, ...]]]
+
+
+async def send(executor: RequestExecutor, batch: Batch, seconds: float) -> None:
+    """Report ``batch`` within ``seconds``. Raises RaftcoordError if no node confirms it.
+
+    If a node refuses the batch, each report is sent alone: one of them may be wrong, or the node may be of release 0.2.
+    """
+    until = monotonic() + seconds
+    if len(batch) > 1:
+        with contextlib.suppress(LocalProtocolError):
+            await executor.ask(COMPLETE_MANY, (batch,), seconds)
+            return
+    for report in batch.items():
+        with contextlib.suppress(LocalProtocolError):
+            await executor.ask(COMPLETE, report, seconds)
+        if (seconds := until - monotonic()) <= 0:
+            return
+
+
+def _fill(batch: Batch, queue: _Queue) -> Batch:
+    """Move as many reports from ``queue`` to the empty ``batch`` as one request can hold."""
+    room = BRANCHES_SETTLED_MAX
+    with contextlib.suppress(IndexError):  # another thread may empty the queue
+        while True:
+            txid, branches = report = queue.popleft()
+            room -= len(branches)
+            if batch and (room < 0 or txid in batch):
+                queue.appendleft(report)
+                break
+            batch[txid] = branches
+    return batch
 
 
 class AsyncAckBatcher:
@@ -41,24 +77,25 @@ class AsyncAckBatcher:
     ``add`` may be called in any thread, the other methods in its event loop.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, complete: _Complete) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, complete: Callable[[Batch], Coroutine[Any, Any, None]]) -> None:
         self._loop = loop
         self._complete = complete
-        self._gathered: deque[tuple[TxId, tuple[str, ...]]] = deque()
+        self._gathered: _Queue = deque()
         self._due = False
-        self._closed = False
+        self._closing = self._closed = False
         self._timer: asyncio.TimerHandle | None = None
         self._reporting: asyncio.Task[None] | None = None
 
     def add(self, txid: TxId, branches: tuple[str, ...]) -> None:
         """Report that ``branches`` have committed."""
         self._gathered.append((txid, branches))
-        if not self._due:  # set false before the queue is emptied, so that nothing is left in it
+        if not self._due:  # set false before the queue is checked, so that nothing is left in it
             self._due = True
             self._loop.call_soon_threadsafe(self._wait)
 
     async def close(self) -> None:
         """Send the remaining reports now, for at most CLOSE_S."""
+        self._closing = True
         if self._timer is not None:
             self._timer.cancel()
         reporting = self._report()
@@ -75,70 +112,39 @@ class AsyncAckBatcher:
 
     def _report(self) -> asyncio.Task[None] | None:
         """Start the task that sends reports, unless it runs."""
-        if self._reporting is None and self._gathered and not self._closed:
+        if (self._reporting is None or self._reporting.done()) and not self._closed:
             self._reporting = self._loop.create_task(self._report_all(), name="complete")
             self._reporting.add_done_callback(self._reported)
         return self._reporting
 
     async def _report_all(self) -> None:
         while self._gathered:
-            self._due = False
-            batch = [self._gathered.popleft() for _ in range(min(len(self._gathered), BATCH_MAX))]
-            await asyncio.gather(*(self._report_one(*each) for each in batch))
+            batches = [_fill({}, self._gathered) for _ in range(_AT_ONCE)]
+            await asyncio.gather(*(self._report_batch(each) for each in batches if each))
+            if not batches[1] and not self._closing:  # no backlog, so let the next reports gather
+                return
 
-    async def _report_one(self, txid: TxId, branches: tuple[str, ...]) -> None:
-        with contextlib.suppress(RaftcoordError):  # the transaction stays open, and the resolver completes it
-            await self._complete(txid, branches)
+    async def _report_batch(self, batch: Batch) -> None:
+        with contextlib.suppress(RaftcoordError):  # the transactions stay open, and the resolver completes them
+            await self._complete(batch)
 
     def _reported(self, _task: asyncio.Task[None]) -> None:
-        self._reporting = None
-        self._report()
-
-
-# -- the synchronous client -------------------------------------------------------------------------------------------
-
-PIGGYBACKED_MAX: Final = 64
-"""Reports that are sent together with one request."""
-
-ANSWER_S: Final = 1.0
-"""A report without an answer is sent again after this time (s)."""
-
-IDLE_S: Final = 1.0
-"""How long the thread waits for more reports before it ends (s). To start one takes as long as half a request."""
-
-
-class Ack(NamedTuple):
-    """These branches have committed. The report is sent until ``until``, unless a node confirms it."""
-
-    txid: TxId
-    branches: tuple[str, ...]
-    until: float
-
-
-class Sent(NamedTuple):
-    """A report that was sent, and the deadline for its answer."""
-
-    conn: SharedConnection
-    call: PendingCall
-    until: float
-    ack: Ack
+        self._due = False
+        if self._gathered and not self._closing:
+            self._due = True
+            self._wait()
 
 
 class AckBatcher:
-    """The reports of one synchronous client. Any thread may call its methods.
+    """The reports of one synchronous client, which a thread sends. Any thread may call its methods.
 
-    They are sent together with the next request. If there is none for GATHER_S, a thread sends them. No method waits
-    for a lock, because a signal handler may close the client.
-
-    ``report(report, seconds)``: sends one as a request, and the others with it. ``listen(conn, seconds)``: reads from a
-    connection.
+    No method waits for a lock, because a signal handler may close the client. ``report(batch, seconds)`` sends a batch.
     """
 
-    def __init__(self, report: Callable[[Ack, float], None], listen: Callable[[SharedConnection, float], None]) -> None:
+    def __init__(self, report: Callable[[Batch, float], None]) -> None:
         self._report = report
-        self._listen = listen
-        self._gathered: deque[Ack] = deque()
-        self._sent: deque[Sent] = deque()
+        self._gathered: _Queue = deque()
+        self._unconfirmed: Batch = {}
         self._sending = threading.Lock()  # held by the thread that sends them
         self._open = threading.Lock()  # held until ``close``
         self._open.acquire()
@@ -146,29 +152,22 @@ class AckBatcher:
 
     def add(self, txid: TxId, branches: tuple[str, ...]) -> None:
         """Report that ``branches`` have committed."""
-        self._gathered.append(Ack(txid, branches, monotonic() + TIMEOUT_S))
+        self._gathered.append((txid, branches))
         if not self._sending.locked():
             asker = threading.get_ident()
             self._thread = spawn(lambda: self._send_until_idle(asker), "raftcoord complete")
 
-    def send_along(self, conn: SharedConnection) -> None:
-        """Add them to the next packet on ``conn``."""
-        if self._sent:
-            self._sort()
-        for _ in range(min(len(self._gathered), PIGGYBACKED_MAX)):
-            if ack := _first(self._gathered):
-                waiting = conn.put(COMPLETE.method, COMPLETE.encode(CompleteRequest(ack.txid, ack.branches)))
-                self._sent.append(Sent(conn, waiting, monotonic() + ANSWER_S, ack))
-
-    def close(self, *, may_wait: bool) -> None:
-        """Send the remaining reports now, for at most CLOSE_S.
-
-        Call it once. ``may_wait``: also wait for the answers.
-        """
+    def close(self) -> None:
+        """Send the remaining reports now, for at most CLOSE_S. Call it once."""
         self._open.release()
         until = monotonic() + CLOSE_S
-        while not self._is_done() and (left := until - monotonic()) > 0 and (self._gathered or may_wait):
-            self._push(max(left - PATIENCE_S, 0.001))
+        while (left := until - monotonic()) > 0:
+            batch = _fill({}, self._gathered)
+            if not batch:  # repeat the thread's request, which ends when the connections are closed
+                batch, self._unconfirmed = dict(self._unconfirmed), {}
+            if not batch:
+                return
+            self._report(batch, max(left - PATIENCE_S, 0.001))
 
     def join(self) -> None:
         """Wait for the end of the thread. The connections must be closed."""
@@ -176,59 +175,23 @@ class AckBatcher:
             self._thread.join(CLOSE_S)
 
     def _send_until_idle(self, asker: int) -> None:
-        """Send the reports that no request has taken along, until there are none for IDLE_S.
-
-        ``asker``: the thread that called ``add``.
-        """
-        idle_s = 0.0 if threading.get_ident() == asker else IDLE_S  # no thread could be started, and the program waits
-        while not self._is_done() and self._sending.acquire(blocking=False):
+        """Send the reports, until there are none for IDLE_S. ``asker``: the thread that called ``add``."""
+        is_inline = threading.get_ident() == asker  # no thread could be started, and the program waits
+        gather_s, idle_s = (0.0, 0.0) if is_inline else (GATHER_S, IDLE_S)
+        while self._gathered and self._sending.acquire(blocking=False):
             try:
-                ends_at = monotonic() + idle_s
-                while True:
-                    if self._is_done() and monotonic() >= ends_at:
-                        break
-                    if self._open.acquire(timeout=GATHER_S):
+                ends_at, has_backlog = 0.0, False
+                while self._gathered or monotonic() < ends_at:
+                    if self._open.acquire(timeout=0 if has_backlog else gather_s):
                         self._open.release()
                         return
-                    if not self._is_done():
-                        self._push(TIMEOUT_S)
+                    batch = _fill(self._unconfirmed, self._gathered)
+                    has_backlog = bool(self._gathered)
+                    if batch:
+                        try:
+                            self._report(batch, TIMEOUT_S)
+                        finally:
+                            self._unconfirmed = {}
                         ends_at = monotonic() + idle_s
             finally:
                 self._sending.release()
-
-    def _push(self, seconds: float) -> None:
-        """Send one and wait for its answer, or wait for the answers to earlier ones."""
-        if ack := _first(self._gathered):
-            self._report(ack, seconds)
-        elif sent := _first(self._sent):
-            self._sent.appendleft(sent)
-            self._listen(sent.conn, seconds)
-
-    def _is_done(self) -> bool:
-        self._sort()
-        return not self._gathered and not self._sent
-
-    def _sort(self) -> None:
-        """Remove the confirmed reports, and queue those that failed again."""
-        now = monotonic()
-        while sent := _first(self._sent):
-            reply, ack = sent.call.reply, sent.ack
-            if not sent.call.is_answered:
-                if now < sent.until:
-                    self._sent.appendleft(sent)
-                    return
-            elif not isinstance(reply, RpcError) or reply.code == codes.BAD_REQUEST:
-                continue
-            if now < ack.until:
-                self._gathered.append(ack)
-
-
-_D = TypeVar("_D", Ack, Sent)
-
-
-def _first(waiting: deque[_D]) -> _D | None:
-    """The first one, removed; None if there is none. Another thread may be faster than a check."""
-    try:
-        return waiting.popleft()
-    except IndexError:
-        return None

@@ -29,20 +29,15 @@ _T = TypeVar("_T")
 
 
 class BlockingLink(Link):
-    """Its coroutines block instead of suspending: see runtime.py.
-
-    ``send_along``: adds other requests before one is sent to a node of our cluster.
-    """
+    """Its coroutines block instead of suspending: see runtime.py."""
 
     def __init__(
         self,
         endpoint: NodeAddress,
         settings: ClientSettings,
         listener: LeaderListener | None,
-        send_along: Callable[[SharedConnection], None],
     ) -> None:
         super().__init__(endpoint, settings, listener)
-        self._send_along = send_along
         self._lock = threading.Lock()
         self._dialed: threading.Event | None = None
 
@@ -50,8 +45,6 @@ class BlockingLink(Link):
         self, conn: SharedConnection, method: str, params: tuple[Any, ...], until: float, mute_s: float = MUTE_S
     ) -> Any:
         """See Link."""
-        if conn is self.ready:
-            self._send_along(conn)
         reply = conn.wait(conn.put(method, params), until, mute_s)
         self.silent = reply is SILENT
         if conn.closed:

@@ -6,8 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
-from raftcoord.api.operations import COMPLETE
-from raftcoord.client.transport.acks import AsyncAckBatcher
+from raftcoord.client.transport.acks import AsyncAckBatcher, Batch, send
 from raftcoord.client.transport.async_link import AsyncLink
 from raftcoord.client.transport.cluster_requests import ClusterRequests, Request
 from raftcoord.client.transport.deadlines import TIMEOUT_S, Deadlines
@@ -76,8 +75,8 @@ class LoopRequests(ClusterRequests):
         """Report in the background that ``branches`` have committed."""
         self.acks.add(txid, branches)
 
-    async def _complete(self, txid: TxId, branches: tuple[str, ...]) -> None:
-        await self.executor().ask(COMPLETE, (txid, branches), TIMEOUT_S)
+    async def _complete(self, batch: Batch) -> None:
+        await send(self.executor(), batch, TIMEOUT_S)
 
     async def close(self) -> None:
         """Close the connections. Open requests end at once."""

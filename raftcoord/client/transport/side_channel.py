@@ -50,7 +50,7 @@ class SideChannel:
 
     def __init__(self, settings: ClientSettings, loop_nodes: Nodes) -> None:
         self._runtime = ThreadRuntime()
-        self._links = [BlockingLink(each, settings, None, lambda conn: None) for each in settings.endpoints]
+        self._links = [BlockingLink(each, settings, None) for each in settings.endpoints]
         own_nodes = Nodes(settings, random.Random())
         own_nodes.begin(self._links, self._runtime)
         self._nodes = loop_nodes if settings.is_simulated else own_nodes

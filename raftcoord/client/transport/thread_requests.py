@@ -13,8 +13,7 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from raftcoord._internal.env import monotonic
-from raftcoord.api.operations import COMPLETE
-from raftcoord.client.transport.acks import Ack, AckBatcher
+from raftcoord.client.transport.acks import AckBatcher, Batch, send
 from raftcoord.client.transport.background import BackgroundLoop
 from raftcoord.client.transport.blocking_link import BlockingLink, ThreadRuntime
 from raftcoord.client.transport.cluster_requests import ClusterRequests, Request
@@ -24,7 +23,6 @@ from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.transport.settings import ClientSettings
 from raftcoord.errors import LocalProtocolError, RaftcoordError
-from raftcoord.rpc.blocking import SharedConnection
 from raftcoord.types import TxId
 
 _T = TypeVar("_T")
@@ -47,12 +45,10 @@ class ThreadRequests(ClusterRequests):
         self._is_closed = False
         self._busy: set[int] = set()  # threads that use the shared connections
         self._poll_at = 0.0
-        self._acks = AckBatcher(self._send_ack, self._listen)
+        self._acks = AckBatcher(self._send_acks)
         self.nodes = Nodes(settings)
         self._leader_tracker = LeaderTracker(self.nodes) if settings.follows_leader else None
-        self._links = [
-            BlockingLink(each, settings, self._leader_tracker, self._acks.send_along) for each in settings.endpoints
-        ]
+        self._links = [BlockingLink(each, settings, self._leader_tracker) for each in settings.endpoints]
         self.nodes.begin(self._links, ThreadRuntime(self._mark_busy))
         self._executor = RequestExecutor(self.nodes, settings.new_txid)
 
@@ -76,15 +72,14 @@ class ThreadRequests(ClusterRequests):
             raise LocalProtocolError("the synchronous client is used from its own thread; use AsyncClient there")
 
     def complete_later(self, txid: TxId, branches: tuple[str, ...]) -> None:
-        """Report that ``branches`` have committed: with the next request, or soon if there is none."""
+        """Report in the background that ``branches`` have committed."""
         if not self._is_closed:
             self._acks.add(txid, branches)
 
     def stop(self) -> None:
         """Refuse new requests, and send the remaining acknowledgements. Call it once, before ``close``."""
         self._is_closed = True
-        # A signal handler may have stopped the thread that reads the answers.
-        self._acks.close(may_wait=threading.get_ident() not in self._busy)
+        self._acks.close()
 
     def close(self) -> None:
         """Close the connections. Open requests of other threads end at once."""
@@ -129,9 +124,6 @@ class ThreadRequests(ClusterRequests):
             if is_due or link is self.nodes.in_use:
                 link.notice()
 
-    def _listen(self, conn: SharedConnection, seconds: float) -> None:
-        self._mark_busy(lambda: conn.listen(seconds))
-
-    def _send_ack(self, ack: Ack, seconds: float) -> None:
-        with suppress(RaftcoordError):  # the transaction stays open, and the resolver completes it
-            run_now(self._execute(lambda executor: executor.ask(COMPLETE, (ack.txid, ack.branches), seconds)))
+    def _send_acks(self, batch: Batch, seconds: float) -> None:
+        with suppress(RaftcoordError):  # the transactions stay open, and the resolver completes them
+            run_now(self._execute(lambda executor: send(executor, batch, seconds)))

@@ -5,29 +5,29 @@ from __future__ import annotations
 import asyncio
 import threading
 
-from raftcoord.client.transport.acks import BATCH_MAX, AsyncAckBatcher
+from raftcoord.client.transport.acks import AsyncAckBatcher, Batch
 from raftcoord.errors import Unavailable
 from raftcoord.types import TxId
 from tests.support import memory
 
 
 class Node:
-    """Takes completions, ``awaited`` of them; ``open`` at once, at most ``open_max``."""
+    """Takes completions, ``awaited`` of them; ``open``: the batches without an answer."""
 
     def __init__(self, awaited: int = 1) -> None:
         self.all_taken = asyncio.Event()
         self._awaited = awaited
         self.taken: list[TxId] = []
-        self.open = self.open_max = 0
+        self.open = self.largest = 0
         self.answers = asyncio.Event()
         self.answers.set()
 
-    async def complete(self, txid: TxId, branches: tuple[str, ...]) -> None:
-        self.taken.append(txid)
+    async def complete(self, batch: Batch) -> None:
+        self.taken += batch
+        self.largest = max(self.largest, len(batch))
         if len(self.taken) == self._awaited:
             self.all_taken.set()
         self.open += 1
-        self.open_max = max(self.open, self.open_max)
         try:
             await asyncio.sleep(0)
             await self.answers.wait()
@@ -45,7 +45,7 @@ def run(scene: object) -> None:
 
 def test_acks_from_many_threads_are_batched() -> None:
     async def scene() -> None:
-        txids = [TxId.new() for _ in range(4 * BATCH_MAX)]
+        txids = [TxId.new() for _ in range(5000)]
         node = Node(len(txids))
         completing = AsyncAckBatcher(asyncio.get_running_loop(), node.complete)
 
@@ -58,7 +58,7 @@ def test_acks_from_many_threads_are_batched() -> None:
             thread.start()
         await node.all_taken.wait()
         assert sorted(node.taken) == sorted(txids)
-        assert 1 < node.open_max <= BATCH_MAX
+        assert 1 < node.largest <= 500
         for thread in threads:
             thread.join()
         await completing.close()
@@ -96,13 +96,13 @@ def test_failed_ack_does_not_block_later_acks() -> None:
         told: list[TxId] = []
         first, second = TxId.new(), TxId.new()
 
-        async def complete(txid: TxId, branches: tuple[str, ...]) -> None:
-            if txid == first:
+        async def complete(batch: Batch) -> None:
+            if first in batch:
                 raise Unavailable("no node")
-            told.append(txid)
+            told.extend(batch)
 
         completing = AsyncAckBatcher(asyncio.get_running_loop(), complete)
-        completing.add(first, ("a",))
+        completing.add(first, tuple(f"b{number}" for number in range(500)))
         completing.add(second, ("a",))
         await completing.close()
         assert told == [second]
@@ -114,8 +114,8 @@ def test_ack_added_after_a_batch_is_sent_too() -> None:
     async def scene() -> None:
         taken: asyncio.Queue[TxId] = asyncio.Queue()
 
-        async def complete(txid: TxId, branches: tuple[str, ...]) -> None:
-            taken.put_nowait(txid)
+        async def complete(batch: Batch) -> None:
+            taken.put_nowait(*batch)
 
         completing = AsyncAckBatcher(asyncio.get_running_loop(), complete)
         for _ in range(3):

@@ -1,4 +1,4 @@
-"""The synchronous client reports committed branches with its next request, or soon, or when it is closed."""
+"""The synchronous client reports committed branches in batches: soon, or when it is closed."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord import COMMIT, Client, TxId
+from raftcoord import Client, TxId
 from raftcoord.client.transport import acks
 from raftcoord.rpc.codes import RpcError
 from tests.client.scripted_node import HANG_UP, SILENCE, ScriptedNode, a_node, committed, in_turn, raw
@@ -20,10 +20,12 @@ FAR_S = 30.0
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """No thread reports anything by itself."""
     monkeypatch.setattr(acks, "GATHER_S", FAR_S)
+    monkeypatch.setattr(acks, "CLOSE_S", FAR_S)
 
 
 def reported(node: ScriptedNode) -> list[bytes]:
-    return [params[0] for method, params in node.asked if method == "complete"]
+    alone = [params[0] for method, params in node.asked if method == "complete"]
+    return alone + [txid for method, params in node.asked if method == "complete_many" for txid, _ in params[0]]
 
 
 def heard(node: ScriptedNode, awaited: int, answer: Any = True) -> Callable[[], bool]:
@@ -35,23 +37,22 @@ def heard(node: ScriptedNode, awaited: int, answer: Any = True) -> Callable[[], 
             all_heard.set()
         return answer(method, params) if callable(answer) else answer
 
-    node.answers |= {"decide": committed(), "complete": step}
+    node.answers |= {"decide": committed(), "complete": step, "complete_many": step}
     return lambda: all_heard.wait(FAR_S)
 
 
-def test_it_rides_with_the_next_request() -> None:
-    with a_node() as node, Client.from_addresses([node.address]) as client:
-        heard(node, 2)
-        client.decide(TxId.new(), COMMIT)
-        txids = [TxId.new() for _ in range(2)]
+def report_and_close(node: ScriptedNode, txids: list[TxId]) -> None:
+    with Client.from_addresses([node.address]) as client:
         for txid in txids:
             client._requests.complete_later(txid, ("a", "b"))
-        assert node.methods == ["decide"]
-        client.decide(TxId.new(), COMMIT)
-        assert node.methods == ["decide", "complete", "complete", "decide"]
-        assert reported(node) == list(map(raw, txids))
-        client.decide(TxId.new(), COMMIT)
-        assert len(reported(node)) == 2
+
+
+def test_batches_stay_within_the_limit_of_a_request() -> None:
+    txids = [TxId.new() for _ in range(600)]
+    with a_node() as node:
+        heard(node, len(txids))
+        report_and_close(node, txids)
+        assert (node.methods, reported(node)) == (["complete_many"] * 3, list(map(raw, txids)))
 
 
 def test_if_no_request_comes_it_is_reported_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,7 +98,7 @@ def test_closing_does_not_wait_for_a_node_that_is_silent(monkeypatch: pytest.Mon
         client._requests.complete_later(TxId.new(), ("a",))
         report, waited_s = client._requests._acks._report, []
 
-        def noted(done: acks.Ack, seconds: float) -> None:
+        def noted(done: acks.Batch, seconds: float) -> None:
             waited_s.append(seconds)
             report(done, seconds)
 
@@ -106,22 +107,20 @@ def test_closing_does_not_wait_for_a_node_that_is_silent(monkeypatch: pytest.Mon
         assert 0 < sum(waited_s) <= 0.1
 
 
-@pytest.mark.parametrize("first", [HANG_UP, RpcError("unavailable", "no leader")], ids=["hangs up", "unavailable"])
-def test_unconfirmed_ack_is_sent_again(first: object) -> None:
-    with a_node() as node, Client.from_addresses([node.address]) as client:
-        heard(node, 2, in_turn(first, True))
-        client.decide(TxId.new(), COMMIT)
-        txid = TxId.new()
-        client._requests.complete_later(txid, ("a",))
-        for _ in range(3):
-            client.decide(TxId.new(), COMMIT)
-        assert reported(node) == [raw(txid)] * 2
+@pytest.mark.parametrize(
+    "first",
+    [HANG_UP, RpcError("unavailable", "no leader"), RpcError("in_doubt", "no majority", {"txid": bytes(TxId.new())})],
+    ids=["hangs up", "unavailable", "in doubt"],
+)
+def test_unconfirmed_batch_is_sent_again(first: object) -> None:
+    with a_node() as node:
+        heard(node, 4, in_turn(first, True))
+        report_and_close(node, [TxId.new(), TxId.new()])
+        assert node.methods == ["complete_many"] * 2
 
 
-def test_refused_ack_is_not_sent_again() -> None:
-    with a_node() as node, Client.from_addresses([node.address]) as client:
-        heard(node, 1, RpcError("bad_request", "no such branch"))
-        client._requests.complete_later(TxId.new(), ("a",))
-        for _ in range(3):
-            client.decide(TxId.new(), COMMIT)
-        assert len(reported(node)) == 1
+def test_reports_of_a_refused_batch_are_sent_alone_and_once() -> None:
+    with a_node() as node:
+        heard(node, 4, RpcError("bad_request", "unknown method, or no such branch"))
+        report_and_close(node, [TxId.new(), TxId.new()])
+        assert node.methods == ["complete_many", "complete", "complete"]
