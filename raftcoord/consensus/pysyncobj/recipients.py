@@ -20,8 +20,8 @@ from typing import Any, Final
 
 NEVER: Final = float("inf")
 
-SILENCE_S: Final = 0.004
-"""How long an entry waits for the chosen followers alone, at least (s). A round on one machine takes 1 to 3 ms."""
+SILENCE_S: Final = 0.01
+"""How long an entry waits for the chosen followers alone, at least (s). A round on a busy machine takes 5 ms."""
 
 LACK_MAX: Final = 200
 """A follower that lacks more entries than this does not wait for a heartbeat. The log keeps thousands."""
