@@ -34,6 +34,8 @@ from raftcoord.types import Branch
 
 _CLIENT_ERRORS: Final = range(2000, 3000)
 """Errors of the client library, not of the server (MySQL reference manual, Client Error Message Reference)."""
+_GONE: Final = (2006, 2013, 2055)
+"""CR_SERVER_GONE_ERROR, CR_SERVER_LOST and CR_SERVER_LOST_EXTENDED."""
 _QUERY: Final = 3
 """COM_QUERY of the protocol."""
 _CLIENT_SSL: Final = 1 << 11
@@ -249,6 +251,10 @@ class MySqlClientSession(_MariaDbSyncSession):
             if files := _tls_files(tls):
                 given["ssl"] = files
         return MySQLdb.connect(**given, charset=CHARSET)
+
+    def is_closed(self) -> bool:
+        """``open`` stays true after the connection was lost."""
+        return not self.connection.open or self.connection.errno() in _GONE
 
     def _cursor(self) -> Any:
         from MySQLdb.cursors import Cursor
