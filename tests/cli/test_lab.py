@@ -67,6 +67,7 @@ def test_invalid_options_are_reported_before_anything_runs(
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.nightly
 def test_a_study_is_shown_to_people_and_programs_and_on_a_page(tmp_path: Path) -> None:
     """Seed 7: the coordinator of two-phase commit is lost after the votes."""
     path = tmp_path / "lab.html"
@@ -120,6 +121,7 @@ def test_a_protocol_that_waits_forever_is_ended_in_virtual_time() -> None:
     assert (course.end_s, course.cut_short) == (END_S, "")
 
 
+@pytest.mark.nightly
 def test_the_same_seed_is_the_same_run() -> None:
     first, again = (lab("replay", "raftcoord", "3") for _ in range(2))
     assert first.stdout == again.stdout

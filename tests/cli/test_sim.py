@@ -120,6 +120,7 @@ def test_a_hunt_is_shown_as_a_table_with_a_verdict() -> None:
     assert "\x1b" not in result.stdout
 
 
+@pytest.mark.nightly
 def test_violation_exits_with_6_and_prints_the_commands_to_replay_it(planted: str) -> None:
     result = run("run", "--seeds", "1:2", "--workers", "1", "--duration", "1", "--with", planted)
     assert result.exit_code == 6

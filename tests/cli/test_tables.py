@@ -118,7 +118,14 @@ def compared() -> PrintedTable:
         for roles in (("clients", "databases"), ("clients", "databases", "nodes"))
     )
     ratios = {"ratio": 0.8, "ratio_min": 0.7, "ratio_max": 0.9, "ratio_without_nodes": 0.95}
-    each = SimpleNamespace(pair="mixed", workers=32, plain=plain, coordinated=coordinated, **ratios)
+    each = SimpleNamespace(
+        pair="mixed",
+        workers=32,
+        plain=plain,
+        coordinated=coordinated,
+        round_trips={"plain": 5.0, "coordinated": 5.1},
+        **ratios,
+    )
     return bench._databases_table(SimpleNamespace(results=[each]))  # type: ignore[arg-type]
 
 

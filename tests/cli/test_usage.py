@@ -402,7 +402,7 @@ def test_a_database_that_cannot_prepare_is_exit_code_2(config: str, monkeypatch:
     for findings, code in (([lacks], 2), ([lacks._replace(fatal=False)], 0), ([], 0)):
         monkeypatch.setattr("raftcoord.resolver.listing.make_marks", lambda *_, shown=findings: (True, shown))
         result = run("resource", "init", "-c", config)
-        assert (result.exit_code, "no branch can be prepared in ledger" in result.stdout) == (code, code == 2)
+        assert (result.exit_code, "two-phase commit cannot be used in ledger" in result.stdout) == (code, code == 2)
 
 
 def test_a_full_disk_is_not_reported_as_a_bug() -> None:

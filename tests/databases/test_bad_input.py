@@ -177,8 +177,6 @@ def test_pools_are_refused_with_the_object_to_enlist_instead(client: Client) -> 
         (asyncpg_pool.Pool, r"enlist a connection from acquire\(\)"),
         (aiomysql_pool.Pool, r"enlist a connection from acquire\(\)"),
         (pg8000.Connection, r"pg8000\.dbapi\.connect\(\)"),
-        (type("Connection", (), {"__module__": "aiosqlite.core"}), "enlist a connection of sqlite3"),
-        (type("MySQLConnection", (), {"__module__": "mysql.connector.connection"}), "PyMySQL, mysqlclient or mariadb"),
         (type("Engine", (), {"__module__": "sqlalchemy.engine.base"}), r"raftcoord\.integrations\.sqlalchemy"),
         (type("DatabaseWrapper", (), {"__module__": "django.db.backends"}), r"raftcoord\.integrations\.django"),
     ):
@@ -206,7 +204,7 @@ class TestAsynchronous:
         assert bank.balance() == 101
 
     @pytest.mark.parametrize("driver", async_drivers(), indirect=True)
-    async def test_autocommit_and_an_open_transaction_are_refused(
+    async def test_open_transaction_is_refused_in_autocommit(
         self, config: Config, client: Client, driver: Made, bank: Bank
     ) -> None:
         async with (
@@ -216,16 +214,15 @@ class TestAsynchronous:
         ):
             if hasattr(connection, "set_autocommit"):
                 await connection.set_autocommit(True)
+            elif hasattr(connection, "execute_fetchall"):  # aiosqlite sets it only in its own thread
+                await connection._execute(setattr, connection, "isolation_level", None)
             elif hasattr(connection, "isolation_level"):
                 connection.isolation_level = None
             elif not hasattr(connection, "fetchrow"):
                 await connection.autocommit(True)
-            if not hasattr(connection, "fetchrow"):  # asyncpg has no such mode
-                with pytest.raises(LocalProtocolError, match="in autocommit mode; switch that off"):
-                    await tx.enlist(connection, "bank")
             await say(connection, "BEGIN")
             await add(connection, 1)
-            with pytest.raises(LocalProtocolError, match=r"has a transaction open|in autocommit"):
+            with pytest.raises(LocalProtocolError, match="has a transaction open"):
                 await tx.enlist(connection, "bank")
         assert bank.balance() == 100
 

@@ -71,7 +71,9 @@ def test_the_table_of_drivers_has_all_drivers_and_each_is_tested() -> None:
         if (same := [driver for driver in drivers if driver.called == name])
     }
     assert told == known
-    tried = {name.lower(): (YES[name in SYNC], YES[name in ASYNC]) for name in {*SYNC, *ASYNC}}
+    tried = {
+        name.lower(): (YES[name in SYNC], YES[name in ASYNC]) for name in {*SYNC, *ASYNC} - {"mysql-connector-pure"}
+    }
     assert tried == {name.lower(): kinds for name, kinds in known.items()}
     for row in rows:
         assert re.search(r"\d+\.\d+", row[1]), row

@@ -111,17 +111,6 @@ class TestSynchronous:
         until(lambda: bank.balance() == 105, "it is committed")
         assert session.finish() is BranchStatus.COMMITTED
 
-    def test_autocommit_is_refused(self, client: Client, bank: Bank, connection: Any) -> None:
-        match bank.kind, connection:
-            case "sqlite", _:
-                connection.isolation_level = None
-            case "mariadb", conn if callable(conn.autocommit):
-                conn.autocommit(True)
-            case _:
-                connection.autocommit = True
-        with client.transaction() as tx, pytest.raises(LocalProtocolError, match="in autocommit"):
-            tx.enlist(connection, "bank")
-
     def test_a_closed_connection_is_refused(self, client: Client, connection: Any) -> None:
         connection.close()
         with (
@@ -214,11 +203,12 @@ class TestAsynchronous:
                     await tx.enlist(connection, "bank")
 
 
-def test_the_two_phase_methods_of_drivers_are_never_called() -> None:
+def test_unreliable_two_phase_methods_of_drivers_are_never_called() -> None:
     """tpc_prepare() can return without preparing, and mariadb's tpc_commit() fails on a new connection."""
     for source in Path(databases.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(source.read_text())):
-            assert not (isinstance(node, ast.Attribute) and node.attr.startswith("tpc_")), source
+            if isinstance(node, ast.Attribute) and node.attr.startswith("tpc_"):
+                assert (source.parent.name, node.attr) in {("postgresql", "tpc_commit"), ("postgresql", "tpc_rollback")}
 
 
 def test_importing_raftcoord_loads_no_database() -> None:

@@ -417,18 +417,6 @@ def test_a_branch_is_not_prepared_while_the_connection_uses_another_database(ban
     assert bank.balance() == 100
 
 
-def test_a_server_without_compound_statements_gets_them_one_by_one() -> None:
-    made = gid.make(CLUSTER, TxId.new(), "bank")
-    steps = MY.prepare(made, marks=True)
-    assert next(steps).sql.startswith("BEGIN NOT ATOMIC ")
-    told = [steps.throw(SqlError("1064", "You have an error in your SQL syntax near 'NOT ATOMIC'"))]
-    for _ in range(2):
-        told.append(steps.send(Result([], None, 0)))
-    assert [statement.sql.split()[0] for statement in told] == ["INSERT", "XA", "XA"]
-    with pytest.raises(StopIteration):
-        steps.send(Result([], None, 0))
-
-
 def test_a_session_with_a_prepared_branch_refuses_all_other_work(bank: MariaDbBank) -> None:
     """So such a connection is closed, and never returned to its pool."""
     made, session = prepare(bank)

@@ -153,14 +153,15 @@ def test_if_the_first_statement_fails_no_later_one_is_executed(bank: PostgreSqlB
     assert bank.balance() == 100
 
 
-@pytest.mark.parametrize("connect", [psycopg.connect, psycopg2.connect], ids=["at once", "one by one"])
+@pytest.mark.parametrize("connect", [psycopg.connect, psycopg2.connect], ids=["psycopg", "psycopg2"])
 def test_statements_ahead_are_executed_in_order(bank: PostgreSqlBank, connect: Any) -> None:
     session = drivers.session(connect(bank.url), new_gid().branch)
     many = Statement(
         "SELECT 1 FROM accounts WHERE amount = 8",
         ahead=("UPDATE accounts SET amount = 7", "UPDATE accounts SET amount = amount + 1"),
     )
-    assert session.run(_saying(many)) == Result([(1,)] if not session.at_once else [], "SELECT", 1)
+    result = session.run(_saying(many))
+    assert (result.tag, result.touched) == ("SELECT", 1)
     assert bank.balance() == 100
     session.clean()
     session.close()

@@ -222,7 +222,6 @@ def test_a_branch_waits_for_another_writer_and_then_gets_an_error(client: Client
     [
         ("ATTACH ':memory:' AS side", "attached"),
         ("CREATE TEMP TABLE t (x)", "temporary"),
-        ("CREATE VIRTUAL TABLE f USING fts5(x)", "virtual"),
     ],
 )
 def test_a_file_that_cannot_be_frozen_is_refused_at_enlist(

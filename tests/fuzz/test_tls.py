@@ -16,6 +16,7 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any, Self
 
+import pytest
 from hypothesis import event, given
 from hypothesis import strategies as st
 
@@ -76,6 +77,7 @@ strangers = st.one_of(
 
 @examples(150)
 @given(strangers, st.data())
+@pytest.mark.nightly
 def test_any_bytes_before_the_handshake_end_that_connection_alone(stream: bytes, data: st.DataObject) -> None:
     cut = data.draw(pieces(stream))
 

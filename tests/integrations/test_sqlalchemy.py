@@ -423,8 +423,8 @@ def test_an_engine_that_cannot_be_attached_is_refused(engines: Any) -> None:
     with pytest.raises(LocalProtocolError, match=r"\[a-z0-9-\]|name"):
         attach(engines[0], "Ledger!")
     other = create_engine("sqlite://")
-    other.dialect.driver = "aiosqlite"
-    with pytest.raises(LocalProtocolError, match=r"sqlite\+aiosqlite cannot take part; the drivers are"):
+    other.dialect.driver = "pysqlcipher"
+    with pytest.raises(LocalProtocolError, match=r"sqlite\+pysqlcipher cannot take part; the drivers are"):
         attach(other, "cache")
 
 

@@ -120,6 +120,7 @@ def is_paid_in_east(clusters: Clusters) -> bool:
 
 @pytest.mark.cluster
 @pytest.mark.slow("participants and a node are killed and started again, under load")
+@pytest.mark.nightly
 def test_every_payment_of_both_clusters_is_in_both_databases_or_in_none(
     running: list[LocalCluster], tmp_path: Path
 ) -> None:

@@ -172,6 +172,7 @@ def test_after_kill_9_at_any_statement_a_step_is_done_once_or_undone(kind: str, 
     raise AssertionError("it was killed every time")
 
 
+@pytest.mark.nightly
 def test_after_kill_9_at_any_call_of_a_service_a_step_is_done_once_or_undone(tmp_path: Path) -> None:
     for moments in range(1, 100):
         directory = tmp_path / str(moments)

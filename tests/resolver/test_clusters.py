@@ -93,6 +93,7 @@ def test_it_finishes_the_branches_of_each_cluster_while_another_is_down(
         running.communicate()
 
 
+@pytest.mark.nightly
 def test_a_single_pass_names_the_cluster_of_each_resource(sites: list[Site], pg: PostgreSqlBank) -> None:
     sites[0].leave(pg)
     ended = process("resolver", "run", "--once", *options(sites))

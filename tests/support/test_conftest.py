@@ -51,6 +51,7 @@ def test_python_is_parsed_although_a_finalizer_formats_a_traceback() -> None:
     assert Garbage.formatted == 10
 
 
+@pytest.mark.nightly
 def test_a_test_that_hangs_prints_its_stack_and_ends_the_run(pytester: pytest.Pytester) -> None:
     """Also one that catches every exception, as the simulator does in its greenlets."""
     pytester.makepyfile(
@@ -69,6 +70,7 @@ def test_a_test_that_hangs_prints_its_stack_and_ends_the_run(pytester: pytest.Py
     result.stderr.fnmatch_lines(["Timeout (0:00:00.2*", "* in test_that_hangs"])
 
 
+@pytest.mark.nightly
 def test_the_nightly_tests_that_did_not_run_are_counted(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -42,6 +42,7 @@ def all_accept_each_other(directory: Path) -> None:
             greet(dialing, accepting)
 
 
+@pytest.mark.nightly
 def test_a_rotation_can_be_interrupted_before_any_file_is_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

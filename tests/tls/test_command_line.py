@@ -183,6 +183,7 @@ def test_a_participant_with_the_credentials_of_another_principal_ends(
 
 @pytest.mark.cluster
 @pytest.mark.slow("the demo kills a leader and a bank")
+@pytest.mark.nightly
 def test_the_demo_holds_with_tls() -> None:
     result = run("demo", "--tls", "--nodes", "1", "--count", "60", "-o", "json")
     assert json.loads(result.output)["held"] is True

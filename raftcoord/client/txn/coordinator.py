@@ -464,8 +464,7 @@ class ClientCoordinator:
 
     async def commit(self) -> None:
         """The block ended without an exception. Raises Aborted, InDoubt, or LocalProtocolError for a broken rule."""
-        await self._end(self._commit())
-        self.has_committed = True
+        await self._end(self._commit(), commits=True)
 
     async def resolved_as_committed(self) -> None:
         """After InDoubt. With ``wait="completed"``, wait until the resolver has committed the branches."""
@@ -480,7 +479,7 @@ class ClientCoordinator:
             self._waits_for_all = False
         await self._end(self._abandon(because))
 
-    async def _end(self, work: Coroutine[Any, Any, None]) -> None:
+    async def _end(self, work: Coroutine[Any, Any, None], *, commits: bool = False) -> None:
         """Run ``work``, then close the connections that are still open, and release the locks and the participants."""
         self.is_over = self._calls.is_closed = True
         try:
@@ -498,6 +497,7 @@ class ClientCoordinator:
                 raise
             await self._close_branches()
             await self._release()
+            self.has_committed = commits
         except (GeneratorExit, RaftcoordError):
             raise
         except BaseException as error:

@@ -484,7 +484,7 @@ def postgresql(**changed: Any) -> list[Finding]:
     return run(named("postgresql").checks.check(), dict(replies))
 
 
-UNSUPPORTED = "is MySQL, which raftcoord does not support"
+UNSUPPORTED = "is not supported"
 
 
 def mysql(more: dict[str, list[tuple[Any, ...]] | SqlError] | None = None, **changed: str) -> list[Finding]:
@@ -502,11 +502,9 @@ def mysql(more: dict[str, list[tuple[Any, ...]] | SqlError] | None = None, **cha
 @pytest.mark.parametrize(
     ("version", "log_bin"), [("8.0.36", "ON"), ("8.4.0", "OFF"), ("9.7.4", "ON"), ("5.7.44", "OFF")]
 )
-def test_mysql_is_reported_as_unsupported(version: str, log_bin: str) -> None:
-    found = list(mariadb._by_version(version, log_bin == "ON"))
-    (finding,) = [each for each in found if UNSUPPORTED in each.what]
-    assert not finding.fatal
-    assert ("lost prepared branches" in finding.what) is (log_bin == "ON")
+def test_only_mysql_from_9_7_is_reported_as_unsupported(version: str, log_bin: str) -> None:
+    found = mariadb._by_version(version, log_bin == "ON")
+    assert [each.fatal for each in found if UNSUPPORTED in each.what] == ([False] if version == "9.7.4" else [])
     for tried in ("10.11.19-MariaDB", "11.4.2-MariaDB-log"):
         assert not [each for each in mariadb._by_version(tried, True) if UNSUPPORTED in each.what]
 

@@ -127,7 +127,7 @@ def test_resource_init_in_a_server_that_prepares_nothing_exits_2_with_the_settin
     assert ended.code == 2, ended
     assert "max_prepared_transactions is 0" in ended.stdout
     assert "ALTER SYSTEM SET max_prepared_transactions" in ended.stdout
-    assert "no branch can be prepared in ledger until that is fixed" in ended.stdout
+    assert "two-phase commit cannot be used in ledger until that is fixed" in ended.stdout
 
 
 def test_missing_markers_are_an_error_until_they_are_created(unprepared: DatabaseServer) -> None:
@@ -395,13 +395,11 @@ def test_an_orphan_in_sqlite_freezes_the_file(tmp_path: Path, monkeypatch: pytes
     bank.close()
 
 
-def test_an_unsuitable_sqlite_file_is_an_error_with_advice(tmp_path: Path) -> None:
+def test_sqlite_file_with_a_virtual_table_is_no_error(tmp_path: Path) -> None:
     bank = SqliteBank(tmp_path / "bank.db")
     assert having(look(bank.url).rows, "set-up").verdict is Severity.OK
     bank.sql("CREATE VIRTUAL TABLE words USING fts5(text)")
-    row = having(look(bank.url).rows, "is virtual")
-    assert row.verdict is Severity.ERROR
-    assert row.fix == "keep it in another file"
+    assert [row for row in look(bank.url).rows if row.verdict is Severity.ERROR] == []
     assert having(look(bank.url).rows, "file system")
     bank.close()
 

@@ -66,7 +66,7 @@ def test_both_sides_are_equal_and_free_whatever_is_killed_wherever(
 @pytest.mark.cluster
 @pytest.mark.slow("five programs are killed, one at each point")
 def test_the_command_prints_a_table_and_a_verdict() -> None:
-    done = cli("crashes", "--pair", "sqlite-sqlite", "--nodes", "1", "--kill", "program")
+    done = cli("crashes", "--pair", "sqlite-sqlite", "--driver", "sqlite3", "--nodes", "1", "--kill", "program")
     assert done.exit_code == 0, done.output
     rows = [" ".join(line.split()) for line in done.output.splitlines()]
     assert any(row.startswith("sqlite-sqlite sqlite3 + sqlite3 program between commits") for row in rows), done.output
@@ -82,7 +82,7 @@ def test_without_a_resolver_locks_stay_and_the_matrix_is_broken(monkeypatch: pyt
     monkeypatch.setattr(LocalCluster, "start_resolver", lambda self: False)
     monkeypatch.setattr(crash_matrix, "FREE_TIMEOUT_S", 0.3)
     monkeypatch.setattr(crash_matrix, "Point", [Point.AFTER_DECISION])
-    report = run(DrillOptions(pairs=("sqlite-sqlite",), victims=(PROGRAM,), nodes=1, lanes=1))
+    report = run(DrillOptions(pairs=("sqlite-sqlite",), drivers=("sqlite3",), victims=(PROGRAM,), nodes=1, lanes=1))
     assert not report.held
     assert "still locked after 0.3 s" in report.verdict
     assert any("still prepared in sqlite-1-a" in each for each in report.more["wrong"])
@@ -160,11 +160,11 @@ def test_every_pair_and_every_driver_occurs() -> None:
     every = list(driver_pairs())
     assert {pair.kinds for pair in every} == {"-".join(pair) for pair in PAIRS}
     assert {driver.name for pair in every for driver in pair} == set(DRIVERS)
-    assert len(every) == len(set(every)) == 34
+    assert len(every) == len(set(every)) == 44
     few = covering(every)
     assert {pair.kinds for pair in few} == {pair.kinds for pair in every}
     assert {driver for pair in few for driver in pair} == set(chain.from_iterable(every))
-    assert len(few) < 12
+    assert len(few) < 14
 
 
 def test_a_program_uses_drivers_of_one_kind() -> None:

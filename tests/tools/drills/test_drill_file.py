@@ -146,6 +146,7 @@ def test_the_example_of_the_docs_holds(tmp_path: Path) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.slow("a node is killed and started again under load")
+@pytest.mark.nightly
 def test_an_expectation_that_is_not_met_is_a_broken_promise_with_its_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -127,6 +127,7 @@ def test_the_demo_pays_every_order_once_through_two_kills(temp: Path) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.slow("a drill is interrupted when all nodes are down")
+@pytest.mark.nightly
 def test_ctrl_c_heals_the_fault_audits_what_was_done_and_leaves_nothing_behind(temp: Path) -> None:
     """In a drill of several: the ones after it are not begun."""
     program = "from raftcoord_cli.main import main; main(['drill', 'run', 'kill-all', 'kill-leader', '--rate', '10'])"
@@ -183,6 +184,7 @@ def test_an_interrupted_drill_stops_all_that_it_has_started(temp: Path, number: 
 
 @pytest.mark.cluster
 @pytest.mark.slow("a cluster with its participants starts and ends")
+@pytest.mark.nightly
 def test_a_drill_that_fails_stops_all_and_names_the_files_that_it_keeps(temp: Path) -> None:
     started: list[int] = []
 

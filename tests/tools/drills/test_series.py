@@ -98,7 +98,11 @@ def test_invalid_arguments_are_refused_before_the_first_drill(
 @pytest.mark.usefixtures("done")
 def test_all_leaves_out_what_cannot_run_here_and_what_takes_long_and_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
     lacking = Drill(
-        "lacking", "", run=drill_of("x", []).run, takes=frozenset(), lacks=lambda: "no MariaDB server was found"
+        "lacking",
+        "",
+        run=drill_of("x", []).run,
+        takes=frozenset(),
+        lacks=lambda options: "no MariaDB server was found",
     )
     monkeypatch.setitem(DRILLS, "lacking", lacking)
     monkeypatch.setitem(

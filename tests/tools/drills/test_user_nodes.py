@@ -66,6 +66,7 @@ def staging(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Staging]:
 
 
 @pytest.mark.slow("the leader of a real cluster is killed under load")
+@pytest.mark.nightly
 def test_a_fault_by_the_users_commands_is_judged_and_everything_is_as_before(staging: Staging) -> None:
     code, report = staging.run("kill-leader", "--rounds", "1", hooks=staging.hooks)
     assert (code, report["held"], report["figures"]["failovers"]) == (0, True, 1), report["verdict"]

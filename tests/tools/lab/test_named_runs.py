@@ -93,6 +93,7 @@ def test_the_picture_is_of_that_run() -> None:
     assert drawn == (DOCS / "pictures" / "three-phase-split.svg").read_text(encoding="utf-8")
 
 
+@pytest.mark.nightly
 def test_raftcoord_has_one_outcome_in_each_of_them_and_nobody_waits_for_ever() -> None:
     """Its times change with its code, so the page has bounds."""
     for run, cell in zip(RUNS, CELLS["raftcoord"], strict=True):

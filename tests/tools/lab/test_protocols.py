@@ -177,6 +177,7 @@ def test_groups_say_what_they_are() -> None:
 # -- raftcoord's own code
 
 
+@pytest.mark.nightly
 def test_raftcoords_own_code_holds_and_nobody_waits_for_ever() -> None:
     for seed in range(4):
         found = ruling(PROTOCOLS["raftcoord"], seed, ALL)

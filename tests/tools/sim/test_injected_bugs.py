@@ -156,6 +156,7 @@ _held: set[tuple[Any, ...]] = set()
 
 
 @pytest.mark.parametrize("invariant", BUGS)
+@pytest.mark.nightly
 def test_each_invariant_finds_an_injected_bug_and_nothing_without_it(invariant: str) -> None:
     bug, faults, settings, first = BUGS[invariant]
     seeds = range(first, first + SEEDS)
@@ -171,6 +172,7 @@ def test_each_invariant_finds_an_injected_bug_and_nothing_without_it(invariant: 
     ("bug", "invariant"),
     [("together: all are told their proposal", "one outcome"), ("a quick disk is not waited for", "disk first")],
 )
+@pytest.mark.nightly
 def test_the_simulator_reaches_the_fast_paths(bug: str, invariant: str) -> None:
     """Decisions that are proposed together (node/decisions.py), and a sync in the event loop (consensus/host.py)."""
     assert invariant in (run(PLANTS[bug], seed, BUSY, ())[0] for seed in range(1, 1 + SEEDS))

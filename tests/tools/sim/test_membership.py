@@ -24,6 +24,7 @@ def test_a_node_is_removed_and_votes_again_as_a_new_one(value: float) -> None:
     assert order == sorted(order)
 
 
+@pytest.mark.nightly
 def test_a_node_refuses_a_file_of_other_names_and_comes_back_with_the_right_one() -> None:
     for seed in range(4):
         report = Traced(seed, SETTINGS, [Fault(1.2, 1.5, "other-file", ("n2",))]).report

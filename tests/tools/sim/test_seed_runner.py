@@ -45,6 +45,7 @@ def test_the_summary_is_the_same_whatever_the_number_of_workers_and_the_order(wo
 
 
 @pytest.mark.slow("another worker starts after each of the three")
+@pytest.mark.nightly
 def test_seed_that_hangs_dies_or_raises_fails_by_name_and_the_others_run() -> None:
     recipe = Recipe(duration_s=1.0, kinds=(), around="tests.tools.sim.seed_runner_hooks:misbehaving")
     summary = summary_of(hunt(recipe, range(2, 9), workers=1, seed_s_max=1.0))
@@ -59,6 +60,7 @@ def test_seed_that_hangs_dies_or_raises_fails_by_name_and_the_others_run() -> No
     assert multiprocessing.active_children() == []
 
 
+@pytest.mark.nightly
 def test_a_worker_that_is_killed_after_its_last_seed_spoils_nothing() -> None:
     assert summary_of(
         hunt(replace(SHORT, around="tests.tools.sim.seed_runner_hooks:killed_at_the_end"), range(2), workers=1)
@@ -66,6 +68,7 @@ def test_a_worker_that_is_killed_after_its_last_seed_spoils_nothing() -> None:
     assert multiprocessing.active_children() == []
 
 
+@pytest.mark.nightly
 def test_the_time_for_which_a_seed_waits_for_a_processor_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
     recipe = replace(SHORT, around="tests.tools.sim.seed_runner_hooks:slow")
     assert "took longer than 1 s" in summary_of(hunt(recipe, range(1), workers=1, seed_s_max=1.0)).verdict
@@ -78,6 +81,7 @@ def test_a_process_that_began_has_waited_for_a_processor() -> None:
     assert 0 < pool.queued_s(os.getpid()) < time.monotonic()
 
 
+@pytest.mark.nightly
 def test_closing_the_results_ends_the_workers() -> None:
     results = hunt(SHORT, range(10_000), workers=2)
     next(results)
@@ -86,6 +90,7 @@ def test_closing_the_results_ends_the_workers() -> None:
     assert multiprocessing.active_children() == []
 
 
+@pytest.mark.nightly
 def test_workers_end_when_their_parent_is_killed(tmp_path: Path) -> None:
     program = (
         "import multiprocessing, sys\n"
@@ -116,6 +121,7 @@ def runs(pid: int) -> bool:
     return not state.exists() or state.read_text().rpartition(")")[2].split()[0] != "Z"
 
 
+@pytest.mark.nightly
 def test_ctrl_c_is_for_the_parent_alone() -> None:
     results = hunt(SHORT, range(3), workers=1)
     first = next(results)

@@ -34,12 +34,14 @@ def case() -> Case:
     return explain(seed, PLANTED)
 
 
+@pytest.mark.nightly
 def test_a_planted_bug_is_found_and_takes_few_faults(case: Case) -> None:
     assert case.invariant
     assert case.drawn > 4
     assert len(case.plan) <= 4
 
 
+@pytest.mark.nightly
 def test_the_timeline_names_the_transaction_and_both_decisions(case: Case) -> None:
     assert case.txid
     assert case.timeline[-1].partition("BROKEN")[2].strip().startswith(f"{case.invariant}: ")
@@ -50,6 +52,7 @@ def test_the_timeline_names_the_transaction_and_both_decisions(case: Case) -> No
     assert all(str(fault) in told for fault in case.plan if fault.at < float(case.timeline[-1].split()[0]))
 
 
+@pytest.mark.nightly
 def test_shrunk_plan_read_back_gives_the_same_violation_and_digest(case: Case, tmp_path: Path) -> None:
     file = tmp_path / "plan.json"
     file.write_text(json.dumps(case.to_json()["plan"]))
@@ -65,11 +68,13 @@ def test_shrunk_plan_read_back_gives_the_same_violation_and_digest(case: Case, t
     assert report.digest == case.digest
 
 
+@pytest.mark.nightly
 def test_a_case_is_the_same_each_time(case: Case) -> None:
     again = explain(case.seed, PLANTED)
     assert again == case
 
 
+@pytest.mark.nightly
 def test_a_bound_on_the_runs_still_gives_a_plan_that_breaks_the_promise(case: Case) -> None:
     with seed_runner_hooks.overwriting():
         shrunk = shrink(case.seed, PLANTED.made(), runs_max=1)
