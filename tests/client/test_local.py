@@ -20,6 +20,7 @@ from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from tests.support.pages import block
 from tests.support.paths import ROOT
 from tests.support.shell import raftcoord
+from tests.support.until import until
 
 pytestmark = pytest.mark.cluster
 
@@ -114,17 +115,28 @@ def test_the_service_and_the_program_of_the_page_run_as_written(tmp_path: Path) 
 
 @pytest.mark.slow("it starts a node and a resolver, as a new user does")
 def test_the_quick_start_runs_as_written(tmp_path: Path) -> None:
-    (tmp_path / "order.py").write_text(block("python order.py"))
+    for name in ("books.py", "plain.py", "order.py"):
+        (tmp_path / name).write_text(block(f"python {name}"))
+    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
 
-    def order(*arguments: str) -> tuple[int, str]:
-        command = [sys.executable, "order.py", *arguments]
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-        return done.returncode, done.stdout + done.stderr
+    def run(line: str) -> subprocess.CompletedProcess[str]:
+        command, environment = ["bash", "-c", f"{line}\nexit $?"], {**os.environ, "PATH": path}
+        return subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
 
+    def follow(commands: str) -> str:
+        """Run each line, and return the output of the last one, which must match its comment."""
+        *lines, last = commands.splitlines()
+        for line in lines:
+            done = run(line)
+            assert done.returncode == (128 + 9 if line.endswith("# is killed") else 0), done.stderr
+        shown = last.partition("# prints: ")[2]
+        until(lambda: run(last).stdout == f"{shown}\n", shown)  # a busy machine delays the resolver
+        return shown
+
+    assert follow(block("sh crash without")) == "balance: 700 orders: 0"
     try:
-        assert order() == (0, "alice has 700\norders: 1\n")
-        assert order("crash") == (-9, "")
-        assert order() == (0, "alice has 400\norders: 2\n")
+        assert follow(block("sh crash with")) == "balance: 700 orders: 1"
+        assert "COMMITTED" in run(block("sh crash clean-up")).stdout
     finally:
         LocalCluster(Config.load(tmp_path / "raftcoord-data")).stop_all()
 
