@@ -200,10 +200,10 @@ for _ in $(seq 400); do [ "$(grep -c ' ready$' out)" = 2 ] && break; sleep 0.05;
 @pytest.mark.skipif(not RAFTCOORD.exists(), reason="the command raftcoord is not installed beside this Python")
 def test_the_commands_of_the_readme_run_as_written(tmp_path: Path) -> None:
     """The blocks run in bash, one after the other. The first one installs raftcoord. After the second, the test waits
-    until the nodes are ready.
+    until the nodes are ready. The drills of the last block have their own tests.
     """
     text = README.read_text()
-    _, start, use, end = blocks(text, "sh")
+    _, start, use, end, _ = blocks(text, "sh")
     assert "When both participants have printed `ready`:" in text
     again = use.partition("raftcoord status")[0]
     script = "set -em; exec > out 2> err\n" + start + READY + use + again + end + "wait\n"

@@ -9,8 +9,7 @@ from typing import Any, Final
 from tests.support.paths import ROOT
 
 README: Final = ROOT / "README.md"
-PAGES: Final = (README, *(page for page in sorted((ROOT / "docs").glob("*.md")) if not page.is_symlink()))
-"""Each once: a link is the former name of a page."""
+PAGES: Final = (README, *sorted((ROOT / "docs").glob("*.md")))
 
 
 def blocks(fence: str, first: str = "") -> list[str]:
