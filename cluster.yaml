@@ -9,7 +9,7 @@ data_dir: data
 # Three nodes tolerate the loss of one, five the loss of two. A new cluster must have an odd number of nodes.
 #   peer    the other nodes connect to this address
 #   client  clients and participants connect to this address
-#   http    optional: health checks, metrics and JSON, for local connections (pip install 'raftcoord[http]')
+#   http    optional: health checks, metrics and JSON, for local connections (needs the extra 'http')
 #   listen  optional: the host on which the node listens instead, such as 0.0.0.0 in a container
 nodes:
   - name: n1
@@ -44,5 +44,5 @@ allow_remote: false
 # programs left prepared. `raftcoord up` starts a resolver if there are resources. ${NAME} takes a value from the
 # environment, here and in any other line. Only the resolver reads the URLs, so nodes need no database passwords.
 #resources:
-#  - {name: ledger, url: "postgresql://app:${PG_PASSWORD}@127.0.0.1:5432/shop"}
+#  - {name: billing, url: "postgresql://app:${PG_PASSWORD}@127.0.0.1:5432/shop"}
 #  - {name: orders, url: "mariadb://app:${MY_PASSWORD}@127.0.0.1:3306/shop"}

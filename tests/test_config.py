@@ -488,5 +488,5 @@ def test_the_commented_resources_of_the_shipped_file_are_resources() -> None:
     assert marker
     lines = [line.removeprefix("#") for line in (marker + tail).splitlines()]
     config = Config.parse(head + "\n".join(lines), "cluster.yaml", {})
-    assert [resource.name for resource in config.resources] == ["ledger", "orders"]
+    assert [resource.name for resource in config.resources] == ["billing", "orders"]
     assert all(resource.url({"PG_PASSWORD": "a", "MY_PASSWORD": "b"}) for resource in config.resources)

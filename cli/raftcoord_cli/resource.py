@@ -39,7 +39,7 @@ def resource() -> None:
 @click.argument("name", required=False, shell_complete=complete_resource)
 @with_cluster
 def init(name: str | None, config: Config, output: Output) -> int:
-    """Create the table of markers in resource NAME, or in all resources.
+    """Create the marker table in resource NAME, or in all resources.
 
     The table proves which branches were committed. It also names its cluster and resource, so that a connection to
     another database is refused. An existing table is not changed.
@@ -67,8 +67,8 @@ def init(name: str | None, config: Config, output: Output) -> int:
             code = max(code, USAGE if isinstance(error, ConfigError) else UNAVAILABLE)
             continue
         rows.append({"name": each.name, "named": is_named, "findings": [finding._asdict() for finding in findings]})
-        whose = "with its name" if is_named else "the resolver will write its name into it, because no node answers yet"
-        lines.append(f"{each.name} ({each.shown()}): the table of markers exists, {whose}")
+        later = "" if is_named else "; the resolver registers the database when the cluster is running"
+        lines.append(f"{each.name} ({each.shown()}): the marker table is ready{later}")
         lines += [click.style(f"  {finding.what}: {finding.fix}", fg="yellow") for finding in findings]
         unfit += [each.name] * any(finding.fatal for finding in findings)
     if unfit:

@@ -323,7 +323,7 @@ def http_port(node: Node, config: Config, trust: Trust | None = None) -> HttpPor
     except ImportError as error:
         raise ConfigError(
             f"cluster.yaml gives node {node.config.name} an HTTP port, which needs the missing package "
-            f"{error.name}: pip install 'raftcoord[http]', or remove 'http:'"
+            f"{error.name}: pip install starlette uvicorn prometheus-client, or remove 'http:'"
         ) from None
     # The client needs its own keyring. It reloads changed files by itself. With a shared keyring, the node would not
     # notice which certificates were revoked.

@@ -64,7 +64,7 @@ class RedisStream:
         try:
             import redis
         except ImportError:
-            raise ConfigError("the client of Redis is not installed: pip install 'raftcoord[redis]'") from None
+            raise ConfigError("the client of Redis is not installed: pip install redis") from None
         self._error: Any = redis.RedisError
         options = {"socket_timeout": _REDIS_TIMEOUT_S, "socket_connect_timeout": _REDIS_TIMEOUT_S}
         try:

@@ -29,8 +29,8 @@ for a broker that reads nothing.
 """
 
 
-def _missing(broker: str, extra: str) -> ConfigError:
-    return ConfigError(f"the client of {broker} is not installed: pip install 'raftcoord[{extra}]'")
+def _missing(broker: str, package: str) -> ConfigError:
+    return ConfigError(f"the client of {broker} is not installed: pip install {package}")
 
 
 class KafkaTopic:
@@ -44,7 +44,7 @@ class KafkaTopic:
         try:
             import confluent_kafka
         except ImportError:
-            raise _missing("Kafka", "kafka") from None
+            raise _missing("Kafka", "confluent-kafka") from None
         self._kafka: Any = confluent_kafka
         parts = urlsplit(url)
         user, _, servers = parts.netloc.rpartition("@")
@@ -202,7 +202,7 @@ class RabbitMqExchange(_AsyncAdapter):
         try:
             import aio_pika
         except ImportError:
-            raise _missing(self._broker, "rabbitmq") from None
+            raise _missing(self._broker, "aio-pika") from None
         self._pika: Any = aio_pika
         parts = urlsplit(url)
         parameters = dict(parse_qsl(parts.query))
@@ -263,7 +263,7 @@ class NatsSubject(_AsyncAdapter):
         try:
             import nats
         except ImportError:
-            raise _missing(self._broker, "nats") from None
+            raise _missing(self._broker, "nats-py") from None
         self._nats: Any = nats
         parts = urlsplit(url)
         self._subject = unquote(parts.path.strip("/"))

@@ -79,7 +79,7 @@ def serve(
 
     ``on_ready`` gets ``ready_line`` when the first node of a cluster has accepted the participant.
 
-    ``metrics``: the address of a port for Prometheus; needs ``pip install 'raftcoord[http]'``.
+    ``metrics``: the address of a port for Prometheus; needs the extra ``http``.
 
     An error is printed to stderr and ends the process (SystemExit). The exit code is 2 for a mistake in the setup, such
     as the state of another cluster, else 1. Exceptions of the participant's ``run`` that are not a

@@ -27,7 +27,7 @@ def _authorities() -> type[Authority]:
     try:
         from raftcoord.tls.authority import Authority
     except ImportError as error:
-        raise ConfigError(f"to issue certificates {error.name} is needed: pip install 'raftcoord[tls]'") from None
+        raise ConfigError(f"issuing certificates needs {error.name}: pip install cryptography") from None
     return Authority
 
 

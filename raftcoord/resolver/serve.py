@@ -46,7 +46,7 @@ def serve(
 
     ``on_ready`` gets a line for each cluster that says that its resolver runs, in the order of ``config``.
 
-    ``metrics``: the address to serve Prometheus metrics on; this needs ``pip install 'raftcoord[http]'``.
+    ``metrics``: the address to serve Prometheus metrics on; this needs the extra ``http``.
 
     Raises ConfigError if a cluster has no resources, or if one cannot be used.
     """

@@ -30,7 +30,7 @@ try:
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
     from prometheus_client.registry import Collector
 except ImportError:
-    raise ConfigError("metrics need another package: pip install 'raftcoord[http]'") from None
+    raise ConfigError("metrics need another package: pip install prometheus-client") from None
 
 log: Final = logging.getLogger("raftcoord.metrics")
 

@@ -40,7 +40,7 @@ def context_of(txid: TxId) -> Any:
         from opentelemetry import trace
         from opentelemetry.context import Context
     except ImportError:
-        raise ConfigError("OpenTelemetry is not installed: pip install 'raftcoord[otel]'") from None
+        raise ConfigError("OpenTelemetry is not installed: pip install opentelemetry-api") from None
 
     return trace.set_span_in_context(trace.NonRecordingSpan(_span_context(txid)), Context())
 

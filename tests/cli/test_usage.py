@@ -389,7 +389,7 @@ def test_resource_init_continues_after_a_resource_that_fails(config: str, monkey
     assert result.exit_code == 5
     lines = result.stdout.splitlines()
     assert lines[:2] == ["resource ledger refuses", "resource orders refuses"]
-    assert lines[2].startswith("audit (sqlite /nowhere/audit.db): the table of markers exists")
+    assert lines[2].startswith("audit (sqlite /nowhere/audit.db): the marker table is ready")
     rows = json.loads(run("resource", "init", "-c", config, "-o", "json").stdout)["resources"]
     assert [row.get("error") for row in rows] == ["resource ledger refuses", "resource orders refuses", None]
 

@@ -117,7 +117,7 @@ def test_another_database_of_the_server_without_a_table_of_markers_is_refused(
             tx.enlist(bank.connect(), "ledger")
 
     with pytest.raises(
-        ConfigError, match=r"no table of markers.*connect to the right database.*raftcoord resource init ledger"
+        ConfigError, match=r"no marker table.*connect to the right database.*raftcoord resource init ledger"
     ):
         block()
     bank.close()

@@ -54,7 +54,7 @@ def look_for_trouble(address: str) -> None:
         assert "unreachable" in page.value("document.querySelector('#parts').textContent")
         assert page.value("document.querySelector('#sentence').textContent") == "There are problems."
         SEEN.set()
-        page.until("document.querySelector('#sentence').textContent === 'All is well.'")
+        page.until("document.querySelector('#sentence').textContent === 'The cluster is healthy.'")
         assert page.errors == []
 
 

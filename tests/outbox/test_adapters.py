@@ -204,5 +204,5 @@ def test_rediss_checks_the_host_in_the_certificate(tmp_path: Path, host: str, op
 
 def test_without_the_client_of_redis_the_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "redis", None)
-    with pytest.raises(ConfigError, match=r"pip install 'raftcoord\[redis\]'"):
+    with pytest.raises(ConfigError, match="pip install redis"):
         RedisStream("redis://127.0.0.1/0")

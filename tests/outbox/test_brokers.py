@@ -220,13 +220,13 @@ def test_a_kafka_client_is_replaced_after_a_fatal_error(monkeypatch: pytest.Monk
 
 
 def test_a_target_without_its_client_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    for scheme, module, extra in (
-        ("kafka", "confluent_kafka", "kafka"),
-        ("amqp", "aio_pika", "rabbitmq"),
-        ("nats", "nats", "nats"),
+    for scheme, module, package in (
+        ("kafka", "confluent_kafka", "confluent-kafka"),
+        ("amqp", "aio_pika", "aio-pika"),
+        ("nats", "nats", "nats-py"),
     ):
         monkeypatch.setitem(__import__("sys").modules, module, None)
-        with pytest.raises(ConfigError, match=rf"raftcoord\[{extra}\]"):
+        with pytest.raises(ConfigError, match=f"pip install {package}"):
             adapter_for(f"{scheme}://127.0.0.1:1/x", b"", CONFIG)
 
 

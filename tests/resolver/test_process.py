@@ -140,7 +140,7 @@ def test_the_resolver_shows_no_credentials_in_its_arguments_or_its_log(shop: Sho
 
 def test_resource_init_and_ls(shop: Shop) -> None:
     assert [each["name"] for each in shop.json("resource", "init")["resources"]] == ["ledger", "orders"]
-    assert "the table of markers exists, with its name" in shop.run("resource", "init", "ledger")[1]
+    assert "the marker table is ready\n" in shop.run("resource", "init", "ledger")[1]
     refused = shop.json("resource", "init", "stock", code=2)["error"]["message"]
     assert "its resources are ledger, orders" in refused
     foreign = leave(shop.pg, gids.make(OTHER_CLUSTER, TxId.new(), "ledger"), 0)

@@ -99,7 +99,7 @@ def test_without_the_extra_the_error_says_how_to_install_it() -> None:
     program = "import sys; sys.modules['prometheus_client'] = None; import raftcoord.telemetry.metrics"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.stderr.splitlines()[-1].endswith(
-        "ConfigError: metrics need another package: pip install 'raftcoord[http]'"
+        "ConfigError: metrics need another package: pip install prometheus-client"
     )
 
 

@@ -375,7 +375,7 @@ class ClientCoordinator:
             await self._begin(session, gid, checked=True)
         if not marks:
             raise NotSetUp(
-                "the database of this connection has no table of markers: connect to the right database, or create the "
+                "the database of this connection has no marker table: connect to the right database, or create the "
                 f"table with: raftcoord resource init {session.branch}"
             )
         if place is None:

@@ -1,1 +1,1 @@
-"""The HTTP port of a node: health, metrics, and the operations as JSON. It needs ``pip install 'raftcoord[http]'``."""
+"""The HTTP port of a node: health, metrics, and the operations as JSON. It needs the extra ``http``."""

@@ -56,7 +56,9 @@ def hold_demo(options: DemoOptions, on_ready: OnReady, on_event: OnEvent = lambd
     try:
         from raftcoord.tools.demos.interactive_page import served
     except ImportError as error:
-        raise ConfigError(f"the dashboard needs {error.name}: pip install 'raftcoord[http]'") from None
+        raise ConfigError(
+            f"the dashboard needs {error.name}: pip install starlette uvicorn prometheus-client"
+        ) from None
     orders = Generated(options.seed, banks=_BANKS, accounts=_ACCOUNTS, empty_every=_EMPTY_EVERY)
     opening = orders.opening()
     plan = ClusterPlan(

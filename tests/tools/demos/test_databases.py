@@ -190,7 +190,7 @@ def test_without_a_server_it_says_what_to_install_and_what_works_without(tmp_pat
 def test_without_drivers_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.tools.database_servers.missing", lambda **options: {})
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None if name == "pymysql" else name)
-    with pytest.raises(ConfigError, match=r"pip install 'raftcoord\[databases\]'"):
+    with pytest.raises(ConfigError, match=r"pip install 'psycopg\[binary\]'"):
         check_possible()
 
 

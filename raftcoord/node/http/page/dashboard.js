@@ -136,7 +136,7 @@ function showParts(cluster, now) {
     const state = at === 0 ? badge("not connected", "bad") : at < up.length ? badge(`connected to ${at} of ${up.length} nodes`, "some") : badge("connected", "");
     return row(name, trouble(name) || state);
   });
-  rows.push(...cluster.resources.map((name) => row(name, trouble(name) || "database: its resolver finishes what is left")));
+  rows.push(...cluster.resources.map((name) => row(name, trouble(name) || "database; no problem reported")));
   fill($("parts"), rows);
   $("parts").parentElement.hidden = !rows.length;
 }
@@ -146,7 +146,7 @@ function showState(cluster, needs) {
   const state = !cluster.leader ? "stopped" : needs.length ? "needs" : "well";
   const answer = up === nodes.length ? (up === 1 ? "The node responds" : `All ${up} nodes respond`) : `${up} of ${nodes.length} nodes respond`;
   const idle = Object.keys(cluster.not_voting).length, all = idle ? `${answer}, and ${up - idle} of them vote` : answer;
-  say($("sentence"), { stopped: "Nothing can be decided now.", needs: "There are problems.", well: "All is well." }[state]);
+  say($("sentence"), { stopped: "Nothing can be decided now.", needs: "There are problems.", well: "The cluster is healthy." }[state]);
   say($("figures"), cluster.leader ? `${cluster.leader} leads in term ${cluster.term}. ${all}.` : `There is no leader. ${all}.`);
   $("state").className = state;
   document.title = `${{ stopped: "✖ ", needs: "! ", well: "" }[state]}${cluster.cluster} – raftcoord`;

@@ -52,7 +52,7 @@ def lack_of_databases(*, mysql: bool = False) -> str:
     """Which of the two servers and their drivers are not installed, and how to install them; "" if all are."""
     absent = [why for title, why in servers.missing(variants=mysql).items() if not (mysql and title == "MariaDB")]
     if not all(importlib.util.find_spec(driver) for driver in ("psycopg", "pymysql")):
-        absent.append("the drivers psycopg and PyMySQL are not both installed (pip install 'raftcoord[databases]')")
+        absent.append("psycopg or PyMySQL is not installed (pip install 'psycopg[binary]' 'PyMySQL[rsa]')")
     return "; ".join(absent)
 
 
