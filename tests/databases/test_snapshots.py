@@ -244,9 +244,10 @@ def test_readers_next_to_fast_writers_never_see_only_one_side(
 ) -> None:
     """They read as often as ``reads`` says, or for four minutes on a busy machine."""
     written = block("python snapshot")
+    branches = ("billing", "orders")
     program = compile(written.replace("orders=my", f"orders=my, timeout={PATIENT_S}"), "snapshots.md", "exec")
-    ledger, orders = banks = [bank_of(kind, request, tmp_path) for kind in ("postgresql", "mariadb")]
-    for bank, name in zip(banks, NAMES, strict=True):
+    billing, orders = banks = [bank_of(kind, request, tmp_path) for kind in ("postgresql", "mariadb")]
+    for bank, name in zip(banks, branches, strict=True):
         own(bank, name)
         bank.sql("INSERT INTO accounts VALUES ('bob', 0)")
     stop, moved = threading.Event(), [0, 0]
@@ -255,7 +256,7 @@ def test_readers_next_to_fast_writers_never_see_only_one_side(
         connections = [bank.connect() for bank in banks]
         while not stop.is_set():
             with nodes.client.transaction(timeout=PATIENT_S) as tx:
-                for connection, branch, change in zip(connections, NAMES, (-1, 1), strict=True):
+                for connection, branch, change in zip(connections, branches, (-1, 1), strict=True):
                     cursor = tx.enlist(connection, branch).cursor()
                     name = ("alice", "bob")[number]
                     cursor.execute(f"UPDATE accounts SET amount = amount + {change} WHERE name = '{name}'")
@@ -266,7 +267,7 @@ def test_readers_next_to_fast_writers_never_see_only_one_side(
     writers = [threading.Thread(target=write, args=(number,)) for number in range(2)]
     for writer in writers:
         writer.start()
-    read = {"rc": nodes.client, "pg": ledger.connect(), "my": orders.connect()}
+    read = {"rc": nodes.client, "pg": billing.connect(), "my": orders.connect()}
     try:
         end = time.monotonic() + READING_S
         for _ in range(reads):
@@ -274,7 +275,7 @@ def test_readers_next_to_fast_writers_never_see_only_one_side(
                 break
             nodes.set_clock(0)  # the writers stop by themselves
             exec(program, read)
-            assert read["in_ledger"] + read["in_orders"] == 200
+            assert read["in_billing"] + read["in_orders"] == 200
         until(lambda: min(moved) > 5, "both write")
     finally:
         stop.set()

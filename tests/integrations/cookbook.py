@@ -29,7 +29,7 @@ def run(name: str, patch: pytest.MonkeyPatch, config: Config, shop: Shop, driver
     assert config.path is not None
     patch.chdir(config.path.parent)
     patch.syspath_prepend(str(RECIPES))
-    for variable, bank, driver in zip(("LEDGER_URL", "ORDERS_URL"), shop.all(), drivers, strict=False):
+    for variable, bank, driver in zip(("BILLING_URL", "ORDERS_URL"), shop.all(), drivers, strict=False):
         patch.setenv(variable, url(bank, driver))
     for module in (name, "model"):
         patch.delitem(sys.modules, module, raising=False)

@@ -31,7 +31,7 @@ from tests.support.until import until
 DOCS = "".join((ROOT / "docs" / page).read_text() for page in ("frameworks.md", "django.md"))
 EXAMPLES = dict(re.findall(r"^```python (\w+)\n(.*?)^```$", DOCS, re.MULTILINE | re.DOTALL))
 BUYING = [name for name in EXAMPLES if name not in ("celery_submit", "alembic")]
-"""Those that take 10 from alice in the ledger, and write an order."""
+"""Those that take 10 from alice in the billing database, and write an order."""
 
 DJANGO_MODELS = """
 import os
@@ -74,7 +74,7 @@ class Order(Base):
     amount: Mapped[int]
 """
 SQLALCHEMY_SETTINGS = """
-LEDGER = "postgresql+psycopg://postgres@127.0.0.1:{pg.server.port}/{pg.database}"
+BILLING = "postgresql+psycopg://postgres@127.0.0.1:{pg.server.port}/{pg.database}"
 ORDERS = "mysql+pymysql://root@127.0.0.1:{my.server.port}/{my.database}"
 """
 SETTINGS = {
@@ -91,7 +91,7 @@ DATABASES = {{
     "fastapi": SQLALCHEMY_SETTINGS,
     "flask": SQLALCHEMY_SETTINGS,
     "zope": """
-LEDGER = "{pg.url}"
+BILLING = "{pg.url}"
 ORDERS = dict(host="127.0.0.1", port={my.server.port}, user="root", database="{my.database}")
 """,
 }
@@ -208,7 +208,8 @@ def visit(banks: Banks, directory: Path, framework: str, fate: str) -> str:
         (shop / f"{name}.py").write_text(text)
     (directory / "example.py").write_text(EXAMPLES[framework])
     (directory / "visit.py").write_text(ABORTING + VISITS[framework])
-    resources = tuple(ResourceConfig.of_program(name, getattr(banks, name).url) for name in ("ledger", "orders"))
+    urls = {"billing": banks.ledger.url, "orders": banks.orders.url}
+    resources = tuple(ResourceConfig.of_program(name, url) for name, url in urls.items())
     (directory / "cluster.yaml").write_text(replace(banks.config, resources=resources).to_yaml())
     done = subprocess.run(
         [sys.executable, "visit.py"],

@@ -186,12 +186,15 @@ def test_the_programs_own_two_phase_transactions_still_work(shop: Shop, engines:
 
 
 def test_the_first_example_of_the_docs_runs_as_it_stands(
-    shop: Shop, config: Config, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    request: pytest.FixtureRequest, config: Config, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cookbook.shown("first")
+    # The shared shop's databases are registered under other resource names.
+    shop = Shop(request.getfixturevalue("postgresql"), request.getfixturevalue("mariadb"), config)
+    request.addfinalizer(shop.close)
     ran = cookbook.run("first", monkeypatch, config, shop, ("psycopg", "pymysql"))
     ran.client.close()
-    ran.ledger.dispose()
+    ran.billing.dispose()
     ran.orders.dispose()
     assert capsys.readouterr().out.startswith(str(ran.session.txid))
     assert ran.session.outcome.committed

@@ -188,7 +188,7 @@ def test_the_recipe_for_tests_runs_as_it_stands(
     shop: Shop, config: Config, nobody: Client, engines: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cookbook.shown("rolling_back")
-    program = SimpleNamespace(ledger=engines[0], orders=engines[1], sessions=shop.sessions(nobody, engines))
+    program = SimpleNamespace(billing=engines[0], orders=engines[1], sessions=shop.sessions(nobody, engines))
     monkeypatch.setitem(sys.modules, "program", program)  # type: ignore[arg-type]
     recipe = cookbook.run("rolling_back", monkeypatch, config, shop, ("psycopg", "pymysql"))
     model = sys.modules["model"]

@@ -53,23 +53,23 @@ def test_a_consumer_handles_a_message_once_as_on_the_page(tmp_path: Path) -> Non
 
 
 def test_the_other_examples_of_the_page_send_messages(tmp_path: Path) -> None:
-    urls = {name: f"sqlite:///{tmp_path}/{name}" for name in ("ledger", "orders")}
+    urls = {name: f"sqlite:///{tmp_path}/{name}" for name in ("billing", "orders")}
     for name in urls:
         with closing(sqlite3.connect(tmp_path / name)) as database:
             database.executescript(TABLES)
     paper, stop = tmp_path / "paper", threading.Event()
     paper.touch()
-    with raftcoord.testing.cluster(resources=urls) as cluster, speaking(urls["ledger"]) as other:
+    with raftcoord.testing.cluster(resources=urls) as cluster, speaking(urls["billing"]) as other:
         with (
-            closing(sqlite3.connect(tmp_path / "ledger")) as ledger,
+            closing(sqlite3.connect(tmp_path / "billing")) as billing,
             closing(sqlite3.connect(tmp_path / "orders")) as orders,
         ):
-            names = {"client": cluster.client(), "ledger_connection": ledger, "orders_connection": orders, "put": put}
+            names = {"client": cluster.client(), "billing_connection": billing, "orders_connection": orders, "put": put}
             exec(SEVERAL, names)
             assert [each[:2] for each in waiting_in(other)] == [("orders", 1)]
-            put(ledger, "letters", "alice", "thank you")
-            ledger.commit()
-        there = PRINTER.replace("/dev/lp0", str(paper)).replace("sqlite:////var/lib/shop/shop.db", urls["ledger"])
+            put(billing, "letters", "alice", "thank you")
+            billing.commit()
+        there = PRINTER.replace("/dev/lp0", str(paper)).replace("sqlite:////var/lib/shop/shop.db", urls["billing"])
         printing = threading.Thread(target=exec, args=(there.replace("threading.Event()", "stop"), {"stop": stop}))
         printing.start()
         until(lambda: paper.read_text() == 'alice: "thank you"\n')

@@ -40,7 +40,7 @@ PAGE = ROOT / "docs" / "exactly-once.md"
 AMOUNT = 10
 START = 1_000_000
 TABLES = {
-    "ledger": f"CREATE TABLE accounts (name, amount); INSERT INTO accounts VALUES ('alice', {START});",
+    "billing": f"CREATE TABLE accounts (name, amount); INSERT INTO accounts VALUES ('alice', {START});",
     "orders": "CREATE TABLE orders (message, amount);",
 }
 KINDS = ("databases", "participants", "forms")
@@ -75,7 +75,7 @@ class Pool:
 def consumer(kind: str, directory: Path) -> Callable[..., None]:
     """The program of the page, with SQLite's placeholder."""
     program = block(f"python consume {kind}")
-    names: dict[str, Any] = {f"{name}_pool": Pool(directory / name) for name in ("ledger", "orders")}
+    names: dict[str, Any] = {f"{name}_pool": Pool(directory / name) for name in ("billing", "orders")}
     exec(compile(program.replace("%s", "?"), str(PAGE), "exec"), names)
     if kind == "forms":
         return partial(browse, names["order"])
@@ -201,8 +201,8 @@ def kill_everywhere(kind: str, directory: Path, kills: int) -> Paid:
             assert cluster.client().submit(left).committed
             return Paid(killed, messages)
         cluster.settle()
-    with closing(sqlite3.connect(directory / "ledger")) as ledger:
-        assert ledger.execute("SELECT amount FROM accounts").fetchall() == [(START - messages * AMOUNT,)]
+    with closing(sqlite3.connect(directory / "billing")) as billing:
+        assert billing.execute("SELECT amount FROM accounts").fetchall() == [(START - messages * AMOUNT,)]
     with closing(sqlite3.connect(directory / "orders")) as orders:
         assert orders.execute("SELECT count(*), count(DISTINCT message) FROM orders").fetchall() == [(messages,) * 2]
     return Paid(killed, messages)

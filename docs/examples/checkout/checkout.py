@@ -1,7 +1,7 @@
 """A checkout over two databases and a service: the customer pays, the order is stored and a parcel leaves, or
 nothing happens.
 
-LEDGER_URL=postgresql+psycopg://... SHOP_URL=mysql+pymysql://... uvicorn --factory checkout:app_of_the_environment
+BILLING_URL=postgresql+psycopg://... SHOP_URL=mysql+pymysql://... uvicorn --factory checkout:app_of_the_environment
 
 The service is ../stock.mjs, in Node.js. It takes part as the participant "stock":
 
@@ -63,10 +63,10 @@ def outcome(txid: str, request: Request):
     return {"state": str(request.app.state.client.status(txid).state)}
 
 
-def create_app(cluster: str, ledger_url: str, shop_url: str) -> FastAPI:
+def create_app(cluster: str, billing_url: str, shop_url: str) -> FastAPI:
     @asynccontextmanager
     async def lifespan(app: FastAPI):
-        binds = {Account: attach(create_engine(ledger_url), "ledger"), Order: attach(create_engine(shop_url), "shop")}
+        binds = {Account: attach(create_engine(billing_url), "billing"), Order: attach(create_engine(shop_url), "shop")}
         with Client.from_config(cluster) as app.state.client:
             app.state.sessions = sessionmaker(class_=Session, client=app.state.client, timeout=10, binds=binds)
             yield
@@ -82,4 +82,4 @@ def create_app(cluster: str, ledger_url: str, shop_url: str) -> FastAPI:
 
 
 def app_of_the_environment() -> FastAPI:
-    return create_app("cluster.yaml", os.environ["LEDGER_URL"], os.environ["SHOP_URL"])
+    return create_app("cluster.yaml", os.environ["BILLING_URL"], os.environ["SHOP_URL"])

@@ -20,8 +20,8 @@ from sqlalchemy.orm import Session
 def raftcoord_resources(tmp_path_factory):
     """The databases of the tests, by their names in cluster.yaml."""
     directory = tmp_path_factory.mktemp("databases")
-    urls = {name: f"sqlite:///{directory / name}" for name in ("ledger", "shop")}
-    for name, model in {"ledger": Account, "shop": Order}.items():
+    urls = {name: f"sqlite:///{directory / name}" for name in ("billing", "shop")}
+    for name, model in {"billing": Account, "shop": Order}.items():
         model.__table__.create(engine := create_engine(urls[name]))
         engine.dispose()
     return urls
@@ -48,13 +48,13 @@ class Shop:
         self.stock = stock
 
     def fill(self, cents):
-        with Session(self.engines["ledger"]) as ledger:
-            ledger.merge(Account(name="alice", cents=cents))
-            ledger.commit()
+        with Session(self.engines["billing"]) as billing:
+            billing.merge(Account(name="alice", cents=cents))
+            billing.commit()
 
     def cents(self):
-        with Session(self.engines["ledger"]) as ledger:
-            return ledger.get(Account, "alice").cents
+        with Session(self.engines["billing"]) as billing:
+            return billing.get(Account, "alice").cents
 
     def orders(self):
         with Session(self.engines["shop"]) as shop:

@@ -15,7 +15,7 @@ from raftcoord.integrations.sqlalchemy import AsyncSession, attach
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    ledger = attach(create_async_engine(os.environ["LEDGER_URL"]), "ledger")
+    ledger = attach(create_async_engine(os.environ["BILLING_URL"]), "ledger")
     orders = attach(create_async_engine(os.environ["ORDERS_URL"]), "orders")
     binds = {User: ledger, Address: orders}
     async with raftcoord.AsyncClient.from_config("cluster.yaml") as client:

@@ -12,7 +12,7 @@ import raftcoord
 from raftcoord.integrations.http import answer
 from raftcoord.integrations.sqlalchemy import Session, attach
 
-ledger = attach(create_engine(os.environ["LEDGER_URL"]), "ledger")
+ledger = attach(create_engine(os.environ["BILLING_URL"]), "ledger")
 orders = attach(create_engine(os.environ["ORDERS_URL"]), "orders")
 client = raftcoord.Client.from_config("cluster.yaml")
 sessions = sessionmaker(class_=Session, client=client, timeout=10, binds={User: ledger, Address: orders})
