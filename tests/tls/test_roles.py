@@ -21,7 +21,7 @@ from tests.tls.world import Keys
 
 HEAD = """# Roles
 
-Who may ask what, with TLS. The role is part of a certificate or token: `raftcoord certs issue ROLE:NAME`. \
+With TLS, roles grant access. The role is part of a certificate or token: `raftcoord certs issue ROLE:NAME`. \
 A client is a program,
 an operator a person, and an observer only reads. `own` means: for its own branches. \
 `tests/tls/test_roles.py` makes this table.
