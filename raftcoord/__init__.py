@@ -4,9 +4,9 @@
 with raftcoord.Client.from_config("cluster.yaml") as client:
     with client.transaction() as tx:
         tx.enlist(shop, "shop")
-        tx.enlist(ledger, "ledger")
+        tx.enlist(billing, "billing")
         shop.execute("UPDATE stock SET amount = amount - 1 WHERE item = 'tea'")
-        ledger.execute("INSERT INTO invoices (customer, cents) VALUES ('alice', 950)")
+        billing.execute("INSERT INTO invoices (customer, cents) VALUES ('alice', 950)")
 ```
 
 There are two ways to run a transaction:

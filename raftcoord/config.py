@@ -47,7 +47,7 @@ _EXAMPLES: Final = {
     "listen": "'listen: 0.0.0.0'",
     "past_mib": "'past_mib: 64'",
     "tls": "'tls: certs'",
-    "resources": "'resources:' and below it one '- {name: ledger, url: ...}' for each database",
+    "resources": "'resources:' and below it one '- {name: billing, url: ...}' for each database",
     "url": "'url: postgresql://USER:${PASSWORD}@HOST:5432/DATABASE'",
 }
 

@@ -1,6 +1,7 @@
 """Builds the API reference from the docstrings, as HTML pages with a search that works offline.
 
     python docs/reference/build.py DIRECTORY    (scripts/docs finds a suitable Python)
+    python docs/reference/build.py --markdown   (prints api.md)
 
 pdoc makes the pages. This script selects the public modules, and replaces references such as "See Session.txid." by the
 text that they refer to, so that each page is complete.
@@ -8,20 +9,25 @@ text that they refer to, so that each page is complete.
 
 from __future__ import annotations
 
+import ast
 import enum
+import inspect
 import re
 import sys
+import textwrap
 import tomllib
 import warnings
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
+from typing import Any
 
 import pdoc
 from pdoc import doc, render
 
 MODULES = tomllib.loads(Path(__file__).with_name("modules.toml").read_text(encoding="utf-8"))["public"]
 
+_LINE_LENGTH = 100
 _NAMED_TUPLE = re.compile(r"Alias for field number \d+")
 _FORWARD = re.compile(
     r"""ForwardRef</span><span class="p">\(</span><span class="s1">'(\w+)'</span><span class="p">\)"""
@@ -53,10 +59,7 @@ def without_await(text: str) -> str:
 
 def main(directory: Path) -> None:
     """Write the pages to ``directory``. The first one is index.html."""
-    warnings.filterwarnings("ignore", "Error parsing type annotation")  # pdoc then shows the annotation as written
-    modules = {name: _module(name) for name in MODULES}
-    for module in modules.values():
-        _fill_in(module, modules["raftcoord"])
+    modules = _modules()
     here = Path(__file__).parent
     render.configure(docformat="markdown", show_source=False, template_directory=here)
     for name, module in modules.items():
@@ -65,6 +68,86 @@ def main(directory: Path) -> None:
         page.write_text(_FORWARD.sub(r"\1", render.html_module(module, modules)), encoding="utf-8")
     (directory / "index.html").write_text(render.html_index(modules), encoding="utf-8")
     (directory / "search.js").write_text(render.search_index(modules), encoding="utf-8")
+
+
+def markdown() -> str:
+    """The whole reference as one Markdown page."""
+    parts = [
+        "# Python API",
+        "Generated from the docstrings; do not edit. `scripts/docs` builds an HTML version with a search.",
+        "\n".join(f"- [{name}](#module-{name.replace('.', '')})" for name in MODULES),
+    ]
+    first_module: dict[tuple[str, str], str] = {}
+    for name, module in _modules().items():
+        parts += [f"## Module {name}", module.docstring]
+        repeated, entries = [], []
+        for member in module.flattened_own_members:
+            if first_module.setdefault(member.taken_from, name) == name:
+                entries += _entry(member, f"### {member.name}")
+            else:
+                repeated.append(f"`{first_module[member.taken_from]}.{member.name}`")
+        parts += [f"Also exports {', '.join(repeated)}." if repeated else "", *entries]
+    return "\n\n".join(part.strip("\n") for part in parts if part) + "\n"
+
+
+def _entry(member: doc.Doc[Any], heading: str) -> Iterator[str]:
+    yield heading
+    if declaration := _declaration(member):
+        yield f"```python\n{declaration}\n```"
+    yield member.docstring
+    if isinstance(member, doc.Class):
+        for each in member.own_members:
+            is_constructor = each.name == "__init__" and _declaration(each)
+            if is_constructor or (not each.name.startswith("_") and (each.docstring or _declaration(each))):
+                yield from _entry(each, f"#### `{member.name}.{each.name}`")
+
+
+def _declaration(member: doc.Doc[Any]) -> str:
+    """The signature or the fields as written. ``inspect.signature`` prints types differently in each Python."""
+    if not isinstance(member, doc.Function | doc.Class):
+        return ""
+    try:
+        if not member.obj.__module__.startswith("raftcoord"):
+            return ""
+        node = ast.parse(textwrap.dedent(inspect.getsource(member.obj))).body[0]
+    except (AttributeError, OSError, TypeError):  # generated, such as the constructor of a dataclass
+        return ""
+    if isinstance(node, ast.ClassDef):
+        fields = [each for each in node.body if isinstance(each, ast.Assign | ast.AnnAssign)]
+        node.body = [each for each in fields if not ast.unparse(each).startswith("_")]
+        return ast.unparse(node).removesuffix(":")
+    if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        return ""
+    return _signature(node, inspect.unwrap(member.obj))
+
+
+def _signature(node: ast.FunctionDef | ast.AsyncFunctionDef, function: Any) -> str:
+    """The signature in short lines, with the values of constants instead of their private names."""
+    arguments = node.args
+    for index, value in enumerate(function.__defaults__ or ()):
+        if type(value) in (int, float, str):
+            arguments.defaults[index] = ast.Constant(value)
+    for index, argument in enumerate(arguments.kwonlyargs):
+        value = (function.__kwdefaults__ or {}).get(argument.arg)
+        if type(value) in (int, float, str):
+            arguments.kw_defaults[index] = ast.Constant(value)
+    node.body = []
+    first, *rest = re.split(r"(?<=,) (?=\**\w+:)", ast.unparse(node).removesuffix(":"))
+    lines = first.splitlines()
+    for parameter in rest:
+        if len(lines[-1]) + len(parameter) < _LINE_LENGTH:
+            lines[-1] += f" {parameter}"
+        else:
+            lines.append(f"    {parameter}")
+    return "\n".join(lines)
+
+
+def _modules() -> dict[str, doc.Module]:
+    warnings.filterwarnings("ignore", "Error parsing type annotation")  # pdoc then shows the annotation as written
+    modules = {name: _module(name) for name in MODULES}
+    for module in modules.values():
+        _fill_in(module, modules["raftcoord"])
+    return modules
 
 
 def _module(name: str) -> doc.Module:
@@ -129,6 +212,9 @@ def _fill_in(module: doc.Module, main_page: doc.Module) -> None:
 
 if __name__ == "__main__":
     if len(sys.argv) != 2:
-        sys.exit("usage: python docs/reference/build.py DIRECTORY")
-    main(Path(sys.argv[1]))
-    print(f"{sys.argv[1]}/index.html (pdoc {pdoc.__version__})")
+        sys.exit("usage: python docs/reference/build.py DIRECTORY | --markdown")
+    if sys.argv[1] == "--markdown":
+        sys.stdout.write(markdown())
+    else:
+        main(Path(sys.argv[1]))
+        print(f"{sys.argv[1]}/index.html (pdoc {pdoc.__version__})")

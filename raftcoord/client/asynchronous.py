@@ -514,7 +514,7 @@ class AsyncClient(AsyncAdmin):
     def snapshot(self, *, timeout: float = TIMEOUT_S, **connections: Any) -> AsyncSnapshot:
         """Read several databases at one moment: each transaction is visible in all of them or in none.
 
-            async with client.snapshot(ledger=pg, orders=my):
+            async with client.snapshot(billing=pg, orders=my):
                 ...
 
         ``connections``: by the names of their resources, as for ``enlist``. Read over them; writes are refused.
@@ -542,8 +542,8 @@ class AsyncClient(AsyncAdmin):
         of ``work``.
 
             async def buy(tx):
-                ledger = await tx.borrow(pool.acquire(), "ledger")
-                await ledger.execute("UPDATE accounts SET amount = amount - 10")
+                billing = await tx.borrow(pool.acquire(), "billing")
+                await billing.execute("UPDATE accounts SET amount = amount - 10")
 
             await client.run(buy, timeout=10)
 

@@ -394,7 +394,7 @@ class Client(Admin):
     def snapshot(self, *, timeout: float = TIMEOUT_S, **connections: Any) -> Snapshot:
         """Read several databases at one moment: each transaction is visible in all of them or in none.
 
-            with client.snapshot(ledger=pg, orders=my):
+            with client.snapshot(billing=pg, orders=my):
                 ...
 
         ``connections``: by the names of their resources, as for ``enlist``. Read over them; writes are refused.
@@ -421,8 +421,8 @@ class Client(Admin):
         of ``work``.
 
             def buy(tx):
-                ledger = tx.borrow(pool.connection(), "ledger")
-                ledger.execute("UPDATE accounts SET amount = amount - 10")
+                billing = tx.borrow(pool.connection(), "billing")
+                billing.execute("UPDATE accounts SET amount = amount - 10")
 
             client.run(buy, timeout=10)
 

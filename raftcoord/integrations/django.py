@@ -2,7 +2,7 @@
 
     from raftcoord.integrations.django import atomic
 
-    with atomic(client, {"default": "ledger", "orders_db": "orders"}):
+    with atomic(client, {"default": "billing", "orders_db": "orders"}):
         Account.objects.filter(name="alice").update(amount=F("amount") - 10)
         Order.objects.using("orders_db").create(customer="alice")
 

@@ -1,7 +1,7 @@
 """A middleware that replaces ATOMIC_REQUESTS: each request is one transaction over several databases.
 
     # shop/transactions.py
-    requests = AtomicRequests(coordinator, {"default": "ledger", "orders": "orders"})
+    requests = AtomicRequests(coordinator, {"default": "billing", "orders": "orders"})
 
     # settings.py, as the last one
     MIDDLEWARE = [..., "shop.transactions.requests"]

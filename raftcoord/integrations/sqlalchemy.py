@@ -1,9 +1,9 @@
 """SQLAlchemy 2.0 and 2.1: a Session that commits all of its engines atomically.
 
-    ledger = attach(create_engine("postgresql+psycopg://..."), "ledger")
+    billing = attach(create_engine("postgresql+psycopg://..."), "billing")
     orders = attach(create_engine("mysql+pymysql://..."), "orders")
     Session = sessionmaker(class_=raftcoord.integrations.sqlalchemy.Session, client=client, timeout=10,
-                           binds={Account: ledger, Order: orders})
+                           binds={Account: billing, Order: orders})
     with Session.begin() as session:
         session.add(...)
 

@@ -5,7 +5,7 @@
 
     with transaction.manager:
         branches = join(client)
-        ledger = branches.enlist(pg_connection, "ledger")
+        billing = branches.enlist(pg_connection, "billing")
         orders = branches.enlist(my_connection, "orders")
 
 ``transaction`` asks all data managers to vote, in the order of their sort keys, and then tells all of them to finish,

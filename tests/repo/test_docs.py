@@ -152,6 +152,12 @@ def test_the_page_of_commands_is_made_from_the_commands() -> None:
     check_generated("commands", command_page())
 
 
+@pytest.mark.slow("it imports every public module and its framework")
+def test_the_api_page_is_made_from_the_docstrings() -> None:
+    command = [sys.executable, "-X", "utf8", str(ROOT / "docs" / "reference" / "build.py"), "--markdown"]
+    check_generated("api", subprocess.check_output(command, encoding="utf-8", env=environment(), timeout=120))
+
+
 def test_the_documented_limits_are_correct() -> None:
     page = (ROOT / "docs" / "configuration.md").read_text()
     for told in (

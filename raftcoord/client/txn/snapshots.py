@@ -1,4 +1,4 @@
-"""``client.snapshot(ledger=..., orders=...)``: reads over several databases that see a transaction in all of
+"""``client.snapshot(billing=..., orders=...)``: reads over several databases that see a transaction in all of
 them, or in none.
 
 Each database takes its snapshot at a different moment. If one of them shows a transaction T and another does not, T was
@@ -244,7 +244,7 @@ def checked(connections: Mapping[str, Any], resources: frozenset[str]) -> dict[B
     """
     if len(connections) < 2:
         raise LocalProtocolError(
-            "a snapshot needs two databases or more, each by the name of its resource: snapshot(ledger=..., "
+            "a snapshot needs two databases or more, each by the name of its resource: snapshot(billing=..., "
             "orders=...). For one database use a transaction with REPEATABLE READ"
         )
     if len({id(connection) for connection in connections.values()}) < len(connections):

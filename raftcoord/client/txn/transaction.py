@@ -1,9 +1,9 @@
 """``client.transaction()``: atomic commit over connections that the caller already has.
 
     with raftcoord.Client.from_config("cluster.yaml") as client, client.transaction(timeout=10) as tx:
-        ledger = tx.enlist(pg_connection, "ledger")
+        billing = tx.enlist(pg_connection, "billing")
         orders = tx.enlist(my_connection, "orders")
-        ledger.execute(...)
+        billing.execute(...)
         orders.cursor().execute(...)
 
 The rules are in coordinator.py. Between ``enlist`` and the end of the block, only the block's thread may use
