@@ -108,7 +108,7 @@ function showNodes(cluster) {
   const leader = cluster.nodes[cluster.leader];
   fill($("nodes"), Object.entries(cluster.nodes).map(([name, node]) => {
     const shown = cluster.pages[name] ? made("a", { href: `${location.protocol}//${cluster.pages[name]}/` }, name) : name;
-    if (!node.role) return [shown, badge("away", "bad"), "–", "–", "–", "–", acts(cluster, name)];
+    if (!node.role) return [shown, badge("down", "bad"), "–", "–", "–", "–", acts(cluster, name)];
     const behind = leader ? Math.max(0, leader.commit_index - node.applied_index) : 0;
     const style = name === cluster.leader ? "leader" : node.leader ? "" : "bad";
     return [shown, badge(node.role, style), node.term, behind, node.running, span(1000 * Math.floor(node.uptime_s)), acts(cluster, name)];
