@@ -33,7 +33,7 @@ _FORWARD = re.compile(
     r"""ForwardRef</span><span class="p">\(</span><span class="s1">'(\w+)'</span><span class="p">\)"""
 )
 """The types that pdoc shows for the fields of a NamedTuple."""
-_SEE = re.compile(r"See (\w+(?:\.\w+)*)\.(?= |$)")
+_SEE = re.compile(r"See (\w+(?:\.\w+)*)\.(?=\s|$)")
 _MADE_FOR_YOU = frozenset(
     (
         *("Transaction", "AsyncTransaction", "Snapshot", "AsyncSnapshot", "Attempt", "AsyncAttempt"),
@@ -45,6 +45,9 @@ _MADE_FOR_YOU = frozenset(
 
 _OF_SQLALCHEMY = frozenset(("sync_session", "sync_session_class"))
 """Members of raftcoord's AsyncSession that SQLAlchemy requires and documents."""
+
+_VARIABLES_FROM = {"raftcoord": "raftcoord.types", "raftcoord.django": "raftcoord.django.current"}
+"""Where a module's variables are documented. pdoc does not follow the import of a variable."""
 
 _FIRST = (
     *("Client", "AsyncClient", "Transaction", "AsyncTransaction", "Snapshot", "AsyncSnapshot"),
@@ -157,7 +160,8 @@ def _module(name: str) -> doc.Module:
     module = doc.Module(imported)
     if name == "raftcoord":
         module.members = dict(sorted(module.members.items(), key=_rank))
-        origin = doc.Module(import_module("raftcoord.types"))
+    if name in _VARIABLES_FROM:
+        origin = doc.Module(import_module(_VARIABLES_FROM[name]))
         for alias in module.variables:
             alias.docstring = alias.docstring or getattr(origin.get(alias.name), "docstring", "")
     for each in _classes(module):

@@ -51,23 +51,23 @@ class CurrentTransaction:
         _current("fence").fence(branch, lock)
 
     def astep(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> Awaitable[_T]:
-        """See ``step``."""
+        """The awaitable form of ``step``, for asynchronous code."""
         return _required("astep", lambda: self.step(step, *args, **kwargs))
 
     def aafter_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> Awaitable[None]:
-        """See ``after_commit``."""
+        """The awaitable form of ``after_commit``, for asynchronous code."""
         return _required("aafter_commit", lambda: self.after_commit(task, *args, **kwargs))
 
     def apublish(self, topic: str, key: str, message: Payload) -> Awaitable[None]:
-        """See ``publish``."""
+        """The awaitable form of ``publish``, for asynchronous code."""
         return _required("apublish", lambda: self.publish(topic, key, message))
 
     async def acall(self, participant: str, payload: Payload, timeout: float | None = None) -> Payload:
-        """See ``call``."""
+        """The awaitable form of ``call``, for asynchronous code."""
         return await in_thread(self.call, participant, payload, timeout)
 
     async def afence(self, branch: str, lock: Lock) -> None:
-        """See ``fence``."""
+        """The awaitable form of ``fence``, for asynchronous code."""
         await in_thread(self.fence, branch, lock)
 
 
