@@ -1,1 +1,1 @@
-"""The tests of raftcoord. docs/testing.md describes their layout."""
+"""The tests of raftcoord. docs/internals/testing.md describes their layout."""

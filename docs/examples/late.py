@@ -1,4 +1,4 @@
-"""A program that is paused while it holds a lock, and continues when another program has it. See docs/locks.md.
+"""A program that is paused while it holds a lock, and continues when another program has it. See docs/guides/locks.md.
 
 python late.py cluster.yaml [fenced]
 """

@@ -143,13 +143,13 @@ def test_every_protocol_explains_itself(name: str, tmp_path: Path) -> None:
 
 @pytest.mark.nightly
 def test_a_custom_protocol_runs_next_to_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The protocol of docs/protocols.md, whose text is on the page as well."""
+    """The protocol of docs/internals/protocols.md, whose text is on the page as well."""
     monkeypatch.chdir(EXAMPLES)
     monkeypatch.setattr(sys, "path", list(sys.path))
     result = lab("run", "one_phase:PROTOCOL", "--seeds", "6:7", "--workers", "1")
     assert result.exit_code == 0, result.output
     assert "one_phase:PROTOCOL, seed 6: CONTRADICTED, committed: c, p1, p2; refused: p" in result.stdout
-    page = (EXAMPLES.parent / "protocols.md").read_text()
+    page = (EXAMPLES.parent / "internals" / "protocols.md").read_text()
     (shown,) = re.findall(r"^```python\n(COORDINATOR.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert shown in (EXAMPLES / "one_phase.py").read_text()
 

@@ -1,4 +1,4 @@
-"""The commands and the program of docs/clusters.md run as written."""
+"""The commands and the program of docs/operations/clusters.md run as written."""
 
 from __future__ import annotations
 

@@ -93,7 +93,7 @@ def test_the_node_gets_two_more_while_programs_run(home: Path) -> None:
 
 @pytest.mark.slow("it starts a node, a resolver and programs, as a new user does")
 def test_the_service_and_the_program_of_the_page_run_as_written(tmp_path: Path) -> None:
-    page = (ROOT / "docs" / "transactions.md").read_text()
+    page = (ROOT / "docs" / "guides" / "transactions.md").read_text()
     for name, text in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", page, re.S):
         (tmp_path / name).write_text(text)
     warehouse = subprocess.Popen([sys.executable, "warehouse.py"], cwd=tmp_path, stdout=subprocess.PIPE, text=True)

@@ -350,7 +350,7 @@ def test_a_lock_counts_until_it_is_released(client: Client, monkeypatch: pytest.
 def test_a_paused_holder_overwrites_its_successor_unless_there_is_a_fence(
     tmp_path: Path, fenced: tuple[str, ...], left: int
 ) -> None:
-    """The example of docs/locks.md."""
+    """The example of docs/guides/locks.md."""
     with raftcoord.testing.cluster() as cluster, cluster.client() as client:
         bank = SqliteParticipant(tmp_path / "bank.db")
         bank.open_accounts({"alice": 100})

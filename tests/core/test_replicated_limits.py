@@ -34,7 +34,7 @@ REPLICATED = {
 }
 """Those that the replicated state looks at.
 
-To change one: docs/architecture.md, "change what a replicated command does".
+To change one: docs/internals/architecture.md, "change what a replicated command does".
 """
 
 

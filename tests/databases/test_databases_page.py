@@ -1,4 +1,4 @@
-"""docs/databases.md is true: its programs run as written, and the table of drivers is complete."""
+"""docs/guides/databases.md is true: its programs run as written, and the table of drivers is complete."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.databases.connections import ASYNC, SYNC
 from tests.support.pages import block
 from tests.support.paths import ROOT
 
-PAGE = (ROOT / "docs" / "databases.md").read_text()
+PAGE = (ROOT / "docs" / "guides" / "databases.md").read_text()
 YES = {True: "yes", False: "no"}
 
 
@@ -56,7 +56,9 @@ def test_the_programs_of_the_page_run_as_written(
 
 
 def test_the_table_of_drivers_has_all_drivers_and_each_is_tested() -> None:
-    table = (ROOT / "docs" / "drivers.md").read_text().partition("\n## Drivers\n")[2].partition("\n## ")[0]
+    table = (
+        (ROOT / "docs" / "reference" / "drivers.md").read_text().partition("\n## Drivers\n")[2].partition("\n## ")[0]
+    )
     rows = [
         [cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines() if line.startswith("|")
     ][2:]

@@ -1,4 +1,4 @@
-"""Runs the recipes of docs/sqlalchemy.md as they are written."""
+"""Runs the recipes of docs/guides/sqlalchemy.md as they are written."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.integrations.shop import Shop, url
 from tests.support.paths import ROOT
 
 RECIPES = Path(__file__).parent / "recipes"
-DOCS = ROOT / "docs" / "sqlalchemy.md"
+DOCS = ROOT / "docs" / "guides" / "sqlalchemy.md"
 
 
 def shown(name: str) -> None:

@@ -1,4 +1,4 @@
-"""Runs each example of docs/frameworks.md as it is written, in its own process, and checks the committed data."""
+"""Runs each example of docs/guides/frameworks.md as written, in its own process, and checks the committed data."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.integrations.world import Banks
 from tests.support.paths import ROOT, program_environment
 from tests.support.until import until
 
-DOCS = "".join((ROOT / "docs" / page).read_text() for page in ("frameworks.md", "django.md"))
+DOCS = "".join((ROOT / "docs" / "guides" / page).read_text() for page in ("frameworks.md", "django.md"))
 EXAMPLES = dict(re.findall(r"^```python (\w+)\n(.*?)^```$", DOCS, re.MULTILINE | re.DOTALL))
 BUYING = [name for name in EXAMPLES if name not in ("celery_submit", "alembic")]
 """Those that take 10 from alice in the billing database, and write an order."""

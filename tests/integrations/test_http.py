@@ -11,6 +11,7 @@ from raftcoord import AbortCause, Aborted, Declined, InDoubt, Overloaded, TxId, 
 from raftcoord.errors import ParticipantUnavailable
 from raftcoord.integrations.http import NOT_COMMITTED, STATUSES, answer
 from raftcoord.participants.typed import VoteNo
+from tests.support.pages import PAGES
 from tests.support.paths import ROOT
 
 TXID = TxId.new()
@@ -77,15 +78,14 @@ def test_the_docs_show_the_table() -> None:
         f"| `{row.error.__name__}` | {row.status} | {f'`{row.header}` ' if row.header else ''}| {row.why} |"
         for row in STATUSES
     ]
-    assert "\n".join(rows) in (ROOT / "docs" / "frameworks.md").read_text()
+    assert "\n".join(rows) in (ROOT / "docs" / "guides" / "frameworks.md").read_text()
     assert set(NOT_COMMITTED) == {Aborted, Unavailable, Overloaded, Declined, InDoubt}
 
 
 @pytest.mark.parametrize(
     "path",
     [
-        *(ROOT / "docs").glob("*.md"),
-        ROOT / "README.md",
+        *PAGES,
         *(ROOT / "tests" / "integrations" / "recipes").glob("[!_]*.py"),
     ],
     ids=lambda path: path.name,

@@ -89,7 +89,7 @@ async def test_the_first_transaction_in_doubt_is_an_increase() -> None:
 
 def test_every_alert_says_what_to_do() -> None:
     rules = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"][0]["rules"]
-    runbook = (DOCS / "monitor.md").read_text().partition("## Alerts")[2]
+    runbook = (DOCS / "operations" / "monitor.md").read_text().partition("## Alerts")[2]
     rows = re.findall(r"^\| (Raftcoord\w+) \| ([^|]+) \| `([^`]+)` \| ", runbook, re.MULTILINE)
     assert [name for name, _, _ in rows] == [rule["alert"] for rule in rules]
     for rule, (name, condition, command) in zip(rules, rows, strict=True):

@@ -1,4 +1,4 @@
-"""The examples in docs/outbox.md run."""
+"""The examples in docs/guides/outbox.md run."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.outbox.targets import speaking
 from tests.support.paths import ROOT
 from tests.support.until import until
 
-PAGE = (ROOT / "docs" / "outbox.md").read_text()
+PAGE = (ROOT / "docs" / "guides" / "outbox.md").read_text()
 PLAIN, SEVERAL, PRINTER, CONSUMER = re.findall(r"^```python\n(.*?)^```$", PAGE, re.M | re.S)
 TABLES = "CREATE TABLE accounts (name TEXT, amount INTEGER); CREATE TABLE orders (customer TEXT);"
 

@@ -1,4 +1,4 @@
-"""The seats of docs/participants.md in any database, and a till that shows the effects of a kill.
+"""The seats of docs/guides/participants.md in any database, and a till that shows the effects of a kill.
 
 Other processes can call ``make(directory)`` too. The URL of the server is in the environment, and each directory has
 its own database.
@@ -16,7 +16,7 @@ from raftcoord.databases.steps import SqlError, Statement
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from tests.support.paths import ROOT
 
-PAGE = ROOT / "docs" / "participants.md"
+PAGE = ROOT / "docs" / "guides" / "participants.md"
 SERVER = "RAFTCOORD_TEST_SERVER"
 """The URL of a server, with {} for the database; without it the database is a file in the directory."""
 

@@ -36,7 +36,7 @@ from tests.participants.shop_service import Connection, ShopService, answer, lia
 from tests.support.paths import ROOT
 from tests.support.until import until
 
-YAML = ROOT / "docs" / "participant-openapi.yaml"
+YAML = ROOT / "docs" / "reference" / "participant-openapi.yaml"
 TEA = {"name": "tea", "amount": 1}
 
 

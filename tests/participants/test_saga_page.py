@@ -1,4 +1,4 @@
-"""The example in docs/saga.md runs its steps in order, and undoes them."""
+"""The example in docs/guides/saga.md runs its steps in order, and undoes them."""
 
 import json
 import re
@@ -16,7 +16,7 @@ from raftcoord import InDoubt, State
 from raftcoord.client.synchronous import Client
 from tests.support.paths import ROOT
 
-PAGE = (ROOT / "docs" / "saga.md").read_text()
+PAGE = (ROOT / "docs" / "guides" / "saga.md").read_text()
 
 
 def written(language: str, first: str) -> str:

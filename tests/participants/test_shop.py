@@ -1,4 +1,4 @@
-"""The shop of docs/participants.md with three services and three nodes, while all of them are killed."""
+"""The shop of docs/guides/participants.md with three services and three nodes, while all of them are killed."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The code of docs/tutorial.md passes the conformance suite, and its commands do what it says."""
+"""The code of docs/guides/custom-participant.md passes the conformance suite, and its commands do what it says."""
 
 import os
 import re
@@ -13,7 +13,7 @@ from raftcoord.core.participant import TABLE, Ask, BranchState
 from tests.support.paths import ROOT
 
 RAFTCOORD = Path(sys.executable).with_name("raftcoord")
-TUTORIAL = ROOT / "docs" / "tutorial.md"
+TUTORIAL = ROOT / "docs" / "guides" / "custom-participant.md"
 
 
 def blocks(language: str) -> list[str]:

@@ -1,7 +1,7 @@
 """A toy participant that follows every obligation, and toys that each break one.
 
 The toy does not sync its file, because thousands of tests use it, and they only end processes. The participant of
-docs/tutorial.md does sync.
+docs/guides/custom-participant.md does sync.
 """
 
 import copy

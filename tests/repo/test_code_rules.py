@@ -150,7 +150,7 @@ def test_every_source_file_that_a_text_names_exists() -> None:
     existing = "".join(f"/{path.relative_to(ROOT)}\n" for path in sources())
     missing = [
         f"{path.relative_to(ROOT)}: {name}"
-        for path in (*sources(), *sorted((ROOT / "docs").glob("*.md")))
+        for path in (*sources(), *sorted((ROOT / "docs").rglob("*.md")))
         for name in named.findall(path.read_text(encoding="utf-8"))
         if name.partition("/")[0] in folders and f"/{name}\n" not in existing
     ]

@@ -28,11 +28,11 @@ from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.tools.drills.catalog import DRILLS
 from raftcoord_cli.main import main
 from tests.support.command_page import command_page
-from tests.support.pages import PAGES, README, check_generated
+from tests.support.pages import GENERATED, PAGES, README, check_generated
 from tests.support.paths import ROOT
 from tests.support.until import until
 
-DOCS = [*PAGES, *sorted((ROOT / "docs" / "reference").glob("*.md")), *sorted((ROOT / "tests").glob("*.md"))]
+DOCS = [*PAGES, *GENERATED, *sorted((ROOT / "tests").glob("*.md"))]
 ALERTS = ROOT / "docs" / "monitoring" / "alerts.yml"
 PROMISES = (ROOT / "tests" / "promises.md").read_text()
 PYSYNCOBJ = (ROOT / "tests" / "pysyncobj.md").read_text()
@@ -117,6 +117,10 @@ def test_every_link_leads_somewhere(path: Path) -> None:
         assert not anchor or anchor in anchors(target), link
 
 
+def test_the_readme_links_to_every_page() -> None:
+    assert [page for page in PAGES if page != README and f"({page.relative_to(ROOT)})" not in README.read_text()] == []
+
+
 def typed(text: str) -> Iterator[list[str]]:
     """The arguments of every ``raftcoord ...`` that the docs tell the reader to type."""
     lines = [line for block in blocks(text, "sh") for line in block.splitlines()]
@@ -143,7 +147,12 @@ def test_every_named_command_and_option_exists(path: Path) -> None:
 
 
 def test_the_page_of_drills_has_every_drill() -> None:
-    table = (ROOT / "docs" / "drills.md").read_text().partition("## What can be broken")[2].partition("## ")[0]
+    table = (
+        (ROOT / "docs" / "operations" / "drills.md")
+        .read_text()
+        .partition("## What can be broken")[2]
+        .partition("## ")[0]
+    )
     patterns = re.findall(r"`([a-z*-]+)`", table)
     assert not [drill for drill in DRILLS if not any(fnmatch(drill, pattern) for pattern in patterns)]
 
@@ -159,7 +168,7 @@ def test_the_api_page_is_made_from_the_docstrings() -> None:
 
 
 def test_the_documented_limits_are_correct() -> None:
-    page = (ROOT / "docs" / "configuration.md").read_text()
+    page = (ROOT / "docs" / "reference" / "configuration.md").read_text()
     for told in (
         f"1, 3, 5 or {limits.NODES_ALLOWED[-1]} nodes",
         f"| {limits.NAME_LENGTH_MAX} characters",
@@ -252,7 +261,7 @@ def test_a_supervised_node_reports_ready_stops_and_ignores_node_kill(tmp_path: P
 @pytest.mark.nightly
 @pytest.mark.cluster
 def test_a_damaged_node_is_refused_and_replaced_as_documented(tmp_path: Path) -> None:
-    assert "`mv data/n2 data/n2.damaged`" in (ROOT / "docs" / "members.md").read_text()
+    assert "`mv data/n2 data/n2.damaged`" in (ROOT / "docs" / "operations" / "members.md").read_text()
     config = write_local_config(tmp_path)
     cluster = LocalCluster(config)
     directory = tmp_path / "data" / "n2"

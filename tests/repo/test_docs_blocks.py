@@ -13,9 +13,8 @@ from pathlib import Path
 import pytest
 
 from raftcoord.config import Config
-from tests.support.paths import ROOT
+from tests.support.pages import PAGES
 
-DOCS = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 LINE = re.compile(r"^(\s*)```(.*)$")
 
 
@@ -53,7 +52,7 @@ def indented(path: Path) -> list[tuple[int, str, str]]:
     return found
 
 
-BLOCKS = [(path, *block) for path in DOCS for block in (*blocks(path), *indented(path))]
+BLOCKS = [(path, *block) for path in PAGES for block in (*blocks(path), *indented(path))]
 SHELL_WORDS = re.compile(r"^\s*(\$ |raftcoord |pip |python3? |pytest |sudo |export |cd |mkdir |mv |bash |sh )", re.M)
 PYTHON_WORDS = re.compile(r"^\s*(import \w+$|from [\w.]+ import |def \w+\(|class \w+|with .*:$|async with )", re.M)
 

@@ -26,8 +26,8 @@ def project() -> dict[str, Any]:
 
 
 def explained() -> Iterator[tuple[str, str, str]]:
-    """The rows of docs/dependencies.md: extra ("" for none), package, licence."""
-    rows = re.findall(r"^\| (.*) \|$", (ROOT / "docs" / "dependencies.md").read_text(), re.MULTILINE)
+    """The rows of docs/internals/dependencies.md: extra ("" for none), package, licence."""
+    rows = re.findall(r"^\| (.*) \|$", (ROOT / "docs" / "internals" / "dependencies.md").read_text(), re.MULTILINE)
     for cells in (row.split(" | ") for row in rows):
         if cells[0].startswith("`"):
             yield cells[0].strip("`"), cells[1], cells[2]
@@ -138,7 +138,7 @@ def test_a_released_readme_links_to_the_repository(tmp_path: Path) -> None:
     links = re.findall(r"\]\(([^)]+)\)", readme)
     assert len(links) > 20
     assert not [link for link in links if not link.startswith(("https://", "#"))]
-    assert f"]({address}/blob/v1.2/docs/quickstart.md)" in readme
+    assert f"]({address}/blob/v1.2/docs/guides/quickstart.md)" in readme
     assert f"]({address}/raw/v1.2/docs/pictures/dashboard.png)" in readme
     assert (
         tomllib.loads((tmp_path / "pyproject.toml").read_text(encoding="utf-8"))["project"]["urls"]["Repository"]

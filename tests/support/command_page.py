@@ -14,7 +14,7 @@ HEAD = """# Commands
 
 Made from the help texts of the commands, which `raftcoord COMMAND --help` shows. \
 Every command takes `-o json` for programs,
-and most take `-c PATH` for the cluster.yaml. [Errors](../errors.md#exit-codes-of-commands) lists the exit codes.
+and most take `-c PATH` for the cluster.yaml. [Errors](errors.md#exit-codes-of-commands) lists the exit codes.
 """
 COMMON = frozenset(("--help", "--output", "--config"))
 

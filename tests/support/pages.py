@@ -9,7 +9,8 @@ from typing import Any, Final
 from tests.support.paths import ROOT
 
 README: Final = ROOT / "README.md"
-PAGES: Final = (README, *sorted((ROOT / "docs").glob("*.md")))
+GENERATED: Final = tuple(ROOT / "docs" / "reference" / f"{name}.md" for name in ("api", "commands", "metrics", "roles"))
+PAGES: Final = (README, *(page for page in sorted((ROOT / "docs").rglob("*.md")) if page not in GENERATED))
 
 
 def blocks(fence: str, first: str = "") -> list[str]:

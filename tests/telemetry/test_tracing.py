@@ -82,7 +82,7 @@ def trace_of_or_none(span: ReadableSpan) -> TxId | None:
 def test_others_join_by_the_txid_alone() -> None:
     txid = TxId.new()
     context = trace.get_current_span(tracing.context_of(txid)).get_span_context()
-    digits = str(txid)  # docs/http.md: the traceparent is 00-TXID-LAST16-01
+    digits = str(txid)  # docs/reference/http.md: the traceparent is 00-TXID-LAST16-01
     assert (context.trace_id, context.span_id) == (int(digits, 16), int(digits[-16:], 16))
     assert context.trace_flags == 1
 

@@ -1,4 +1,4 @@
-"""Kills the programs of docs/exactly-once.md before each of their steps, and then compares the results.
+"""Kills the programs of docs/guides/exactly-once.md before each of their steps, and then compares the results.
 
     python -m tests.testing.page_kills [--kills 200] [--dir DIRECTORY]
 
@@ -36,7 +36,7 @@ from tests.support.pages import block
 from tests.support.paths import ROOT, program_environment
 from tests.support.until import until
 
-PAGE = ROOT / "docs" / "exactly-once.md"
+PAGE = ROOT / "docs" / "guides" / "exactly-once.md"
 AMOUNT = 10
 START = 1_000_000
 TABLES = {

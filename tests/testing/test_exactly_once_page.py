@@ -1,4 +1,4 @@
-"""The programs of docs/exactly-once.md process each message exactly once, and one of them computes a txid."""
+"""The programs of docs/guides/exactly-once.md process each message exactly once, and one of them computes a txid."""
 
 from __future__ import annotations
 

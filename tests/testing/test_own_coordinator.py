@@ -1,4 +1,4 @@
-"""The program of docs/transactions.md that coordinates a transaction itself."""
+"""The program of docs/guides/transactions.md that coordinates a transaction itself."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The programs of docs/transactions.md that wait for outcomes."""
+"""The programs of docs/guides/transactions.md that wait for outcomes."""
 
 from __future__ import annotations
 

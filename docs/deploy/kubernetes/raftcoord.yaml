@@ -1,4 +1,4 @@
-# Three nodes, each with its own volume, on three machines. docs/deploy.md has the steps.
+# Three nodes, each with its own volume, on three machines. docs/operations/deploy.md has the steps.
 apiVersion: v1
 kind: Service
 metadata:
@@ -31,7 +31,7 @@ metadata:
   labels: {app.kubernetes.io/name: raftcoord}
 spec:
   serviceName: raftcoord
-  replicas: 3 # as many as cluster.yaml names; docs/members.md says how to add one
+  replicas: 3 # as many as cluster.yaml names; docs/operations/members.md says how to add one
   podManagementPolicy: Parallel # a new cluster opens when all of its nodes have met
   updateStrategy: {type: OnDelete} # ./restart replaces the pods one at a time, and says why
   selector:
@@ -120,4 +120,4 @@ spec:
     - metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce] # a block device or a local disk: nodes refuse NFS
-        resources: {requests: {storage: 20Gi}} # docs/run.md says what a ledger takes
+        resources: {requests: {storage: 20Gi}} # docs/operations/run.md says what a ledger takes

@@ -16,7 +16,7 @@ from raftcoord.tools.drills.faults.table import FAULTS
 from raftcoord_cli.main import main
 from tests.support.paths import ROOT
 
-DOCS = (ROOT / "docs" / "drills.md").read_text()
+DOCS = (ROOT / "docs" / "operations" / "drills.md").read_text()
 (EXAMPLE,) = re.findall(r"^```yaml\n(name:.*?)^```$", DOCS, re.MULTILINE | re.DOTALL)
 HEAD = "name: mine\nsteps:\n  - load: 100\n"
 

@@ -1,4 +1,4 @@
-"""docs/protocols.md is true: its five runs with each protocol, and what a commit costs."""
+"""docs/internals/protocols.md is true: its five runs with each protocol, and what a commit costs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftcoord.tools.lab.study import Fate, Prices, bill, judge
 from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"
-PAGE = (DOCS / "protocols.md").read_text(encoding="utf-8")
+PAGE = (DOCS / "internals" / "protocols.md").read_text(encoding="utf-8")
 
 
 class NamedRun(NamedTuple):

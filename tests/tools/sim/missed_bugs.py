@@ -1,6 +1,6 @@
 """Mistakes that the simulator was once blind to: found by somebody who planted what the other lists do not have.
 
-Each is a plant, as in protocol_bugs.py. What made the simulator see them is in docs/testing.md. Those that no
+Each is a plant, as in protocol_bugs.py. What made the simulator see them is in docs/internals/testing.md. Those that no
 simulation can reach are in ``UNSEEN``, with the reason and the test that sees them.
 """
 
