@@ -82,13 +82,17 @@ class BaseSession(abc.ABC):
         """Whether the program has opened a transaction with its own BEGIN, in autocommit mode."""
         return self.is_in_transaction()
 
+    def commits_each_statement(self) -> bool:
+        """Whether the program's next statement would commit at once. This may take a round trip."""
+        return self.is_autocommit() and not self.is_begun()
+
     def check_work(self) -> None:  # noqa: B027 - only SQLite needs it
         """Raise CannotPrepare if the program worked on the branch in a way that prepare would not notice."""
 
     def check_held(self) -> None:  # noqa: B027 - only where the program can commit the branch itself
         """Raise BranchEnded if the program closed the connection, because it may have committed before."""
 
-    def taken_back(self) -> None:  # noqa: B027 - only asyncmy needs it
+    def taken_back(self) -> None:  # noqa: B027 - few drivers need it
         """The program has stopped using the connection, at least until it gets it again."""
 
     def was_closed_here(self) -> bool:

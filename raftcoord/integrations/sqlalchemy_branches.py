@@ -113,7 +113,9 @@ class _PooledBase(DriverSession):
         else:
             self._inner.check_fit()
         if self.is_autocommit():  # the session may already have committed statements on it
-            raise self.unfit("is in autocommit mode", "use an engine without isolation_level='AUTOCOMMIT'")
+            raise self.unfit(
+                "is in autocommit mode", "use an engine without isolation_level='AUTOCOMMIT' or such connect_args"
+            )
 
     def check_work(self) -> None:
         self._inner.check_work()

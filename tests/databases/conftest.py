@@ -68,7 +68,7 @@ def bank(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bank]:
     if kind == "postgresql":
         made = PostgreSqlBank(request.getfixturevalue("postgresql"))
     elif kind == "mariadb":
-        is_mysql = request.node.callspec.params.get("driver", "").endswith(ON_MYSQL)
+        is_mysql = ON_MYSQL in request.node.name
         made = MariaDbBank(request.getfixturevalue("mysql" if is_mysql else "mariadb"))
     else:
         made = SqliteBank(tmp_path / "bank.db")

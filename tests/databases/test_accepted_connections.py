@@ -133,3 +133,70 @@ def test_file_with_fts5_takes_part_and_refuses_writes_to_the_index(client: Clien
                 branch.execute(sql)
     assert other.sql("SELECT * FROM search") == other.sql("SELECT * FROM search_history") == [("alice",)]
     assert other.balance() == 101
+
+
+def test_external_content_table_with_the_name_of_a_shadow_table_takes_part(client: Client, other: SqliteBank) -> None:
+    other.sql("CREATE TABLE pages_content (body)")
+    other.sql("CREATE VIRTUAL TABLE pages USING fts5(body, content='pages_content')")
+    other.other.run(other.dialect.create_marks())
+    with closing(other.connect()) as connection, client.transaction() as tx:
+        _ = tx.txid, tx.enlist(connection, "other").execute("INSERT INTO pages_content VALUES ('text')")
+    assert other.sql("SELECT * FROM pages_content") == [("text",)]
+
+
+async def test_second_task_on_one_aiosqlite_connection_is_refused(config: Config, other: SqliteBank) -> None:
+    async def pay(amount: int) -> None:
+        async with client.transaction() as tx:
+            await add(await tx.enlist(connection, "other"), amount)
+
+    async with AsyncClient.from_config(config) as client, aiosqlite.connect(other.path) as connection:
+        await pay(1)
+        first, second = await asyncio.gather(pay(10), pay(1000), return_exceptions=True)
+        assert (first, other.balance(), connection.isolation_level) == (None, 111, "")
+        assert "enlisted in another transaction" in str(second)
+
+
+@pytest.mark.parametrize("driver", ["pymysql", "mysql-connector-pure"], indirect=True)
+def test_reconnect_inside_the_block_commits_nothing_in_autocommit(client: Client, driver: Made, bank: Bank) -> None:
+    def work(tx: Any) -> None:
+        tx.enlist(connection, "bank")
+        bank.end_other_sessions()
+        connection.connect()
+        bank.add(connection, 1)
+
+    with closing(driver[1](bank)) as connection:
+        set_autocommit(connection)
+        with pytest.raises(Aborted):
+            client.run(work, attempts=1)
+        connection.connect()
+        bank.add(connection, 10)
+    assert bank.balance() == 110
+
+
+def test_psycopg2_keeps_its_isolation_level_in_autocommit(client: Client, pg: PostgreSqlBank) -> None:
+    with closing(psycopg2.connect(pg.url)) as connection, connection.cursor() as cursor:
+        connection.set_session("SERIALIZABLE", autocommit=True)
+        client.run(lambda tx: pg.add(tx.enlist(connection, "bank"), 1))
+        cursor.execute("SHOW transaction_isolation")
+        assert cursor.fetchall() == [("serializable",)]
+
+
+def test_outbox_refuses_a_connector_that_sql_has_put_in_autocommit(my: MariaDbBank) -> None:
+    ensure_tables(my.other)
+    with closing(SYNC["mysql-connector-pure"][1](my)) as connection:
+        connection.cursor().execute("SET autocommit = 1")
+        with pytest.raises(LocalProtocolError, match="in no transaction"):
+            outbox.put(connection, "orders", "alice", 1)
+
+
+@pytest.mark.parametrize("mistake", ["close", "reset_session"])
+def test_pooled_connector_is_in_autocommit_again_after_a_mistake(client: Client, my: MariaDbBank, mistake: str) -> None:
+    options = {"pool_size": 1, "pool_name": "test", "pool_reset_session": False, "autocommit": True}
+    pool = MySQLConnectionPool(database=my.database, **options, **connections.my(my))
+    connection = pool.get_connection()
+    with pytest.raises((Aborted, LocalProtocolError)), client.transaction() as tx:
+        _ = my.add(tx.enlist(connection, "bank"), 1), getattr(connection, mistake)()
+    with pool.get_connection() if mistake == "close" else connection as again:
+        again.ping(reconnect=True)
+        my.add(again, 10)
+    assert (my.balance(), pool._remove_connections()) == (110, 1)

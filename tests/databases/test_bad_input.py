@@ -341,7 +341,7 @@ def rival_of(bank: Bank) -> Any:
         return made
     assert isinstance(bank, MariaDbBank)
     bank.sql("CREATE TABLE big (x INT PRIMARY KEY)")
-    bank.sql("INSERT INTO big SELECT seq FROM seq_1_to_200")
+    bank.sql("INSERT INTO big VALUES " + ", ".join(f"({number})" for number in range(1, 201)))
     rival = bank.connect()
     rival.begin()
     rival.cursor().execute("UPDATE big SET x = x + 1000")  # the server keeps the transaction with more changes

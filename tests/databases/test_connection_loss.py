@@ -20,6 +20,7 @@ from raftcoord.config import Config
 from tests.databases.banks import Bank, PostgreSqlBank, SqliteBank
 from tests.databases.connections import (
     ASYNC,
+    ON_MYSQL,
     SERVERS,
     SYNC,
     Made,
@@ -45,7 +46,7 @@ async def pooled(bank: Bank) -> AsyncIterator[Any]:
 class TestSynchronous:
     @pytest.fixture(params=sync_drivers(*SERVERS))
     def driver(self, request: pytest.FixtureRequest) -> Made:
-        return SYNC[request.param]
+        return SYNC[request.param.removesuffix(ON_MYSQL)]
 
     @pytest.mark.parametrize("noticed", [False, True])
     def test_a_connection_lost_before_enlist_is_unavailable(
@@ -97,7 +98,7 @@ class TestAsynchronous:
 
     @pytest.fixture
     def driver(self, opened: str) -> Made:
-        return ASYNC[opened.partition("'")[0]]
+        return ASYNC[opened.partition("'")[0].removesuffix(ON_MYSQL)]
 
     @pytest.mark.parametrize("noticed", [False, True])
     async def test_a_connection_lost_before_enlist_is_unavailable(

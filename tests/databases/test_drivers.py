@@ -19,14 +19,25 @@ from raftcoord.databases.session import OverlappingSession
 from raftcoord.databases.steps import BranchStatus
 from raftcoord.types import Branch
 from tests.databases.banks import CLUSTER, Bank, SqliteBank
-from tests.databases.connections import ASYNC, SYNC, Made, add, async_drivers, commit, connected, finished, sync_drivers
+from tests.databases.connections import (
+    ASYNC,
+    ON_MYSQL,
+    SYNC,
+    Made,
+    add,
+    async_drivers,
+    commit,
+    connected,
+    finished,
+    sync_drivers,
+)
 from tests.support.until import until
 
 
 class TestSynchronous:
     @pytest.fixture(params=sync_drivers())
     def driver(self, request: pytest.FixtureRequest) -> Made:
-        return SYNC[request.param]
+        return SYNC[request.param.removesuffix(ON_MYSQL)]
 
     @pytest.fixture
     def connection(self, driver: Made, bank: Bank) -> Iterator[Any]:
@@ -106,8 +117,8 @@ class TestSynchronous:
         made = gid.make(CLUSTER, TxId.new(), "bank")
         session.run(bank.dialect.begin(made, checked=True))
         bank.add(connection, 5)
-        session.run(bank.dialect.prepare(made, marks=True))
-        session.start(bank.dialect.commit_prepared_here(made))
+        session.run(session.dialect.prepare(made, marks=True))
+        session.start(session.dialect.commit_prepared_here(made))
         until(lambda: bank.balance() == 105, "it is committed")
         assert session.finish() is BranchStatus.COMMITTED
 
@@ -129,7 +140,7 @@ class TestSynchronous:
 class TestAsynchronous:
     @pytest.fixture(params=async_drivers(always=("asyncpg", "asyncmy", "sqlite3")))
     def driver(self, request: pytest.FixtureRequest) -> Made:
-        return ASYNC[request.param]
+        return ASYNC[request.param.removesuffix(ON_MYSQL)]
 
     async def test_two_branches_commit_and_the_connection_stays_usable(
         self, config: Config, client: Client, driver: Made, bank: Bank, other: SqliteBank

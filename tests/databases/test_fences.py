@@ -18,14 +18,14 @@ from raftcoord.databases.owners import Owner
 from raftcoord.databases.steps import CannotPrepare, Result, SqlError, Statement, Steps
 from raftcoord.types import Branch
 from tests.databases.banks import Bank, MariaDbBank
-from tests.databases.connections import ASYNC, SERVERS, SYNC, Made, add, connected, nightly, sync_drivers
+from tests.databases.connections import ASYNC, ON_MYSQL, SERVERS, SYNC, Made, add, connected, nightly, sync_drivers
 from tests.databases.stale_lock import HeldThen
 
 
 @pytest.fixture(params=["psycopg", "pymysql", "sqlite3"])
 def driver(request: pytest.FixtureRequest) -> Made:
     """For the fixture ``bank``."""
-    made: Made = {**ASYNC, **SYNC}[request.param]
+    made: Made = {**ASYNC, **SYNC}[request.param.removesuffix(ON_MYSQL)]
     return made
 
 

@@ -27,6 +27,7 @@ from raftcoord.types import Branch
 from tests.databases.banks import Bank, SqliteBank
 from tests.databases.connections import (
     ASYNC,
+    ON_MYSQL,
     SERVERS,
     SYNC,
     Made,
@@ -169,7 +170,7 @@ class Arming(Client):
 class TestCtrlC:
     @pytest.fixture(params=sync_drivers())
     def driver(self, request: pytest.FixtureRequest) -> Made:
-        return SYNC[request.param]
+        return SYNC[request.param.removesuffix(ON_MYSQL)]
 
     @pytest.fixture
     def connection(self, driver: Made, bank: Bank) -> Iterator[Any]:
@@ -241,7 +242,7 @@ class TestCtrlC:
 class TestCancellation:
     @pytest.fixture(params=async_drivers(*SERVERS))
     def driver(self, request: pytest.FixtureRequest) -> Made:
-        return ASYNC[request.param]
+        return ASYNC[request.param.removesuffix(ON_MYSQL)]
 
     async def test_in_the_middle_of_a_statement_leaves_no_changes_and_no_unusable_connection(
         self, config: Config, client: Client, driver: Made, bank: Bank, other: SqliteBank

@@ -21,7 +21,7 @@ from raftcoord.resolver.resource import Resource
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch
 from tests.databases.banks import OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from tests.databases.connections import ASYNC, SERVERS, SYNC, add, async_drivers, connected, sync_drivers
+from tests.databases.connections import ASYNC, ON_MYSQL, SERVERS, SYNC, add, async_drivers, connected, sync_drivers
 
 KINDS = ("postgresql", "mariadb", "sqlite")
 
@@ -142,7 +142,7 @@ def test_a_table_of_markers_without_a_name_is_accepted(client: Client, pair: Pai
 def test_swapped_connections_are_refused_with_every_driver(
     driver: str, client: Client, postgresql: DatabaseServer, mariadb: DatabaseServer
 ) -> None:
-    kind, connect = SYNC[driver]
+    kind, connect = SYNC[driver.removesuffix(ON_MYSQL)]
     bank = PostgreSqlBank(postgresql) if kind == "postgresql" else MariaDbBank(mariadb)
     bank.other.run(bank.dialect.add_owner(Owner(client.cluster_id(), "orders")))
     connection = connect(bank)
@@ -163,9 +163,14 @@ def test_swapped_connections_are_refused_with_every_driver(
 async def test_swapped_connections_are_refused_with_every_asynchronous_driver(
     driver: str, config: Config, client: Client, postgresql: DatabaseServer, mariadb: DatabaseServer
 ) -> None:
-    bank = PostgreSqlBank(postgresql) if ASYNC[driver][0] == "postgresql" else MariaDbBank(mariadb)
+    bank = (
+        PostgreSqlBank(postgresql) if ASYNC[driver.removesuffix(ON_MYSQL)][0] == "postgresql" else MariaDbBank(mariadb)
+    )
     bank.other.run(bank.dialect.add_owner(Owner(client.cluster_id(), "orders")))
-    async with AsyncClient.from_config(config) as asynchronous, connected(ASYNC[driver], bank) as connection:
+    async with (
+        AsyncClient.from_config(config) as asynchronous,
+        connected(ASYNC[driver.removesuffix(ON_MYSQL)], bank) as connection,
+    ):
 
         async def block(name: str) -> None:
             async with asynchronous.transaction() as tx:

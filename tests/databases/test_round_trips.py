@@ -48,5 +48,6 @@ async def test_committed_branch_takes_few_round_trips_and_logs_no_warning(
             await add(connection, 0)
         own = proxy.round_trips - before or 1
         await finished(connection.close())
+        own += type(connection).__name__ == "MySQLConnection"  # mysql-connector without its extension takes one more
         assert (counted - own, bank.balance()) == (ROUND_TRIPS[kind][name], 104)
     assert server.log.read_text().count("WARNING") == warnings

@@ -25,6 +25,7 @@ from raftcoord.databases.steps import BranchStatus, ConnectionLost
 from tests.databases.banks import CLUSTER, Bank, SqliteBank
 from tests.databases.connections import (
     ASYNC,
+    ON_MYSQL,
     SERVERS,
     SYNC,
     Made,
@@ -80,12 +81,13 @@ class TestOurOwnConnections:
 
     @pytest.fixture
     def driver(self, name: str) -> Made:
-        return SYNC[name]
+        return SYNC[name.removesuffix(ON_MYSQL)]
 
     @pytest.fixture
     def only(self, name: str, driver: Made, monkeypatch: pytest.MonkeyPatch) -> None:
         """Make this the only installed driver."""
-        module = {"mysqlclient": "MySQLdb"}.get(name, name)
+        name = name.removesuffix(ON_MYSQL).removesuffix("-pure")
+        module = {"mysqlclient": "MySQLdb", "mysql-connector": "mysql"}.get(name, name)
         pytest.importorskip(module)
         assert the_only(module, monkeypatch) == driver[0]
 
@@ -123,7 +125,7 @@ class TestOurOwnConnections:
 class TestTheCallersConnections:
     @pytest.fixture(params=sync_drivers(*SERVERS))
     def driver(self, request: pytest.FixtureRequest) -> Made:
-        return SYNC[request.param]
+        return SYNC[request.param.removesuffix(ON_MYSQL)]
 
     def test_a_prepare_without_an_answer_aborts(
         self, impatient: None, client: Client, driver: Made, bank: Bank, other: SqliteBank
@@ -212,7 +214,7 @@ class Silencing(Client):
 class TestTheCallersAsynchronousConnections:
     @pytest.fixture(params=async_drivers(*SERVERS))
     def driver(self, request: pytest.FixtureRequest) -> Made:
-        return ASYNC[request.param]
+        return ASYNC[request.param.removesuffix(ON_MYSQL)]
 
     async def test_a_prepare_without_an_answer_aborts(
         self, impatient: None, config: Config, client: Client, driver: Made, bank: Bank, other: SqliteBank

@@ -181,7 +181,9 @@ class AckBatcher:
         while self._gathered and self._sending.acquire(blocking=False):
             try:
                 ends_at, has_backlog = 0.0, False
-                while self._gathered or monotonic() < ends_at:
+                while True:
+                    if not self._gathered and monotonic() >= ends_at:
+                        break
                     if self._open.acquire(timeout=0 if has_backlog else gather_s):
                         self._open.release()
                         return

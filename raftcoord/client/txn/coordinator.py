@@ -757,6 +757,8 @@ class ClientCoordinator:
                 await self._roll_back(branch)
 
     async def _roll_back(self, branch: Enlisted) -> None:
+        if not branch.touched:
+            branch.session.taken_back()
         try:
             await self._io.run(branch.session, branch.session.dialect.rollback(branch.gid, touched=branch.touched))
         except BRANCH_ERRORS:

@@ -149,7 +149,8 @@ class ThreadIO(BlockIO):
             session.check_fit()
 
     async def enter(self, session: Any) -> None:
-        session.enter()  # sends nothing to a server, so it cannot block
+        with self._watchdog.within(session, self.time_limit_s()):
+            session.enter()
 
     async def run(self, session: Any, steps: Steps[_T]) -> _T:
         with self._watchdog.within(session, self.time_limit_s()):

@@ -26,7 +26,7 @@ from raftcoord.databases.session import (
     OverlappingSession,
     execute,
 )
-from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement
+from raftcoord.databases.steps import BranchEnded, ConnectionLost, Result, SqlError, Statement
 from raftcoord.databases.timeouts import CONNECT_S, borrowed, shut_down, within
 from raftcoord.databases.urls import UNREADABLE, Url
 from raftcoord.errors import ConfigError, Unavailable
@@ -70,6 +70,10 @@ class _MariaDbBase(BaseSession):
 
     database = DATABASE
     _queried = False
+    _mode_attribute = "autocommit_mode"
+    """Where the driver keeps the autocommit mode that it sets after it has connected again."""
+    _suspended: tuple[bool | None, object] | None = None
+    """The connection's own mode and its session's id, during a branch."""
 
     def __init__(self, connection: Any, branch: Branch = NO_BRANCH) -> None:
         super().__init__(connection, branch)
@@ -88,6 +92,22 @@ class _MariaDbBase(BaseSession):
 
     def is_begun(self) -> bool:
         return bool(getattr(self.connection, "server_status", 0) & _IN_TRANSACTION)
+
+    def _session_id(self) -> object:
+        return self.connection.thread_id()
+
+    def _suspend_autocommit(self) -> None:
+        """XA START suspends it only in this session, and ``ping(reconnect=True)`` may open another inside the block."""
+        if (mode := getattr(self.lasting, self._mode_attribute, False)) is not False:
+            self._suspended = mode, self._session_id()
+            setattr(self.lasting, self._mode_attribute, False)
+
+    def _resume_autocommit(self, *, is_closing: bool = False) -> None:
+        if self._suspended is not None:
+            (mode, session_id), self._suspended = self._suspended, None
+            setattr(self.lasting, self._mode_attribute, mode)
+            if not is_closing and session_id != self._session_id():
+                raise ConnectionLost("the connection was opened again inside the block")
 
     @abc.abstractmethod
     def _cursor(self) -> Any:
@@ -165,10 +185,18 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
         except Exception as error:
             raise _classified(error, self._code(error), self._title) from error
 
+    def enter(self) -> None:
+        self._suspend_autocommit()
+
     def clean(self) -> None:
+        self._resume_autocommit()
         if self._queried:
             self._queried = False
             self.connection.rollback()
+
+    def close(self) -> None:
+        self._resume_autocommit(is_closing=True)
+        super().close()
 
 
 class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
@@ -308,6 +336,9 @@ class MariaDbSession(_MariaDbSyncSession):
 class ConnectorSession(_MariaDbSyncSession):
     """MySQL Connector/Python, with or without its C extension and its pool."""
 
+    _mode_attribute = "_autocommit"
+    _may_be_out_of_step = False
+
     def __init__(self, connection: Any, branch: Branch = NO_BRANCH) -> None:
         self._inner = getattr(connection, "_cnx", connection)
         super().__init__(connection, branch)
@@ -337,6 +368,31 @@ class ConnectorSession(_MariaDbSyncSession):
     def is_autocommit(self) -> bool:
         return bool(self._inner._autocommit)  # the public property sends a query
 
+    def commits_each_statement(self) -> bool:
+        """The driver does not notice ``SET autocommit``, so the server is asked."""
+        return not self._inner.in_transaction and bool(self._inner.autocommit)
+
+    def _session_id(self) -> object:
+        return self._inner.connection_id
+
+    def taken_back(self) -> None:
+        """Without the extension, a signal can interrupt a statement, and the next statement then gets its answer."""
+        self._may_be_out_of_step = not hasattr(self._inner, "_cmysql")
+
+    def execute(self, statement: Statement) -> Result:
+        if self._may_be_out_of_step:
+            probe, rows = secrets.randbits(62), []
+            with contextlib.suppress(SqlError):
+                rows = list(super().execute(Statement(f"SELECT {probe}", reads=True)).rows)
+            if rows != [(probe,)]:
+                raise ConnectionLost("a statement on this connection was interrupted, and its answer was not read")
+            self._may_be_out_of_step = False
+        return super().execute(statement)
+
+    def check_held(self) -> None:
+        if getattr(self.connection, "_cnx", self._inner) is None:
+            raise BranchEnded("its connection went back to the pool inside the block; return it after the block")
+
     def is_closed(self) -> bool:
         """``is_connected`` would send a ping."""
         inner = getattr(self.connection, "_cnx", self._inner)  # None after it was returned to its pool
@@ -353,17 +409,19 @@ class ConnectorSession(_MariaDbSyncSession):
             raise self.unfit("hides its socket, so no timeout would apply", "open it with use_pure=True")
 
     def fileno(self) -> int:
-        if self.is_closed():
-            return -1
+        return -1 if self.is_closed() else self._socket()
+
+    def _socket(self) -> int:
         if not hasattr(self._inner, "_cmysql"):
             return int(self._inner._socket.sock.fileno())
         return _socket_of_extension(self._inner)
 
     def close(self) -> None:
         """End the session first. A pool only resets it, and would keep a prepared branch."""
+        self._resume_autocommit(is_closing=True)
         with contextlib.suppress(Exception):
-            if not self.is_closed():
-                shut_down(self.fileno())
+            if not ConnectorSession(self._inner).is_closed():  # also if the pool has it: it may still be in the branch
+                shut_down(self._socket())
         with contextlib.suppress(Exception):
             if getattr(self.connection, "_cnx", self._inner) is not None:
                 self._inner.disconnect()
@@ -414,12 +472,17 @@ class _AsyncSession(_MariaDbBase, AsyncDriverSession):
         except Exception as error:
             raise _classified(error, _code(error), self._title) from error
 
+    async def enter(self) -> None:
+        self._suspend_autocommit()
+
     async def clean(self) -> None:
+        self._resume_autocommit()
         if self._queried:
             self._queried = False
             await self.connection.rollback()
 
     async def close(self) -> None:
+        self._resume_autocommit(is_closing=True)
         with contextlib.suppress(Exception):
             self.connection.close()
 

@@ -395,7 +395,16 @@ class Psycopg2Session(_PostgreSqlSyncSession):
     def clean(self) -> None:
         if self.connection.status != _READY and self.connection.get_transaction_status() == _IDLE:
             self._execute(Statement("BEGIN"))
+        conn, was_autocommit = self.connection, self._given_autocommit
         super().clean()
+        if was_autocommit:  # psycopg2 has reset the server's defaults when it left that mode
+            conn.set_session(conn.isolation_level, conn.readonly, conn.deferrable)
+
+    def enter(self) -> None:
+        try:
+            super().enter()
+        except self.connection.Error as error:
+            raise _classified(error, error.pgcode) from error
 
     def execute(self, statement: Statement) -> Result:
         """psycopg2 shows only the severity and text of a notice, so any warning counts as that about the standby."""

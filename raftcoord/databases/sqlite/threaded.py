@@ -7,6 +7,7 @@ A cancelled protocol continues in the thread, and ``close`` runs after it.
 from __future__ import annotations
 
 import contextlib
+import weakref
 from collections.abc import Callable
 from functools import cached_property
 from typing import Any, TypeVar
@@ -17,6 +18,9 @@ from raftcoord.databases.sqlite.drivers import SqliteSession
 from raftcoord.databases.steps import NeverSent, Result, Statement, Steps
 
 _T = TypeVar("_T")
+
+_owners: weakref.WeakValueDictionary[int, AiosqliteSession] = weakref.WeakValueDictionary()
+"""The session of each enlisted connection, by its id. ``in_transaction`` becomes true only several awaits later."""
 
 
 class AiosqliteSession(AsyncDriverSession):
@@ -64,6 +68,8 @@ class AiosqliteSession(AsyncDriverSession):
         return result
 
     async def enter(self) -> None:
+        if _owners.setdefault(id(self.connection), self) is not self:
+            raise self.unfit("is enlisted in another transaction", "open a connection for each task")
         self.lock_wait_s = await self._in_thread(lambda: self._inner.lock_wait_s)
         await self._in_thread(self._inner.enter)
         self.connection._connection = _InBranch(self._inner)
@@ -75,8 +81,10 @@ class AiosqliteSession(AsyncDriverSession):
         return await self._in_thread(lambda: self._inner.run(steps))
 
     async def clean(self) -> None:
-        await self._in_thread(self._inner.clean)
-        self.connection._connection = self._inner.connection
+        if _owners.get(id(self.connection), self) is self:
+            await self._in_thread(self._inner.clean)
+            self.connection._connection = self._inner.connection
+            _owners.pop(id(self.connection), None)
 
     async def close(self) -> None:
         with contextlib.suppress(Exception):
