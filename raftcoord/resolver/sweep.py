@@ -227,7 +227,8 @@ class Sweep:
         self._oldest_prepared_ms = min(
             (each.gid.txid.ms for each in listed if each.gid.cluster == self._cluster), default=_MAX_MS
         )
-        mine = [each for each in listed if self._is_mine(each)]
+        # The oldest first. XA RECOVER has no order, so under a backlog a branch could outlast many restarts.
+        mine = sorted(filter(self._is_mine, listed), key=lambda each: each.gid.txid)
         self._observe_sessions([each.gid for each in mine])
         for each in mine:
             self._handle_prepared(each)

@@ -30,7 +30,7 @@ from raftcoord.errors import RemoteProtocolError
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.resource import Resource
 from raftcoord.resolver.rules import ON_ANSWER, ON_EFFECT, ON_OPEN, Act, BranchTracker
-from raftcoord.resolver.sweep import SweepReport
+from raftcoord.resolver.sweep import Sweep, SweepReport
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch, State, Verdict
 from tests.databases.banks import OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
@@ -60,6 +60,22 @@ def test_a_committed_branch_is_committed_and_acknowledged(bank: Bank, nodes: Nod
     assert (bank.balance(), bank.prepared(gid.branch)) == (90, [])
     assert nodes.outstanding(gid.txid) == ()
     assert replace(resolver.look(), foreign=0) == SweepReport(next_s=0.02)
+
+
+@pytest.mark.parametrize("bank", ["mariadb"], indirect=True)
+def test_oldest_branch_is_handled_first(
+    bank: Bank, nodes: Nodes, looking: Look, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name, handled, handle = new_name(), [], Sweep._handle_prepared
+    gids = [nodes.gid(name) for _ in range(8)]
+    for gid in reversed(gids):
+        session = drivers.session(bank.connect(), gid.branch)
+        session.run(bank.dialect.begin(gid, checked=True))
+        session.run(bank.dialect.prepare(gid, marks=True))
+        session.close()
+    monkeypatch.setattr(Sweep, "_handle_prepared", lambda self, each: (handled.append(each.gid), handle(self, each)))
+    looking(bank, name).until(lambda: not bank.prepared(name))
+    assert handled[:8] == sorted(gids)
 
 
 def test_an_undecided_transaction_is_aborted_and_a_later_commit_is_refused(

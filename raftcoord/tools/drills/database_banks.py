@@ -63,7 +63,8 @@ class DatabaseBanks:
 
     def connect(self) -> Any:
         """A connection for a program, with autocommit off."""
-        session = drivers.connect(self.url)
+        # Programs of a drill connect often, and MySQL's default TLS would take most of their processor time.
+        session = drivers.connect(self.url + ("?ssl_disabled=true" if self.url.startswith("mysql:") else ""))
         connection = session.connection
         cursor = connection.cursor()
         cursor.execute(session.database.statements.lock_wait(LOCK_WAIT_S * 1000))
