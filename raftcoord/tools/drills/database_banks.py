@@ -66,13 +66,16 @@ class DatabaseBanks:
         # Programs of a drill connect often, and MySQL's default TLS would take most of their processor time.
         session = drivers.connect(self.url + ("?ssl_disabled=true" if self.url.startswith("mysql:") else ""))
         connection = session.connection
-        cursor = connection.cursor()
-        cursor.execute(session.database.statements.lock_wait(LOCK_WAIT_S * 1000))
-        cursor.close()
-        if callable(connection.autocommit):
-            connection.autocommit(False)
-        else:
-            connection.autocommit = False
+        try:
+            with contextlib.closing(connection.cursor()) as cursor:
+                cursor.execute(session.database.statements.lock_wait(LOCK_WAIT_S * 1000))
+            if callable(connection.autocommit):
+                connection.autocommit(False)
+            else:
+                connection.autocommit = False
+        except connection.OperationalError as error:  # the drill has just killed the server
+            session.close()
+            raise ConnectionLost(str(error)) from error
         return connection
 
     def open(self, opening: Opening) -> None:
