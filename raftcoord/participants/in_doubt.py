@@ -30,6 +30,8 @@ ANSWER_S_MAX: Final = 5.0
 
 BACKOFF_S_MIN: Final = 0.2
 BACKOFF_S_MAX: Final = 5.0
+RUNNING_BACKOFF_S_MAX: Final = 1.0
+"""While a node reports that it runs the transaction. Only that node can end the wait, and nodes are asked in turn."""
 
 RUNS_S: Final = 60.0
 """How long to wait for a coordinator after its last report that it runs a transaction (s). It is asked every few
@@ -163,7 +165,8 @@ class InDoubtBranches:
             doubt.open = False
             self._open -= 1
         attempt = 0 if doubt.may_run_anywhere else doubt.asked
-        pause = backoff(attempt, BACKOFF_S_MIN, BACKOFF_S_MAX) * (0.5 + self._rng.random() / 2)
+        longest_s = BACKOFF_S_MAX if not doubt.runs else RUNNING_BACKOFF_S_MAX
+        pause = backoff(attempt, BACKOFF_S_MIN, longest_s) * (0.5 + self._rng.random() / 2)
         doubt.ask_at = now + max(pause, pause_s_min)
         if now < doubt.resolve_at < doubt.ask_at:
             doubt.ask_at = doubt.resolve_at

@@ -154,3 +154,14 @@ def test_a_branch_waits_for_its_coordinator_only_while_that_answers(
             doubts.coordinator_found(T[0], node, now)
         doubts.retry(T[0], now)
     assert answers_s + RUNS_S - BACKOFF_S_MAX <= now <= answers_s + RUNS_S + BACKOFF_S_MAX
+
+
+def test_each_of_five_nodes_is_asked_within_5_s_while_one_runs_the_transaction() -> None:
+    doubts, txid, now, times = InDoubtBranches(random.Random(1)), TxId.new(), 0.0, []
+    doubts.add(txid, 5.0, now)
+    doubts.coordinator_found(txid, "n2", now)
+    for _ in range(12):
+        assert [query.resolve for query in doubts.take(now)] == [False]
+        doubts.retry(txid, now)
+        times.append(now := doubts.next_at())
+    assert times[-1] - times[-6] <= 5
