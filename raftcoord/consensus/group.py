@@ -57,8 +57,11 @@ from raftcoord.storage.write import Write
 
 MembersDone = Callable[[Members | RaftcoordError], None]
 
-STORE_DELAY: Final = 0.5
-"""How long applied decisions may wait before they are stored in the ledger (s). The log on disk has them already."""
+STORE_DELAY: Final = 0.05
+"""How long applied decisions may wait before they are stored in the ledger (s). The log on disk has them already.
+
+Listings read the stored rows, so they are behind by this time.
+"""
 
 STORE_DECISIONS: Final = 512
 """The number of applied decisions that may wait. Storing many at once writes each page of the ledger once instead of
