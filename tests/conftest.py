@@ -139,6 +139,15 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
         terminalreporter.write_line(line, yellow=True)
 
 
+@pytest.fixture(autouse=True)
+def _ctrl_c_restored() -> Iterator[None]:
+    """A daemon's command keeps its handler until the process ends, and tests run commands in this process."""
+    handler = signal.getsignal(signal.SIGINT)
+    yield
+    if signal.getsignal(signal.SIGINT) is not handler:
+        signal.signal(signal.SIGINT, handler)
+
+
 @pytest.fixture(scope="session", autouse=True)
 def _directory_of_run(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """A directory that all workers of this run share."""

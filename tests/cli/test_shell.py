@@ -24,8 +24,9 @@ def test_the_examples_in_the_banner_work_and_leave_nothing(tmp_path: Path) -> No
         "_ = balances()\n"  # until then the accounts may be locked
         "(await arc.submit(pay(5))).committed\n"
         "_ = balances()\n"
-        'cluster.fail_next("after-decision"); rc.submit(pay(1))\n'
-        "rc.resolve(rc.transactions(limit=1)[0]['txid']).state\n",
+        "from raftcoord import TxId; txid = TxId.new()\n"
+        'cluster.fail_next("after-decision"); rc.submit(pay(1), txid=txid)\n'
+        "rc.resolve(txid).state\n",
         tmp_path,
     )
     assert done.code == 0

@@ -35,7 +35,7 @@ def frozen_time() -> Iterator[None]:
         for module in list(sys.modules.values()):
             if getattr(module, "__name__", "").partition(".")[0] in ("raftcoord", "time", "asyncio"):
                 for name, value in list(vars(module).items()):
-                    if isinstance(value, type(time.time)) and value in fakes:
+                    if type(value) is type(time.time) and value in fakes:
                         patched.enter_context(mock.patch.object(module, name, fakes[value]))
         yield
 

@@ -19,9 +19,7 @@ from typing import Any
 import pytest
 
 from raftcoord import COMMIT, AsyncClient, Client, InDoubt, LocalProtocolError, State, TxId, Unavailable
-from raftcoord.client.transport.acks import Ack, Sent
 from raftcoord.client.transport.runtime import run_now
-from raftcoord.rpc.blocking import PendingCall
 from tests.client.scripted_node import SILENCE, a_node, committed
 from tests.support import forking
 from tests.support.paths import ROOT
@@ -267,9 +265,8 @@ def test_a_finalizer_may_use_it_in_the_midst_of_what_its_own_threads_do(where: s
             look = runtime.gather_until([ask()], bool)
             threading.Thread(target=lambda: run_now(look), daemon=True).start()
         else:
-            done = Ack(TxId.new(), ("a",), monotonic())
-            client._requests._acks._sent.append(Sent(link.conn, PendingCall(), monotonic() + 0.5, done))
-            threading.Thread(target=client._requests._acks._push, args=(0.1,), daemon=True).start()
+            node.answers["complete"] = True
+            client._requests.complete_later(TxId.new(), ("a",))
         assert decided.get(timeout=10)
 
 
