@@ -34,7 +34,7 @@ class RaftcoordConfig(AppConfig):  # type: ignore[misc]
 def create_tables(using: str, **_: Any) -> None:
     """Create the missing tables in the database that was migrated.
 
-    This is no migration, because the tables depend on the settings, and routers would skip it for other databases.
+    It is not a migration: the tables depend on the settings, and routers would skip it for other databases.
     """
     options = conf.load()
     if using not in options.resources or conf.is_in_memory(using):

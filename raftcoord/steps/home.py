@@ -101,7 +101,7 @@ class Home:
             self.opened.close()
 
     def _warn_of_other_homes(self) -> None:
-        """This is no error, because each application of a cluster can have its own home."""
+        """This is allowed, because each application of a cluster can have its own home."""
         if others := homes_among([each for each in self.resources if each.name != self._name])[0]:
             _log.warning(
                 "%r becomes a new home. The keys, steps and tasks in %s do not move there: a repeat of an earlier "

@@ -43,7 +43,7 @@ _Queue = deque[tuple[TxId, tuple[str, ...]]]
 async def send(executor: RequestExecutor, batch: Batch, seconds: float) -> None:
     """Report ``batch`` within ``seconds``. Raises RaftcoordError if no node confirms it.
 
-    If a node refuses the batch, each report is sent alone: one of them may be wrong, or the node may be of release 0.2.
+    If a node refuses the batch, the reports are sent one by one: one may be wrong, or the node may be of release 0.2.
     """
     until = monotonic() + seconds
     if len(batch) > 1:

@@ -420,7 +420,7 @@ class ConnectorSession(_MariaDbSyncSession):
         """End the session first. A pool only resets it, and would keep a prepared branch."""
         self._resume_autocommit(is_closing=True)
         with contextlib.suppress(Exception):
-            if not ConnectorSession(self._inner).is_closed():  # also if the pool has it: it may still be in the branch
+            if not ConnectorSession(self._inner).is_closed():  # even if the pool has it: it may still be in the branch
                 shut_down(self._socket())
         with contextlib.suppress(Exception):
             if getattr(self.connection, "_cnx", self._inner) is not None:

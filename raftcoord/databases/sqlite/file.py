@@ -80,7 +80,7 @@ def _virtual_and_shadow_tables() -> Steps[set[str]]:
     if not (yield Statement(VIRTUAL_TABLES, reads=True)).rows:
         return set()
     sql = "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type IN ('virtual', 'shadow')"
-    # SQLite goes by the name alone, so it also lists a user's table NAME_content. FTS names its columns c0 and so on.
+    # SQLite checks only the name, so it also lists a user's table NAME_content. FTS names its columns c0 and so on.
     sql += (
         " AND (type = 'virtual' OR name NOT GLOB '*_content'"
         " OR EXISTS (SELECT 1 FROM pragma_table_info(pragma_table_list.name) AS c WHERE c.name GLOB 'c[0-9]*'))"
