@@ -138,12 +138,16 @@ def test_a_table_of_markers_without_a_name_is_accepted(client: Client, pair: Pai
         block()
 
 
+def server_for(driver: str, request: pytest.FixtureRequest) -> DatabaseServer:
+    return request.getfixturevalue("mysql" if driver.endswith(ON_MYSQL) else "mariadb")
+
+
 @pytest.mark.parametrize("driver", sync_drivers(*SERVERS))
 def test_swapped_connections_are_refused_with_every_driver(
-    driver: str, client: Client, postgresql: DatabaseServer, mariadb: DatabaseServer
+    driver: str, client: Client, postgresql: DatabaseServer, request: pytest.FixtureRequest
 ) -> None:
     kind, connect = SYNC[driver.removesuffix(ON_MYSQL)]
-    bank = PostgreSqlBank(postgresql) if kind == "postgresql" else MariaDbBank(mariadb)
+    bank = PostgreSqlBank(postgresql) if kind == "postgresql" else MariaDbBank(server_for(driver, request))
     bank.other.run(bank.dialect.add_owner(Owner(client.cluster_id(), "orders")))
     connection = connect(bank)
 
@@ -161,10 +165,12 @@ def test_swapped_connections_are_refused_with_every_driver(
 
 @pytest.mark.parametrize("driver", async_drivers(*SERVERS))
 async def test_swapped_connections_are_refused_with_every_asynchronous_driver(
-    driver: str, config: Config, client: Client, postgresql: DatabaseServer, mariadb: DatabaseServer
+    driver: str, config: Config, client: Client, postgresql: DatabaseServer, request: pytest.FixtureRequest
 ) -> None:
     bank = (
-        PostgreSqlBank(postgresql) if ASYNC[driver.removesuffix(ON_MYSQL)][0] == "postgresql" else MariaDbBank(mariadb)
+        PostgreSqlBank(postgresql)
+        if ASYNC[driver.removesuffix(ON_MYSQL)][0] == "postgresql"
+        else MariaDbBank(server_for(driver, request))
     )
     bank.other.run(bank.dialect.add_owner(Owner(client.cluster_id(), "orders")))
     async with (
