@@ -268,16 +268,12 @@ class RequestHandlers:
         self._ask(query, answer, request.timeout_ms)
 
     def complete(self, request: operations.CompleteRequest, caller: Caller, answer: OnAnswer) -> None:
-        if caller.name:  # a client may complete every branch
-            for branch in request.branches or ("",):
-                callers.check_own(caller, branch)
+        _check_may_complete(caller, request.branches)
         self._ask(outcome_queries.complete(self._replica, request.txid, request.branches), answer)
 
     def complete_many(self, request: operations.CompleteManyRequest, caller: Caller, answer: OnAnswer) -> None:
-        if caller.name:
-            for _, branches in request.branches:
-                for branch in branches:
-                    callers.check_own(caller, branch)
+        for _, branches in request.branches:
+            _check_may_complete(caller, branches)
         self._ask(outcome_queries.complete_many(self._replica, request.branches), answer)
 
     # -- damage ---------------------------------------------------------------------------------------------------
@@ -491,3 +487,9 @@ def _members_status(members: Members | None) -> dict[str, Any]:
     if members is None:
         return {"epoch": 0, "members": []}
     return {"epoch": members.epoch, "members": [member._asdict() for member in members.members]}
+
+
+def _check_may_complete(caller: Caller, branches: tuple[str, ...] | None) -> None:
+    if caller.name:  # a client may complete every branch
+        for branch in branches or ("",):
+            callers.check_own(caller, branch)

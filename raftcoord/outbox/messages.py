@@ -319,8 +319,7 @@ def transaction_of(connection: Any, function: str, *, is_async: bool) -> tuple[B
         raise LocalProtocolError(f"the connection is {kind}; use `{right}(...)`. Nothing was written")
     if session is None:
         return None, registry.named("sqlite")
-    never_begins = hasattr(connection, "is_in_transaction")  # asyncpg
-    if (never_begins and not session.is_begun()) or session.commits_each_statement():
+    if session.commits_each_statement():
         raise LocalProtocolError(
             "the connection is in no transaction and begins none, so the message would be sent even if your work is "
             "rolled back: switch autocommit off, or begin a transaction first. Nothing was written"

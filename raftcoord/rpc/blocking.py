@@ -195,16 +195,13 @@ class SharedConnection:
     def notice(self) -> None:
         """Read what has arrived while no thread waited: late replies, notifications, or the end of the connection."""
         while not self.closed and self._reader.is_over and is_ready(self._sock, 0):
-            self.listen(0)
+            self._read_once()
 
-    def listen(self, seconds: float) -> None:
-        """Deliver what arrives within ``seconds``.
-
-        If another thread reads, wait until it has finished, or for a moment.
-        """
+    def _read_once(self) -> None:
+        """Deliver the frames that have arrived, unless another thread reads."""
         mine = PendingCall()
         try:
-            self._wait_once(mine, min(seconds, _LOOK_S))
+            self._wait_once(mine, 0)
         finally:
             mine.is_over = True
             self._leave(mine)

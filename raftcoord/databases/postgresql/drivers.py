@@ -556,6 +556,10 @@ class AsyncpgSession(AsyncDriverSession):
     def is_autocommit(self) -> bool:
         return False  # asyncpg has no such mode
 
+    def commits_each_statement(self) -> bool:
+        """asyncpg never begins a transaction by itself."""
+        return not self.is_begun()
+
     def is_in_transaction(self) -> bool:
         return bool(self.connection.is_in_transaction())
 
