@@ -312,7 +312,7 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class NoOutcome:
-    """What ``submit_many`` yields for a transaction for which ``submit`` would have raised ``error``.
+    """The result of ``submit_many`` for a transaction for which ``submit`` would have raised ``error``.
 
     ``if result`` is false if nothing was done. If the transaction may have been committed, ``if result`` raises
     ``error``, so that a program does not mistake it for an abort and repeat it.

@@ -467,7 +467,7 @@ class AsyncClient(AsyncAdmin):
 
         Returns the recorded outcome, which can differ from ``verdict``. ``branches``: those that must carry it out;
         report them with ``complete``. ``reason``, ``cause``, ``branch`` and ``code`` explain an abort, as in Outcome.
-        The call can be repeated with the same txid, also after InDoubt.
+        The call can be repeated with the same txid, even after InDoubt.
 
         Raises Unavailable or Overloaded if nothing was attempted within ``timeout`` seconds, and InDoubt if no node
         confirms the outcome within the client's ``grace`` after that. Raises LocalProtocolError if a COMMIT with other

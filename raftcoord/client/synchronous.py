@@ -349,7 +349,7 @@ class Client(Admin):
 
         Returns the recorded outcome, which can differ from ``verdict``. ``branches``: those that must carry it out;
         report them with ``complete``. ``reason``, ``cause``, ``branch`` and ``code`` explain an abort, as in Outcome.
-        The call can be repeated with the same txid, also after InDoubt.
+        The call can be repeated with the same txid, even after InDoubt.
 
         Raises Unavailable or Overloaded if nothing was attempted within ``timeout`` seconds, and InDoubt if no node
         confirms the outcome within the client's ``grace`` after that. Raises LocalProtocolError if a COMMIT with other
@@ -452,7 +452,7 @@ class Client(Admin):
 
     @property
     def events(self) -> Observers:
-        """Who observes the transactions of this client.
+        """The observers of this client's transactions.
 
         An observer is called in the thread that uses the transaction.
         """
