@@ -206,7 +206,7 @@ class Consensus:
         """Hand leadership over so that no election is needed, and wait for the answers to open proposals.
 
         Returns after at most ``patience_s``, and at once if this node is not the leader and has no open
-        proposals.
+        proposals or unstored changes.
         """
         told = self._peers.supporting(RESIGNATION)
         self._group.leave(told)
@@ -214,7 +214,11 @@ class Consensus:
         while self._host.running and ((told and self._group.raft.is_leader) or self._group.proposals.open):
             others = None if self.members is None else self.members.voters - {self._group.node}
             if not others or self._loop.time() >= end:
-                return
+                break
+            self._host.wake()
+            await asyncio.sleep(_LOOK_S)
+        is_stored = self.store_soon()  # a backup of the stopped node has only the stored ledger
+        while not is_stored() and self._loop.time() < end:
             self._host.wake()
             await asyncio.sleep(_LOOK_S)
 
@@ -281,6 +285,13 @@ class Consensus:
         self._must_run()
         self._membership.ask(MembershipRequest(step, name, deadline, done))
         self._host.wake()
+
+    def store_soon(self) -> Callable[[], bool]:
+        """Store the applied changes early. Returns a function that tells whether they are stored."""
+        index = self._group.store_soon()
+        if self._group.stored_index < index:
+            self._host.wake()
+        return lambda: self._group.stored_index >= index or not self._host.running
 
     def _must_run(self) -> None:
         if not self._host.running:

@@ -46,6 +46,7 @@ from raftcoord.consensus.entries import (
 )
 from raftcoord.consensus.proposals import BarrierDone, Batch, Done, Proposals
 from raftcoord.core.ledger import Ledger
+from raftcoord.core.tables.decisions import Decisions
 from raftcoord.core.tables.horizon import LowerHorizon
 from raftcoord.core.tables.members import Members, encode, follows
 from raftcoord.core.tables.table import Command
@@ -57,10 +58,12 @@ from raftcoord.storage.write import Write
 
 MembersDone = Callable[[Members | RaftcoordError], None]
 
-STORE_DELAY: Final = 0.05
-"""How long applied decisions may wait before they are stored in the ledger (s). The log on disk has them already.
+STORE_DELAY: Final = 0.5
+"""How long applied decisions may wait before they are stored in the ledger (s). The log on disk has them already."""
 
-Listings read the stored rows, so they are behind by this time.
+STORE_SOON: Final = 0.05
+"""The same while a listing waits for them, and for the other tables (s). A node that restarts without a quorum applies
+nothing, and has only the cluster id and the members that it has stored.
 """
 
 STORE_DECISIONS: Final = 512
@@ -142,8 +145,9 @@ class Group:
         self._slack: Final = bounds.log_compact_slack
         self._memory_max: Final = bounds.memory_decisions_max
         self._stored_at = now
-        self._stored_index = self.applied_index
+        self._stored_index = self._storing_index = self.applied_index
         self._unstored = self.ledger.changed_count  # updated when entries are applied, and not in every step
+        self._store_delay = STORE_SOON
 
     @property
     def node(self) -> int:
@@ -174,7 +178,8 @@ class Group:
     @property
     def is_at_rest(self) -> bool:
         """Whether nothing here waits for the time: there is a leader, and no request, entry or change is open."""
-        return not (self.proposals.open or self._unstored or self._leaving or self._changing) and (
+        is_urgent = self._unstored and self._store_delay < STORE_DELAY
+        return not (self.proposals.open or is_urgent or self._leaving or self._changing) and (
             self.raft.leader is not None
         )
 
@@ -280,7 +285,10 @@ class Group:
         """Apply committed entries, and answer the proposals that are committed or overdue."""
         if committed := self.raft.take_committed():
             self._apply(committed)
-            self._unstored = self.ledger.changed_count
+            if self._store_delay < STORE_DELAY:
+                self._unstored = self.ledger.changed_count
+            else:  # counting in all tables would cost more than applying a decision
+                self._unstored = self.ledger[Decisions].pending.count
         self.expire(now)
 
     def expire(self, now: float) -> None:
@@ -303,9 +311,16 @@ class Group:
         if drop_before is not None:
             self._sets.compacted(self.applied_index)
         applied = (self.applied_index, self.applied_term)
-        self._unstored = 0
+        self._unstored, self._store_delay, self._storing_index = 0, STORE_DELAY, self.applied_index
         changes = self.ledger.take_changes()
         return Write(changes=changes, applied=applied, drop_log_before=drop_before, synced=False)
+
+    def store_soon(self) -> int:
+        """Store the waiting changes early. Returns the ``stored_index`` at which the disk has all applied changes."""
+        if not self._unstored:
+            return self._storing_index
+        self._store_delay = STORE_SOON
+        return self.applied_index
 
     def stored(self, write: Write, now: float) -> None:
         """``write`` is on disk."""
@@ -341,7 +356,7 @@ class Group:
         self.ledger = ledger
         self.applied_index, self.applied_term = index, term
         self._stored_index = index
-        self._unstored = ledger.changed_count
+        self._unstored, self._store_delay = ledger.changed_count, STORE_SOON
         self.proposals.hand_over_again()
         self.raft.installed(index, term)
         self._sets.reset(ledger.members, index)
@@ -362,7 +377,7 @@ class Group:
 
     def _ledger_is_due(self, now: float, patience: int = 1) -> bool:
         return (
-            (self._unstored > 0 and now - self._stored_at >= STORE_DELAY * patience)
+            (self._unstored > 0 and now - self._stored_at >= self._store_delay * patience)
             or self._unstored >= STORE_DECISIONS * patience
             or self.applied_index - self._stored_index >= self._slack * patience
         )
@@ -413,12 +428,15 @@ class Group:
 
     def _apply_entry(self, data: bytes, term: int, index: int) -> None:
         entry = self._decoded.take(index, data) or decode_logged(data, self.proposals)
+        if not self.ledger.changes_only_decisions(entry.commands):
+            self._store_delay = STORE_SOON
         results = self.ledger.apply_all(entry.commands, term, index)
         if entry.batch is not None:
             self.proposals.applied(entry.batch, results, term, index)
 
     def _apply_members(self, members: Members, term: int, index: int) -> None:
         self.ledger.change_members(members)
+        self._store_delay = STORE_SOON
         if self._changing is not None and self._changing[0] <= index:
             self._changed(members if self._changing[:2] == (index, term) else NotKnown())
 

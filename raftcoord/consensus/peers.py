@@ -251,8 +251,7 @@ class Peers:
     def _send_group(self, node: int, group: list[Any]) -> None:
         conn = self.connection(node)
         if conn is not None:
-            conn.notify("raft", [group, self._env.wall_ms()])
-            conn.flush()  # without waiting for the end of the loop's iteration, because a majority waits for this
+            conn.notify_now("raft", [group, self._env.wall_ms()])
 
     @property
     def congested(self) -> set[int]:

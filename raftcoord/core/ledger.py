@@ -15,7 +15,7 @@ from raftcoord.core.tables.audit_log import AuditLog
 from raftcoord.core.tables.cluster_id import ClusterIdTable
 from raftcoord.core.tables.damages import Damage, Damages
 from raftcoord.core.tables.decision import Decision
-from raftcoord.core.tables.decisions import Decide, Decisions, Result
+from raftcoord.core.tables.decisions import Complete, Decide, Decisions, Result
 from raftcoord.core.tables.horizon import Horizon
 from raftcoord.core.tables.locks import LockTable
 from raftcoord.core.tables.lost_range import LostRangeTable
@@ -42,6 +42,7 @@ TABLES: Final[tuple[type[Table], ...]] = (
 )
 """In the order of creation: a table may use those before it."""
 
+_ONLY_DECISIONS: Final = frozenset({Decide, Complete})
 _NOTHING: Final[Mapping[str, Part]] = {}
 
 
@@ -93,6 +94,10 @@ class Ledger:
         if not self._locked and set(map(type, commands)) == {Decide}:
             return cast("list[Result]", self[Decisions].decide_all(cast("Sequence[Decide]", commands), term, index))
         return [self.apply(command, term, index) for command in commands]
+
+    def changes_only_decisions(self, commands: Sequence[Command]) -> bool:
+        """Whether applying these commands now would leave all other tables unchanged."""
+        return not self._locked and _ONLY_DECISIONS.issuperset(map(type, commands))
 
     def change_members(self, members: Members) -> None:
         """Apply a committed entry that holds a set of members."""

@@ -408,7 +408,8 @@ class RequestHandlers:
         answer(status)
 
     def list_transactions(self, request: operations.Listing, caller: Caller, answer: OnAnswer) -> None:
-        self.listings.ask(caller, listings.decisions(self._stored, request, self._bounds), answer)
+        pages = listings.decisions(self._stored, request, self._bounds)
+        self.listings.ask(caller, listings.when_stored(self._replica.store_soon(), pages), answer)
 
     def list_finished(self, request: operations.EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
         """Needs a read barrier, because the caller deletes everything that only open transactions need."""

@@ -31,6 +31,7 @@ Pages = Generator[None, None, Any]
 """A listing in progress. It yields after each page, and returns the answer."""
 
 _UNREAD_PAUSE_MS: Final = 50
+_STORE_TURNS_MAX: Final = 200
 _SEARCHED_PER_TURN: Final = 5_000
 """How many open decisions are searched for the oldest in one turn. That takes half a millisecond."""
 
@@ -104,6 +105,15 @@ def decisions(stored: StoredDecisions, wanted: Listing, bounds: NodeBounds) -> P
             return portion.page
         before = read[-1].txid
         yield
+
+
+def when_stored(is_stored: Callable[[], bool], pages: Pages) -> Pages:
+    """``pages``, once the latest changes are stored. If the disk hangs, they begin without those changes."""
+    for _ in range(_STORE_TURNS_MAX):
+        if is_stored():
+            break
+        yield
+    return (yield from pages)
 
 
 def finished(ledger: Ledger) -> Pages:

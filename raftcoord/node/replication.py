@@ -56,6 +56,9 @@ class ReplicatedLedger(Protocol):
     def position(self) -> Position:
         """The position of this node in its group. All fields are from the same moment."""
 
+    def store_soon(self) -> Callable[[], bool]:
+        """Store the applied changes early. Returns a function that tells whether they are stored."""
+
     def applied_entry(self, index: int) -> tuple[int, Sequence[Command]] | None:
         """The term and the commands of an applied entry, or None if the log no longer has it."""
 

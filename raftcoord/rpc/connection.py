@@ -272,6 +272,12 @@ class Connection(asyncio.Protocol):
         if not self.closed:
             self._send(frames.encode((frames.NOTIFICATION, method, params), self._pack, self._max_frame_bytes))
 
+    def notify_now(self, method: str, params: Any) -> None:
+        """``notify`` and ``flush``, without another iteration of the event loop."""
+        if not self.closed:
+            self._out.append(frames.encode((frames.NOTIFICATION, method, params), self._pack, self._max_frame_bytes))
+            self.flush()
+
     def reply(self, request_id: int, result: Any) -> None:
         """Answer a request. Does nothing if the connection is closed."""
         if self.closed:

@@ -779,3 +779,17 @@ def test_a_proposal_whose_entry_came_with_a_copy_is_answered_all_the_same() -> N
     world.until(lambda: world.answer(txid) is not None, seconds=5.0)
     assert world.installs > 0
     assert world.verdict(txid) is Verdict.COMMIT
+
+
+def test_decisions_are_stored_early_for_a_listing() -> None:
+    one = alone_and_stored()
+    assert one.store_soon() == one.stored_index
+    one.propose(a_decide(), 9.0, lambda _: None)
+    settle(one, 1.0)
+    assert one.ledger_write(1.1) is None
+    assert one.store_soon() == one.applied_index
+    write = one.ledger_write(1.1)
+    assert write is not None
+    assert one.store_soon() > one.stored_index
+    one.stored(write, 1.1)
+    assert one.store_soon() == one.stored_index

@@ -122,6 +122,9 @@ class LocalConsensus:
             "leader" if self.is_leader else "follower", self.leader, self.term, last, last, self.log.first, last
         )
 
+    def store_soon(self) -> Callable[[], bool]:
+        return lambda: True
+
     def applied_entry(self, index: int) -> tuple[int, Sequence[Command]] | None:
         if not self.log.first < index <= self.applied_index:
             return None

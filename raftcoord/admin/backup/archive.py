@@ -25,6 +25,7 @@ from raftcoord._internal import permissions
 from raftcoord.admin.backup.recovery import newest_ms
 from raftcoord.admin.backup.scratch import scratch_directory
 from raftcoord.admin.backup.survivors import LastEntry
+from raftcoord.consensus.group import STORE_DELAY
 from raftcoord.errors import ConfigError, CorruptionError, StorageError
 from raftcoord.storage import files
 from raftcoord.storage.directory import DirectoryLock, check_room
@@ -77,6 +78,8 @@ def write(directory: Path, target: Path) -> tuple[Manifest, int]:
             "all nodes, copy their data directories, start them with this release, and then make the backup"
         )
     owner = files.owner(directory)
+    if _is_in_use(directory):  # let the node store the decisions that it has already reported
+        time.sleep(2 * STORE_DELAY)
     try:
         _leave_room(directory / files.DB_FILE, target.absolute().parent)
         with scratch_directory(target.absolute().parent, f".raftcoord-backup-{owner.uuid.hex()}-") as place:

@@ -37,6 +37,7 @@ _TIMES_MAX: Final = 10.0
 hang must not wait for minutes afterwards.
 """
 
+_LEADER: Final[int] = STATE.LEADER
 _ROLES: Final = {STATE.FOLLOWER: "follower", STATE.CANDIDATE: "candidate", STATE.LEADER: "leader"}
 
 
@@ -146,7 +147,7 @@ class Raft(SyncObj):  # type: ignore[misc]
 
     @property
     def is_leader(self) -> bool:
-        return bool(self._SyncObj__raftState == STATE.LEADER)
+        return self._SyncObj__raftState == _LEADER
 
     @property
     def leader(self) -> int | None:
@@ -342,7 +343,7 @@ class Raft(SyncObj):  # type: ignore[misc]
         self._recipients.look(now, self.commit_index, self.log.last_index, self._SyncObj__raftMatchIndex)
         if now >= min(self._SyncObj__newAppendEntriesTime, self._recipients.due_at):
             self._SyncObj__sendAppendEntries()
-        else:
+        elif self._send_now or self._unsent or self._forwarded:
             self._send_to_some()
 
     def _held_by_majority(self) -> int:
@@ -350,6 +351,8 @@ class Raft(SyncObj):  # type: ignore[misc]
 
         A leader that is being removed does not count itself (Ongaro's dissertation, section 4.2.2).
         """
+        if self.log.last_index == self._SyncObj__raftCommitIndex:
+            return self._SyncObj__raftCommitIndex
         match = self._SyncObj__raftMatchIndex
         held = [match[node] for node in self._peers if node.id in self.voters]
         if self.is_voter:

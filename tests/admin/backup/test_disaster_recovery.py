@@ -115,6 +115,7 @@ def test_a_commit_known_only_to_lost_nodes_is_not_treated_as_an_abort(town: Town
         )
         left, *gone = [name for name in ("n1", "n2", "n3") if name != leader] + [leader]
         until(lambda: client.status(known).state is State.COMMITTED)
+        assert backed_up(town, town.config.path.with_name("backup"), leader) >= index
         until(lambda: backed_up(town, town.config.path.with_name("backup"), left) >= index)
         town.cluster.pause(left)
         client.decide(lost, Verdict.COMMIT, ["bank-a", "bank-b"])
