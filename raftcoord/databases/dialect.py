@@ -95,6 +95,11 @@ class Dialect(abc.ABC):
         yield from ()
         return False
 
+    def fastest(self) -> Steps[Dialect]:
+        """The variant of this dialect that prepares fastest in the connection's database."""
+        yield from ()
+        return self
+
     def place(self) -> Steps[str]:
         """The SQL prefix for tables of the database that the connection uses, or "" if a connection cannot
         switch databases.

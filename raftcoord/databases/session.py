@@ -78,6 +78,10 @@ class BaseSession(abc.ABC):
         """
         return False
 
+    def is_idle(self) -> bool:
+        """Whether ``check_fit``, ``enter`` and ``clean`` would send nothing now, and so need no time limit."""
+        return False
+
     def is_begun(self) -> bool:
         """Whether the program has opened a transaction with its own BEGIN, in autocommit mode."""
         return self.is_in_transaction()
@@ -138,6 +142,10 @@ class DriverSession(BaseSession):
     @abc.abstractmethod
     def execute(self, statement: Statement) -> Result:
         """Execute one statement, after those in ``ahead`` if ``at_once``. Raises SqlError or ConnectionLost."""
+
+    def is_lost(self) -> bool:
+        """``is_closed`` after an error in a statement of the program. This may take a round trip."""
+        return self.is_closed()
 
     def is_pooled(self) -> bool:
         """Whether the connection leads to a connection pooler, which may use another server session for each

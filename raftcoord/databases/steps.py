@@ -169,6 +169,10 @@ class Unpreparable(CannotPrepare):
     """The branch contains something that cannot be prepared. A branch that has only read need not be prepared."""
 
 
+class Outdated(CannotPrepare):
+    """The database no longer has what ``Dialect.fastest`` found. The plain dialect still works."""
+
+
 class NotSetUp(CannotPrepare):
     """The database is not set up for branches. An operator can fix that."""
 

@@ -186,6 +186,11 @@ class StatementWatchdog:
         wait.seconds = seconds
         return wait
 
+    def has_hung_up(self, session: HasSocket) -> bool:
+        """Whether the session's socket may have been shut down."""
+        wait = self._waits.get(session)
+        return wait is not None and wait.hung_up
+
     def forget(self, session: HasSocket) -> None:
         """The session is about to be closed."""
         wait = self._waits.pop(session, None)
@@ -216,28 +221,31 @@ def within(session: HasSocket, seconds: float | None) -> contextlib.AbstractCont
 _UNLIMITED: Final = contextlib.nullcontext()
 
 
-@contextlib.contextmanager
-def within_loop(
-    call_later: Callable[[float, Callable[[], None]], RunningTimer], hang_up: Callable[[], object], seconds: float
-) -> Iterator[None]:
-    """The same for an asynchronous session. ``hang_up``: makes its statement fail."""
-    hung_up = False
+class LoopWait:
+    """``within`` for an asynchronous session. ``hang_up``: makes its statement fail."""
 
-    def end() -> None:
-        nonlocal hung_up
-        hung_up = True
+    __slots__ = ("_call_later", "_hang_up", "_hung_up", "_seconds", "_timer")
+
+    def __init__(
+        self,
+        call_later: Callable[[float, Callable[[], None]], RunningTimer],
+        hang_up: Callable[[], object],
+        seconds: float,
+    ) -> None:
+        self._call_later, self._hang_up, self._seconds, self._hung_up = call_later, hang_up, seconds, False
+
+    def __enter__(self) -> None:
+        self._timer = self._call_later(self._seconds, self._end)
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._timer.cancel()
+        if self._hung_up and isinstance(error, ConnectionLost):
+            raise _too_late(self._seconds) from error.__cause__
+
+    def _end(self) -> None:
+        self._hung_up = True
         with contextlib.suppress(Exception):  # the driver has closed it itself
-            hang_up()
-
-    timer = call_later(seconds, end)
-    try:
-        yield
-    except ConnectionLost as error:
-        if hung_up:
-            raise _too_late(seconds) from error.__cause__
-        raise
-    finally:
-        timer.cancel()
+            self._hang_up()
 
 
 def _too_late(seconds: float) -> ConnectionLost:

@@ -96,6 +96,9 @@ class _PooledBase(DriverSession):
     def is_autocommit(self) -> bool:
         return self._inner.is_autocommit()
 
+    def is_idle(self) -> bool:
+        return self._inner.is_idle()
+
     def is_failed(self) -> bool:
         return self._inner.is_failed()
 

@@ -586,3 +586,39 @@ def test_a_serialization_failure_at_prepare_advises_to_try_again(
     assert not bank.prepared()
     mine.close()
     rival.close()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "DROP PROCEDURE raftcoord.mark",
+        "REVOKE EXECUTE ON PROCEDURE raftcoord.mark FROM PUBLIC",
+        "ALTER PROCEDURE raftcoord.mark SECURITY DEFINER",
+        "CREATE OR REPLACE PROCEDURE raftcoord.mark(text) LANGUAGE plpgsql AS 'BEGIN END'",
+    ],
+)
+def test_marker_procedure_is_used_only_as_it_was_created(bank: PostgreSqlBank, change: str) -> None:
+    with bank.connect() as connection, connection.transaction(force_rollback=True):
+        session = drivers.session(connection, new_gid().branch)
+        assert session.run(PG.fastest()) is not PG
+        connection.execute(change)
+        assert session.run(PG.fastest()) is PG
+
+
+def test_connection_continues_after_the_marker_procedure_is_dropped(postgresql: DatabaseServer, client: Client) -> None:
+    bank = PostgreSqlBank(postgresql)
+    bank.sql(f"INSERT INTO raftcoord.marks VALUES ('{Owner(client.cluster_id(), 'bank')}') ON CONFLICT DO NOTHING")
+
+    def pay() -> list[Any]:
+        with client.transaction() as tx:
+            bank.add(tx.enlist(connection, "bank"), 1)
+            connection.execute("DEALLOCATE ALL")
+            made = gid.make(client.cluster_id(), tx.txid, "bank")
+        return bank.sql(f"SELECT 1 FROM raftcoord.marks WHERE gid = '{made}'")
+
+    with bank.connect() as connection:
+        assert pay()
+        bank.sql("DROP PROCEDURE raftcoord.mark")
+        with pytest.raises(Aborted, match="try the transaction again"):
+            pay()
+        assert pay()

@@ -412,7 +412,7 @@ def test_statements_of_a_forked_child_are_limited_too() -> None:
 def test_a_cancellation_is_not_reported_as_a_timeout() -> None:
     async def main() -> None:
         async def waits() -> None:
-            with timeouts.within_loop(asyncio.get_running_loop().call_later, lambda: None, 60):
+            with timeouts.LoopWait(asyncio.get_running_loop().call_later, lambda: None, 60):
                 await asyncio.Event().wait()
 
         task = asyncio.create_task(waits())

@@ -25,6 +25,12 @@ from raftcoord.types import TxId
 GATHER_S: Final = 0.1
 """How long the first report of a batch waits for others (s)."""
 
+_GATHER_S_MAX: Final = 0.5
+_WANTED: Final = 32
+"""A client that commits steadily waits up to _GATHER_S_MAX for this many reports, because each batch costs the nodes a
+log entry.
+"""
+
 CLOSE_S: Final = 1.0
 """How long closing a client waits for its reports (s)."""
 
@@ -71,6 +77,11 @@ def _fill(batch: Batch, queue: _Queue) -> Batch:
     return batch
 
 
+def next_gather_s(count: int, gather_s: float) -> float:
+    """How long the next batch gathers, if ``count`` reports arrived in the last ``gather_s``."""
+    return GATHER_S if count < 2 else max(GATHER_S, min(gather_s * _WANTED / count, _GATHER_S_MAX))
+
+
 class AsyncAckBatcher:
     """The reports of one asynchronous client.
 
@@ -82,6 +93,7 @@ class AsyncAckBatcher:
         self._complete = complete
         self._gathered: _Queue = deque()
         self._due = False
+        self._gather_s = GATHER_S
         self._closing = self._closed = False
         self._timer: asyncio.TimerHandle | None = None
         self._reporting: asyncio.Task[None] | None = None
@@ -108,7 +120,7 @@ class AsyncAckBatcher:
                 await asyncio.wait((reporting,))
 
     def _wait(self) -> None:
-        self._timer = self._loop.call_later(GATHER_S, self._report)
+        self._timer = self._loop.call_later(self._gather_s, self._report)
 
     def _report(self) -> asyncio.Task[None] | None:
         """Start the task that sends reports, unless it runs."""
@@ -118,6 +130,7 @@ class AsyncAckBatcher:
         return self._reporting
 
     async def _report_all(self) -> None:
+        self._gather_s = next_gather_s(len(self._gathered), self._gather_s)
         while self._gathered:
             batches = [_fill({}, self._gathered) for _ in range(_AT_ONCE)]
             await asyncio.gather(*(self._report_batch(each) for each in batches if each))
@@ -187,6 +200,8 @@ class AckBatcher:
                     if self._open.acquire(timeout=0 if has_backlog else gather_s):
                         self._open.release()
                         return
+                    if not is_inline and not has_backlog:
+                        gather_s = next_gather_s(len(self._gathered), gather_s)
                     batch = _fill(self._unconfirmed, self._gathered)
                     has_backlog = bool(self._gathered)
                     if batch:

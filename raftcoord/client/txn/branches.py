@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
+from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.session import BaseSession
 from raftcoord.databases.steps import CannotPrepare, ConnectionLost, Steps
@@ -113,13 +114,15 @@ ASK_EVERY: Final = 16
 class ConnectionFacts:
     """Facts about a connection that its next transactions use again. They are valid while the connection lives."""
 
-    __slots__ = ("always_ask", "home", "is_checked", "places", "writes")
+    __slots__ = ("always_ask", "dialect", "home", "is_checked", "places", "writes")
 
     def __init__(self) -> None:
         self.places: dict[tuple[str, str], str] = {}
         """(cluster, resource) -> the schema of raftcoord's tables (Dialect.place), if the connection was found
         to lead there.
         """
+        self.dialect: Dialect | None = None
+        """The result of Dialect.fastest."""
         self.writes = 0
         """For how many more transactions it is assumed to write."""
         self.always_ask = False

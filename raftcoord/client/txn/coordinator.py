@@ -72,6 +72,7 @@ from raftcoord.databases.steps import (
     NeverSent,
     NotSetUp,
     Occupied,
+    Outdated,
     PrepareDisabled,
     SqlError,
     Steps,
@@ -190,8 +191,8 @@ class ClientCoordinator:
         """The reason to record if it is aborted."""
         self._left_to_resolver: tuple[str, ...] = ()
         """The databases that this program could not commit after the decision."""
-        self.savepoints = Savepoints(io, self._branches, self.mark, self._rollback_only)
-        self._fences = Fences(io, txid, self._rollback_only)
+        self._savepoints: Savepoints | None = None
+        self._fences: Fences | None = None
         self.home: HomeHooks | None = None
         """Set once the transaction has a key, a step, a task or a message."""
 
@@ -203,6 +204,13 @@ class ClientCoordinator:
         """
         self._must_record = True
         return None if self._is_local else self._txid
+
+    @property
+    def savepoints(self) -> Savepoints:
+        """Created on first use, because most transactions have none."""
+        if self._savepoints is None:
+            self._savepoints = Savepoints(self._io, self._branches, self.mark, self._rollback_only)
+        return self._savepoints
 
     @property
     def minted(self) -> TxId:
@@ -301,7 +309,7 @@ class ClientCoordinator:
         try:
             try:
                 branch = await self._enlist(session, self._cluster)
-                if (home := self.home) is None and self.savepoints.are_open:
+                if (home := self.home) is None and self._savepoints is not None and self._savepoints.are_open:
                     await self._io.run(session, self.savepoints.catch_up())
                 self._branches.append(branch)
             except BRANCH_ERRORS as error:
@@ -381,6 +389,7 @@ class ClientCoordinator:
         if place is None:
             place = await self._io.run(session, session.dialect.place())
             if marks is Marks.NAMED:
+                connection.dialect = await self._io.run(session, session.dialect.fastest())
                 connection.places[leads_to] = place
         return Enlisted(session, gid, place, connection)
 
@@ -450,6 +459,7 @@ class ClientCoordinator:
             raise LocalProtocolError(
                 f"no branch {str(name)[:60]!r} is enlisted here; enlist its connection before its fence"
             )
+        self._fences = self._fences or Fences(self._io, self._txid, self._rollback_only)
         try:
             for lock in names:
                 await self._fences.pass_fence(branch, lock, held.token)
@@ -510,7 +520,8 @@ class ClientCoordinator:
     async def _close_branches(self) -> None:
         """Close the connections that are still open, and release the locks unless the transaction may be committed."""
         try:
-            await self._io.close_all(branch.session for branch in self._branches if not branch.ended)
+            if left := [branch.session for branch in self._branches if not branch.ended]:
+                await self._io.close_all(left)
         except GeneratorExit:  # a closed coroutine must not wait for the nodes
             raise
         except BaseException:
@@ -536,7 +547,8 @@ class ClientCoordinator:
             except BranchEnded as error:
                 await self._give_up(branch, error)
         self._calls.note_unfinished()
-        await self._fences.verify()
+        if self._fences is not None:
+            await self._fences.verify()
         if failure := self._rollback_only.failure():
             await self._give_up(*failure)
         if self.home is not None:
@@ -581,7 +593,7 @@ class ClientCoordinator:
 
     def _writers(self) -> list[Enlisted]:
         """The branches that take part in the decision."""
-        return [branch for branch in self._branches if branch not in self._readers]
+        return [each for each in self._branches if each not in self._readers] if self._readers else self._branches
 
     async def _find_readers(self) -> None:
         """Branches that have only read need not be prepared, and a single writer next to them needs no decision."""
@@ -665,7 +677,7 @@ class ClientCoordinator:
         branch.session.check_work()
         if self._events.transactions_wanted:
             self._events.tell(Asking(self._txid, branch.gid.branch))
-        return branch.session.dialect.prepare(branch.gid, marks=True, place=branch.place)
+        return (branch.facts.dialect or branch.session.dialect).prepare(branch.gid, marks=True, place=branch.place)
 
     def _commit_prepared(self, branch: Enlisted) -> Steps[BranchStatus]:
         if self._events.transactions_wanted:
@@ -742,6 +754,8 @@ class ClientCoordinator:
         """COMMIT was not proposed: roll back, record the abort if a branch may be prepared, and raise the reason."""
         if failed is not None and isinstance(error, Unpreparable):
             failed.facts.always_ask = True
+        if failed is not None and isinstance(error, Outdated):
+            failed.facts.dialect = None
         left_over = any(branch.prepared for branch in self._branches)
         if failed is not None and isinstance(error, ConnectionLost):
             await self._close(failed)

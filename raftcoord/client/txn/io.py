@@ -21,7 +21,7 @@ from raftcoord._internal.env import monotonic
 from raftcoord.client.transport.runtime import OneProcess, run_now
 from raftcoord.databases.session import AsyncDriverSession, BaseSession
 from raftcoord.databases.steps import BranchEnded, CannotPrepare, ConnectionLost, SqlError, Steps
-from raftcoord.databases.timeouts import StatementWatchdog, within_loop
+from raftcoord.databases.timeouts import LoopWait, StatementWatchdog
 
 _T = TypeVar("_T")
 
@@ -145,12 +145,17 @@ class ThreadIO(BlockIO):
             self._watchdog.let_go()
 
     async def check_fit(self, session: Any) -> None:
-        with self._watchdog.within(session, self.time_limit_s()):
-            session.check_fit()
+        self._call(session, session.check_fit)
 
     async def enter(self, session: Any) -> None:
+        self._call(session, session.enter)
+
+    def _call(self, session: Any, method: Callable[[], None]) -> None:
+        if session.is_idle() and not self._watchdog.has_hung_up(session):
+            method()
+            return
         with self._watchdog.within(session, self.time_limit_s()):
-            session.enter()
+            method()
 
     async def run(self, session: Any, steps: Steps[_T]) -> _T:
         with self._watchdog.within(session, self.time_limit_s()):
@@ -158,9 +163,8 @@ class ThreadIO(BlockIO):
             return result
 
     async def start(self, session: Any, steps: Steps[Any]) -> None:
-        with self._watchdog.within(
-            session, self.time_limit_s()
-        ):  # the driver first reads what the block has left unread
+        # The driver first reads what the block has left unread.
+        with self._watchdog.within(session, self.time_limit_s()):
             session.start(steps)
 
     async def finish(self, session: Any) -> Any:
@@ -168,8 +172,7 @@ class ThreadIO(BlockIO):
             return session.finish()
 
     async def restore(self, session: Any) -> None:
-        with self._watchdog.within(session, self.time_limit_s()):
-            session.clean()
+        self._call(session, session.clean)
 
     async def close(self, session: Any) -> None:
         self._watchdog.forget(session)  # another connection may get the number of its socket
@@ -203,7 +206,7 @@ class LoopIO(BlockIO):
         session.check_fit()
 
     async def enter(self, session: Any) -> None:
-        with self._time_limit(session):
+        with nullcontext() if session.is_idle() else self._time_limit(session):
             await _awaited(session, session.enter())
 
     async def run(self, session: Any, steps: Steps[_T]) -> _T:
@@ -221,7 +224,7 @@ class LoopIO(BlockIO):
     async def restore(self, session: Any) -> None:
         if session in self._hung_up:
             raise ConnectionLost("the connection was closed, because an answer took too long")
-        with self._time_limit(session):
+        with nullcontext() if session.is_idle() else self._time_limit(session):
             await _awaited(session, session.clean())
 
     async def close(self, session: Any) -> None:
@@ -244,7 +247,7 @@ class LoopIO(BlockIO):
             self._hung_up.add(session)
             session.hang_up()
 
-        return within_loop(self._call_later, hang_up, self.time_limit_s())
+        return LoopWait(self._call_later, hang_up, self.time_limit_s())
 
 
 async def _awaited(session: Any, result: Any) -> Any:

@@ -33,6 +33,7 @@ from raftcoord.databases.steps import (
     CannotPrepare,
     NotReplicated,
     Occupied,
+    Outdated,
     PreparedHere,
     PrepareDisabled,
     PrimaryTimeline,
@@ -49,6 +50,7 @@ from raftcoord.types import checked_cluster_id
 FAILED_TRANSACTION: Final = "25P02"
 NEGATIVE_LENGTH: Final = "22011"
 UNDEFINED_OBJECT: Final = "42704"
+UNDEFINED_FUNCTION: Final = "42883"
 NOT_SUPPORTED: Final = "0A000"
 READ_ONLY: Final = "25006"
 NO_RIGHT: Final = "42501"
@@ -152,6 +154,29 @@ _LATEST: Final = 0.8
 """The statement timeout before a COMMIT, as a part of the time for which the client waits."""
 
 
+def _in_branch(gid: str, applied: str = "true") -> str:
+    """An expression that returns the gid, and only in the branch's transaction. There it also evaluates ``applied``.
+
+    A statement with it fails with 25P02 if the transaction has failed, and with 22011 (negative substring length) if it
+    is not the branch's.
+    """
+    is_branch = f"current_setting('raftcoord.branch', true) = '{gid}'"
+    return f"substr('{gid}', 1, CASE WHEN {is_branch} AND {applied} THEN {POSTGRESQL_BYTES_MAX} ELSE -1 END)"
+
+
+_BEFORE_PREPARE: Final = f"{_DEFAULT_ROLE} AND {_DURABLE}"
+_INSERT: Final = f"INSERT INTO raftcoord.marks (gid) VALUES ({_in_branch('{gid}', _BEFORE_PREPARE)})"
+_PROCEDURE: Final = "BEGIN " + _INSERT.replace("'{gid}'", "$1") + "; END"
+"""The same INSERT, which the server plans only once in a session. Unlike a prepared statement, a procedure works behind
+PgBouncer and after DEALLOCATE ALL.
+"""
+_CALL: Final = "CALL raftcoord.mark('{gid}')"
+_HAS_PROCEDURE: Final = f"""SELECT 1 FROM pg_proc WHERE oid = to_regprocedure('raftcoord.mark(text)')
+    AND prosrc = $${_PROCEDURE}$$ AND NOT prosecdef AND proconfig IS NULL
+    AND has_function_privilege('public', oid, 'EXECUTE') AND proowner = (SELECT c.relowner FROM {MARKS})"""
+"""The procedure runs with the program's rights, so it is used only if it is unchanged and has the table's owner."""
+
+
 class PostgreSql(Dialect):
     """The Dialect of PostgreSQL."""
 
@@ -162,6 +187,12 @@ class PostgreSql(Dialect):
     seeing = (Statement("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY"),)
     is_replica = "pg_is_in_recovery()"
     tells_reads = True
+
+    def __init__(self, marker: str = _INSERT) -> None:
+        self._marker = marker
+
+    def fastest(self) -> Steps[Dialect]:
+        return PostgreSql(_CALL) if (yield Statement(_HAS_PROCEDURE)).touched == 1 else self
 
     def is_without_marks(self, error: SqlError) -> Steps[bool]:
         yield from ()
@@ -224,14 +255,15 @@ class PostgreSql(Dialect):
 
     def prepare(self, gid: Gid, *, marks: bool, place: str = "") -> Steps[None]:
         text = str(gid)
-        proof = _in_branch(text, f"{_DEFAULT_ROLE} AND {_DURABLE}")
-        marker = f"INSERT INTO raftcoord.marks (gid) VALUES ({proof})" if marks else f"SELECT {proof}"
+        marker = self._marker.format(gid=text) if marks else f"SELECT {_in_branch(text, _BEFORE_PREPARE)}"
         try:
             listed = f"SELECT 'PREPARE TRANSACTION' FROM pg_catalog.pg_prepared_xact() WHERE gid = '{text}'"
             done = yield Statement(
                 f"PREPARE TRANSACTION '{text}'", ahead=(*_DEFERRED, marker), replicated=True, proof=listed
             )
         except SqlError as error:
+            if self._marker is _CALL and error.code == UNDEFINED_FUNCTION:
+                raise Outdated(f"{error}; try the transaction again", AbortCause.UNAVAILABLE) from error.__cause__
             raise _branch_error(error) from error.__cause__
         _check_tag("PREPARE TRANSACTION", done.tag)
         if done.tag is None and not (yield from self.is_prepared(gid)):
@@ -350,6 +382,11 @@ class PostgreSql(Dialect):
             except SqlError as error:
                 if not (exists and error.code == NO_RIGHT):
                     raise
+        with contextlib.suppress(SqlError):  # branches work without it
+            if (yield Statement(_HAS_PROCEDURE, reads=True, outside=True)).touched != 1:
+                create = f"CREATE OR REPLACE PROCEDURE raftcoord.mark(text) LANGUAGE plpgsql AS $${_PROCEDURE}$$"
+                yield Statement(create, outside=True)
+                yield Statement("GRANT EXECUTE ON PROCEDURE raftcoord.mark(text) TO PUBLIC", outside=True)
 
     def add_owner(self, owner: Owner) -> Steps[None]:
         yield Statement(f"INSERT INTO raftcoord.marks (gid) VALUES ('{owner}') ON CONFLICT DO NOTHING", outside=True)
@@ -376,16 +413,6 @@ def _end_prepared(words: str, gid: Gid, *, replicated: bool = False) -> Steps[No
     yield Statement("SELECT set_config('role', current_setting('raftcoord.role'), false)", outside=True)
     if again is not None:
         raise again
-
-
-def _in_branch(gid: str, applied: str = "true") -> str:
-    """An expression that returns the gid, and only in the branch's transaction. There it also evaluates ``applied``.
-
-    A statement with it fails with 25P02 if the transaction has failed, and with 22011 (negative substring length) if it
-    is not the branch's.
-    """
-    is_branch = f"current_setting('raftcoord.branch', true) = '{gid}'"
-    return f"substr('{gid}', 1, CASE WHEN {is_branch} AND {applied} THEN {POSTGRESQL_BYTES_MAX} ELSE -1 END)"
 
 
 def _check_tag(wanted: str, tag: str | None) -> None:

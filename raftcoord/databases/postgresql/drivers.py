@@ -128,6 +128,7 @@ class _PostgreSqlBase(BaseSession):
     """For all drivers except asyncpg."""
 
     database = DATABASE
+    dialect = DATABASE.dialect
     at_once = True
     _given_autocommit: bool | None = None
     """The connection's own mode, while this session has switched it."""
@@ -194,6 +195,9 @@ class _Psycopg(_PostgreSqlBase):
         """The status IDLE also means that the connection is open, so the other checks are rarely needed."""
         if self.connection.pgconn.transaction_status != _IDLE:
             super().check_fit()
+
+    def is_idle(self) -> bool:
+        return bool(self.connection.pgconn.transaction_status == _IDLE) and not self.connection.autocommit
 
     def is_broken(self) -> bool:
         return bool(self.connection.broken)
@@ -536,6 +540,7 @@ class AsyncpgSession(AsyncDriverSession):
     """asyncpg, with or without its pool."""
 
     database = DATABASE
+    dialect = DATABASE.dialect
     at_once = True
     _transaction: Any = None
 

@@ -92,6 +92,8 @@ PostgreSqlServer.statements = table(
     (r"SET LOCAL raftcoord\.branch = '([^']+)'$", PostgreSqlServer._set_local),
     (r"SELECT set_config\('raftcoord\.branch', '([^']+)', true\)", PostgreSqlServer._pg_name),
     (r"INSERT INTO raftcoord\.marks \(gid\) VALUES \(substr\('([^']+)'", PostgreSqlServer._pg_mark),
+    (r"CALL raftcoord\.mark\('([^']+)'\)$", PostgreSqlServer._pg_mark),
+    (r"SELECT 1 FROM pg_proc ", lambda server, connection: rows([(1,)])),
     (r"SELECT substr\('([^']+)', .* END\) WHERE txid_current", PostgreSqlServer._pg_has_only_read),
     (r"SELECT 1 WHERE NOT EXISTS \(SELECT FROM pg_locks ", lambda server, connection: rows([(1,)])),
     (r"SELECT 1 WHERE current_setting\('max_prepared_transactions'\)", lambda server, connection: rows([(1,)])),

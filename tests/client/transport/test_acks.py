@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 
-from raftcoord.client.transport.acks import AsyncAckBatcher, Batch
+from raftcoord.client.transport.acks import AsyncAckBatcher, Batch, next_gather_s
 from raftcoord.errors import Unavailable
 from raftcoord.types import TxId
 from tests.support import memory
@@ -126,3 +126,7 @@ def test_ack_added_after_a_batch_is_sent_too() -> None:
         await completing.close()
 
     run(scene())
+
+
+def test_only_a_client_with_a_moderate_rate_gathers_longer() -> None:
+    assert [next_gather_s(count, 0.5) for count in (0, 1, 10, 64, 5000)] == [0.1, 0.1, 0.5, 0.25, 0.1]
