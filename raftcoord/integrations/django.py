@@ -278,7 +278,7 @@ class atomic:
         """
         if not isinstance(error, DatabaseError | InterfaceError):
             return None
-        return unavailable(error) if any(held.is_closed() for held in self._held) else None
+        return unavailable(error) if any(held.is_lost() for held in self._held) else None
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None = None, *_: object) -> None:
         tx = self._transaction

@@ -151,6 +151,10 @@ class BlockConnection:
         """
         return self.raw is None or drivers.session(self.raw, self.branch).is_closed()
 
+    def is_lost(self) -> bool:
+        """The same after an error. This may take a round trip."""
+        return self.raw is None or drivers.session(self.raw, self.branch).is_lost()
+
     def let_go(self) -> None:
         """Set Django's state as at the end of an outermost block.
 

@@ -284,6 +284,12 @@ class MySqlClientSession(_MariaDbSyncSession):
         """``open`` stays true after the connection was lost."""
         return not self.connection.open or self.connection.errno() in _GONE
 
+    def is_lost(self) -> bool:
+        """Closing the cursor of the failed statement has cleared ``errno``."""
+        with contextlib.suppress(Exception), within(self, CONNECT_S):
+            self.connection.ping()
+        return self.is_closed()
+
     def _cursor(self) -> Any:
         from MySQLdb.cursors import Cursor
 
