@@ -657,6 +657,12 @@ class OutboxBounds:
     key_kept_ms: int = 24 * 3600 * 1000
     """How long the row of an unused key is kept (ms)."""
 
+    error_write_ms: int = 3_000
+    """The shortest time between two writes of the relay's last error (ms)."""
+
+    error_refresh_ms: int = 10_000
+    """How often an unchanged error is written again (ms), which shows that the relay is running."""
+
 
 # -- keys, steps and tasks --------------------------------------------------------------------------------------------
 

@@ -159,6 +159,16 @@ def table_statements(database: Database, schema: str) -> Iterator[str]:
             f"CREATE TABLE IF NOT EXISTS {schema}{TABLE}_keys (topic {name} NOT NULL, message_key {key} NOT NULL, "
             f"at_ms BIGINT NOT NULL, PRIMARY KEY (topic, message_key)){database.statements.table}"
         )
+    yield error_table_statement(database, f"{schema}{TABLE}")
+
+
+def error_table_statement(database: Database, outbox: str) -> str:
+    """The statement that creates the table of last_errors.py next to the table ``outbox``."""
+    name, reason = map(database.statements.outbox.name.format, (limits.NAME_LENGTH_MAX, limits.REASON_LENGTH_MAX))
+    return (
+        f"CREATE TABLE IF NOT EXISTS {outbox}_errors (topic {name} NOT NULL PRIMARY KEY, reason {reason} NOT NULL, "
+        f"at_ms BIGINT NOT NULL){database.statements.table}"
+    )
 
 
 def schemas_with_outbox(database: Database) -> Steps[list[str]]:

@@ -35,6 +35,7 @@ from raftcoord.databases.steps import ConnectionLost, SqlError, text_of
 from raftcoord.errors import LocalProtocolError, RaftcoordError
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox.event_loop import AdapterLoop
+from raftcoord.outbox.last_errors import ErrorWriter
 from raftcoord.outbox.messages import (
     TABLE,
     OutboxMessage,
@@ -264,6 +265,7 @@ class OutboxRelay:
         self._is_closed = False
         self._limited_log = RateLimitedLogger(log, time.monotonic)
         self._rng = random.Random()
+        self._errors = ErrorWriter(self.topic, bounds)
         self._report_at = 0.0
         self._forget_at = 0.0
 
@@ -294,6 +296,7 @@ class OutboxRelay:
     def _serve(self, lock: _TopicLock, threads: ThreadPoolExecutor, stop: threading.Event) -> None:
         session, self._waits_for_lock = lock.session, False
         self._find_table(session)
+        self._errors.reset()
         while not stop.is_set():
             lock.check()
             if not self._send_page(session, threads):
@@ -371,6 +374,7 @@ class OutboxRelay:
             state.due, state.size = 0.0, _size(messages)
             self._sending += 1
             threads.submit(self._send, key, messages)
+        self._errors.update(session, next((each.why for each in self._keys.values() if each.why), ""), now)
         self._report(session, now)
         self._forget(session, now)
         if page:  # the next messages probably have a similar size

@@ -13,6 +13,7 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.steps import SqlError
 from raftcoord.errors import ConfigError
+from raftcoord.outbox import last_errors
 from raftcoord.outbox.adapters import TIMEOUT_S, Webhook, adapter_for
 from raftcoord.outbox.inbox import ensure_inbox
 from raftcoord.outbox.messages import NO_TABLE, WaitingMessages, checked_topic, ensure_tables, waiting_in
@@ -70,6 +71,7 @@ def make_tables(config: Config, resource: str) -> None:
     try:
         ensure_tables(session)
         ensure_inbox(session)
+        last_errors.ensure_table(session)
     finally:
         session.close()
 

@@ -1,0 +1,110 @@
+"""The last error of each topic's relay. It is stored next to the outbox, so that other processes can report it."""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+import time
+from typing import Final, NamedTuple
+
+from raftcoord import limits
+from raftcoord._internal.sanitize import sanitize
+from raftcoord.databases.session import DriverSession, execute
+from raftcoord.databases.steps import SqlError, text_of
+from raftcoord.outbox.messages import NO_TABLE, error_table_statement, literal, table_in
+
+log: Final = logging.getLogger("raftcoord.outbox")
+
+_URL: Final = re.compile(r"(?<=://)(?:\S*@)?([^\s/?#]*)[^\s'\")]*")
+"""A URL after its scheme. Any part but the host can be a secret."""
+
+
+class LastError(NamedTuple):
+    """Why messages of a topic wait. ``at_ms``: when the relay last confirmed that, by its clock (Unix time, ms)."""
+
+    text: str
+    at_ms: int
+
+
+def read(session: DriverSession) -> dict[str, LastError]:
+    """The last error by topic; {} if the table is missing, or if the user has no right to read it."""
+    try:
+        rows = execute(session, f"SELECT topic, reason, at_ms FROM {table_in(session)}_errors", reads=True).rows
+    except SqlError as error:
+        if error.code in NO_TABLE or error.code in session.database.statements.steps.denied:
+            return {}
+        raise
+    return {text_of(topic): LastError(_shown(text_of(text)), int(at_ms)) for topic, text, at_ms in rows}
+
+
+def ensure_table(session: DriverSession) -> None:
+    """Create the table if it is missing. An existing table needs no right to create tables."""
+    outbox = table_in(session)
+    try:
+        execute(session, f"SELECT 1 FROM {outbox}_errors WHERE 1 = 0", reads=True)
+    except SqlError as error:
+        if error.code not in NO_TABLE:
+            raise
+        execute(session, error_table_statement(session.database, outbox))
+
+
+class ErrorWriter:
+    """Keeps the row of one topic up to date, for the relay that holds the topic's lock."""
+
+    def __init__(self, topic: str, bounds: limits.OutboxBounds) -> None:
+        self._topic = topic
+        self._bounds = bounds
+        self._stored: str | None = None
+        """The text in the row; "" if there is no row, None if that is unknown."""
+        self._written_at = -math.inf
+        self._has_warned = False
+
+    def reset(self) -> None:
+        """Call this when the lock was taken, because another relay may have changed the row."""
+        self._stored = None
+
+    def update(self, session: DriverSession, text: str, now: float) -> None:
+        """Store ``text`` if that is due, or delete the row if it is "". ``now``: monotonic time (s)."""
+        is_same = text == self._stored
+        pause_ms = self._bounds.error_refresh_ms if is_same else self._bounds.error_write_ms
+        if (is_same and not text) or now < self._written_at + pause_ms / 1000:
+            return
+        try:
+            if self._stored is None:
+                ensure_table(session)
+            if self._write(session, text):
+                self._written_at = now
+            self._stored = text
+        except SqlError as error:
+            self._stored, self._written_at = None, now
+            if error.code in session.database.statements.locked:
+                return
+            if self._has_warned:  # the server logs each refused statement
+                self._written_at += self._bounds.report_ms / 1000
+                return
+            self._has_warned = True
+            log.warning(
+                "outbox topic %s: the relay cannot store its last error for health reports (%s). Messages are still "
+                "sent. Run `raftcoord outbox init RESOURCE` as a user who can create tables, and grant the relay's "
+                "user SELECT, INSERT, UPDATE and DELETE on rc_outbox_errors",
+                self._topic,
+                sanitize(error),
+            )
+
+    def _write(self, session: DriverSession, text: str) -> bool:
+        """Returns whether anything was written."""
+        table, where = f"{table_in(session)}_errors", f"WHERE topic = '{self._topic}'"
+        exists = bool(execute(session, f"SELECT 1 FROM {table} {where}", reads=True).rows)
+        reason, now_ms = literal(session.database, _shown(text)), time.time_ns() // 1_000_000
+        if text and exists:
+            execute(session, f"UPDATE {table} SET reason = {reason}, at_ms = {now_ms} {where}")
+        elif text:
+            execute(session, f"INSERT INTO {table} (topic, reason, at_ms) VALUES ('{self._topic}', {reason}, {now_ms})")
+        elif exists:
+            execute(session, f"DELETE FROM {table} {where}")
+        return exists or bool(text)
+
+
+def _shown(text: str) -> str:
+    return sanitize(_URL.sub(r"\1", text), limits.REASON_LENGTH_MAX)[: limits.REASON_LENGTH_MAX]
