@@ -637,6 +637,9 @@ class OutboxBounds:
     page_bytes: int = 8 << 20
     """The approximate size of the messages that are read at a time (bytes). If they are long, fewer are read."""
 
+    batch_bytes: int = 1 << 20
+    """The approximate size of the messages that a broker gets at a time (bytes). Its client keeps copies of them."""
+
     held_bytes_max: int = 32 << 20
     """Bytes of the messages that are being sent. Above this limit no new key is started, so that a slow target does not
     fill the memory.
@@ -656,6 +659,14 @@ class OutboxBounds:
 
     key_kept_ms: int = 24 * 3600 * 1000
     """How long the row of an unused key is kept (ms)."""
+
+    busy_ms_max: int = 5_000
+    """The longest pause of all keys if a busy target names no time (ms). It is short, because the cause may be a single
+    message.
+    """
+
+    lock_idle_s: int = 20
+    """How long the database keeps the lock of a silent relay (s). Then another relay takes over."""
 
     error_write_ms: int = 3_000
     """The shortest time between two writes of the relay's last error (ms)."""

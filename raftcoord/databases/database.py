@@ -173,6 +173,16 @@ class OutboxSql(NamedTuple):
     """
     alone_pooled: tuple[str, ...] = ()
     """The same inside a transaction that stays open, for connections through a pooler."""
+    idle_limit: tuple[str, ...] = ()
+    """Makes the server end this session when its client has been silent for ``{idle_s}`` seconds."""
+    by_index: tuple[str, ...] = ()
+    """Sent with a query for the first rows in the order of an index, so that the server does not sort all rows."""
+    key_index: str = ""
+    """An index in CREATE TABLE, with which the server skips the messages of held keys. See outbox/pages.py."""
+    writers: tuple[str, str] | None = ("0", "1")
+    """Two expressions: a number above those of all transactions that have written so far, and the lowest number of a
+    transaction that is still open or prepared. The constants are for one writer at a time. None: not available.
+    """
 
 
 class StepSql(NamedTuple):

@@ -5,7 +5,18 @@
 """
 
 from raftcoord.outbox.inbox import is_new, is_new_async
+from raftcoord.outbox.interface import Adapter, NotDelivered, TargetBusy
 from raftcoord.outbox.messages import OutboxMessage, put, put_async
-from raftcoord.outbox.relay import Adapter, NotDelivered, OutboxRelay
+from raftcoord.outbox.relay import OutboxRelay
 
-__all__ = ["Adapter", "NotDelivered", "OutboxMessage", "OutboxRelay", "is_new", "is_new_async", "put", "put_async"]
+__all__ = [
+    "Adapter",
+    "NotDelivered",
+    "OutboxMessage",
+    "OutboxRelay",
+    "TargetBusy",
+    "is_new",
+    "is_new_async",
+    "put",
+    "put_async",
+]

@@ -152,7 +152,7 @@ def table_statements(database: Database, schema: str) -> Iterator[str]:
     yield (
         f"CREATE TABLE IF NOT EXISTS {schema}{TABLE} (number {outbox.number}, id CHAR(32) NOT NULL, topic {name} NOT "
         f"NULL, message_key {key} NOT NULL, {outbox.body} {database.statements.own.text} NOT NULL, at_ms BIGINT NOT "
-        f"NULL, UNIQUE (topic, number)){database.statements.table}"
+        f"NULL, UNIQUE (topic, number){outbox.key_index}){database.statements.table}"
     )
     if outbox.in_turn:
         yield (

@@ -21,7 +21,7 @@ from raftcoord.databases import registry
 from raftcoord.databases.database import Statements
 from raftcoord.databases.steps import Statement
 from raftcoord.limits import OutboxBounds
-from raftcoord.outbox import NotDelivered, OutboxMessage, messages, put, relay
+from raftcoord.outbox import NotDelivered, OutboxMessage, messages, pages, put, relay
 from raftcoord.outbox.inbox import ensure_inbox, is_new
 from raftcoord.outbox.messages import waiting_in
 from raftcoord.participants.database import DatabaseParticipant
@@ -398,7 +398,7 @@ def test_long_messages_to_a_slow_target_do_not_fill_the_memory(tmp_path: Path, m
     url, target, real, read, slow = (
         f"sqlite:///{tmp_path}/shop.db",
         Remembering(),
-        relay.execute,
+        pages.execute,
         [0],
         threading.Event(),
     )
@@ -407,10 +407,10 @@ def test_long_messages_to_a_slow_target_do_not_fill_the_memory(tmp_path: Path, m
     def execute(session: Any, *statements: str, reads: bool = False) -> Any:
         result = real(session, *statements, reads=reads)
         if "body" in statements[-1]:
-            read[0] += sum(len(row[4]) for row in result.rows)
+            read[0] += sum(len(row[3]) for row in result.rows)
         return result
 
-    monkeypatch.setattr(relay, "execute", execute)
+    monkeypatch.setattr(pages, "execute", execute)
     target.refuses = lambda message: "" if slow.wait() else "never"
     with speaking(url), closing(program(url)) as connection:
         for number in range(100):
@@ -583,13 +583,13 @@ def test_writers_do_not_wait_for_the_search_for_old_keys(
 
 def test_a_message_that_is_sent_again_is_read_by_its_number(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """There is no index of the keys. A search for a key would read all waiting messages each time."""
-    real, said, target = relay.execute, list[str](), Remembering()
+    real, said, target = pages.execute, list[str](), Remembering()
 
     def execute(session: Any, *statements: str, reads: bool = False) -> Any:
         said.append(statements[-1])
         return real(session, *statements, reads=reads)
 
-    monkeypatch.setattr(relay, "execute", execute)
+    monkeypatch.setattr(pages, "execute", execute)
     target.refuses = lambda message: "not now" if message.key == "alice" else ""
     with speaking(url), closing(program(url)) as connection:
         for number in range(20):

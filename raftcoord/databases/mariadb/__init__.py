@@ -86,6 +86,11 @@ DATABASE: Final = Database(
             # After INSERT IGNORE, aiomysql would show a warning about each repeated message.
             once="INSERT INTO {table} (consumer, id, at_ms) VALUES ({consumer}, {id}, {at_ms})",
             alone="SELECT GET_LOCK(MD5(CONCAT('rc_outbox', DATABASE(), {})), 0)",
+            idle_limit=(
+                "SET SESSION wait_timeout = {idle_s}, net_read_timeout = {idle_s}, net_write_timeout = {idle_s}",
+            ),
+            key_index=", INDEX by_key (topic, message_key)",
+            writers=None,
         ),
     ),
     drivers=(

@@ -27,6 +27,11 @@ _DURABLE: Final = (
     "WHERE current_setting('synchronous_commit') IN ('off', 'local')"
 )
 
+_IDLE_LIMIT: Final = """SELECT set_config(name, wanted, false) FROM (VALUES
+    ('idle_session_timeout', '{idle_s}s'), ('idle_in_transaction_session_timeout', '{idle_s}s'),
+    ('tcp_user_timeout', '{idle_s}s'), ('tcp_keepalives_idle', '{idle_s}'), ('tcp_keepalives_interval', '1'),
+    ('tcp_keepalives_count', '3')) AS limits (name, wanted) WHERE current_setting(name, true) IS NOT NULL"""
+"""The TCP settings cover a server that is sending a result, and PostgreSQL 13, which lacks idle_session_timeout."""
 
 _PLAIN: Final = re.compile(r"[^A-Za-z0-9 _.,:;{}\[\]\"-]")
 
@@ -116,9 +121,13 @@ DATABASE: Final = Database(
             alone="SELECT pg_try_advisory_lock(hashtext('rc_outbox'), hashtext({}))::int",
             alone_pooled=(
                 "BEGIN",
-                "SET LOCAL idle_in_transaction_session_timeout = 0",
+                "SET LOCAL idle_in_transaction_session_timeout = '{idle_s}s'",
                 "SELECT pg_try_advisory_xact_lock(hashtext('rc_outbox'), hashtext({}))::int",
             ),
+            idle_limit=(_IDLE_LIMIT,),
+            # Without fresh statistics, the planner expects few rows, and sorts the whole backlog for each page.
+            by_index=("SELECT set_config('enable_sort', 'off', true)",),
+            writers=("txid_current()", "txid_snapshot_xmin(txid_current_snapshot())"),
         ),
     ),
     drivers=_DRIVERS,

@@ -1,0 +1,120 @@
+"""The interface between the relay and its targets."""
+
+from __future__ import annotations
+
+import abc
+import inspect
+from collections.abc import Awaitable, Sequence
+from concurrent.futures import CancelledError
+from typing import Any, Protocol
+
+from raftcoord._internal.user_code import check_signature
+from raftcoord.errors import LocalProtocolError, RaftcoordError
+from raftcoord.outbox.event_loop import AdapterLoop
+from raftcoord.outbox.messages import OutboxMessage
+
+
+class NotDelivered(RaftcoordError):
+    """The target has not accepted a message, or may not have. The message is sent again after at least ``pause_s``."""
+
+    def __init__(self, why: str = "", pause_s: float = 0.0) -> None:
+        super().__init__(why)
+        self.pause_s = pause_s
+
+
+class TargetBusy(NotDelivered):
+    """The target is overloaded. The relay pauses all keys of the topic for at least ``pause_s``, then starts slowly."""
+
+
+class Adapter(Protocol):
+    """Sends messages to a target.
+
+    Both methods can be ``async def``; they then run in one event loop for this adapter.
+    """
+
+    def send(self, message: OutboxMessage) -> Awaitable[None] | None:
+        """Return when the target has accepted ``message``, or raise NotDelivered with the reason for the log.
+
+        It is called in several threads, but never for two messages of one key at a time. A message can be sent again.
+        """
+
+    def close(self) -> Awaitable[None] | None:
+        """End all running calls of ``send``; asynchronous ones are already cancelled. It is not called again."""
+
+
+class BatchAdapter(abc.ABC):
+    """An adapter for a broker, which sends many messages before it waits for their acknowledgements."""
+
+    @abc.abstractmethod
+    def send_many(self, messages: Sequence[OutboxMessage]) -> Sequence[NotDelivered | None]:
+        """Return None for each accepted message, and the error for each other one. Raise NotDelivered if all fail.
+
+        The messages have one topic and different keys, so that a refused one cannot be overtaken within its key.
+        """
+
+    def send(self, message: OutboxMessage) -> None:
+        """See Adapter."""
+        (error,) = self.send_many([message])
+        if error is not None:
+            raise error
+
+    @abc.abstractmethod
+    def cancel(self) -> None:
+        """Drop the messages that the client has not sent yet. The adapter remains usable."""
+
+    @abc.abstractmethod
+    def close(self) -> None:
+        """See Adapter."""
+
+
+class CheckedAdapter:
+    """Calls an adapter from the relay's threads, and awaits what it returns. ``given``: see OutboxRelay."""
+
+    def __init__(self, given: Any) -> None:
+        self._loop = AdapterLoop()
+        try:
+            self._adapter = self._created(given)
+            if not hasattr(self._adapter, "send"):
+                raise LocalProtocolError(
+                    f"{type(self._adapter).__name__} is not an adapter; pass an object with the methods "
+                    "send(message) and close()"
+                )
+            check_signature(self._adapter.send, ["message"])
+            if hasattr(self._adapter, "close"):
+                check_signature(self._adapter.close, [])
+        except BaseException:
+            self._loop.stop()
+            raise
+        # A subclass that overrides ``send`` must get every message there.
+        self.has_batches = getattr(self._adapter.send, "__func__", None) is BatchAdapter.send
+
+    def _created(self, given: Any) -> Any:
+        if inspect.isawaitable(given):  # first, because a coroutine also has the methods send and close
+            return self._loop.call(lambda: given)
+        if callable(given) and not hasattr(given, "send"):
+            check_signature(given, [])
+            return self._loop.call(given)
+        return given
+
+    def send_many(self, messages: Sequence[OutboxMessage]) -> Sequence[NotDelivered | None]:
+        """See BatchAdapter. Without ``has_batches``, pass one message."""
+        if self.has_batches:
+            return list(self._adapter.send_many(messages))
+        (message,) = messages
+        try:
+            self._loop.call(self._adapter.send, message)
+        except CancelledError:
+            raise NotDelivered("the call of the adapter was cancelled") from None
+        return [None]
+
+    def cancel(self) -> None:
+        if isinstance(self._adapter, BatchAdapter):
+            self._adapter.cancel()
+
+    def close(self) -> None:
+        try:
+            self._loop.cancel_calls()
+            if hasattr(self._adapter, "close"):
+                self._loop.call(self._adapter.close)
+        finally:
+            self._loop.stop()

@@ -1,0 +1,146 @@
+"""Reads and deletes the messages of one topic for its relay.
+
+A page leaves out the keys that are held back or being sent. A held key can have any number of messages, and the server
+must not examine them again for every page:
+
+- In PostgreSQL and SQLite, pages begin after a *floor*: a message up to which all messages belong to held keys.
+- MariaDB and MySQL do not show which writers are open, which the floor needs. They use an index of the keys instead.
+- If a read is slow anyway, the same read is repeated only after a pause.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from raftcoord.databases.session import DriverSession, execute
+from raftcoord.databases.steps import text_of
+from raftcoord.limits import OutboxBounds
+from raftcoord.outbox.messages import OutboxMessage, literal
+
+_ROWS_AT_FIRST: Final = 16
+"""Rows of the first page. Later pages depend on the size of the messages."""
+_PAUSE_FACTOR: Final = 20
+"""The pause after a read that reached the end of the table, as a multiple of its duration."""
+_PAUSE_S_MAX: Final = 5.0
+_RAISE_S: Final = 0.5
+"""How often the floor is raised (s)."""
+
+
+class RowId(NamedTuple):
+    """Identifies a message. The number is not enough, because SQLite reuses the numbers of deleted rows."""
+
+    number: int
+    id: str
+
+
+class Pages:
+    """The messages of ``topic`` in ``table``. ``rows``: the length of the next page."""
+
+    def __init__(self, session: DriverSession, table: str, topic: str, bounds: OutboxBounds) -> None:
+        self.rows = min(_ROWS_AT_FIRST, bounds.page_rows)
+        self._session = session
+        self._sql = session.database.statements.outbox
+        self._table = table
+        self._topic = topic
+        self._of_topic = f"FROM {table} WHERE topic = '{topic}'"
+        self._bounds = bounds
+        self._floor: RowId | None = None
+        self._below: dict[str, int] = {}
+        """The keys that can have messages below the floor, with the number of their first message."""
+        self._newest: tuple[int, int] | None = None
+        """The next limit for the floor, and the first value of ``OutboxSql.writers`` when it was read."""
+        self._raise_at = 0.0
+        self._exhausted: frozenset[str] = frozenset()
+        """The keys that the last read left out, if it reached the end of the table."""
+        self._repeat_at = 0.0
+
+    def numbered(self, numbers: Iterable[int]) -> list[OutboxMessage]:
+        """The messages with these numbers, at most ``rows``."""
+        return self._messages(f" AND number IN ({', '.join(map(str, numbers))})")
+
+    def oldest(self, without: Collection[str], held: Mapping[str, int], now: float) -> list[OutboxMessage]:
+        """The oldest messages of all keys but ``without``. ``now``: monotonic time (s).
+
+        ``held``: those of these keys that have failed, with the number of their first message.
+        """
+        self._move_floor(held, now)
+        if self._exhausted and now < self._repeat_at and self._exhausted.issubset(without):
+            return []
+        began = time.monotonic()
+        page = self._messages(self._above_floor(without), self._sql.by_index)
+        self._repeat_at = now + min(_PAUSE_FACTOR * (time.monotonic() - began), _PAUSE_S_MAX)
+        if not self._has_floor_row():
+            self._floor = None
+            return []
+        self._exhausted = frozenset(without if len(page) < self.rows else ())
+        return page
+
+    def fit_to(self, page: Sequence[OutboxMessage]) -> None:
+        """Choose the length of the next page. Its messages probably have a similar size."""
+        if page:
+            fitting = len(page) * self._bounds.page_bytes // max(1, sum(len(each.body) for each in page))
+            self.rows = max(1, min(fitting, 2 * self.rows, self._bounds.page_rows))
+
+    def delete(self, accepted: list[RowId]) -> None:
+        """Delete these messages, and remove them from the list."""
+        while some := accepted[: self._bounds.page_rows]:
+            numbers, ids = ", ".join([str(each.number) for each in some]), "', '".join([each.id for each in some])
+            execute(self._session, f"DELETE FROM {self._table} WHERE number IN ({numbers}) AND id IN ('{ids}')")
+            del accepted[: len(some)]
+
+    def _messages(self, conditions: str, ahead: Sequence[str] = ()) -> list[OutboxMessage]:
+        columns = f"number, id, message_key, {self._sql.body}, at_ms"
+        sql = f"SELECT {columns} {self._of_topic}{conditions} ORDER BY number LIMIT {self.rows}"
+        return [
+            OutboxMessage(int(number), text_of(message_id), self._topic, text_of(key), text_of(body), int(at_ms))
+            for number, message_id, key, body, at_ms in execute(self._session, *ahead, sql, reads=True).rows
+        ]
+
+    def _above_floor(self, without: Collection[str]) -> str:
+        keys = ", ".join(literal(self._session.database, key) for key in without)
+        above = f" AND number > {self._floor.number}" if self._floor else ""
+        return f"{above} AND message_key NOT IN ({keys})" if keys else above
+
+    # -- the floor ----------------------------------------------------------------------------------------------------
+
+    def _move_floor(self, held: Mapping[str, int], now: float) -> None:
+        if not held or self._sql.writers is None:
+            self._floor = self._newest = None
+            return
+        released = [number for key, number in self._below.items() if held.get(key) != number]
+        if self._floor and released and min(released) <= self._floor.number:
+            self._set_floor_before(str(min(released)))
+        self._below = dict(held)
+        if now >= self._raise_at:
+            self._raise_at = now + _RAISE_S
+            self._raise_floor(*self._sql.writers)
+
+    def _raise_floor(self, after_writers: str, oldest_writer: str) -> None:
+        """An open transaction can still commit a message with a lower number than the newest visible one.
+
+        So the floor rises to a number only after all writers have ended that were open when that number was read.
+        """
+        if self._newest is None:
+            newest = f"SELECT number {self._of_topic}{self._above_floor(())} ORDER BY number DESC LIMIT 1"
+            for number, writer in self._query(f"SELECT number, {after_writers} FROM ({newest}) AS newest"):
+                self._newest = int(number), int(writer)
+        if self._newest is not None and int(self._query(f"SELECT {oldest_writer}")[0][0]) > self._newest[1]:
+            end, self._newest = self._newest[0] + 1, None
+            others = f"{self._of_topic}{self._above_floor(self._below)} AND number < {end}"
+            self._set_floor_before(f"COALESCE((SELECT number {others} ORDER BY number LIMIT 1), {end})")
+
+    def _set_floor_before(self, number: str) -> None:
+        rows = self._query(f"SELECT number, id {self._of_topic} AND number < {number} ORDER BY number DESC LIMIT 1")
+        self._floor = RowId(int(rows[0][0]), text_of(rows[0][1])) if rows and self._has_floor_row() else None
+
+    def _has_floor_row(self) -> bool:
+        """False if the message at the floor was deleted by hand. New messages may then have lower numbers."""
+        if self._floor is None:
+            return True
+        rows = self._query(f"SELECT id FROM {self._table} WHERE number = {self._floor.number}")
+        return bool(rows) and text_of(rows[0][0]) == self._floor.id
+
+    def _query(self, sql: str) -> Sequence[Sequence[Any]]:
+        return execute(self._session, *self._sql.by_index, sql, reads=True).rows

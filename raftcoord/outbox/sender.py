@@ -1,0 +1,153 @@
+"""The threads that call the adapter.
+
+A job has the messages of one key or, for a broker, of many keys. It sends them in rounds with at most one message per
+key. So a message is sent only after the previous one of its key was accepted.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from queue import SimpleQueue
+from typing import Final, NamedTuple
+
+from raftcoord._internal.backoff import backoff
+from raftcoord.limits import OutboxBounds
+from raftcoord.outbox.interface import CheckedAdapter, NotDelivered, TargetBusy
+from raftcoord.outbox.messages import OutboxMessage
+from raftcoord.outbox.pages import RowId
+
+log: Final = logging.getLogger("raftcoord.outbox")
+
+THREADS: Final = 16
+"""How many calls of the adapter run at the same time."""
+_CHECK_S: Final = 0.1
+"""How often a waiting thread checks whether the relay has stopped (s)."""
+
+
+class Failure(NamedTuple):
+    """Message ``number`` was not accepted. It is sent again after at least ``pause_s``."""
+
+    key: str
+    number: int
+    why: str
+    pause_s: float
+    is_busy: bool
+
+
+class Progress(NamedTuple):
+    """The result of a round. ``finished``: keys with all messages accepted; ``stopped``: keys with unsent ones."""
+
+    accepted: Sequence[RowId] = ()
+    finished: Sequence[str] = ()
+    failed: Sequence[Failure] = ()
+    stopped: Sequence[str] = ()
+
+
+class Throttle:
+    """Pauses all calls after TargetBusy. Then it admits one at a time, and one more per success and per second."""
+
+    def __init__(self, bounds: OutboxBounds) -> None:
+        self.paused_until = -math.inf
+        self._bounds = bounds
+        self._changed = threading.Condition()
+        self._running = 0
+        self._successes = 0
+        self._refusals = 0
+        """Pauses since the last success."""
+
+    def enter(self, can_send: Callable[[], bool]) -> float | None:
+        """Wait until a call is admitted, and return the time. Returns None as soon as ``can_send`` is false."""
+        with self._changed:
+            while can_send():
+                now = time.monotonic()
+                if now >= self.paused_until and self._running <= self._successes + now - self.paused_until:
+                    self._running += 1
+                    return now
+                self._changed.wait(_CHECK_S)
+        return None
+
+    def leave(self, began: float, progress: Progress) -> None:
+        """Record the result of the call that was admitted at ``began``."""
+        with self._changed:
+            self._running -= 1
+            is_current = began >= self.paused_until  # otherwise it was already running when the pause began
+            if pauses_s := [each.pause_s for each in progress.failed if each.is_busy]:
+                if is_current:
+                    pauses_s.append(backoff(self._refusals, self._bounds.retry_ms_min, self._bounds.busy_ms_max) / 1000)
+                    self._refusals += 1
+                self._successes = 0
+                self.paused_until = max(self.paused_until, time.monotonic() + max(pauses_s))
+            elif is_current and progress.accepted:
+                self._successes += 1
+                self._refusals = 0
+            self._changed.notify(2)
+
+
+class Sender:
+    """Runs jobs, and reports their rounds in ``progress``."""
+
+    def __init__(self, topic: str, adapter: CheckedAdapter, bounds: OutboxBounds) -> None:
+        self.progress: SimpleQueue[Progress] = SimpleQueue()
+        self.throttle = Throttle(bounds)
+        self._topic = topic
+        self._adapter = adapter
+        self._bounds = bounds
+        self._threads = ThreadPoolExecutor(THREADS, f"outbox {topic}")
+
+    def start(self, by_key: Iterable[list[OutboxMessage]], can_send: Callable[[], bool]) -> None:
+        """Send the messages of these keys while ``can_send`` is true."""
+        stacks = [messages[::-1] for messages in by_key]
+        for job in [stacks] if self._adapter.has_batches else [[each] for each in stacks]:
+            if job:
+                self._threads.submit(self._run, deque(job), can_send)
+
+    def join(self) -> None:
+        """Wait until all jobs have ended."""
+        self._threads.shutdown()
+
+    def _run(self, job: deque[list[OutboxMessage]], can_send: Callable[[], bool]) -> None:
+        """``job``: a stack of messages for each key, with the next one on top."""
+        while job:
+            if (began := self.throttle.enter(can_send)) is None:
+                self.progress.put(Progress(stopped=[stack[0].key for stack in job]))
+                return
+            progress = self._round(job)
+            self.throttle.leave(began, progress)
+            self.progress.put(progress)
+
+    def _round(self, job: deque[list[OutboxMessage]]) -> Progress:
+        stacks, size = [], 0
+        while job and size < self._bounds.batch_bytes:
+            stacks.append(job.popleft())
+            size += len(stacks[-1][-1].body)
+        messages = [stack.pop() for stack in stacks]
+        accepted, finished, failed = [], [], []
+        for stack, message, error in zip(stacks, messages, self._call(messages), strict=True):
+            if error is not None:
+                why, is_busy = str(error) or "it gave no reason", isinstance(error, TargetBusy)
+                failed.append(Failure(message.key, message.number, why, error.pause_s, is_busy))
+                error.__traceback__ = None  # its frames would keep the messages until the next garbage collection
+                continue
+            accepted.append(RowId(message.number, message.id))
+            if stack:
+                job.append(stack)
+            else:
+                finished.append(message.key)
+        return Progress(accepted, finished, failed)
+
+    def _call(self, messages: list[OutboxMessage]) -> Sequence[NotDelivered | None]:
+        try:
+            return self._adapter.send_many(messages)
+        except NotDelivered as error:
+            return [error] * len(messages)
+        except BaseException as error:  # such as CancelledError
+            log.exception("the adapter of outbox topic %s failed", self._topic)
+            # The reason is stored in the database, and the text of an unknown exception may contain a secret.
+            why = f"the adapter failed with {type(error).__name__}; the relay's log has the traceback"
+            return [NotDelivered(why)] * len(messages)

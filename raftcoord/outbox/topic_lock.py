@@ -1,0 +1,90 @@
+"""The lock that lets one relay at a time serve a topic.
+
+If the holder's machine vanishes, nothing closes its connection. So the server is told to end the session after
+``lock_idle_s`` without a statement. The holder sends only for half of that time after its last successful check.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from typing import Self
+
+from raftcoord._internal import portable
+from raftcoord._internal.env import monotonic
+from raftcoord.databases import drivers
+from raftcoord.databases.session import DriverSession, execute
+from raftcoord.outbox.messages import ensure_tables, literal
+
+if portable.IS_UNIX:
+    import fcntl
+
+
+class TopicLock:
+    """Connects to the database at ``url`` and tries to lock ``topic``. ``is_held``: whether no other relay
+    has the lock.
+
+    PostgreSQL and MariaDB release the lock when the session ends. A connection pooler keeps the session, and with it
+    the lock. So behind a pooler, a second connection holds the lock in an open transaction: the pooler reserves a
+    session for that, and ends it if the connection breaks. For SQLite the lock is a file next to the database.
+    """
+
+    session: DriverSession
+    is_held = False
+
+    def __init__(self, url: str, topic: str, idle_s: int) -> None:
+        self._idle_s = idle_s
+        self._valid_until = -math.inf
+        self._url = url
+        self._topic = topic
+        self._holder: DriverSession | None = None
+        """The second connection, if there is a pooler."""
+        self._file: int | None = None
+
+    def __enter__(self) -> Self:
+        self.session = drivers.connect(self._url)
+        try:
+            ensure_tables(self.session)
+            self.is_held = self._acquire()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._valid_until = -math.inf
+        self.session.close()
+        if self._holder is not None:
+            self._holder.close()
+        if self._file is not None:
+            os.close(self._file)
+
+    def check(self) -> None:
+        """Extend the time for sending. Raises ConnectionLost or SqlError if the session with the lock has ended."""
+        began = monotonic()
+        execute(self._holder or self.session, "SELECT 1", reads=True)
+        self._valid_until = began + self._idle_s / 2 if self._file is None else math.inf
+
+    def is_valid(self) -> bool:
+        """Whether messages can be sent. Any thread can call this."""
+        return monotonic() < self._valid_until
+
+    def _acquire(self) -> bool:
+        database = self.session.database
+        if path := database.place.file(self._url):
+            portable.require_unix("the relay for a SQLite file")
+            self._file = os.open(f"{path}.outbox-{self._topic}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            try:
+                fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return False
+            return True
+        outbox, session = database.statements.outbox, self.session
+        lock: tuple[str, ...] = (*outbox.idle_limit, outbox.alone)
+        if outbox.alone_pooled and session.is_pooled():
+            lock, self._holder = outbox.alone_pooled, drivers.connect(self._url)
+            session = self._holder
+        topic = literal(database, self._topic)
+        return bool(
+            execute(session, *(sql.format(topic, idle_s=self._idle_s) for sql in lock), reads=True).rows[0][0] == 1
+        )

@@ -1,0 +1,66 @@
+"""Detects topics whose messages no relay sends."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Collection
+from typing import Final
+
+from raftcoord._internal.sanitize import RateLimitedLogger
+from raftcoord.api.times import span_text
+from raftcoord.databases.session import DriverSession
+from raftcoord.limits import OutboxBounds
+from raftcoord.outbox.messages import count_up_to, first_messages
+
+log: Final = logging.getLogger("raftcoord.outbox")
+
+_COUNTED_MAX: Final = 1_000
+"""The relay counts the messages of a topic without a relay up to this number."""
+
+
+class UnservedTopics:
+    """Logs which topics of a database have waiting messages but no relay.
+
+    All relays of a process for that database share it. ``served``: their topics. The database does not show which
+    topics other relays serve. But while a relay sends the messages of a topic, the first one changes. If it is the same
+    after ``report_ms``, no relay sends them.
+    """
+
+    def __init__(self, served: Collection[str]) -> None:
+        self._served = frozenset(served)
+        self._first: dict[str, str] = {}
+        """The id of the first message of each other topic, when it was last read."""
+        self._due = 0.0
+        self._reading = threading.Lock()
+        self._limited_log = RateLimitedLogger(log, time.monotonic)
+
+    def report(self, session: DriverSession, now: float, bounds: OutboxBounds) -> None:
+        """Read the first message of each topic if that is due, and log the topics in which it has not changed."""
+        if not self._reading.acquire(blocking=False):  # another relay of this process does it
+            return
+        try:
+            if now >= self._due:
+                self._due = now + bounds.report_ms / 1000
+                self._compare(session)
+        finally:
+            self._reading.release()
+
+    def _compare(self, session: DriverSession) -> None:
+        before, self._first = self._first, {}
+        for first in first_messages(session):
+            if first.topic in self._served:
+                continue
+            self._first[first.topic] = first.id
+            if before.get(first.topic) == first.id:
+                count = count_up_to(session, first.topic, _COUNTED_MAX)
+                self._limited_log.warning(
+                    "outbox topic %s: this relay does not serve it, and its messages wait (%s, the oldest for %s). Add "
+                    "--to %s=URL, or start a relay for the topic. If another relay serves it, that relay or its "
+                    "target may be down",
+                    first.topic,
+                    f"{count} or more" if count == _COUNTED_MAX else str(count),
+                    span_text(time.time_ns() // 1_000_000 - first.at_ms),
+                    first.topic,
+                )
