@@ -26,11 +26,12 @@ _PARTICIPANT_STOP_S: Final = 30.0
 
 
 class Relays(NamedTuple):
-    """The relays for the outbox of the home database. ``targets``: a URL for each topic."""
+    """The relays for the outbox of the home database. ``targets``: a URL for each topic; ``headers``: by topic."""
 
     targets: Mapping[str, str]
     secret: bytes
     timeout_s: float
+    headers: Mapping[str, Mapping[str, str]] | None = None
 
 
 def import_application(name: str) -> Any:
@@ -96,7 +97,9 @@ def serve(
                 return
             stack.enter_context(closing(StepWorker(home, threads=threads))).start()
             resource = store.resource.name
-            stack.enter_context(relaying(config, resource, relays.targets, relays.secret, stop, relays.timeout_s))
+            stack.enter_context(
+                relaying(config, resource, relays.targets, relays.secret, stop, relays.timeout_s, relays.headers)
+            )
         on_ready(running)
         stop.wait()
 

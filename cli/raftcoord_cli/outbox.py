@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -51,13 +51,20 @@ def with_targets(*, required: bool) -> Callable[[Function], Function]:
             metavar="SECONDS",
             help="How long a webhook may take for one message. After that the message is sent again.",
         ),
+        click.option(
+            "--header",
+            "headers",
+            metavar="[TOPIC=]NAME:VALUE",
+            multiple=True,
+            help="A header for all webhooks, or for that of TOPIC. VALUE can contain ${VARIABLE}. Repeatable.",
+        ),
     )
 
 
 def targets_by_topic(targets: tuple[str, ...]) -> dict[str, str]:
     """The URLs in the options --to. Raises ConfigError."""
-    from raftcoord.databases.resource_config import expanded_url
     from raftcoord.errors import ConfigError
+    from raftcoord.outbox.targets.urls import with_variables
 
     by_topic: dict[str, str] = {}
     for each in targets:
@@ -67,8 +74,43 @@ def targets_by_topic(targets: tuple[str, ...]) -> dict[str, str]:
             raise ConfigError(f"--to {before}: write TOPIC=URL, such as --to orders=https://shop.example.org/hooks")
         if topic in by_topic:
             raise ConfigError(f"--to {topic}: this topic has a target already; keep one of the two")
-        by_topic[topic] = expanded_url(url, os.environ)
+        by_topic[topic] = with_variables(url, os.environ)
     return by_topic
+
+
+def headers_by_topic(headers: tuple[str, ...], targets: Mapping[str, str]) -> dict[str, dict[str, str]]:
+    """The options --header for each webhook. Raises ConfigError, which never quotes a value."""
+    from raftcoord._internal.strict_yaml import expand
+    from raftcoord.errors import ConfigError
+    from raftcoord.outbox.adapters import is_webhook
+
+    by_topic: dict[str, dict[str, str]] = {topic: {} for topic, url in targets.items() if is_webhook(url)}
+    for each in headers:
+        head, colon, value = each.partition(":")
+        only, _, name = head.strip().rpartition("=")
+        if not colon or not name or " " in name:
+            raise ConfigError("--header: write NAME:VALUE, such as --header 'Authorization: Bearer ${TOKEN}'")
+        chosen = [found for topic, found in by_topic.items() if only in ("", topic)]
+        if not chosen:
+            raise ConfigError(
+                "a --header applies to no webhook; correct its TOPIC, or add --to TOPIC=https://HOST/PATH"
+            )
+        for found in chosen:
+            if name.title() in found:
+                raise ConfigError(f"--header {name}: a webhook has this header already; keep one of the two")
+            found[name.title()] = expand(value, os.environ).strip()
+    return by_topic
+
+
+def warn_without_webhook(targets: Mapping[str, str]) -> None:
+    """Print a warning for each option for webhooks if no target is one."""
+    from raftcoord.outbox.adapters import is_webhook
+
+    if not any(map(is_webhook, targets.values())):
+        for name in ("secret_file", "timeout"):
+            if click.get_current_context().get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
+                option = name.replace("_", "-")
+                click.echo(f"warning: --{option} has no effect, because no target is a webhook; remove it", err=True)
 
 
 @click.group(cls=Commands)
@@ -96,6 +138,7 @@ def run(
     targets: tuple[str, ...],
     secret_file: Path | None,
     timeout: float,
+    headers: tuple[str, ...],
     config: Config,
     output: Output,
 ) -> None:
@@ -108,8 +151,10 @@ def run(
     from raftcoord.participants.http.service import read_secret
 
     by_topic = targets_by_topic(targets)
+    added = headers_by_topic(headers, by_topic)
+    warn_without_webhook(by_topic)
     ready = {"outbox": resource, "topics": list(by_topic), "ready": True}
-    serve(config, resource, by_topic, read_secret(secret_file), lambda line: output.line(ready, line), timeout)
+    serve(config, resource, by_topic, read_secret(secret_file), lambda line: output.line(ready, line), timeout, added)
 
 
 @outbox.command()

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from raftcoord_cli.options import Output, complete_resource, import_from_here, with_cluster
-from raftcoord_cli.outbox import targets_by_topic, with_targets
+from raftcoord_cli.outbox import headers_by_topic, targets_by_topic, warn_without_webhook, with_targets
 
 if TYPE_CHECKING:
     from raftcoord.config import Config
@@ -42,6 +42,7 @@ def worker(
     targets: tuple[str, ...],
     secret_file: Path | None,
     timeout: float,
+    headers: tuple[str, ...],
     config: Config,
     output: Output,
 ) -> None:
@@ -77,6 +78,9 @@ def worker(
     def on_ready(running: list[str]) -> None:
         output.line({"worker": running, "ready": True}, f"raftcoord worker ready: {', '.join(running)}")
 
-    relays = Relays(targets_by_topic(targets), read_secret(secret_file) if targets else b"", timeout)
+    by_topic = targets_by_topic(targets)
+    added = headers_by_topic(headers, by_topic)
+    warn_without_webhook(by_topic)
+    relays = Relays(by_topic, read_secret(secret_file) if targets else b"", timeout, added)
     chosen = Home(config.resources, home)
     serve(config, chosen, on_ready, threads=threads, has_resolver=resolver, relays=relays, participants=served)

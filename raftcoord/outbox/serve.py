@@ -38,13 +38,15 @@ def serve(
     secret: bytes,
     on_ready: Callable[[str], None],
     timeout: float = TIMEOUT_S,
+    headers: Mapping[str, Mapping[str, str]] | None = None,
 ) -> None:
     """Send the messages of ``resource`` until SIGTERM or SIGINT, and log to stderr. ``targets``: a URL for each topic.
 
-    Each topic has its own relay, so that a target that is down does not delay other topics. Raises ConfigError.
+    Each topic has its own relay, so that a target that is down does not delay other topics. ``headers``: those of
+    each webhook, by topic. Raises ConfigError.
     """
     stop = daemon.begin()
-    with relaying(config, resource, targets, secret, stop, timeout):
+    with relaying(config, resource, targets, secret, stop, timeout, headers):
         on_ready(f"raftcoord outbox {resource} ready: {', '.join(targets)}")
         stop.wait()
         log.info("stopping")
@@ -52,12 +54,18 @@ def serve(
 
 @contextmanager
 def relaying(
-    config: Config, resource: str, targets: Mapping[str, str], secret: bytes, stop: threading.Event, timeout: float
+    config: Config,
+    resource: str,
+    targets: Mapping[str, str],
+    secret: bytes,
+    stop: threading.Event,
+    timeout: float,
+    headers: Mapping[str, Mapping[str, str]] | None = None,
 ) -> Iterator[None]:
     """Run the relays of ``serve`` in threads until the block ends. One that fails sets ``stop``."""
     url, unserved, relays = _url(config, resource), UnservedTopics(targets), list[OutboxRelay]()
     for topic, to in targets.items():
-        adapter = adapter_for(to, secret, config, timeout)
+        adapter = adapter_for(to, secret, config, timeout, (headers or {}).get(topic))
         end_s = END_S if isinstance(adapter, Webhook) else _BROKER_END_S
         relays.append(OutboxRelay(url, checked_topic(topic), adapter, unserved=unserved, end_s=end_s))
     logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # the relay logs why a message was not accepted

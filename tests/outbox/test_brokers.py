@@ -17,12 +17,14 @@ import pytest
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.limits import OutboxBounds
-from raftcoord.outbox import NotDelivered, OutboxRelay, adapters, brokers, is_new, put
+from raftcoord.outbox import NotDelivered, OutboxRelay, brokers, is_new, put
 from raftcoord.outbox.adapters import adapter_for
 from raftcoord.outbox.brokers import KafkaTopic
 from raftcoord.outbox.inbox import ensure_inbox
+from raftcoord.outbox.interface import CheckedAdapter
 from raftcoord.outbox.messages import OutboxMessage, waiting_in
 from raftcoord.outbox.relay import THREADS
+from raftcoord.outbox.targets import common, redis
 from tests.outbox.brokers import BROKERS, Broker, Kafka, Nats, RabbitMq, running
 from tests.outbox.programs import program
 from tests.outbox.targets import relaying, speaking
@@ -92,9 +94,10 @@ def test_no_message_is_lost_or_out_of_order_when_the_broker_is_killed(
 
 def stopped_while_sending(url: str, adapter: Any, keys: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run a relay, stop it when it is sending messages of that many keys, and wait until it has stopped."""
-    calls, send, stop = list[str](), adapter.send, threading.Event()
-    monkeypatch.setattr(adapter, "send", lambda message: calls.append(message.key) or send(message))
-    relay = threading.Thread(target=OutboxRelay(url, "orders", adapter, end_s=0.5).run, args=(stop,))
+    calls, send, stop = list[OutboxMessage](), CheckedAdapter.send_many, threading.Event()
+    monkeypatch.setattr(CheckedAdapter, "send_many", lambda self, batch: calls.extend(batch) or send(self, batch))
+    bounds = OutboxBounds(batch_bytes=32 << 20)  # more than the sockets can buffer
+    relay = threading.Thread(target=OutboxRelay(url, "orders", adapter, bounds, end_s=0.5).run, args=(stop,))
     relay.start()
     until(lambda: len(calls) == keys)
     stop.set()
@@ -109,8 +112,8 @@ def test_a_relay_stops_although_its_target_never_answers(
     scheme: str, client: str, url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     pytest.importorskip(client, reason=f"NOT TESTED: the Python package {client} is not installed")
-    monkeypatch.setattr(brokers, "ANSWER_S", 60.0)
-    monkeypatch.setattr(adapters, "_REDIS_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(common, "ANSWER_S", 60.0)
+    monkeypatch.setattr(redis, "ANSWER_S", 60.0)
     with socket.create_server(("127.0.0.1", 0)) as server, speaking(url) as other:
         written(url, range(2))
         adapter = adapter_for(f"{scheme}://127.0.0.1:{server.getsockname()[1]}", b"", CONFIG, timeout=60.0)

@@ -17,15 +17,18 @@ import http.client
 import io
 import json
 import os
+import re
 import socket
 import ssl
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from email.utils import mktime_tz, parsedate_tz
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from raftcoord import __version__
 from raftcoord._internal.sanitize import sanitize
 from raftcoord._internal.text_files import credential, secret_in
 from raftcoord.config import Address
@@ -100,6 +103,8 @@ class ServiceFailed(ParticipantFailed):
     """False if the service could not be reached, so that it did not get the request."""
     status: int | None = None
     """The HTTP status if the request failed because of it, such as 401."""
+    retry_after_s = 0.0
+    """The pause that the service has asked for in Retry-After (s)."""
 
 
 class ServiceLate(ServiceFailed):
@@ -127,12 +132,17 @@ class Service:
         self._connections: set[_ServiceConnection] = set()
         self._closed = False
 
-    def post(self, body: bytes, headers: Mapping[str, str], timeout_s: float = CALL_S) -> None:
-        """POST ``body`` to ``url`` itself. Raises ServiceFailed unless the status is 2xx."""
+    def post(
+        self, body: bytes, headers: Mapping[str, str], timeout_s: float = CALL_S, hidden: Collection[str] = ()
+    ) -> None:
+        """POST ``body`` to ``url`` itself. Raises ServiceFailed unless the status is 2xx.
+
+        ``hidden``: secrets that the error must not quote. Error pages often repeat the path or a header.
+        """
         what, path = f"POST to {self.origin}", self._path or "/"
         status, headers_of, answer = self._call(what, "POST", path, body, headers, timeout_s)
         if not 200 <= status < 300:
-            raise _status_error(what, status, headers_of, answer)
+            raise _status_error(what, status, headers_of, answer, hidden)
 
     def ask(
         self, method: str, verb: str, question: Mapping[str, Any] | None = None, timeout_s: float = CALL_S
@@ -156,7 +166,7 @@ class Service:
         self, what: str, method: str, path: str, body: bytes, headers: Mapping[str, str], timeout_s: float
     ) -> tuple[int, http.client.HTTPMessage, bytes]:
         """Send a signed request, and return the status, headers and body of the answer. Raises ServiceFailed."""
-        headers = dict(headers)
+        headers = {"User-Agent": f"raftcoord/{__version__}", **headers}
         if self._secret:
             now_s = int(time.time())
             headers |= {TIME: str(now_s), SIGNATURE: sign(self._secret, method, path, now_s, body)}
@@ -350,22 +360,40 @@ def _parse_url(url: str, has_query: bool) -> tuple[Address, bool, str]:
         or " " in url
     ):
         raise ConfigError(wrong)
+    if read.username is not None and has_query:
+        raise ConfigError("the URL has a user, which cannot be sent: remove it, and use --header 'Authorization: ...'")
     if read.username is not None or read.fragment or (read.query and not has_query):
         raise ConfigError(f"the URL has a user, a '?' or a '#', which cannot be sent: {_WRITE}")
     path = f"{read.path or '/'}?{read.query}" if read.query else read.path
     return Address(host, port or {"http": 80, "https": 443}[read.scheme]), read.scheme == "https", path
 
 
-def _status_error(what: str, status: int, headers: http.client.HTTPMessage, answer: bytes) -> ServiceFailed:
+def _status_error(
+    what: str, status: int, headers: http.client.HTTPMessage, answer: bytes, hidden: Collection[str] = ()
+) -> ServiceFailed:
     """An error that names the status, the reason or the target of a redirect, and the next step."""
-    quoted = sanitize(answer[:_QUOTED_MAX].decode("utf-8", "replace").strip(), _QUOTED_MAX)
-    if target := headers.get("Location"):
-        quoted = f"to {sanitize(target, _QUOTED_MAX)}"
+    target = headers.get("Location")
+    quoted = f"to {target}" if target else answer.decode("utf-8", "replace")
+    for secret in sorted(hidden, key=len, reverse=True):
+        quoted = quoted.replace(secret, "***")
+    quoted = sanitize(quoted[:_QUOTED_MAX].strip(), _QUOTED_MAX)
     reason = http.client.responses.get(status, "")
     response = " ".join(filter(None, (str(status), reason, f"({quoted})" if quoted else "")))
     error = ServiceFailed(f"{what} was answered {response}: {_NEXT.get(_ALIASES.get(status, status), _OTHERWISE)}")
-    error.status = status
+    error.status, error.retry_after_s = status, _retry_after_s(headers)
     return error
+
+
+def _retry_after_s(headers: http.client.HTTPMessage) -> float:
+    """Retry-After as seconds, or 0. A date is compared with the service's own clock, if the response has it."""
+    value = str(headers.get("Retry-After", "")).strip()
+    if re.fullmatch(r"[0-9]+(\.[0-9]+)?", value):
+        return float(value)
+    try:
+        then, now = parsedate_tz(value), parsedate_tz(str(headers.get("Date", "")))
+        return max(0.0, mktime_tz(then) - (mktime_tz(now) if now else time.time())) if then else 0.0
+    except (ValueError, OverflowError):
+        return 0.0
 
 
 def _object(what: str, answer: bytes) -> dict[str, Any]:

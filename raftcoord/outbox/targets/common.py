@@ -1,0 +1,113 @@
+"""The time limits of all brokers, and the base of the adapters with an asynchronous client."""
+
+from __future__ import annotations
+
+import abc
+import asyncio
+from collections.abc import Awaitable, Sequence
+from concurrent.futures import CancelledError
+from contextlib import suppress
+from typing import Final
+
+from raftcoord.errors import ConfigError
+from raftcoord.outbox.event_loop import AdapterLoop
+from raftcoord.outbox.interface import BatchAdapter, NotDelivered
+from raftcoord.outbox.messages import OutboxMessage
+
+CONNECT_S: Final = 5.0
+"""How long one host has to accept a connection (s), before the next one is tried."""
+HEARTBEAT_S: Final = 5
+"""The time between heartbeats (s). The clients close a connection after about three that were not answered."""
+ANSWER_S: Final = 30.0
+"""How long a broker has to acknowledge a message (s)."""
+CLOSE_S: Final = 1.0
+"""How long a broker has to end its connection (s). The clients write their buffers first, and would wait permanently
+for a broker that reads nothing.
+"""
+
+
+def missing(broker: str, package: str) -> ConfigError:
+    return ConfigError(f"the client of {broker} is not installed: pip install {package}")
+
+
+Results = dict[int, NotDelivered | None]
+"""The answers of a broker so far, by the position of the message in its batch."""
+
+
+def text_of_error(error: BaseException) -> str:
+    return str(error) or type(error).__name__
+
+
+class AsyncAdapter(BatchAdapter):
+    """An adapter over an asynchronous client, whose event loop runs in a thread.
+
+    The clients may not end when they are cancelled, so the time limits use ``asyncio.wait``.
+    """
+
+    _broker: str
+
+    def __init__(self) -> None:
+        self._loop = AdapterLoop()
+        self._connecting = asyncio.Lock()
+        self._closing: set[asyncio.Task[None]] = set()
+        self._trouble = ""
+        """The last error of the connection."""
+
+    def send_many(self, messages: Sequence[OutboxMessage]) -> Sequence[NotDelivered | None]:
+        try:
+            return list(self._loop.run(self._send(messages)))
+        except CancelledError:
+            raise NotDelivered("the relay has stopped sending") from None
+
+    def cancel(self) -> None:
+        self._loop.cancel_calls()
+        self._loop.run(self._shut())
+
+    def close(self) -> None:
+        try:
+            self.cancel()
+        finally:
+            self._loop.stop()
+
+    @abc.abstractmethod
+    async def _publish(self, messages: Sequence[OutboxMessage], results: Results) -> None:
+        """Fill ``results``. An exception applies to the messages that have no result."""
+
+    @abc.abstractmethod
+    def _disconnect(self) -> None:
+        """Forget the connection, if there is one, and close it with ``_in_background``."""
+
+    def _in_background(self, closing: Awaitable[object]) -> None:
+        async def close() -> None:
+            with suppress(Exception):
+                await closing
+
+        self._closing.add(task := asyncio.create_task(close()))
+        task.add_done_callback(self._closing.discard)
+
+    def _refusal(self, error: BaseException) -> NotDelivered:
+        if isinstance(error, NotDelivered):
+            return error
+        return NotDelivered(f"{self._broker} has not accepted it: {text_of_error(error)}")
+
+    async def _send(self, messages: Sequence[OutboxMessage]) -> list[NotDelivered | None]:
+        results: Results = {}
+        task = asyncio.create_task(self._publish(messages, results))
+        try:
+            await asyncio.wait({task}, timeout=ANSWER_S)
+        finally:
+            task.cancel()
+        cause = f" ({self._trouble})" if self._trouble else ""
+        if not task.done():
+            rest = NotDelivered(f"{self._broker} has not acknowledged it within {ANSWER_S:g} s{cause}")
+            self._disconnect()  # the connection may be dead, while a new one works
+        elif not task.cancelled() and (error := task.exception()):
+            rest = self._refusal(error)
+        else:
+            rest = NotDelivered(f"the connection to {self._broker} was lost{cause}")
+        return [results.get(position, rest) for position in range(len(messages))]
+
+    async def _shut(self) -> None:
+        self._disconnect()
+        if self._closing:
+            await asyncio.wait(self._closing, timeout=CLOSE_S)

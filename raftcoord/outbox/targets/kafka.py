@@ -1,0 +1,173 @@
+"""Kafka as a target. Its client finds the leader of each partition, and follows a failover."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+from urllib.parse import unquote
+
+from raftcoord.errors import ConfigError
+from raftcoord.outbox.interface import BatchAdapter, NotDelivered
+from raftcoord.outbox.messages import OutboxMessage
+from raftcoord.outbox.targets import common
+from raftcoord.outbox.targets.urls import BrokerUrl
+
+log: Final = logging.getLogger("raftcoord.outbox.brokers")
+_quiet_log: Final = log.getChild("kafka")
+"""Shows only the client's warnings about settings without effect. The errors of messages report everything else."""
+_quiet_log.addFilter(lambda record: record.levelno >= logging.CRITICAL or "CONFWARN" in (record.args or ()))
+
+_SILENT_MS: Final = 10_000
+"""After this time without a response, the client opens a new connection (ms)."""
+_METADATA_S: Final = 1.0
+
+
+class KafkaTopic(BatchAdapter):
+    """Writes each message to a Kafka topic, under its key, with its id in the header ``id``.
+
+    ``url``: kafka://HOST:PORT[,HOST:PORT...]/TOPIC. Without TOPIC it is the topic of the message. Parameters after a
+    ``?`` are settings of librdkafka, such as ``security.protocol=SASL_SSL``. Raises ConfigError.
+    """
+
+    def __init__(self, url: str) -> None:
+        try:
+            import confluent_kafka
+        except ImportError:
+            raise common.missing("Kafka", "confluent-kafka") from None
+        self._kafka: Any = confluent_kafka
+        parts = BrokerUrl(url, "Kafka")
+        self._log = log if parts.options.keys() & {"debug", "log_level"} else _quiet_log
+        self._topic = unquote(parts.path.strip("/"))
+        self._settings: dict[str, Any] = {
+            "bootstrap.servers": ",".join(parts.hosts),
+            "client.id": "raftcoord",
+            "linger.ms": 0,
+            "delivery.timeout.ms": round(common.ANSWER_S * 1000),
+            "socket.timeout.ms": _SILENT_MS,
+            "socket.connection.setup.timeout.ms": _SILENT_MS,
+            "socket.keepalive.enable": True,
+            **parts.options,
+            "enable.idempotence": True,  # which includes acks=all, and keeps the order when the client sends again
+            "error_cb": self._on_error,
+        }
+        if parts.options.get("enable.idempotence", "true").lower() not in ("true", "t", "1"):
+            parts.warn("enable.idempotence", "the order of messages needs it")
+        if parts.login:
+            for option in sorted(parts.options.keys() & {"sasl.username", "sasl.password"}):
+                parts.warn(option, "the URL has a login before its '@'")
+            name, _, password = parts.login.partition(":")
+            self._settings |= {"sasl.username": unquote(name), "sasl.password": unquote(password)}
+            if "sasl.mechanism" not in self._settings:  # both names are valid
+                self._settings.setdefault("sasl.mechanisms", "PLAIN")
+            self._settings.setdefault("security.protocol", "SASL_SSL")
+        self._trouble = ""
+        """The last error of the connection."""
+        self._producer = self._new_producer()
+        self._producing = threading.Lock()
+        self._cancelled = threading.Event()
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._serve, name="raftcoord kafka", daemon=True)
+        self._thread.start()
+
+    def _new_producer(self) -> Any:
+        try:
+            return self._kafka.Producer(self._settings, logger=self._log)
+        except (self._kafka.KafkaException, ValueError) as error:
+            raise ConfigError(f"the URL of Kafka cannot be used: {_kafka_text(error)}") from None
+
+    def _on_error(self, error: Any) -> None:
+        if not self._trouble or error.code() != self._kafka.KafkaError._ALL_BROKERS_DOWN:  # which follows the cause
+            self._trouble = error.str()
+
+    def _serve(self) -> None:
+        """Call the callbacks of the producer. Replace it after a fatal error, because it accepts nothing more."""
+        while not self._stopping.is_set():
+            producer = self._producer
+            try:
+                producer.poll(0.1)
+            except self._kafka.KafkaException as error:
+                self._trouble = _kafka_text(error)
+                with self._producing:
+                    self._producer = self._new_producer()
+                producer.purge()
+                producer.flush(1)  # ends the sends that wait for it
+
+    def send_many(self, messages: Sequence[OutboxMessage]) -> Sequence[NotDelivered | None]:
+        topic, cancelled, codes = self._topic or messages[0].topic, self._cancelled, self._kafka.KafkaError
+        errors = self._produce(topic, messages, cancelled)
+        of_whole_batch = (codes.MSG_SIZE_TOO_LARGE, codes.RECORD_LIST_TOO_LARGE, codes.INVALID_RECORD)
+        for position, error in enumerate(errors):
+            if error is not None and len(messages) > 1 and error.code() in of_whole_batch:  # alone it may be accepted
+                (errors[position],) = self._produce(topic, [messages[position]], cancelled)
+        failed = {error.code() for error in errors if error is not None}
+        if not failed:
+            self._trouble = ""
+        is_unexplained = failed & {codes._MSG_TIMED_OUT, codes._UNKNOWN_TOPIC, codes.UNKNOWN_TOPIC_OR_PART}
+        cause = (self._topic_trouble(topic) if is_unexplained else "") or self._trouble
+        cause = cause and f" ({cause})"
+        return [
+            None if each is None else NotDelivered(f"Kafka has not accepted it: {each.str()}{cause}") for each in errors
+        ]
+
+    def _produce(self, topic: str, messages: Sequence[OutboxMessage], cancelled: threading.Event) -> list[Any]:
+        """Return the client's error or None for each message."""
+        errors: dict[int, Any] = {}
+        ended, count = threading.Event(), len(messages)
+
+        def delivered(position: int, error: Any, _: object = None) -> None:
+            errors[position] = error
+            if len(errors) == count:
+                ended.set()
+
+        with self._producing:
+            for position, message in enumerate(() if cancelled.is_set() else messages):
+                try:
+                    self._producer.produce(
+                        topic,
+                        message.body.encode(),
+                        message.key.encode(),
+                        headers={"id": message.id.encode()},
+                        on_delivery=partial(delivered, position),
+                    )
+                except self._kafka.KafkaException as error:
+                    delivered(position, error.args[0])
+                except BufferError:
+                    delivered(position, self._kafka.KafkaError(self._kafka.KafkaError._QUEUE_FULL))
+        while not ended.wait(0.1):  # the client gives up by itself after ``delivery.timeout.ms``
+            if cancelled.is_set():
+                raise NotDelivered("the relay has stopped sending")
+        return [errors[position] for position in range(count)]
+
+    def _topic_trouble(self, topic: str) -> str:
+        """The client reports only a timeout for a missing topic. This query also lets it find a new topic."""
+        try:
+            error = self._producer.list_topics(topic, timeout=_METADATA_S).topics[topic].error
+        except (self._kafka.KafkaException, KeyError):
+            return ""
+        if error is None:
+            return ""
+        if error.code() == self._kafka.KafkaError.UNKNOWN_TOPIC_OR_PART:
+            return f"there is no topic {topic!r}: create it"
+        return f"topic {topic!r}: {error.str()}"
+
+    def cancel(self) -> None:
+        with self._producing:
+            self._cancelled.set()
+            if not self._stopping.is_set():
+                self._cancelled = threading.Event()
+            self._producer.purge()  # otherwise the client could still send them, after the messages of the next relay
+
+    def close(self) -> None:
+        self._stopping.set()
+        self._thread.join()
+        self.cancel()
+        self._producer.flush(common.CLOSE_S)
+
+
+def _kafka_text(error: BaseException) -> str:
+    """The reason in an error of the client, whose text is otherwise a representation of an object."""
+    found = error.args[0] if error.args else error
+    return str(found.str()) if hasattr(found, "str") else str(found)

@@ -1,0 +1,212 @@
+"""NATS JetStream as a target. Its client fails over to the servers of the URL and those that NATS announces."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import ssl
+from collections.abc import Mapping, Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+from urllib.parse import quote, unquote
+
+from raftcoord.errors import ConfigError
+from raftcoord.outbox.interface import NotDelivered
+from raftcoord.outbox.messages import OutboxMessage
+from raftcoord.outbox.targets import common
+from raftcoord.outbox.targets.urls import BrokerUrl
+
+_KEY_FILES: Final = {"creds": "user_credentials", "nkey": "nkeys_seed"}
+"""Options of the URL, with their names in the client."""
+_TLS_FILES: Final = ("cafile", "certfile", "keyfile")
+_HEADER_BYTES: Final = len("NATS/1.0\r\nNats-Msg-Id: \r\nRaftcoord-Key: \r\n\r\n")
+_NO_RESPONDERS: Final = "503"
+_ANNOUNCED_MAX: Final = 16
+"""Announced servers that are kept for the next client."""
+_CHECK_S: Final = 0.05
+
+
+class _Batch(NamedTuple):
+    """Messages that wait for their acknowledgements. ``ended``: all have a result, or the connection was lost."""
+
+    subject: str
+    length: int
+    results: common.Results
+    ended: asyncio.Event
+
+
+class NatsSubject(common.AsyncAdapter):
+    """Publishes each message to a JetStream stream, with its id in ``Nats-Msg-Id``, so that the stream drops repeats.
+
+    ``url``: nats://USER:PASSWORD@HOST:PORT[,HOST:PORT...]/SUBJECT, or tls://. Without SUBJECT it is the topic of the
+    message. The options ``creds``, ``nkey``, ``cafile``, ``certfile`` and ``keyfile`` name files. Raises ConfigError.
+    """
+
+    _broker = "NATS"
+
+    def __init__(self, url: str) -> None:
+        try:
+            import nats
+        except ImportError:
+            raise common.missing(self._broker, "nats-py") from None
+        self._nats: Any = nats
+        parts = BrokerUrl(url, self._broker, path_has_at=True)
+        parts.keep_only((*_KEY_FILES, *_TLS_FILES))
+        self._subject = unquote(parts.path.strip("/"))
+        if {"*", ">"} & set(self._subject.split(".")) or any(map(str.isspace, self._subject)):
+            raise ConfigError(
+                f"NATS cannot publish to the subject {self._subject!r}: write one without wildcards and spaces"
+            )
+        self._servers = [f"{parts.scheme}://{host}" for host in parts.hosts]
+        self._announced: list[str] = []
+        self._credentials = _credentials(parts)
+        self._client: Any = None
+        self._inbox = ""
+        """The prefix of the subjects for acknowledgements; "" until the client has subscribed to them."""
+        self._batches: dict[int, _Batch] = {}
+        self._numbers = itertools.count()
+        super().__init__()
+
+    async def _connect(self) -> Any:
+        async with self._connecting:
+            while self._inbox and not self._client.is_closed:
+                if self._client.is_connected:
+                    return self._client
+                await asyncio.sleep(_CHECK_S)  # the client is trying its other servers
+            self._disconnect()
+            return await self._new_client()
+
+    async def _new_client(self) -> Any:
+        client = self._client = self._nats.NATS()
+
+        async def on_error(error: Exception) -> None:
+            if client is self._client:
+                self._trouble = common.text_of_error(error)
+
+        async def on_disconnect() -> None:
+            if client is self._client:
+                if client.last_error is not None:
+                    await on_error(client.last_error)
+                self._on_lost()
+
+        try:
+            await client.connect(
+                [*self._servers, *self._announced],
+                name="raftcoord",
+                dont_randomize=True,
+                max_reconnect_attempts=1,  # per server; then the relay reports the error and retries with a new client
+                reconnect_time_wait=0.1,
+                connect_timeout=common.CONNECT_S,
+                ping_interval=common.HEARTBEAT_S,
+                max_outstanding_pings=2,
+                error_cb=on_error,
+                disconnected_cb=on_disconnect,
+                **self._credentials,
+            )
+        except self._nats.errors.NoServersError:
+            raise NotDelivered(f"there is no connection to NATS: {self._trouble}") from None
+        # The client's publish_async never completes a message that the stream refuses.
+        inbox = client.new_inbox()
+        await client.subscribe(f"{inbox}.*", cb=self._on_answer)
+        if client is not self._client:  # another batch has timed out
+            self._in_background(client.close())
+            raise NotDelivered("there is no connection to NATS: no server has answered in time")
+        self._inbox = inbox
+        return client
+
+    async def _publish(self, messages: Sequence[OutboxMessage], results: common.Results) -> None:
+        client, number, self._trouble = await self._connect(), next(self._numbers), ""
+        batch = _Batch(self._subject or messages[0].topic, len(messages), results, asyncio.Event())
+        self._batches[number] = batch
+        try:
+            for position, message in enumerate(messages):
+                if batch.ended.is_set() or not client.is_connected:  # the client would keep it for a later connection
+                    return
+                body, key = message.body.encode(), quote(message.key)
+                # The client counts only the body. The server also counts the headers, and closes the connection.
+                if (size := len(body) + _HEADER_BYTES + len(message.id) + len(key)) > client.max_payload:
+                    results[position] = NotDelivered(
+                        f"the message has {size} bytes with its headers, and NATS accepts {client.max_payload}: raise "
+                        "max_payload of the servers"
+                    )
+                    continue
+                headers = {"Nats-Msg-Id": message.id, "Raftcoord-Key": key}
+                await client.publish(batch.subject, body, f"{self._inbox}.{number}-{position}", headers)
+            if len(results) < batch.length:
+                await batch.ended.wait()
+        finally:
+            del self._batches[number]
+
+    async def _on_answer(self, answer: Any) -> None:
+        number, position = map(int, answer.subject.rpartition(".")[2].split("-"))
+        if (batch := self._batches.get(number)) is not None:
+            batch.results.setdefault(position, _refusal_in(answer, batch.subject))
+            if len(batch.results) == batch.length:
+                batch.ended.set()
+
+    def _on_lost(self) -> None:
+        announced = [*(each.geturl() for each in self._client.discovered_servers), *self._announced]
+        self._announced = list(dict.fromkeys(announced))[:_ANNOUNCED_MAX]
+        for batch in self._batches.values():
+            batch.ended.set()
+
+    def _disconnect(self) -> None:
+        if self._client is not None:
+            self._on_lost()
+            self._in_background(self._client.close())
+            self._client, self._inbox = None, ""
+            self._servers.append(self._servers.pop(0))  # a server that is cut off from its cluster still takes clients
+
+
+def _refusal_in(answer: Any, subject: str) -> NotDelivered | None:
+    """None if ``answer`` is the acknowledgement of a stream."""
+    if answer.headers and answer.headers.get("Status") == _NO_RESPONDERS:
+        return NotDelivered(
+            f"no JetStream stream stores the subject {subject!r}: add one, or wait until it has a leader"
+        )
+    try:
+        content = json.loads(answer.data)
+    except ValueError:
+        content = None
+    match content:
+        case {"error": {"description": why}} | {"error": why}:
+            return NotDelivered(f"NATS has not accepted it: {why}")
+        case {"stream": _, "seq": _}:
+            return None
+    return NotDelivered(f"a subscriber of {subject!r} has answered instead of a JetStream stream: use another subject")
+
+
+def _credentials(url: BrokerUrl) -> dict[str, Any]:
+    """The arguments with which the client logs in. Raises ConfigError."""
+    for option, path in url.options.items():
+        try:
+            Path(path).open("rb").close()
+        except OSError as error:
+            raise ConfigError(
+                f"the file in the option {option} for NATS cannot be read ({error.strerror}): correct its path"
+            ) from None
+    found: dict[str, Any] = {name: url.options[option] for option, name in _KEY_FILES.items() if option in url.options}
+    if len(found) + bool(url.login) > 1:
+        raise ConfigError("the URL of NATS has several logins: keep one of USER:PASSWORD@, creds and nkey")
+    if found and find_spec("nkeys") is None:
+        raise ConfigError("the options creds and nkey for NATS need another package: pip install 'nats-py[nkeys]'")
+    if url.login:
+        name, colon, password = url.login.partition(":")
+        found = {"user": unquote(name), "password": unquote(password)} if colon else {"token": unquote(name)}
+    if url.options.keys() & _TLS_FILES:
+        found["tls"] = _tls_context(url.options)
+    return found
+
+
+def _tls_context(files: Mapping[str, str]) -> ssl.SSLContext:
+    if "keyfile" in files and "certfile" not in files:
+        raise ConfigError("the URL of NATS has a keyfile without a certificate: add certfile=PATH")
+    try:
+        context = ssl.create_default_context(cafile=files.get("cafile"))
+        if "certfile" in files:
+            context.load_cert_chain(files["certfile"], files.get("keyfile"), password="")  # no prompt
+    except OSError as error:
+        raise ConfigError(f"the TLS files for NATS cannot be used ({error}): give unencrypted PEM files") from None
+    return context

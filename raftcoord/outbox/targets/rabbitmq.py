@@ -1,0 +1,148 @@
+"""RabbitMQ as a target. Its client takes one host, so the adapter tries the hosts in turn."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Sequence
+from typing import Any, Final
+
+from raftcoord.errors import ConfigError
+from raftcoord.outbox.interface import NotDelivered
+from raftcoord.outbox.messages import OutboxMessage
+from raftcoord.outbox.targets import common
+from raftcoord.outbox.targets.urls import BrokerUrl
+
+_OPTIONS: Final = (
+    "exchange",
+    "routing_key",
+    "auth",
+    "heartbeat",
+    "name",
+    "timeout",
+    "interleave",
+    "happy_eyeballs_delay",
+)
+_TLS_OPTIONS: Final = ("cafile", "capath", "cadata", "certfile", "keyfile", "no_verify_ssl")
+_ROUTING_KEY_BYTES_MAX: Final = 255
+_CHECK_S: Final = 1.0
+"""How often the connection is checked while confirms are missing (s)."""
+
+
+class RabbitMqExchange(common.AsyncAdapter):
+    """Publishes each message to RabbitMQ as a persistent one, with a publisher confirm.
+
+    ``url``: amqp://USER:PASSWORD@HOST:PORT[,HOST:PORT...]/VHOST, or amqps://. The routing key is ``?routing_key=KEY``,
+    or else the topic. Without ``?exchange=NAME`` the messages go to the queue with that name. Raises ConfigError.
+    """
+
+    _broker = "RabbitMQ"
+
+    def __init__(self, url: str) -> None:
+        try:
+            import aio_pika
+        except ImportError:
+            raise common.missing(self._broker, "aio-pika") from None
+        self._pika: Any = aio_pika
+        self._url = BrokerUrl(url, self._broker, path_has_at=True)
+        self._url.keep_only(_OPTIONS + _TLS_OPTIONS if self._url.scheme == "amqps" else _OPTIONS)
+        self._url.options.setdefault("heartbeat", str(common.HEARTBEAT_S))
+        if not self._url.options["heartbeat"].isdecimal():  # the client would turn heartbeats off
+            self._url.warn("heartbeat", "it is not a whole number of seconds")
+            self._url.options["heartbeat"] = str(common.HEARTBEAT_S)
+        self._exchange_name = self._url.options.pop("exchange", "")
+        self._routing_key = self._url.options.pop("routing_key", "")
+        if len(self._routing_key.encode()) > _ROUTING_KEY_BYTES_MAX:
+            raise ConfigError(f"the routing_key for RabbitMQ is too long: use at most {_ROUTING_KEY_BYTES_MAX} bytes")
+        self._hosts = deque(self._url.hosts)
+        self._connection: Any = None
+        self._exchange: Any = None
+        self._unconfirmed: dict[str, asyncio.Task[NotDelivered | None]] = {}
+        """By message id. RabbitMQ stores these when an alarm ends, so a retry waits for them and adds no copy."""
+        super().__init__()
+
+    async def _connect(self) -> Any:
+        async with self._connecting:
+            if self._exchange is None or self._connection.is_closed or self._exchange.channel.is_closed:
+                self._disconnect()
+                self._connection = await self._open()
+                channel = await self._connection.channel(publisher_confirms=True, on_return_raises=True)
+                name = self._exchange_name
+                self._exchange = await channel.get_exchange(name) if name else channel.default_exchange
+            return self._exchange
+
+    async def _open(self) -> Any:
+        errors = []
+        timeout_s = common.CONNECT_S if len(self._hosts) > 1 else common.ANSWER_S
+        for host in list(self._hosts):
+            self._hosts.rotate(-1)  # the next connection tries this host last
+            try:
+                return await self._pika.connect(self._url.for_host(host), timeout=timeout_s)
+            except Exception as error:  # the client has no common error
+                errors.append(f"{host}: {common.text_of_error(error)}")
+        raise NotDelivered(f"there is no connection to RabbitMQ: {'; '.join(sorted(errors))}")
+
+    async def _publish(self, messages: Sequence[OutboxMessage], results: common.Results) -> None:
+        exchange = await self._connect()
+        connection, unconfirmed = self._connection, self._unconfirmed
+        await _check_unblocked(connection)
+        positions = {}
+        for position, message in enumerate(messages):
+            if message.id not in unconfirmed:
+                unconfirmed[message.id] = asyncio.create_task(self._confirmed(exchange, message))
+            positions[unconfirmed[message.id]] = position
+        while positions:
+            done, waiting = await asyncio.wait(positions, timeout=_CHECK_S)
+            for task in done:
+                position = positions.pop(task)
+                unconfirmed.pop(messages[position].id, None)
+                if not task.cancelled():
+                    results[position] = task.result()
+            if exchange.channel.is_closed:
+                return
+            if waiting:
+                await _check_unblocked(connection)
+
+    async def _confirmed(self, exchange: Any, message: OutboxMessage) -> NotDelivered | None:
+        routing_key = self._routing_key or message.topic
+        made = self._pika.Message(
+            message.body.encode(),
+            message_id=message.id,
+            headers={"key": message.key},
+            content_type="application/json",
+            delivery_mode=self._pika.DeliveryMode.PERSISTENT,
+        )
+        try:
+            await exchange.publish(made, routing_key=routing_key, mandatory=True)
+        except self._pika.exceptions.PublishError:
+            if self._exchange_name:
+                missing = f"binding from exchange {self._exchange_name!r} to a queue for {routing_key!r}"
+            else:
+                missing = f"queue {routing_key!r}: declare it"
+            return NotDelivered(f"RabbitMQ has no {missing}")
+        except self._pika.exceptions.DeliveryError:
+            return NotDelivered("RabbitMQ has refused it; a full queue is the usual reason")
+        except Exception as error:
+            return self._refusal(error)
+        return None
+
+    def _disconnect(self) -> None:
+        for task in self._unconfirmed.values():
+            task.cancel()
+        if self._connection is not None:
+            self._in_background(self._connection.close())
+        self._connection, self._exchange, self._unconfirmed = None, None, {}
+
+
+async def _check_unblocked(connection: Any) -> None:
+    """Raise NotDelivered if RabbitMQ has blocked the connection. The client shows that only by waiting in ``ready``."""
+    inner = connection.transport.connection
+    try:
+        async with asyncio.timeout(0):
+            await inner.ready()
+    except TimeoutError:
+        if inner.is_closed:
+            raise NotDelivered("the connection to RabbitMQ was lost") from None
+        raise NotDelivered(
+            "RabbitMQ blocks publishers because of a memory or disk alarm: see `rabbitmq-diagnostics alarms`"
+        ) from None

@@ -1,0 +1,187 @@
+"""Redis as a target: one server, a primary among several hosts, Sentinel, or Redis Cluster."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from raftcoord.errors import ConfigError
+from raftcoord.outbox.interface import BatchAdapter, NotDelivered
+from raftcoord.outbox.messages import OutboxMessage
+from raftcoord.outbox.targets import common
+from raftcoord.outbox.targets.urls import BrokerUrl
+
+log: Final = logging.getLogger("raftcoord.outbox")
+
+ANSWER_S: Final = 10.0
+"""How long Redis has for a response (s)."""
+_PORT: Final = 6379
+_SENTINEL_PORT: Final = 26379
+
+
+class RedisStream(BatchAdapter):
+    """Appends each message to the stream with the name of its topic, as an entry with the fields id, key and body.
+
+    ``url``: redis://HOST:PORT[,HOST:PORT...]/DATABASE, or rediss:// with TLS. With ``?sentinel=NAME`` the hosts are
+    sentinels, and ``sentinel_password`` is their password. A cluster is detected. Raises ConfigError.
+    """
+
+    def __init__(self, url: str) -> None:
+        try:
+            import redis
+        except ImportError:
+            raise common.missing("Redis", "redis") from None
+        self._redis: Any = redis
+        # The last three are raised if ``cancel`` closes the connection during a call.
+        self._errors = (redis.RedisError, redis.exceptions.RedisClusterException, OSError, ValueError, AttributeError)
+        parts = BrokerUrl(url, "Redis")
+        self._service = parts.options.pop("sentinel", "")
+        self._sentinel_password = parts.options.pop("sentinel_password", None) if self._service else None
+        self._is_tls = parts.scheme == "rediss"
+        self._options: dict[str, Any] = {"socket_timeout": ANSWER_S, "socket_connect_timeout": common.CONNECT_S}
+        if self._is_tls and parts.options.get("ssl_cert_reqs") != "none":
+            self._options["ssl_check_hostname"] = True  # redis-py 5 accepts a certificate for any host by default
+        self._hosts: deque[tuple[str, int]] = deque()
+        try:
+            for host in parts.hosts:
+                self._options |= self._redis.connection.parse_url(parts.for_host(host))
+                port = self._options.pop("port", _SENTINEL_PORT if self._service else _PORT)
+                self._hosts.append((self._options.pop("host", "localhost"), port))
+            pool = redis.ConnectionPool(**self._options)
+            pool.connection_class(**pool.connection_kwargs)  # checks the options, and does not connect
+        except TypeError as error:
+            raise ConfigError(f"the URL of Redis has an unknown option ({error}): remove or correct it") from None
+        except (ValueError, redis.RedisError):
+            raise ConfigError("the URL of Redis cannot be used: write redis://HOST:PORT/DATABASE") from None
+        path = parts.path.strip("/")
+        if path and not path.isdecimal():
+            log.warning(
+                "the path in the URL of Redis is ignored, because it is not the number of a database. Messages go to "
+                "the stream with the name of their topic"
+            )
+        self._connection_class = self._options.pop("connection_class", redis.Connection)
+        self._is_cluster = False
+        self._has_checked_eviction = False
+        self._client: Any = None
+        self._connecting = threading.Lock()
+        self._cancellations = 0
+
+    def send_many(self, messages: Sequence[OutboxMessage]) -> Sequence[NotDelivered | None]:
+        results: list[NotDelivered | None] = [None] * len(messages)
+        unsent, cancellations, causes = list(range(len(messages))), self._cancellations, {}
+        for _ in range(len(self._hosts) + 1):  # the first host is tried again, because its address may have moved
+            host, client = self._hosts[0], None
+            try:
+                client = self._connected()
+                if cancellations != self._cancellations:
+                    raise NotDelivered("the relay has stopped sending")
+                answers = _append(client, [messages[position] for position in unsent])
+            except self._errors as error:
+                answers = [error] * len(unsent)
+            failed = {at: answer for at, answer in zip(unsent, answers, strict=True) if isinstance(answer, Exception)}
+            for position in unsent:
+                results[position] = None
+            if not failed:
+                self._check_eviction(client)
+                break
+            unsent, first = list(failed), next(iter(failed.values()))
+            causes[host] = self._cause(first)
+            refusal = NotDelivered(f"Redis has not accepted it: {'; '.join(sorted(set(causes.values())))}")
+            for position in unsent:
+                results[position] = refusal
+            if cancellations != self._cancellations or not self._fail_over(client, first):
+                break
+        return results
+
+    def cancel(self) -> None:
+        self._cancellations += 1
+        self._drop(self._client)
+
+    def close(self) -> None:
+        self.cancel()
+
+    def _connected(self) -> Any:
+        with self._connecting:
+            if (client := self._client) is None:
+                client = self._client = self._new_client()
+            return client
+
+    def _new_client(self) -> Any:
+        redis, options = self._redis, self._options | ({"ssl": True} if self._is_tls else {})
+        if self._service:
+            login = {name: value for name, value in options.items() if name.startswith(("socket_", "ssl"))}
+            login |= {"password": self._sentinel_password, "retry": redis.retry.Retry(redis.backoff.NoBackoff(), 0)}
+            return redis.Sentinel(list(self._hosts), sentinel_kwargs=login).master_for(self._service, **options)
+        if self._is_cluster:
+            options.pop("db", None)  # the server has already refused any other database than 0
+            if dropped := options.keys() - set(redis.cluster.REDIS_ALLOWED_KEYS):
+                raise NotDelivered(
+                    f"this version of redis-py ignores {', '.join(sorted(dropped))} for a cluster: pip install -U redis"
+                )
+            nodes = [redis.cluster.ClusterNode(*host) for host in self._hosts]
+            return redis.RedisCluster(startup_nodes=nodes, require_full_coverage=False, **options)
+        host, port = self._hosts[0]
+        return redis.Redis.from_pool(
+            redis.ConnectionPool(self._connection_class, host=host, port=port, **self._options)
+        )
+
+    def _cause(self, error: Exception) -> str:
+        if isinstance(error, self._redis.sentinel.MasterNotFoundError):  # its text can list the options of connections
+            return f"no sentinel has a primary for {self._service!r}: check the name, the hosts and sentinel_password"
+        return common.text_of_error(error)
+
+    def _fail_over(self, client: Any, error: Exception) -> bool:
+        """Prepare another connection after ``error``. Returns whether to try it at once."""
+        if self._is_cluster:  # its client has already retried, and knows nodes that are not in the URL
+            if client is not None:
+                with suppress(*self._errors):
+                    client.nodes_manager.initialize()
+                    return False
+                self._drop(client)
+            return False
+        kinds = self._redis.exceptions
+        if isinstance(error, kinds.ResponseError) and not isinstance(error, kinds.ReadOnlyError):
+            # redis-py 5 has no class for a redirection outside of its cluster client.
+            self._is_cluster = isinstance(error, kinds.AskError) or bool(self._info(client).get("cluster_enabled"))
+            if not self._is_cluster and self._info(client).get("role") != "slave":
+                return False
+        if client is self._client:
+            self._hosts.rotate(-1)
+        self._drop(client)
+        return True
+
+    def _drop(self, client: Any) -> None:
+        if client is self._client:
+            self._client = None
+        if client is not None:
+            with suppress(*self._errors):
+                client.close()
+
+    def _info(self, client: Any) -> dict[str, Any]:
+        """The result of INFO, or {} if the user has no right to run it."""
+        try:
+            return dict(client.info())
+        except self._errors:
+            return {}
+
+    def _check_eviction(self, client: Any) -> None:
+        if self._has_checked_eviction:
+            return
+        self._has_checked_eviction, info = True, self._info(client)
+        if info.get("maxmemory") and str(info.get("maxmemory_policy")).startswith("allkeys-"):
+            log.warning(
+                "Redis can evict the stream with all accepted messages when its memory is full: set maxmemory-policy "
+                "to noeviction"
+            )
+
+
+def _append(client: Any, messages: Sequence[OutboxMessage]) -> list[Any]:
+    """Return the id of the entry or an exception for each message."""
+    with client.pipeline(transaction=False) as pipeline:
+        for message in messages:
+            pipeline.xadd(message.topic, {"id": message.id, "key": message.key, "body": message.body})
+        return list(pipeline.execute(raise_on_error=False))

@@ -1,0 +1,90 @@
+"""The URLs of targets. Errors and warnings never quote a value, because it can be a secret."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Collection, Mapping
+from typing import Final
+from urllib.parse import quote, unquote, unquote_plus
+
+from raftcoord._internal.sanitize import sanitize
+from raftcoord._internal.strict_yaml import expand
+from raftcoord.databases.resource_config import expanded_url
+from raftcoord.errors import ConfigError
+
+log: Final = logging.getLogger("raftcoord.outbox")
+
+_PARTS: Final = re.compile(r"([^:]*)://([^/?#]*)([^?#]*)\??([^#]*)#?(.*)", re.DOTALL)
+"""urlsplit refuses a list with IPv6 addresses."""
+_HOST: Final = re.compile(r"(\[[\w:.%]+\]|[^\s:\[\]]*)(?::([0-9]{0,5}))?")
+_SECRET_OPTION: Final = re.compile(r"password|passphrase|secret|token$")
+_SPECIAL_IN_QUERY: Final = re.compile(r"[+&#\s]|%(?![0-9A-Fa-f]{2})")
+_ENCODE: Final = "In a password, write '/' as %2F, '?' as %3F and '#' as %23, or pass it as ${VARIABLE}"
+
+
+def with_variables(written: str, environ: Mapping[str, str]) -> str:
+    """``written`` with the values of its variables, which are encoded in the login and in the values of options."""
+    base, mark, query = written.partition("?")
+    encoded = {name: _SPECIAL_IN_QUERY.sub(lambda found: quote(found[0]), value) for name, value in environ.items()}
+    pairs = (each.partition("=") for each in query.split("&"))
+    options = (expand(name, environ) + equals + expand(value, encoded) for name, equals, value in pairs)
+    return expanded_url(base, environ) + mark + "&".join(options)
+
+
+class BrokerUrl:
+    """SCHEME://LOGIN@HOST:PORT,HOST:PORT/PATH?OPTIONS. Raises ConfigError.
+
+    ``login`` and ``path`` are still encoded. ``path_has_at``: an '@' is valid in the path.
+    """
+
+    def __init__(self, url: str, broker: str, *, path_has_at: bool = False) -> None:
+        self._broker = broker
+        if (parts := _PARTS.fullmatch(url.strip())) is None:
+            raise self._unreadable()
+        self.scheme, authority, self.path, query, fragment = map(str, parts.groups())
+        self.login, _, hosts = authority.rpartition("@")
+        self.hosts = [each.strip() for each in hosts.split(",") if each.strip()] or [""]
+        for host in self.hosts:
+            if (found := _HOST.fullmatch(host)) is None or not 0 < int(found[2] or 1) < 1 << 16:
+                raise self._unreadable()
+        # After a '/' in a password, the beginning of the password would be looked up as a host, and logged.
+        if re.search(r"@.*(:[0-9]|/.)" if path_has_at else "@", self.path) or "@" in fragment:
+            raise self._unreadable()
+        if fragment:
+            log.warning("the end of the URL of %s, from '#' on, has no effect; remove it. %s", broker, _ENCODE)
+        self.options: dict[str, str] = {}
+        for written, _, value in (each.partition("=") for each in query.split("&") if each):
+            if "@" in (name := unquote_plus(written)):
+                raise self._unreadable()
+            if not value:
+                self.warn(name, "it has no value")
+                continue
+            if name in self.options:
+                self.warn(name, "it is given again later")
+            self.options[name] = unquote(value) if _SECRET_OPTION.search(name) else unquote_plus(value)
+
+    def keep_only(self, known: Collection[str]) -> None:
+        """Remove all other options, with a warning."""
+        for name in [name for name in self.options if name not in known]:
+            del self.options[name]
+            self.warn(name, f"the options of {self.scheme}:// are {', '.join(sorted(known))}")
+
+    def warn(self, option: str, why: str) -> None:
+        """Log that an option has no effect. It is not refused, so that a relay still starts after an upgrade."""
+        log.warning(
+            "the option %s in the URL of %s has no effect: %s. Correct or remove it",
+            sanitize(option),
+            self._broker,
+            why,
+        )
+
+    def for_host(self, host: str) -> str:
+        """The URL with one of its hosts and the present ``options``."""
+        query = "&".join(f"{quote(name)}={quote(value, safe='')}" for name, value in self.options.items())
+        return f"{self.scheme}://{self.login and f'{self.login}@'}{host}{self.path}{query and f'?{query}'}"
+
+    def _unreadable(self) -> ConfigError:
+        return ConfigError(
+            f"the URL of {self._broker} is invalid: write SCHEME://USER:PASSWORD@HOST:PORT,HOST:PORT/PATH. {_ENCODE}"
+        )

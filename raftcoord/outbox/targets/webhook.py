@@ -1,0 +1,107 @@
+"""A webhook as a target. Requests are signed like those to participants, and in the Standard Webhooks format."""
+
+from __future__ import annotations
+
+import base64
+import hmac
+import re
+import time
+from collections.abc import Mapping
+from typing import Final
+from urllib.parse import quote, unquote, urlsplit
+
+from raftcoord.errors import ConfigError
+from raftcoord.outbox.interface import NotDelivered, TargetBusy
+from raftcoord.outbox.messages import OutboxMessage
+from raftcoord.participants.http.service import ServiceFailed, ServiceLate, trusted
+
+TIMEOUT_S: Final = 60.0
+"""How long a webhook has for one message by default (s)."""
+RETRY_AFTER_S_MAX: Final = 3600.0
+"""The longest pause that a receiver can ask for (s)."""
+_BUSY: Final = (429, 503)
+_HEADER_NAME: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
+_OWN_HEADER: Final = re.compile(
+    r"content-length|transfer-encoding|idempotency-key|raftcoord-.*|webhook-(id|timestamp|signature)", re.IGNORECASE
+)
+_SECRET_LENGTH_MIN: Final = 6
+"""Shorter parts of the URL and the headers are not removed from errors, because ordinary words contain them."""
+
+
+class Webhook:
+    """Sends each message as a POST to ``url``. An answer with status 2xx accepts the message.
+
+    ``secret`` signs the requests, unless it is b"". ``timeout``: how long the receiver has for one message (s).
+    ``allow_remote``: the setting in cluster.yaml. ``headers`` are added to each request. Raises ConfigError for an
+    invalid header, or if other programs could read the messages or answer for the receiver.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        secret: bytes = b"",
+        *,
+        allow_remote: bool = False,
+        timeout: float = TIMEOUT_S,
+        headers: Mapping[str, str] | None = None,
+    ) -> None:
+        self._service = trusted(url, secret, allow_remote=allow_remote, has_query=True)
+        self._timeout_s = timeout
+        self._keys = _signing_keys(secret)
+        given = dict(_checked_header(*each) for each in (headers or {}).items())
+        self._headers = {"Content-Type": "application/json", **given}
+        parts = urlsplit(url)
+        words = re.split(r"[ /&=]", " ".join((parts.path, parts.query, *given.values())))
+        self._hidden = {form for word in words for form in (word, unquote(word)) if len(form) >= _SECRET_LENGTH_MIN}
+
+    def send(self, message: OutboxMessage) -> None:
+        """See Adapter."""
+        body, now_s = message.body.encode(), int(time.time())
+        headers = {
+            **self._headers,
+            "Idempotency-Key": message.id,
+            "Raftcoord-Topic": message.topic,
+            "Raftcoord-Key": quote(message.key),
+            "webhook-id": message.id,
+            "webhook-timestamp": str(now_s),
+        }
+        if self._keys:
+            digests = (hmac.digest(key, f"{message.id}.{now_s}.".encode() + body, "sha256") for key in self._keys)
+            headers["webhook-signature"] = " ".join(f"v1,{base64.b64encode(each).decode()}" for each in digests)
+        try:
+            self._service.post(body, headers, self._timeout_s, self._hidden)
+        except ServiceLate as error:  # it may still be working on the message, so wait as long again
+            raise NotDelivered(str(error), pause_s=self._timeout_s) from None
+        except ServiceFailed as error:
+            kind = TargetBusy if error.status in _BUSY else NotDelivered
+            raise kind(str(error), pause_s=min(error.retry_after_s, RETRY_AFTER_S_MAX)) from None
+
+    def close(self) -> None:
+        """See Adapter."""
+        self._service.close()
+
+
+def _signing_keys(secret: bytes) -> list[bytes]:
+    """The keys for Standard Webhooks, which allows several signatures.
+
+    Its libraries decode a secret as base64, with or without ``whsec_``, or take it as raw bytes. A secret without the
+    prefix signs in both ways.
+    """
+    if not secret:
+        return []
+    text = secret.removeprefix(b"whsec_").rstrip(b"=")
+    try:
+        decoded = base64.b64decode(text + b"=" * (-len(text) % 4), validate=True)
+    except ValueError:
+        return [secret]
+    return [decoded] if secret.startswith(b"whsec_") else [decoded, secret]
+
+
+def _checked_header(name: str, value: str) -> tuple[str, str]:
+    if not _HEADER_NAME.fullmatch(name):
+        raise ConfigError("the name of a header is invalid: use letters, digits and '-'")
+    if _OWN_HEADER.fullmatch(name):
+        raise ConfigError(f"the relay sets the header {name} itself: remove it")
+    if not (value.isascii() and value.isprintable()):
+        raise ConfigError(f"the value of the header {name} is invalid: use printable ASCII characters on one line")
+    return name.title(), value
