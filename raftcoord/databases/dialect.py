@@ -328,6 +328,10 @@ class Dialect(abc.ABC):
         yield from ()
         return []
 
+    def insert_after(self, first: str, into: str, values: str) -> tuple[str, ...]:
+        """The fewest statements that run the INSERT ``first``, and then insert a row. ``into``: a table and columns."""
+        return first, f"INSERT INTO {into} VALUES ({values})"
+
     def make_home(self) -> Steps[str]:
         """Create the schema for such tables if necessary, and return the prefix to create them with."""
         yield from ()

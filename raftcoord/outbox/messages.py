@@ -15,18 +15,16 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
 from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord._internal.sanitize import is_printable
-from raftcoord.databases import drivers, registry
 from raftcoord.databases.database import Database
-from raftcoord.databases.failures import _codes
-from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession, execute
-from raftcoord.databases.sqlite.recorder import Recorder
-from raftcoord.databases.steps import ConnectionLost, SqlError, Statement, Steps, text_of
+from raftcoord.databases.dialect import Dialect
+from raftcoord.databases.session import DriverSession, execute
+from raftcoord.databases.steps import SqlError, Statement, Steps, text_of
 from raftcoord.errors import LocalProtocolError
+from raftcoord.outbox import connections
 from raftcoord.types import Payload, TxId, checked_name
 
 TABLE: Final = "rc_outbox"
@@ -39,11 +37,7 @@ BODY_BYTES_MAX: Final = 1 << 20
 TOPICS_MAX: Final = 1_000
 """Topics that ``first_messages`` returns. It runs a query for each."""
 
-NO_TABLE: Final = frozenset({"42P01", "3F000", "1146", "1046", "SQLITE_ERROR"})
-"""The error codes for a missing table or schema.
-
-SQLite has only a general code, which has no other cause in these statements.
-"""
+NO_TABLE: Final = connections.NO_TABLE
 
 
 class OutboxMessage(NamedTuple):
@@ -63,55 +57,49 @@ class OutboxMessage(NamedTuple):
 def put(connection: Any, topic: str, key: str, body: Payload) -> str:
     """Write a message in the open transaction of ``connection``. It is sent after the commit. Returns its id.
 
-    ``connection``: the driver's own connection, or the one that ``tx.enlist`` returned. ``topic``: chooses the target;
-    it consists of [a-z0-9-]. ``key``: messages of one topic and key are sent in the order in which their transactions
-    were committed; other writers of the key wait until this transaction has ended. ``body``: any value that JSON
-    can represent.
+    ``connection``: that of a driver, of ``tx.enlist`` or of Django, or a session or connection of SQLAlchemy.
+    ``topic``: chooses the target; it consists of [a-z0-9-]. ``key``: messages of one topic and key are sent in the
+    order in which their transactions were committed; other writers of the key wait until this transaction has ended.
+    ``body``: any value that JSON can represent.
 
     Raises LocalProtocolError for invalid input, and for a connection that is asynchronous or in autocommit. Then
     nothing was written.
     """
-    session, database = transaction_of(connection, "put", is_async=False)
-    message = _new_message(database, topic, key, body)
-    found: list[str] = []
-    if isinstance(session, DriverSession):
-        with suppress(SqlError, ConnectionLost):  # the driver raises its own error below
-            found = session.run(schemas_with_outbox(database))
-    with note_missing_tables(), closing(connection.cursor()) as cursor:
-        for sql in _statements(database, found, message):
-            cursor.execute(sql)
+    message = PendingMessage(topic, key, body)
+    connections.insert(connection, connections.Row("put", TABLE, message.statements))
     return message.id
 
 
 async def put_async(connection: Any, topic: str, key: str, body: Payload) -> str:
     """Like ``put``, for an asynchronous connection."""
-    session, database = transaction_of(connection, "put", is_async=True)
-    message = _new_message(database, topic, key, body)
-    found: list[str] = []
-    if isinstance(session, AsyncDriverSession):
-        with suppress(SqlError, ConnectionLost):
-            found = await session.run(schemas_with_outbox(database))
-    with note_missing_tables():
-        for sql in _statements(database, found, message):
-            if hasattr(connection, "execute"):
-                await connection.execute(sql)
-            else:
-                async with connection.cursor() as cursor:
-                    await cursor.execute(sql)
+    message = PendingMessage(topic, key, body)
+    await connections.insert_async(connection, connections.Row("put", TABLE, message.statements))
     return message.id
 
 
 class PendingMessage:
-    """A message of ``tx.publish``, which the transaction writes itself. Raises LocalProtocolError for invalid input."""
+    """A message of ``put`` or ``tx.publish`` before it is written. Raises LocalProtocolError for invalid input."""
 
     def __init__(self, topic: str, key: str, body: Payload) -> None:
         self._topic, self._key, self._json = checked_topic(topic), _checked_key(key), _as_json(body)
         self.id = str(TxId.new())
 
+    def statements(self, database: Database, dialect: Dialect | None, table: str) -> tuple[str, ...]:
+        """The statements that write it to ``table``. ``dialect``: that of the connection, which can combine them."""
+        outbox, now_ms = database.statements.outbox, time.time_ns() // 1_000_000
+        where = f"'{self._topic}', {literal(database, self._key)}"
+        into = f"{table} (id, topic, message_key, {outbox.body}, at_ms)"
+        values = f"'{self.id}', {where}, {literal(database, self._json)}, {now_ms}"
+        insert = f"INSERT INTO {into} VALUES ({values})"
+        if not outbox.in_turn:
+            return (insert,)
+        key = f"INSERT INTO {table}_keys (topic, message_key, at_ms) VALUES ({where}, {now_ms})"
+        lock = outbox.in_turn.format(key, at_ms=now_ms)
+        return (lock, insert) if dialect is None else dialect.insert_after(lock, into, values)
+
     def insert(self, database: Database, schemas: list[str]) -> Steps[None]:
         """Write it in a branch. ``schemas``: the result of ``schemas_with_outbox``."""
-        where = f"'{self._topic}', {literal(database, self._key)}"
-        for sql in _statements(database, schemas, _NewMessage(self.id, where, literal(database, self._json))):
+        for sql in self.statements(database, None, f"{schemas[0] if schemas else database.dialect.home}{TABLE}"):
             yield Statement(sql, given=True)
 
     def delete(self, database: Database, schemas: list[str]) -> Steps[None]:
@@ -120,17 +108,6 @@ class PendingMessage:
         sql = f"SELECT number FROM {table} WHERE topic = '{self._topic}' AND id = '{self.id}'"
         for (number,) in (yield Statement(sql, reads=True)).rows:
             yield Statement(f"DELETE FROM {table} WHERE number = {int(number)}", given=True)
-
-
-@contextmanager
-def note_missing_tables() -> Iterator[None]:
-    """Add a note to the driver's error if a table of the outbox is missing."""
-    try:
-        yield
-    except Exception as error:
-        if NO_TABLE.intersection(_codes(error)):
-            error.add_note("If the tables of the outbox are missing, create them with `raftcoord outbox init RESOURCE`")
-        raise
 
 
 def ensure_tables(session: DriverSession) -> None:
@@ -286,55 +263,6 @@ def literal(database: Database, text: str) -> str:
 def checked_topic(topic: object) -> str:
     """``topic``, or LocalProtocolError if it is invalid."""
     return checked_name(topic, "topic")
-
-
-class _NewMessage(NamedTuple):
-    """``where``: the topic and the key as SQL literals, ``body``: the body as one."""
-
-    id: str
-    where: str
-    body: str
-
-
-def _new_message(database: Database, topic: str, key: str, body: Payload) -> _NewMessage:
-    where = f"'{checked_topic(topic)}', {literal(database, _checked_key(key))}"
-    return _NewMessage(str(TxId.new()), where, literal(database, _as_json(body)))
-
-
-def _statements(database: Database, schemas: list[str], message: _NewMessage) -> Iterator[str]:
-    """The statements that write a message. ``schemas``: the result of ``schemas_with_outbox``."""
-    table, outbox = f"{schemas[0] if schemas else database.dialect.home}{TABLE}", database.statements.outbox
-    now_ms = time.time_ns() // 1_000_000
-    if outbox.in_turn:
-        yield outbox.in_turn.format(
-            f"INSERT INTO {table}_keys (topic, message_key, at_ms) VALUES ({message.where}, {now_ms})", at_ms=now_ms
-        )
-    yield (
-        f"INSERT INTO {table} (id, topic, message_key, {outbox.body}, at_ms) "
-        f"VALUES ('{message.id}', {message.where}, {message.body}, {now_ms})"
-    )
-
-
-def transaction_of(connection: Any, function: str, *, is_async: bool) -> tuple[BaseSession | None, Database]:
-    """The session for ``connection``, or None for a SQLite branch. ``function``: the name of the caller,
-    without ``_async``.
-
-    Raises LocalProtocolError if the connection is not of the caller's kind, or if no transaction is open and the driver
-    begins none with the next statement.
-    """
-    is_recorded = isinstance(getattr(connection, "recorder", None), Recorder)
-    session = None if is_recorded else drivers.session_of_either_kind(connection, NO_BRANCH)
-    if isinstance(session, AsyncDriverSession) is not is_async:
-        kind, right = ("synchronous", function) if is_async else ("asynchronous", f"await {function}_async")
-        raise LocalProtocolError(f"the connection is {kind}; use `{right}(...)`. Nothing was written")
-    if session is None:
-        return None, registry.named("sqlite")
-    if session.commits_each_statement():
-        raise LocalProtocolError(
-            "the connection is in no transaction and begins none, so the message would be sent even if your work is "
-            "rolled back: switch autocommit off, or begin a transaction first. Nothing was written"
-        )
-    return session, session.database
 
 
 def _checked_key(key: object) -> str:

@@ -211,6 +211,7 @@ except LocalProtocolError as error:
 try:
     with transaction.atomic():
         put(connection.connection, "orders", "alice", "no")
+        put(connection, "orders", "alice", "no")
         1 / 0
 except ZeroDivisionError:
     pass

@@ -166,6 +166,9 @@ class MariaDb(Dialect):
             return False
         return bool(found.rows)
 
+    def insert_after(self, first: str, into: str, values: str) -> tuple[str, ...]:
+        return (f"BEGIN {_COMPOUND} {'; '.join(super().insert_after(first, into, values))}; END",)
+
     def place(self) -> Steps[str]:
         name = text_of((yield Statement("SELECT DATABASE()", reads=True)).rows[0][0])
         return f"`{name.replace('`', '``')}`."
@@ -313,6 +316,10 @@ class MySql(MariaDb):
     def _preparing(self, gid: Gid, insert: str) -> Statement:
         locking = f"/*M! BEGIN {_COMPOUND} DO GET_LOCK('{gid}', 0); */ {insert} /*M! ; END */"
         return Statement(f"XA PREPARE {gid.xid}", ahead=(locking, f"XA END {gid.xid}"))
+
+    def insert_after(self, first: str, into: str, values: str) -> tuple[str, ...]:
+        """MySQL has compound statements only in stored programs."""
+        return Dialect.insert_after(self, first, into, values)
 
     def with_lock_wait(self, steps: Steps[_T], wait_ms: int) -> Steps[_T]:
         setting = "@@session.innodb_lock_wait_timeout"

@@ -344,6 +344,10 @@ class PostgreSql(Dialect):
         found = yield Statement(_PLACES.format(table, visible), reads=True)
         return [text_of(place) for (place,) in found.rows]
 
+    def insert_after(self, first: str, into: str, values: str) -> tuple[str, ...]:
+        """The row is selected from the result of ``first``, so it gets its defaults after that has taken its locks."""
+        return (f"WITH earlier AS ({first} RETURNING 1) INSERT INTO {into} SELECT {values} FROM earlier",)
+
     def make_home(self) -> Steps[str]:
         """The schema raftcoord, or "" (the first schema of search_path) if the user may not create tables there."""
         try:

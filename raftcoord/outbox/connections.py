@@ -1,0 +1,233 @@
+"""Inserts the rows of ``put`` and ``is_new`` in the transaction of a driver, of SQLAlchemy or of Django.
+
+A framework executes the statements itself, so that it begins its transaction and raises its own errors.
+"""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from raftcoord.databases import drivers, registry
+from raftcoord.databases.database import Database
+from raftcoord.databases.dialect import Dialect
+from raftcoord.databases.failures import _codes
+from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession
+from raftcoord.databases.sqlite.recorder import Recorder
+from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Steps, run
+from raftcoord.errors import LocalProtocolError
+
+NO_TABLE: Final = frozenset({"42P01", "3F000", "1146", "1046", "SQLITE_ERROR"})
+"""The error codes for a missing table or schema.
+
+SQLite has only a general code, which has no other cause in these statements.
+"""
+
+_schemas: Final[weakref.WeakKeyDictionary[Any, dict[str, str]]] = weakref.WeakKeyDictionary()
+"""The schema of each table by connection, so that only the first insert reads the catalog."""
+
+_Rows = Sequence[Any] | None
+"""None: the statement has no result set."""
+
+
+class Row(NamedTuple):
+    """A row for ``table``. ``function``: the caller's name without ``_async``, for errors.
+
+    ``statements`` gets the table with its schema. ``may_exist``: a duplicate key is no error.
+    """
+
+    function: str
+    table: str
+    statements: Callable[[Database, Dialect, str], Sequence[str]]
+    may_exist: bool = False
+
+
+def insert(connection: Any, row: Row) -> bool:
+    """Insert ``row``, and return whether it is new.
+
+    Raises LocalProtocolError if the connection is asynchronous, or would commit the row at once.
+    """
+    if _is_async_sqlalchemy(connection):
+        raise _other_kind(row, is_async=False)
+    if _is_sqlalchemy(connection):
+        return _through_sqlalchemy(connection, row)
+    if is_django := _is_django(connection):
+        connection.ensure_connection()
+    session = _session(connection.connection if is_django else connection)
+    if isinstance(session, AsyncDriverSession):
+        raise _other_kind(row, is_async=False)
+    _check_transaction(session is not None and session.commits_each_statement())
+    place = _Place(session, row)
+    if isinstance(session, DriverSession):
+        with suppress(SqlError, ConnectionLost):  # the driver raises its own error below
+            session.run(place.find())
+    return place.insert(partial(_execute, connection))
+
+
+async def insert_async(connection: Any, row: Row) -> bool:
+    """Like ``insert``, for an asynchronous connection."""
+    if _is_async_sqlalchemy(connection):
+        outer = connection() if callable(connection) else connection  # a scoped session returns its session
+        return bool(await outer.run_sync(_through_sqlalchemy, row))
+    if _is_django(connection):
+        from asgiref.sync import sync_to_async
+
+        def in_thread() -> bool:
+            # Each thread has its own connection for an alias, and the transaction is on that of Django's thread.
+            return insert(sys.modules["django.db"].connections[connection.alias], row)
+
+        return await sync_to_async(in_thread)()
+    session = None if _is_sqlalchemy(connection) else _session(connection)
+    if not isinstance(session, AsyncDriverSession):
+        raise _other_kind(row, is_async=True)
+    _check_transaction(session.commits_each_statement())
+    place = _Place(session, row)
+    with suppress(SqlError, ConnectionLost):
+        await session.run(place.find())
+    with place.inserting() as statements:
+        return _is_new([await _execute_async(connection, sql, reads=row.may_exist) for sql in statements][-1])
+    return False
+
+
+class _Place:
+    """The table of ``row`` on one connection. ``session``: None for a SQLite branch."""
+
+    def __init__(self, session: BaseSession | None, row: Row) -> None:
+        self._row = row
+        self._database = session.database if session else registry.named("sqlite")
+        self._dialect = session.dialect if session else self._database.dialect
+        self._known: dict[str, str] = {}
+        if session is not None:
+            with suppress(TypeError):  # it has no weak references
+                self._known = _schemas.setdefault(session.lasting, {})
+        self._schema = self._known.get(row.table, self._dialect.home)
+
+    def find(self) -> Steps[None]:
+        if self._row.table in self._known:
+            return
+        if found := (yield from self._dialect.places(self._row.table, found_by_name=True)):
+            self._schema = found[0]
+            if len(found) == 1:  # otherwise the choice depends on search_path, which can change
+                self._known[self._row.table] = self._schema
+
+    def insert(self, execute: Callable[[str], _Rows]) -> bool:
+        with self.inserting() as statements:
+            return _is_new([execute(sql) for sql in statements][-1])
+        return False
+
+    @contextmanager
+    def inserting(self) -> Iterator[Sequence[str]]:
+        """Yield the statements, and handle their errors."""
+        try:
+            yield self._row.statements(self._database, self._dialect, f"{self._schema}{self._row.table}")
+        except Exception as error:
+            codes = {*_codes(error), *_codes(error.__cause__ or error)}  # a framework wraps the driver's error
+            if self._row.may_exist and codes & self._database.statements.steps.taken:
+                return  # MariaDB and MySQL continue the transaction after this error
+            if codes & NO_TABLE:
+                self._known.clear()
+                error.add_note(
+                    "If the tables of the outbox are missing, create them with `raftcoord outbox init RESOURCE`"
+                )
+            raise
+
+
+def _is_new(rows: _Rows) -> bool:
+    return rows is None or bool(rows)
+
+
+def _execute(connection: Any, sql: str) -> _Rows:
+    with closing(connection.cursor()) as cursor:
+        cursor.execute(sql)
+        return list(cursor.fetchall()) if cursor.description else None
+
+
+async def _execute_async(connection: Any, sql: str, *, reads: bool) -> _Rows:
+    if reads and hasattr(connection, "fetch"):  # asyncpg
+        return list(await connection.fetch(sql))
+    if hasattr(connection, "execute"):
+        cursor = await connection.execute(sql)
+        return list(await cursor.fetchall()) if reads else None
+    async with connection.cursor() as cursor:
+        await cursor.execute(sql)
+    return None
+
+
+def _through_sqlalchemy(given: Any, row: Row) -> bool:
+    """``given``: a synchronous session or connection. For an asynchronous engine this runs in SQLAlchemy's greenlet."""
+    try:
+        connection = given if _is_a(given, "sqlalchemy.engine", "Connection") else given.connection()
+    except sys.modules["sqlalchemy.exc"].UnboundExecutionError:
+        raise LocalProtocolError(
+            "the session has no default engine; pass `session.connection(bind_arguments={'bind': engine})`. Nothing "
+            "was written"
+        ) from None
+    if not connection.in_transaction():
+        connection.begin()  # as the first statement would; a listener may send BEGIN
+    pooled = connection.connection
+    session = _session(pooled.driver_connection if connection.dialect.is_async else pooled.dbapi_connection)
+    if connection.dialect.driver == "asyncpg":  # SQLAlchemy sends BEGIN with the first statement
+        _check_transaction(pooled.dbapi_connection.autocommit)
+    else:
+        _check_transaction(session is not None and session.commits_each_statement())
+
+    def execute(sql: str) -> _Rows:
+        options = {"no_parameters": True, "stream_results": False}
+        with closing(connection.exec_driver_sql(sql, execution_options=options)) as result:
+            return list(result) if result.returns_rows else None
+
+    place = _Place(session, row)
+    run(place.find(), lambda statement: Result(list(execute(statement.sql) or ()), None, -1))
+    return place.insert(execute)
+
+
+def _is_a(given: object, module: str, *classes: str) -> bool:
+    """``isinstance`` for classes of a module that need not be installed."""
+    return any(isinstance(given, getattr(sys.modules.get(module), name, ())) for name in classes)
+
+
+def _is_sqlalchemy(given: object) -> bool:
+    return _is_a(given, "sqlalchemy.engine", "Connection") or _is_a(
+        given, "sqlalchemy.orm", "Session", "scoped_session"
+    )
+
+
+def _is_async_sqlalchemy(given: object) -> bool:
+    return _is_a(given, "sqlalchemy.ext.asyncio", "AsyncConnection", "AsyncSession", "async_scoped_session")
+
+
+def _is_django(given: object) -> bool:
+    is_default = _is_a(given, "django.utils.connection", "ConnectionProxy")
+    return is_default or _is_a(given, "django.db.backends.base.base", "BaseDatabaseWrapper")
+
+
+def _session(connection: Any) -> BaseSession | None:
+    """The session for a driver's connection, or None for a SQLite branch."""
+    if isinstance(getattr(connection, "recorder", None), Recorder):
+        return None
+    try:
+        return drivers.session_of_either_kind(connection, NO_BRANCH)
+    except LocalProtocolError:
+        if not type(connection).__module__.startswith(("sqlalchemy.", "django.")):
+            raise
+    raise LocalProtocolError(
+        f"{type(connection).__name__} cannot be used; pass a session or connection of SQLAlchemy, or Django's "
+        "`connection`. Nothing was written"
+    )
+
+
+def _other_kind(row: Row, *, is_async: bool) -> LocalProtocolError:
+    kind, right = ("synchronous", row.function) if is_async else ("asynchronous", f"await {row.function}_async")
+    return LocalProtocolError(f"the connection is {kind}; use `{right}(...)`. Nothing was written")
+
+
+def _check_transaction(commits_each_statement: bool) -> None:
+    if commits_each_statement:
+        raise LocalProtocolError(
+            "the connection is in no transaction and begins none, so the message would be sent even if your work is "
+            "rolled back: switch autocommit off, or begin a transaction first. Nothing was written"
+        )
