@@ -277,6 +277,52 @@ def growth(output: Output, **given: Any) -> int:
     return INTERRUPTED if report.interrupted else 0
 
 
+@bench.command()
+@click.option(
+    "--to",
+    "targets",
+    metavar="URL",
+    multiple=True,
+    help="A broker for tests, such as kafka://127.0.0.1:9092. Repeatable. [default: a throwaway Redis and NATS]",
+)
+@click.option(
+    "--messages",
+    metavar="NUMBER",
+    multiple=True,
+    callback=lambda ctx, parameter, values: tuple(_quantity(ctx, parameter, each) for each in values),
+    help="Waiting messages, at most 1M. Repeatable. [default: 20k]",
+)
+@click.option("--keys", type=click.IntRange(1), help="Different keys. [default: one per message]")
+@click.option("--pairs", type=click.IntRange(1, 100), help="Pairs of measurements. [default: 3]")
+@with_output
+def outbox(output: Output, **given: Any) -> None:
+    """Compare the outbox relay with a plain loop that sends batches.
+
+    Both send 200-byte messages from a temporary PostgreSQL server to a temporary topic, in alternating order.
+
+    batched: the same client library reads 500 messages, sends them, waits for all and deletes them. It handles no
+    failures.
+
+    ratio: the relay's rate divided by that rate, as the median of the pairs.
+    """
+    from raftcoord.tools.bench.outbox import RelayRate, outbox
+
+    def tell(rate: RelayRate) -> None:
+        output.progress(f"{rate.broker}, {rate.messages:,} messages: ratio {rate.ratio:.2f}")
+
+    report = outbox(**_given(given), on_result=tell)
+    output.result(report.to_json(), lambda: _outbox_table(report))
+
+
+def _outbox_table(report: BenchReport) -> PrintedTable:
+    drops = {"messages": 0, "keys": 3, "relay/s": 0, "batched/s": 1, "ratio": 0, "of single pairs": 2}
+    table = PrintedTable([Column("broker"), *_figures(drops)])
+    for each in report.results:
+        figures = (f"{figure:,.0f}" for figure in (each.messages, each.keys, each.relay_per_s, each.batched_per_s))
+        table.add(each.broker, *figures, _ratio(each.ratio), f"{each.ratio_min:.2f} to {each.ratio_max:.2f}")
+    return table
+
+
 def _hops_table(report: BenchReport) -> PrintedTable:
     table = PrintedTable([Column("step", wrap=True), *_figures({"p50 us": 0, "p90 us": 0})])
     for hop in report.results:

@@ -1,0 +1,214 @@
+"""``bench outbox``: the relay and a plain loop each empty a backlog in PostgreSQL, in alternating order."""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+import socket
+import subprocess
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from importlib.util import find_spec
+from statistics import median
+from typing import Final
+
+from raftcoord.databases import drivers
+from raftcoord.databases.database import ServerNotInstalled
+from raftcoord.databases.session import DriverSession, execute
+from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
+from raftcoord.limits import OutboxBounds
+from raftcoord.outbox import last_errors
+from raftcoord.outbox.adapters import broker_for
+from raftcoord.outbox.messages import OutboxMessage, ensure_tables, table_in
+from raftcoord.outbox.relay import OutboxRelay
+from raftcoord.outbox.targets.common import text_of_error
+from raftcoord.outbox.targets.urls import BrokerUrl
+from raftcoord.processes.local_process import wait
+from raftcoord.processes.ports import free_ports
+from raftcoord.tools.bench.measurement import BenchReport
+from raftcoord.tools.bench.plain_senders import BY_SCHEME, Send
+from raftcoord.tools.database_servers import DatabaseServer, _die_with_parent
+
+MESSAGES_MAX: Final = 1_000_000
+_BODY_BYTES: Final = 200
+_POLL_S: Final = 0.02
+_WAIT_S: Final = 60.0
+"""How long a server has to start, and the relay to send its next message (s)."""
+_SERVERS: Final = {
+    "redis": ("redis-server", "--bind", "127.0.0.1", "--save", "", "--appendonly", "yes", "--appendfsync", "always"),
+    "nats": ("nats-server", "--addr", "127.0.0.1", "--jetstream", "--store_dir", "."),
+}
+"""By scheme, which is also the module of the client."""
+
+
+@dataclass(frozen=True, slots=True)
+class RelayRate:
+    """Medians of all pairs. ``ratio``: the relay's rate divided by that of the plain loop in the same pair."""
+
+    broker: str
+    messages: int
+    keys: int
+    relay_per_s: float
+    batched_per_s: float
+    ratio: float
+    ratio_min: float
+    ratio_max: float
+
+
+def outbox(
+    targets: Sequence[str] = (),
+    messages: Sequence[int] = (20_000,),
+    keys: int = MESSAGES_MAX,
+    pairs: int = 3,
+    on_result: Callable[[RelayRate], None] = lambda rate: None,
+) -> BenchReport:
+    """Measure each broker with each backlog; blocks. Raises ConfigError or Unavailable."""
+    if not all(1 <= count <= MESSAGES_MAX for count in messages):
+        raise ConfigError(f"--messages must be from 1 to {MESSAGES_MAX}")
+    for target in targets:
+        _check(target)
+    installed = [scheme for scheme, command in _SERVERS.items() if shutil.which(command[0]) and find_spec(scheme)]
+    if not targets and not installed:
+        raise ConfigError("no broker was found: install redis-server or nats-server and its client, or use --to URL")
+    results = []
+    with ExitStack() as stack:
+        try:
+            server = DatabaseServer("postgresql", durable=True)
+        except ServerNotInstalled as error:
+            raise ConfigError(str(error)) from None
+        stack.callback(server.stop)
+        server.start()
+        backlog = _Backlog(server.url(), stack.enter_context(closing(drivers.connect(server.url()))))
+        for target in targets or [stack.enter_context(_temporary(scheme)) for scheme in installed]:
+            for count in messages:
+                results.append(_compare(backlog, target, count, min(keys, count), pairs))
+                on_result(results[-1])
+    return BenchReport("outbox", 0, results)
+
+
+def _check(target: str) -> None:
+    """The plain senders take simple URLs, and no message must go to a topic of the user."""
+    url = BrokerUrl(target, "the broker")
+    has_topic = url.scheme in ("kafka", "nats") and url.path.strip("/")
+    if (
+        url.scheme not in BY_SCHEME
+        or has_topic
+        or url.options
+        or url.hosts[1:]
+        or (url.scheme == "kafka" and url.login)
+    ):
+        raise ConfigError(
+            "--to: write redis://, nats://, amqp:// or kafka:// with one HOST:PORT, without a topic, options or TLS. "
+            "The benchmark creates its own topic"
+        )
+    broker_for(target).close()  # checks that the client is installed
+
+
+def _compare(backlog: _Backlog, target: str, messages: int, keys: int, pairs: int) -> RelayRate:
+    broker, plain_sender = BY_SCHEME[target.partition(":")[0]]
+    relay, batched = list[float](), list[float]()
+    for pair in range(pairs):
+        topic = f"raftcoord-bench-{secrets.token_hex(6)}"
+        try:
+            with plain_sender(target, topic) as send:
+                turns = [(batched, partial(backlog.batched_s, send)), (relay, partial(backlog.relay_s, target, topic))]
+                for rates, empty in reversed(turns) if pair % 2 else turns:
+                    backlog.fill(topic, messages, keys)
+                    rates.append(messages / empty())
+        except RaftcoordError:
+            raise
+        except Exception as error:  # the clients have no common error
+            raise Unavailable(
+                f"the measurement failed: {text_of_error(error)}; check that {broker} is running"
+            ) from error
+    ratios = [ours / plain for ours, plain in zip(relay, batched, strict=True)]
+    return RelayRate(broker, messages, keys, median(relay), median(batched), median(ratios), min(ratios), max(ratios))
+
+
+class _Backlog:
+    """An outbox. Both ways to empty it first send one message, so that the time to connect does not count."""
+
+    def __init__(self, url: str, session: DriverSession) -> None:
+        ensure_tables(session)
+        self._url, self._session, self._table = url, session, table_in(session)
+
+    def fill(self, topic: str, messages: int, keys: int) -> None:
+        execute(
+            self._session,
+            f"TRUNCATE {self._table}",
+            f"INSERT INTO {self._table} (id, topic, message_key, body, at_ms) SELECT md5('{secrets.token_hex(8)}' || "
+            f"n), '{topic}', 'k' || mod(n, {keys}), repeat('1', {_BODY_BYTES}), 0 "
+            f"FROM generate_series(1, {messages}) n",
+        )
+
+    def batched_s(self, send: Send) -> float:
+        send([(0, "first-batched", "k", "1")])
+        read = (
+            f"SELECT number, id, message_key, body FROM {self._table} ORDER BY number LIMIT {OutboxBounds().page_rows}"
+        )
+        began = time.monotonic()
+        while page := execute(self._session, read, reads=True).rows:
+            send(page)
+            numbers = ", ".join([str(row[0]) for row in page])
+            execute(self._session, f"DELETE FROM {self._table} WHERE number IN ({numbers})")
+        return time.monotonic() - began
+
+    def relay_s(self, target: str, topic: str) -> float:
+        adapter, stop = broker_for(target), threading.Event()
+        try:
+            adapter.send(OutboxMessage(0, "first-relay", topic, "k", "1", 0))
+        except BaseException:
+            adapter.close()
+            raise
+        relay = threading.Thread(target=OutboxRelay(self._url, topic, adapter).run, args=(stop,))
+        began = time.monotonic()
+        relay.start()
+        try:
+            self._wait_until_empty(topic)
+            return time.monotonic() - began
+        finally:
+            stop.set()
+            relay.join()
+
+    def _wait_until_empty(self, topic: str) -> None:
+        first, moved_at, sql = 0, time.monotonic(), f"SELECT min(number) FROM {self._table} WHERE number >= "
+        while (found := execute(self._session, f"{sql}{first}", reads=True).rows[0][0]) is not None:
+            if found != first:
+                first, moved_at = found, time.monotonic()
+            elif time.monotonic() > moved_at + _WAIT_S:
+                error = last_errors.read(self._session).get(topic)
+                raise Unavailable(f"the relay has stalled: {error.text if error else 'see the log of the broker'}")
+            time.sleep(_POLL_S)
+
+
+@contextmanager
+def _temporary(scheme: str) -> Iterator[str]:
+    """Run a broker, and yield its URL."""
+    (port,) = free_ports(1)
+
+    def listens() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    with (
+        tempfile.TemporaryDirectory(prefix="raftcoord-bench-") as directory,
+        subprocess.Popen(
+            [*_SERVERS[scheme], "--port", str(port)],
+            cwd=directory,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+            preexec_fn=_die_with_parent,
+        ) as process,
+    ):
+        try:
+            if not wait(listens, _WAIT_S):
+                raise Unavailable(f"{_SERVERS[scheme][0]} has not started: start a broker yourself, and use --to URL")
+            yield f"{scheme}://127.0.0.1:{port}"
+        finally:
+            process.kill()
