@@ -177,6 +177,8 @@ class OutboxSql(NamedTuple):
     """Makes the server end this session when its client has been silent for ``{idle_s}`` seconds."""
     by_index: tuple[str, ...] = ()
     """Sent with a query for the first rows in the order of an index, so that the server does not sort all rows."""
+    delete: str = "DELETE FROM {0}"
+    """The beginning of a statement that deletes rows by their numbers, and does not wait for other rows."""
     key_index: str = ""
     """An index in CREATE TABLE, with which the server skips the messages of held keys. See outbox/pages.py."""
     writers: tuple[str, str] | None = ("0", "1")

@@ -85,9 +85,10 @@ class Pages:
 
     def delete(self, accepted: list[RowId]) -> None:
         """Delete these messages, and remove them from the list."""
+        delete = self._sql.delete.format(self._table)
         while some := accepted[: self._bounds.page_rows]:
             numbers, ids = ", ".join([str(each.number) for each in some]), "', '".join([each.id for each in some])
-            execute(self._session, f"DELETE FROM {self._table} WHERE number IN ({numbers}) AND id IN ('{ids}')")
+            execute(self._session, f"{delete} WHERE number IN ({numbers}) AND id IN ('{ids}')")
             del accepted[: len(some)]
 
     def _messages(self, conditions: str, ahead: Sequence[str] = ()) -> list[OutboxMessage]:

@@ -89,6 +89,8 @@ DATABASE: Final = Database(
             idle_limit=(
                 "SET SESSION wait_timeout = {idle_s}, net_read_timeout = {idle_s}, net_write_timeout = {idle_s}",
             ),
+            # The server would scan a small table, and wait for each open or prepared transaction with a message.
+            delete="DELETE {0} FROM {0} FORCE INDEX (PRIMARY)",
             key_index=", INDEX by_key (topic, message_key)",
             writers=None,
         ),
