@@ -227,13 +227,16 @@ def brokers(night: Night) -> None:
     if shutil.which("mvn"):
         copy = ("mvn", "-q", "-B", "-f", str(night.scratch / "pom.xml"), "dependency:copy-dependencies")
         night.call(*copy, f"-DoutputDirectory={jars}", "-DincludeScope=runtime")
-    night.tests("tests", "-m", "", "tests/outbox/test_brokers.py", RAFTCOORD_KAFKA_LIBS=str(jars))
+    files = (f"tests/outbox/test_{name}.py" for name in ("brokers", "broker_failovers", "broker_options"))
+    night.tests("tests", "-m", "", *files, RAFTCOORD_KAFKA_LIBS=str(jars))
     night.check("kills of brokers", sys.executable, "-m", "tests.outbox.broker_kills", RAFTCOORD_KAFKA_LIBS=str(jars))
+    rates = ("-m", "tests.outbox.broker_rates", "--messages", "2k", "--pairs", "1")
+    night.check("benchmarks", sys.executable, *rates, RAFTCOORD_KAFKA_LIBS=str(jars))
 
 
 def databases(night: Night) -> None:
     """Transactions over databases hold at every point, with every driver; SQLAlchemy's own tests pass."""
-    night.tests("tests", "-m", "nightly", "-k", f"not ({INJECTED})", *DATABASES)
+    night.tests("tests", "-m", "nightly", "-k", f"not ({INJECTED})", "--ignore-glob=*/test_broker_*", *DATABASES)
     night.drill("databases-transfers", "--duration", f"{night.drill_s or night.left_s / 8:.0f}")
     night.drill("databases-crash-matrix")
     older = night.with_packages("SQLAlchemy<2.1")

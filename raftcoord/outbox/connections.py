@@ -37,7 +37,7 @@ _Rows = Sequence[Any] | None
 class Row(NamedTuple):
     """A row for ``table``. ``function``: the caller's name without ``_async``, for errors.
 
-    ``statements`` gets the table with its schema. ``may_exist``: a duplicate key is no error.
+    ``statements`` gets the table with its schema. ``may_exist``: a duplicate key is not an error.
     """
 
     function: str

@@ -1,6 +1,6 @@
 """The lock that lets one relay at a time serve a topic.
 
-If the holder's machine vanishes, nothing closes its connection. So the server is told to end the session after
+If the holder's machine vanishes, nothing closes its connection. So the server ends the session after
 ``lock_idle_s`` without a statement. The holder sends only for half of that time after its last successful check.
 """
 

@@ -18,6 +18,7 @@ class Proxy:
     def __init__(self, upstream: int) -> None:
         self._upstream = upstream
         self._sockets: list[socket.socket] = []
+        self._silenced: frozenset[socket.socket] = frozenset()
         self._silent = threading.Event()
         self._listening = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listening.getsockname()[1]
@@ -26,6 +27,10 @@ class Proxy:
     def silence(self) -> None:
         """Forward nothing from now on, in either direction. Connections stay open."""
         self._silent.set()
+
+    def silence_open_connections(self) -> None:
+        """Like ``silence``, but new connections work."""
+        self._silenced = frozenset(self._sockets)
 
     def close(self) -> None:
         for each in [self._listening, *self._sockets]:
@@ -45,9 +50,9 @@ class Proxy:
     def _forward(self, source: socket.socket, sink: socket.socket) -> None:
         with contextlib.suppress(OSError):
             while chunk := source.recv(65536):
-                if not self._silent.is_set():
+                if not self._silent.is_set() and sink not in self._silenced:
                     sink.sendall(chunk)
-            if not self._silent.is_set():
+            if not self._silent.is_set() and sink not in self._silenced:
                 sink.shutdown(socket.SHUT_WR)
 
 

@@ -22,11 +22,13 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.databases.steps import BranchStatus
+from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import OutboxMessage, OutboxRelay, put
 from raftcoord.outbox.messages import ensure_tables
 from raftcoord.processes.ports import free_ports
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import CLUSTER, PostgreSqlBank, SqliteBank
+from tests.databases.proxy import Proxy
 from tests.support.until import until
 
 PROGRAMS = 4
@@ -186,9 +188,9 @@ class Taking:
 
 
 @contextlib.contextmanager
-def relaying(url: str) -> Iterator[Taking]:
+def relaying(url: str, bounds: OutboxBounds = OutboxBounds()) -> Iterator[Taking]:
     target, stop = Taking(), threading.Event()
-    thread = threading.Thread(target=OutboxRelay(url, "orders", target).run, args=(stop,))
+    thread = threading.Thread(target=OutboxRelay(url, "orders", target, bounds).run, args=(stop,))
     thread.start()
     try:
         yield target
@@ -210,6 +212,25 @@ def test_an_outbox_relay_that_has_ended_leaves_no_lock_in_a_session_of_the_poole
                 until(lambda target=target: target.taken)  # type: ignore[misc]
             busy = opened.enter_context(psycopg.connect(url))
             busy.execute("SELECT 1")  # another program has a transaction open in the session that the relay used
+
+
+@pytest.mark.nightly
+def test_a_standby_takes_over_from_a_silent_outbox_relay_behind_a_pooler(pooler: Pooler, pg: PostgreSqlBank) -> None:
+    url, proxy = pooler.url(pg.database), Proxy(pooler.port)
+    ensure_tables(pg.other)
+    with (
+        contextlib.closing(pg.connect()) as writer,
+        relaying(url.replace(f":{pooler.port}/", f":{proxy.port}/"), OutboxBounds(lock_idle_s=2)) as first,
+        contextlib.closing(proxy),
+    ):
+        put(writer, "orders", "alice", 1)
+        writer.commit()
+        until(lambda: first.taken)
+        proxy.silence()
+        put(writer, "orders", "alice", 2)
+        writer.commit()
+        with relaying(url) as second:
+            until(lambda: second.taken)
 
 
 def test_of_two_outbox_relays_behind_a_pooler_one_works_at_a_time(

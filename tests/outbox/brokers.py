@@ -11,7 +11,7 @@ import shutil
 import signal
 import socket
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from importlib.util import find_spec
 from pathlib import Path
@@ -40,6 +40,9 @@ class Broker:
     client: str
     """The package with the client."""
     port: int
+    arguments: tuple[str, ...] = ()
+    """Added to its command."""
+    has_topic = True
 
     def __init__(self, directory: Path, topic: str) -> None:
         self.directory = directory
@@ -72,7 +75,7 @@ class Broker:
         command, environment = self.command()
         with (self.directory / "log").open("ab") as log:
             self._process = subprocess.Popen(
-                command,
+                [*command, *self.arguments],
                 cwd=self.directory,
                 env={**os.environ, **environment},
                 stdout=log,
@@ -85,7 +88,8 @@ class Broker:
     def _answers(self) -> bool:
         assert self._process is not None
         with socket.create_connection(("127.0.0.1", self.port), timeout=5):  # quietly, unlike the clients
-            self.make_topic()
+            if self.has_topic:
+                self.make_topic()
         return True
 
     def suspend(self) -> None:
@@ -220,10 +224,18 @@ class RabbitMq(Broker):
             "ERL_EPMD_ADDRESS": "127.0.0.1",
             "ERL_EPMD_PORT": str(self._epmd_port),
         }
+        self._environment = {**os.environ, **environment}
         # Otherwise RabbitMQ starts this process as a daemon, which outlives it.
-        ports = subprocess.Popen(["epmd", "-port", str(self._epmd_port)], env={**os.environ, **environment})
+        ports = subprocess.Popen(["epmd", "-port", str(self._epmd_port)], env=self._environment)
         self._helpers.append(ports)
         return ["/usr/lib/rabbitmq/bin/rabbitmq-server"], environment
+
+    def control(self, *words: str) -> None:
+        """Run rabbitmqctl."""
+        loopback = {"RABBITMQ_CTL_ERL_ARGS": self._environment["RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS"]}
+        subprocess.run(
+            ["/usr/lib/rabbitmq/bin/rabbitmqctl", *words], env=self._environment | loopback, check=True, timeout=120
+        )
 
     def make_topic(self) -> None:
         async def make(channel: Any) -> None:
@@ -316,6 +328,9 @@ class Kafka(Broker):
 
 
 BROKERS: Final = (Kafka, RabbitMq, Nats, Redis)
+
+Start = Callable[..., Any]
+"""The fixture ``start``."""
 
 
 @contextmanager

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from contextlib import suppress
+from collections.abc import Iterable
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.steps import SqlError, Statement
+from raftcoord.outbox import put
 
 
 def made(request: pytest.FixtureRequest, kind: str, directory: Path) -> str:
@@ -33,3 +35,11 @@ def program(url: str) -> Any:
     kind = registry.of_url(url)
     assert kind is not None
     return kind.drivers[0].connect(url)
+
+
+def write(url: str, keys: Iterable[str]) -> None:
+    """Commit a message for each key, with its position as the body."""
+    with closing(program(url)) as connection:
+        for number, key in enumerate(keys):
+            put(connection, "orders", key, number)
+        connection.commit()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
+import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -14,6 +15,10 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import NotDelivered, OutboxMessage, OutboxRelay
 from raftcoord.outbox.messages import ensure_tables
+
+
+def message(key: str = "alice", body: str = "{}") -> OutboxMessage:
+    return OutboxMessage(1, uuid.uuid4().hex, "orders", key, body, 1)
 
 
 class Remembering:
@@ -66,6 +71,7 @@ class Hook:
     def __init__(self) -> None:
         self.got: list[tuple[str, dict[str, str], bytes]] = []
         self.answer: Callable[[dict[str, str], bytes], int] = lambda headers, body: 204
+        self.response_headers: dict[str, str] = {}
         hook = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -79,6 +85,8 @@ class Hook:
                     hook.got.append((self.path, headers, body))
                 self.send_response(status)
                 self.send_header("Content-Length", "0")
+                for name, value in hook.response_headers.items():
+                    self.send_header(name, value)
                 self.end_headers()
 
             def log_message(self, *_: Any) -> None:

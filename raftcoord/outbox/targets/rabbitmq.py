@@ -84,7 +84,7 @@ class RabbitMqExchange(common.AsyncAdapter):
 
     async def _publish(self, messages: Sequence[OutboxMessage], results: common.Results) -> None:
         exchange = await self._connect()
-        connection, unconfirmed = self._connection, self._unconfirmed
+        connection, unconfirmed = self._connection.transport.connection, self._unconfirmed
         await _check_unblocked(connection)
         positions = {}
         for position, message in enumerate(messages):
@@ -136,12 +136,11 @@ class RabbitMqExchange(common.AsyncAdapter):
 
 async def _check_unblocked(connection: Any) -> None:
     """Raise NotDelivered if RabbitMQ has blocked the connection. The client shows that only by waiting in ``ready``."""
-    inner = connection.transport.connection
     try:
         async with asyncio.timeout(0):
-            await inner.ready()
+            await connection.ready()
     except TimeoutError:
-        if inner.is_closed:
+        if connection.is_closed:
             raise NotDelivered("the connection to RabbitMQ was lost") from None
         raise NotDelivered(
             "RabbitMQ blocks publishers because of a memory or disk alarm: see `rabbitmq-diagnostics alarms`"

@@ -1,0 +1,151 @@
+"""Credentials and options of real brokers, and the causes that the adapters report."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import random
+import time
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import nkeys
+import pytest
+
+from raftcoord.outbox import NotDelivered
+from raftcoord.outbox.adapters import broker_for
+from raftcoord.processes.ports import free_ports
+from raftcoord.tls.authority import Authority
+from raftcoord.tls.principals import Principal
+from tests.outbox.brokers import Kafka, Nats, RabbitMq, Redis, Start
+from tests.outbox.targets import message
+from tests.support.until import until
+
+pytestmark = pytest.mark.nightly
+
+
+def refused(url: str, why: str) -> None:
+    with closing(broker_for(url)) as adapter, pytest.raises(NotDelivered, match=why):
+        adapter.send(message())
+
+
+def test_nats_refuses_only_the_messages_that_are_too_large(start: Start) -> None:
+    broker = start(Nats)
+    with closing(broker_for(broker.url)) as adapter:
+        longest = (1 << 20) - 77
+        errors = adapter.send_many([message("a", "1" * (longest + 1)), message("b", "1" * longest), message("c")])
+        assert ("max_payload" in str(errors[0]), *errors[1:]) == (True, None, None)
+        asyncio.run(broker._with_stream(lambda stream: stream.update_stream(name="orders", max_msg_size=500)))
+        errors = adapter.send_many([message("a", "1" * 600), message("b")])
+        assert ("exceeds maximum" in str(errors[0]), errors[1]) == (True, None)
+
+
+def test_nats_takes_a_client_certificate_and_checks_the_host(start: Start, tmp_path: Path) -> None:
+    authority = Authority.init(tmp_path / "certs", "test")
+    for node, host, why in (("n1", "127.0.0.1", "no JetStream stream"), ("n2", "other.example", "not valid for")):
+        pem = authority.issue(Principal.parse(f"node:{node}"), hosts=[host])
+        broker = start(Nats, "--tlsverify", "--tlscert", pem, "--tlskey", pem, "--tlscacert", pem, has_topic=False)
+        refused(f"tls://127.0.0.1:{broker.port}?cafile={pem}&certfile={pem}&keyfile={pem}", why)
+
+
+def key_pair(prefix: int) -> Any:
+    return nkeys.from_seed(nkeys.encode_seed(random.randbytes(32), prefix))
+
+
+def token(issuer: Any, subject: Any, **claims: Any) -> str:
+    """A JWT of NATS."""
+
+    def encoded(data: bytes) -> bytes:
+        return base64.urlsafe_b64encode(data).rstrip(b"=")
+
+    body = {"iss": issuer.public_key.decode(), "sub": subject.public_key.decode(), "nats": {**claims, "version": 2}}
+    signed = b".".join(encoded(json.dumps(each).encode()) for each in ({"typ": "JWT", "alg": "ed25519-nkey"}, body))
+    return (signed + b"." + encoded(issuer.sign(signed))).decode()
+
+
+@pytest.mark.parametrize("option", ["creds", "nkey"])
+def test_nats_logs_in_with_a_file(option: str, start: Start, tmp_path: Path) -> None:
+    operator, user = key_pair(nkeys.PREFIX_BYTE_OPERATOR), key_pair(nkeys.PREFIX_BYTE_USER)
+    config: Any = {"authorization": {"users": [{"nkey": user.public_key.decode()}]}}
+    content = user.seed.decode()
+    if option == "creds":
+        system, shop = accounts = [key_pair(nkeys.PREFIX_BYTE_ACCOUNT) for _ in range(2)]
+        limits = dict.fromkeys(("subs", "data", "payload", "conn"), -1)
+        config = {
+            "operator": token(operator, operator, type="operator"),
+            "system_account": system.public_key.decode(),
+            "resolver": "MEMORY",
+            "resolver_preload": {
+                each.public_key.decode(): token(operator, each, type="account", limits=limits) for each in accounts
+            },
+        }
+        parts = {"NATS USER JWT": token(shop, user, type="user", **limits), "USER NKEY SEED": content}
+        content = "".join(f"-----BEGIN {name}-----\n{text}\n------END {name}------\n" for name, text in parts.items())
+    (tmp_path / "conf").write_text(json.dumps(config, indent=1))
+    (tmp_path / "login").write_text(content)
+    broker = start(Nats, "-c", tmp_path / "conf", has_topic=False)
+    refused(broker.url, "uthorization")
+    refused(f"{broker.url}?{option}={tmp_path}/login", "no JetStream stream")
+
+
+@pytest.mark.parametrize(
+    ("url", "why"),
+    [
+        ("amqps://{}?cafile={}", "not valid for"),
+        ("kafka://{}?security.protocol=SSL&delivery.timeout.ms=3000&ssl.ca.location={}", "certificate verify failed"),
+    ],
+)
+def test_a_certificate_for_another_host_is_refused(url: str, why: str, start: Start, tmp_path: Path) -> None:
+    """The handshake fails before the protocol matters, so Redis serves as the TLS server."""
+    pem = Authority.init(tmp_path / "certs", "test").issue(Principal.parse("node:n1"), hosts=["other.example"])
+    (port,) = free_ports(1)
+    start(Redis, "--tls-port", port, "--tls-cert-file", pem, "--tls-key-file", pem, "--tls-auth-clients", "no")
+    refused(url.format(f"127.0.0.1:{port}", pem), why)
+
+
+def test_rabbitmq_takes_a_routing_key_with_dots_and_gets_no_copies_during_an_alarm(start: Start) -> None:
+    async def bind(channel: Any) -> None:
+        await (await channel.get_queue("orders")).bind("amq.topic", "orders.*")
+
+    broker, first, second = start(RabbitMq), message(), message()
+    asyncio.run(broker._with_channel(bind))
+    with closing(broker_for(f"{broker.url}?exchange=amq.topic&routing_key=orders.created&heartbeat=2")) as adapter:
+        adapter.send(first)
+        broker.control("set_vm_memory_high_watermark", "0")
+        for _ in range(12):  # for longer than the client waits for a heartbeat
+            with pytest.raises(NotDelivered, match="memory or disk alarm"):
+                adapter.send(second)
+            time.sleep(1)
+        broker.control("set_vm_memory_high_watermark", "0.9")
+        until(lambda: adapter.send(second) is None)
+    assert [each.id for each in broker.messages()] == [first.id, second.id]
+
+
+def test_kafka_names_a_missing_topic_and_takes_a_batch_above_the_topics_limit(start: Start) -> None:
+    broker = start(Kafka, "--override", "message.max.bytes=5000")
+    broker.topic = "later"
+    with closing(
+        broker_for(f"{broker.url}?delivery.timeout.ms=5000&linger.ms=20&partitioner=murmur2_random")
+    ) as adapter:
+        with pytest.raises(NotDelivered, match="there is no topic 'later': create it"):
+            adapter.send(message())
+        broker.make_topic()
+        until(lambda: adapter.send(message()) is None)
+        errors = adapter.send_many([message(str(n), "1" * (1_000 if n else 6_000)) for n in range(30)])
+    assert [n for n, error in enumerate(errors) if error] == [0]
+    assert len(broker.messages()) == 30
+
+
+def test_a_redis_that_can_evict_the_stream_gets_a_warning(start: Start, caplog: pytest.LogCaptureFixture) -> None:
+    with closing(broker_for(start(Redis, "--maxmemory", "50mb", "--maxmemory-policy", "allkeys-lru").url)) as adapter:
+        adapter.send(message())
+    assert "noeviction" in caplog.text
+
+
+def test_a_user_of_redis_needs_only_xadd(start: Start) -> None:
+    broker = start(Redis, "--user", "bob", "on", ">a+b/c", "~orders", "+xadd")
+    with closing(broker_for(broker.url.replace("//", "//bob:a+b%2Fc@"))) as adapter:
+        assert adapter.send_many([message("a"), message("b")]) == [None, None]
+    refused(broker.url.replace("//", "//bob:wrong@"), "invalid username-password")

@@ -1,0 +1,190 @@
+"""The relay slows down for a target in trouble, sends batches, and sends only while it has its lock."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import threading
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+
+from raftcoord.limits import OutboxBounds
+from raftcoord.outbox import NotDelivered, OutboxMessage, TargetBusy, last_errors
+from raftcoord.outbox.adapters import KafkaTopic
+from raftcoord.outbox.interface import BatchAdapter
+from raftcoord.outbox.sender import THREADS
+from tests.databases.proxy import Proxy
+from tests.outbox.brokers import Nats, Redis
+from tests.outbox.programs import made, write
+from tests.outbox.targets import Remembering, relaying, speaking
+from tests.support.kill_harness import RAFTCOORD
+from tests.support.ports import CLOSED_PORT
+from tests.support.until import until
+
+SERVERS = ["postgresql", "mariadb", "mysql"]
+
+
+@pytest.fixture
+def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    url = made(request, getattr(request, "param", "sqlite"), tmp_path)
+    with speaking(url):
+        return url
+
+
+def test_a_busy_target_pauses_all_keys_and_the_error_stays_fresh(url: str) -> None:
+    target, tried = Remembering(), []
+
+    def refuses(sent: OutboxMessage) -> str:
+        tried.append(sent)
+        raise TargetBusy("too many requests", pause_s=3_600)
+
+    target.refuses = refuses
+    write(url, map(str, range(100)))
+    with speaking(url) as other, relaying(url, target, bounds=OutboxBounds(error_refresh_ms=1)):
+        first = until(lambda: last_errors.read(other)["orders"])
+        until(lambda: last_errors.read(other)["orders"].at_ms > first.at_ms)
+    assert first.text == "too many requests"
+    assert len(tried) <= THREADS
+
+
+def test_a_message_that_always_makes_the_target_busy_does_not_stop_the_others(
+    url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "raftcoord.outbox")
+    target = Remembering()
+
+    def refuses(sent: OutboxMessage) -> str:
+        if sent.key == "0" and len(target.taken) < 99:
+            raise TargetBusy("unavailable", pause_s=0.01)
+        return ""
+
+    target.refuses = refuses
+    write(url, map(str, range(100)))
+    with relaying(url, target, bounds=OutboxBounds(retry_ms_min=1, retry_ms_max=10)):
+        until(lambda: "orders has recovered" in caplog.text)
+    assert len(target.taken) == 100
+
+
+@pytest.mark.nightly
+def test_one_success_does_not_release_all_held_keys(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    target, tried, pauses_ms = Remembering(), list[str](), iter([1])
+    monkeypatch.setattr("raftcoord.outbox.relay.backoff", lambda *_: next(pauses_ms, 3_600_000))
+
+    def refuses(sent: OutboxMessage) -> str:
+        tried.append(sent.key)
+        if sent.key == "alice" and tried.count("alice") == 2:
+            write(url, map(str, range(50)))
+            until(lambda: len(tried) == 52)
+            return ""
+        return "" if sent.key == "last" else "no"
+
+    target.refuses = refuses
+    write(url, ["alice"])
+    with relaying(url, target):
+        until(lambda: len(tried) >= 54)
+        write(url, ["last"])
+        until(lambda: target.bodies("last"))
+    assert len(tried) == 55
+
+
+class Batches(BatchAdapter):
+    """Refuses the message with the body 25 once."""
+
+    def __init__(self) -> None:
+        self.batches: list[Sequence[OutboxMessage]] = []
+        self.target = Remembering()
+        self._errors = {"25": NotDelivered("not now")}
+
+    def send_many(self, messages: Sequence[OutboxMessage]) -> list[NotDelivered | None]:
+        self.batches.append(messages)
+        self.target.taken += [each for each in messages if each.body not in self._errors]
+        return [self._errors.pop(each.body, None) for each in messages]
+
+    def cancel(self) -> None:
+        pass
+
+    def close(self) -> None:
+        pass
+
+
+@pytest.mark.parametrize(("batch_bytes", "longest"), [(1_000, 10), (4, 4)])
+def test_a_refused_message_of_a_batch_is_not_overtaken(url: str, batch_bytes: int, longest: int) -> None:
+    adapter = Batches()
+    write(url, "0123456789" * 10)
+    with relaying(url, adapter, bounds=OutboxBounds(retry_ms_min=1, batch_bytes=batch_bytes)):
+        until(lambda: len(adapter.target.taken) == 100)
+    assert [adapter.target.bodies(str(key)) for key in range(10)] == [list(range(key, 100, 10)) for key in range(10)]
+    assert max(map(len, adapter.batches)) == longest
+
+
+def test_a_subclass_that_overrides_send_gets_every_message(url: str) -> None:
+    class Changing(Batches):
+        def send(self, message: OutboxMessage) -> None:
+            super().send(message._replace(body="7"))
+
+    write(url, "ab")
+    with relaying(url, adapter := Changing()):
+        until(lambda: [each.body for each in adapter.target.taken] == ["7", "7"])
+
+
+def behind(proxy: Proxy, url: str) -> str:
+    return url.replace(f":{urlsplit(url).port}/", f":{proxy.port}/")
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("fault", [Proxy.silence, Proxy.close])
+@pytest.mark.parametrize("url", SERVERS, indirect=True)
+def test_a_standby_takes_over_and_the_first_relay_stops_sending(url: str, fault: Any) -> None:
+    first, second, began = Remembering(), Remembering(), threading.Event()
+
+    def after_the_takeover(_: OutboxMessage) -> str:
+        began.set()
+        until(lambda: len(second.taken) == 10)
+        return ""
+
+    first.refuses = after_the_takeover
+    write(url, "a" * 10)
+    proxy = Proxy(urlsplit(url).port or 0)
+    with relaying(behind(proxy, url), first, bounds=OutboxBounds(lock_idle_s=3)), closing(proxy):
+        until(began.is_set)
+        with relaying(url, second):
+            fault(proxy)
+            until(lambda: first.taken)
+            write(url, "b")
+            until(lambda: second.bodies("b"))
+    assert (first.bodies("a"), second.bodies("a")) == ([0], list(range(10)))
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("url", ["postgresql"], indirect=True)
+def test_a_relay_that_has_lost_its_session_empties_the_queue_of_its_client(
+    url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    write(url, "ab")
+    proxy, adapter = (
+        Proxy(urlsplit(url).port or 0),
+        KafkaTopic(f"kafka://127.0.0.1:{CLOSED_PORT}?delivery.timeout.ms=0"),
+    )
+    with relaying(behind(proxy, url), adapter), closing(proxy):
+        until(lambda: len(adapter._producer) == 2)
+        proxy.close()
+        until(lambda: "holds back key" in caplog.text and len(adapter._producer) == 0)
+
+
+@pytest.mark.nightly
+def test_bench_outbox_compares_the_relay_with_a_plain_loop(postgresql: Any) -> None:
+    if missing := Redis.missing() or Nats.missing():
+        pytest.skip(f"NOT TESTED: {missing} is not installed")
+    command = [RAFTCOORD, "bench", "outbox", "--messages", "1k", "--keys", "50", "--pairs", "1", "-o", "json"]
+    results = json.loads(subprocess.check_output(command, timeout=300))["results"]
+    assert [(each["broker"], each["messages"], each["keys"]) for each in results] == [
+        ("Redis", 1000, 50),
+        ("NATS", 1000, 50),
+    ]
+    for each in results:
+        assert each["ratio"] == pytest.approx(each["relay_per_s"] / each["batched_per_s"], abs=0.01)

@@ -1,0 +1,73 @@
+"""URLs of brokers: lists of hosts, secrets, and options without effect."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from raftcoord.errors import ConfigError
+from raftcoord.outbox.adapters import broker_for
+from raftcoord.outbox.targets.urls import BrokerUrl, with_variables
+from tests.support.ports import CLOSED_PORT
+from tests.support.until import until
+
+HERE = f"127.0.0.1:{CLOSED_PORT}"
+
+
+@pytest.mark.parametrize("secret", ["ab+c/d==", "${PLAIN}", "${ENCODED}"])
+def test_a_base64_secret_in_an_option_is_kept(secret: str) -> None:
+    variables = {"PLAIN": "ab+c/d==", "ENCODED": "ab%2Bc%2Fd==", "MORE": "a=x+y&b=2", "ODD": "1+ &#%@"}
+    written = f"kafka://{HERE}?sasl.password={secret}&${{MORE}}&c=${{ODD}}"
+    options = BrokerUrl(with_variables(written, variables), "Kafka").options
+    assert options == {"sasl.password": "ab+c/d==", "a": "x y", "b": "2", "c": "1+ &#%@"}
+
+
+def test_each_host_of_a_list_gets_the_login_and_the_options() -> None:
+    url = BrokerUrl("amqp://bob:a%2Fb@[::1]:1,localhost/a@b?name=x", "RabbitMQ", path_has_at=True)
+    assert list(map(url.for_host, url.hosts)) == [
+        f"amqp://bob:a%2Fb@{host}/a@b?name=x" for host in ("[::1]:1", "localhost")
+    ]
+
+
+@pytest.mark.parametrize(
+    "rest", ["KEY:s3cret/x@HERE", "s3cret:1/x@HERE/0", "s3cret?x@HERE", "s3cret#x@HERE", "HERE,HERE00000"]
+)
+@pytest.mark.parametrize("path_has_at", [False, True])
+def test_an_unreadable_url_is_refused_without_its_secret(rest: str, path_has_at: bool) -> None:
+    with pytest.raises(ConfigError, match="as %2F") as raised:
+        BrokerUrl(f"nats://{rest.replace('HERE', HERE)}", "NATS", path_has_at=path_has_at)
+    assert "s3cret" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("scheme", "query"),
+    [
+        ("nats", "stream=s3cret"),
+        ("amqp", "routingkey=s3cret"),
+        ("amqp", "cafile=s3cret"),
+        ("amqp", "heartbeat=5s"),
+        ("amqp", "exchange=a&exchange=b"),
+        ("redis", "password="),
+        ("kafka", "enable.idempotence=false"),
+        ("kafka", "group.id=s3cret"),
+    ],
+)
+def test_an_option_without_effect_is_logged(scheme: str, query: str, caplog: pytest.LogCaptureFixture) -> None:
+    with closing(broker_for(f"{scheme}://{HERE}?{query}")):
+        until(lambda: query.partition("=")[0] in caplog.text)
+    assert "s3cret" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("query", "why"),
+    [
+        ("creds=FILE.missing", "cannot be read"),
+        ("creds=FILE&nkey=FILE", "several logins"),
+        ("keyfile=FILE", "add certfile"),
+        ("cafile=FILE", "PEM files"),
+    ],
+)
+def test_wrong_files_for_nats_are_refused_at_the_start(query: str, why: str) -> None:
+    with pytest.raises(ConfigError, match=why):
+        broker_for(f"nats://{HERE}?{query.replace('FILE', __file__)}")
