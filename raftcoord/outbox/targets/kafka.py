@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 from urllib.parse import unquote
@@ -23,6 +23,7 @@ _quiet_log.addFilter(lambda record: record.levelno >= logging.CRITICAL or "CONFW
 _SILENT_MS: Final = 10_000
 """After this time without a response, the client opens a new connection (ms)."""
 _METADATA_S: Final = 1.0
+_POLL_S: Final = 0.01
 
 
 class KafkaTopic(BatchAdapter):
@@ -40,11 +41,11 @@ class KafkaTopic(BatchAdapter):
         self._kafka: Any = confluent_kafka
         parts = BrokerUrl(url, "Kafka")
         self._log = log if parts.options.keys() & {"debug", "log_level"} else _quiet_log
+        self._flushes = parts.options.keys().isdisjoint({"linger.ms", "queue.buffering.max.ms"})
         self._topic = unquote(parts.path.strip("/"))
         self._settings: dict[str, Any] = {
             "bootstrap.servers": ",".join(parts.hosts),
             "client.id": "raftcoord",
-            "linger.ms": 0,
             "delivery.timeout.ms": round(common.ANSWER_S * 1000),
             "socket.timeout.ms": _SILENT_MS,
             "socket.connection.setup.timeout.ms": _SILENT_MS,
@@ -83,17 +84,23 @@ class KafkaTopic(BatchAdapter):
             self._trouble = error.str()
 
     def _serve(self) -> None:
-        """Call the callbacks of the producer. Replace it after a fatal error, because it accepts nothing more."""
-        while not self._stopping.is_set():
+        """Handle the errors and log lines of an idle producer."""
+        while not self._stopping.wait(0.1):
             producer = self._producer
-            try:
-                producer.poll(0.1)
-            except self._kafka.KafkaException as error:
-                self._trouble = _kafka_text(error)
-                with self._producing:
-                    self._producer = self._new_producer()
-                producer.purge()
-                producer.flush(1)  # ends the sends that wait for it
+            self._run_callbacks(producer, producer.poll, 0)
+
+    def _run_callbacks(self, producer: Any, method: Callable[[float], object], timeout_s: float) -> None:
+        """Call ``poll`` or ``flush``. Replace the producer after a fatal error, because it accepts nothing more."""
+        try:
+            method(timeout_s)
+        except self._kafka.KafkaException as error:
+            self._trouble = _kafka_text(error)
+            with self._producing:
+                if producer is not self._producer:
+                    return
+                self._producer = self._new_producer()
+            producer.purge()
+            self._run_callbacks(producer, producer.flush, common.CLOSE_S)  # ends the sends that wait for it
 
     def send_many(self, messages: Sequence[OutboxMessage]) -> Sequence[NotDelivered | None]:
         topic, cancelled, codes = self._topic or messages[0].topic, self._cancelled, self._kafka.KafkaError
@@ -115,17 +122,16 @@ class KafkaTopic(BatchAdapter):
     def _produce(self, topic: str, messages: Sequence[OutboxMessage], cancelled: threading.Event) -> list[Any]:
         """Return the client's error or None for each message."""
         errors: dict[int, Any] = {}
-        ended, count = threading.Event(), len(messages)
+        count = len(messages)
 
         def delivered(position: int, error: Any, _: object = None) -> None:
             errors[position] = error
-            if len(errors) == count:
-                ended.set()
 
         with self._producing:
+            producer = self._producer
             for position, message in enumerate(() if cancelled.is_set() else messages):
                 try:
-                    self._producer.produce(
+                    producer.produce(
                         topic,
                         message.body.encode(),
                         message.key.encode(),
@@ -136,9 +142,12 @@ class KafkaTopic(BatchAdapter):
                     delivered(position, error.args[0])
                 except BufferError:
                     delivered(position, self._kafka.KafkaError(self._kafka.KafkaError._QUEUE_FULL))
-        while not ended.wait(0.1):  # the client gives up by itself after ``delivery.timeout.ms``
+        if self._flushes:  # the client has collected the batch during linger.ms, and need not wait any longer
+            self._run_callbacks(producer, producer.flush, _POLL_S)
+        while len(errors) < count:  # the client gives up by itself after ``delivery.timeout.ms``
             if cancelled.is_set():
                 raise NotDelivered("the relay has stopped sending")
+            self._run_callbacks(producer, producer.poll, _POLL_S)
         return [errors[position] for position in range(count)]
 
     def _topic_trouble(self, topic: str) -> str:
