@@ -571,6 +571,12 @@ REPORT_EVERY_MS: Final = 2_000
 REPORT_SILENT_MS: Final = 10_000
 """How long after its last report a resolver counts as silent (ms): five reports are missing."""
 
+OVERDUE_MS: Final = 10_000
+"""How long a participant's branch, an undo, a task or a message may be late before it is reported (ms)."""
+
+JOB_RUNNING_MS_MAX: Final = 600_000
+"""The age at which a running undo or task is reported, because it may hang (ms)."""
+
 PREPARED_LATE_MS: Final = 10_000
 """How long a branch may stay prepared while a resolver reaches its database before operators see it (ms). Two seconds
 are normal.

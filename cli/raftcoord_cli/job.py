@@ -12,8 +12,9 @@ from raftcoord_cli.options import Commands, Output, confirm, connect, counted, w
 from raftcoord_cli.reports import safe
 
 if TYPE_CHECKING:
-    from raftcoord.admin.jobs import AttemptRow, Homes, JobRow, RequestHistory
+    from raftcoord.admin.jobs import Homes
     from raftcoord.config import Config
+    from raftcoord.steps.history import AttemptRow, JobRow, RequestHistory
 
 _STATES: Final = {
     "open": "called; it is undone unless its transaction or a retry commits",
@@ -121,9 +122,7 @@ def _with_outcome(attempt: AttemptRow, history: RequestHistory, config: Config) 
         return attempt._replace(
             state="committed" if answer.state is State.COMMITTED else "failed", reason=answer.reason
         )
-    if any(row.txid == attempt.txid and row.state in ("undoing", "undone", "given-up") for row in history.jobs):
-        return attempt._replace(state="failed", reason="its program ended before the commit")
-    return attempt._replace(reason="it is still running, or its program ended before the commit")
+    return history.inferred(attempt._replace(reason="it is still running, or its program ended before the commit"))
 
 
 def _history_lines(key: str, history: RequestHistory) -> Iterator[str]:

@@ -113,6 +113,13 @@ groups:
         annotations:
           summary: "{{ $labels.branch }}: {{ $labels.problem }}"
           description: "All nodes have seen this problem for a minute. Run `raftcoord status`: it prints the reason and the next step."
+      - alert: RaftcoordOverdueWork
+        expr: max by (job, branch, work) (raftcoord_overdue_oldest_age_seconds) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.branch }} has overdue {{ $labels.work }}; the oldest is {{ $value | humanizeDuration }} old"
+          description: "The work keeps failing, or the worker, relay or participant is down. Run `raftcoord status`: it prints the last error and the next step."
       - alert: RaftcoordLeftAlone
         expr: max by (job, branch) (raftcoord_left_alone_branches) > 0
         for: 5m

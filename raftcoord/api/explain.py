@@ -106,9 +106,8 @@ class _Explanation:
         self._traces = traces
         self._silent = silent
         self._answer = answer
-        self._problems = [
-            each for each in problems if each.kind is not ProblemKind.NOT_CONNECTED
-        ]  # the traces show this too
+        # The traces show missing participants, and the overdue work that belongs to this transaction.
+        self._problems = [each for each in problems if each.kind is not ProblemKind.NOT_CONNECTED and not each.work]
         self._reference = max(traces, key=lambda trace: len(trace.clocks))  # the leader has compared all
         self._now_ms = self._reference.now_ms
         self._row = _decided_row(traces)
@@ -119,7 +118,7 @@ class _Explanation:
         votes = votes_of(self._row, self._traces)
         if self._row is not None:
             row = self._row
-            sentences = [*self._outcome(row), *self._outstanding(row), *self._postponed(row), *self._closed(row)]
+            sentences = [*self._outcome(row), *self._outstanding(row), *self._not_named(row), *self._closed(row)]
             return Why(self._txid, row["state"], sentences, timeline, unknown, votes)
         if isinstance(self._answer, Answer):
             return Why(self._txid, self._answer.state, list(self._undecided(self._answer)), timeline, unknown, votes)
@@ -198,15 +197,20 @@ class _Explanation:
             )
         return f"it is connected to {', '.join(where)} and gets the outcome within seconds."
 
-    def _postponed(self, row: Row) -> Iterator[str]:
-        """Branches that asked for the outcome ABORT themselves and cannot carry it out.
+    def _called(self) -> list[str]:
+        """The participants of a block that may have done their part."""
+        votes = [] if self._coordinator() else votes_of(None, self._traces)
+        return [each.branch for each in votes if each.vote in ("yes", "none")]
 
-        The ledger does not wait for them.
-        """
+    def _not_named(self, row: Row) -> Iterator[str]:
+        """Branches that the decision does not name. They must be undone, but the ledger does not wait for them."""
         told = {step.branch for trace in self._traces for step in trace.steps if step.kind is StepKind.POSTPONED}
-        for name in sorted(told.difference(row["branches"])):
-            step = self._latest(StepKind.POSTPONED, name)
-            if step is not None:
+        for name in sorted(told.union(self._called()).difference(row["branches"])):
+            if undone := self._latest(StepKind.ACKNOWLEDGED, name):
+                yield f"{name} undid its part at {clock_text(undone.last_ms)}."
+            elif (step := self._latest(StepKind.POSTPONED, name)) is None:
+                yield f"{name} was called, and has not reported that it has undone its part."
+            else:
                 count = f"{step.times} times until" if step.times > 1 else "at"
                 yield (
                     f"{name} could not carry it out {count} {clock_text(step.last_ms)}: {step.detail}. It tries again."
@@ -229,6 +233,8 @@ class _Explanation:
         running = [(trace, trace.row["running"]) for trace in self._traces if trace.row and trace.row.get("running")]
         if not running:
             yield f"There is no outcome as of term {answer.term}, index {answer.index}, and no answering node runs it."
+            if called := self._called():
+                yield f"Its program has called {', '.join(called)}, and is still running or has ended."
             yield (
                 "If a participant has prepared it, its request for the outcome soon aborts it. To abort it now: "
                 f"raftcoord txn resolve {self._txid}."
@@ -290,7 +296,7 @@ class _Explanation:
         """Report that a node may have taken part and no longer remembers it."""
         row = self._row or {"at_ms": self._txid.ms, "reason": ""}
         kinds = {step.kind for trace in self._traces for step in trace.steps}
-        if StepKind.SUBMITTED in kinds or (StepKind.DECIDED in kinds and not _is_presumed(row)):
+        if kinds & {StepKind.SUBMITTED, StepKind.ASKED} or (StepKind.DECIDED in kinds and not _is_presumed(row)):
             return
         since_ms = max(trace.since_ms for trace in self._traces)
         # The txid has the time of the client's clock, which may be ahead.
@@ -337,6 +343,10 @@ class _Explanation:
             for step in trace.steps:
                 moved = self._moved(trace, step)
                 moment = Moment(moved.first_ms, trace.node, _step_text(moved, self._row), step.kind.value, step.branch)
+                if step.kind is StepKind.ASKED and not self._coordinator():
+                    moment = moment._replace(text=f"{step.branch} is called")
+                if step.kind is StepKind.ACKNOWLEDGED and any(each[3:] == moment[3:] for each in after):
+                    continue  # several nodes have received it
                 if step.kind is StepKind.DECIDED:
                     decided = moment if decided is None or moment.at_ms < decided.at_ms else decided
                 else:
@@ -346,10 +356,17 @@ class _Explanation:
         if decided is not None:
             at_ms = decided.at_ms
             after = [moment._replace(at_ms=max(moment.at_ms, at_ms)) for moment in after]
-            before.append(decided)
+            before += [*self._prepared_databases(at_ms), decided]
         found = [*before, *after, *self._acts()]
         found += self._leaderships(found)
         return sorted(found, key=lambda moment: moment.at_ms)
+
+    def _prepared_databases(self, at_ms: int) -> Iterator[Moment]:
+        """A COMMIT is the only message about them, so their votes get its time."""
+        if self._row is not None and self._row["state"] is State.COMMITTED:
+            for name in self._row["branches"]:
+                if any(name in trace.resources for trace in self._traces):
+                    yield Moment(at_ms, "", f"{name} votes yes: the program has prepared it")
 
     def _acts(self) -> Iterator[Moment]:
         """Actions of operators."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar, get_type_hints
 
 from raftcoord import limits
 from raftcoord._internal.sanitize import is_printable
@@ -98,6 +98,25 @@ def optional(field: WireField) -> WireField:
         lambda value: None if value is None else field.give(value),
         lambda value: None if value is None else field.read(value),
         {"anyOf": [field.schema, {"type": "null"}]},
+    )
+
+
+def rows_of(kind: Any, most: int) -> WireField:
+    """Up to ``most`` rows of the NamedTuple ``kind``, whose fields are annotated like those of a request."""
+    columns = [hint.__metadata__[0] for hint in get_type_hints(kind, include_extras=True).values()]
+    width = len(columns)
+
+    def check(checks: list[Callable[[Any], Any]], value: Any) -> tuple[Any, ...]:
+        is_list = isinstance(value, list | tuple) and len(value) <= most
+        if not is_list or not all(isinstance(row, list | tuple) and len(row) == width for row in value):
+            raise LocalProtocolError(f"{_short(value)}: give at most {most} lists of [{', '.join(kind._fields)}]")
+        return tuple(kind(*(each(item) for each, item in zip(checks, row, strict=True))) for row in value)
+
+    row = {"type": "array", "prefixItems": [each.schema for each in columns], "minItems": width, "maxItems": width}
+    return WireField(
+        functools.partial(check, [each.give for each in columns]),
+        functools.partial(check, [each.read for each in columns]),
+        {"type": "array", "items": row, "maxItems": most},
     )
 
 
@@ -337,6 +356,8 @@ WHO: Final = checked_by(_who, line_of(limits.WHO_LENGTH_MAX))
 WHY: Final = checked_by(_why, line_of(limits.REASON_LENGTH_MAX))
 """An operator's reason."""
 REASON: Final = WireField(_reason, _read_reason, {"type": "string", "maxLength": limits.REASON_LENGTH_MAX})
+ERROR: Final = checked_by(_read_reason, REASON.schema)
+"""The text of an error. A long one is truncated."""
 WHAT: Final = WireField(_what, _read_what, {"type": "string", "minLength": 1, "maxLength": limits.REASON_LENGTH_MAX})
 """What happened to a branch."""
 
@@ -404,6 +425,13 @@ def _count(value: object) -> int:
     raise LocalProtocolError(f"{_short(value)}: give a whole number from 0 to {limits.TIME_MS_MAX}")
 
 
+def _flag(value: object) -> bool:
+    if type(value) is bool:
+        return value
+    raise LocalProtocolError(f"{_short(value)}: give true or false")
+
+
+FLAG: Final = checked_by(_flag, {"type": "boolean"})
 COUNT: Final = checked_by(_count, _whole(0, limits.TIME_MS_MAX))
 """A number of things, or a duration (ms)."""
 TIME_MS: Final = checked_by(_time_ms, _whole(0, limits.TIME_MS_MAX))

@@ -16,7 +16,7 @@ from operator import call
 from typing import Annotated, Any, Final, Generic, NamedTuple, TypeVar, get_type_hints
 
 from raftcoord import limits
-from raftcoord.api import answers, fields
+from raftcoord.api import answers, fields, lookups
 from raftcoord.api.answers import Codec
 from raftcoord.api.locks import (
     FLOW,
@@ -387,6 +387,13 @@ class PostponedOutcome(NamedTuple):
     what: Annotated[str, fields.WHAT]
 
 
+class UndoneBranch(NamedTuple):
+    """Report for the timeline that a branch has carried out an ABORT for which it asked itself."""
+
+    txid: _Txid
+    branch: _Branch
+
+
 class AcknowledgeRequest(NamedTuple):
     """Acknowledge the damage of a branch. ``who``: the name of the operator."""
 
@@ -519,6 +526,16 @@ REPORT_DAMAGE: Final = Operation(
 )
 REPORT: Final = Operation("report", ReportRequest, answers.DONE, _named("report", _CLIENT, _RESOLVER, _PARTICIPANT))
 POSTPONED: Final = Operation("postponed", PostponedOutcome, answers.DONE, _named("postponed", _PARTICIPANT))
+UNDONE: Final = Operation("undone", UndoneBranch, answers.DONE, _named("undone", _PARTICIPANT))
+LOOK_UP: Final = Operation(
+    "look_up", lookups.LookUpRequest, lookups.HOME_ROWS, _named("look_up", _OBSERVER), reads=True
+)
+POLL_LOOK_UPS: Final = Operation(
+    "poll_look_ups", lookups.PollRequest, lookups.TEXTS, _named("poll_look_ups", _CLIENT, _RESOLVER)
+)
+LOOK_UP_RESULT: Final = Operation(
+    "look_up_result", lookups.LookUpResult, answers.DONE, _named("look_up_result", _CLIENT, _RESOLVER)
+)
 ACTS: Final = Operation("acts", AuditLogListing, answers.ACT_ROWS, _named("acts", _OBSERVER), as_map=True, reads=True)
 ACKNOWLEDGE: Final = Operation("acknowledge", AcknowledgeRequest, answers.DAMAGE, _named("acknowledge", _OPERATOR))
 ACKNOWLEDGE_ALL: Final = Operation(
@@ -582,6 +599,10 @@ OPERATIONS: Final[tuple[Operation[Any, Any], ...]] = (
     REPORT_DAMAGE,
     REPORT,
     POSTPONED,
+    UNDONE,
+    LOOK_UP,
+    POLL_LOOK_UPS,
+    LOOK_UP_RESULT,
     ACTS,
     ACKNOWLEDGE,
     ACKNOWLEDGE_ALL,

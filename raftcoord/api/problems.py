@@ -9,17 +9,20 @@ A node has only the reports that it received since it started. So "no resolver h
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Any, Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord.api import fields
 from raftcoord.api.answers import NodeStatus
+from raftcoord.api.overdue import OVERDUE, OverdueWork, WorkKind, described
 from raftcoord.api.times import span_text
 
 _NAMES_SHOWN: Final = 5
 
-_RESOLVER_GONE: Final = "Branches that crashed programs leave prepared there keep their locks."
+_RESOLVER_GONE: Final = (
+    "Branches that crashed programs leave prepared there keep their locks, and overdue work is not reported."
+)
 _NONE_SEEN: Final = (
     "Either none is running, or it is of an earlier release, which does not report; then restart it with this release."
 )
@@ -30,7 +33,7 @@ class ReportRequest(NamedTuple):
 
     ``reporter``: a random id of the process; ``trouble``: why it cannot use the database, or "", and for how long;
     ``prepared``: the number of branches that are prepared there, and the age of the oldest; ``left``: why some of them
-    are not finished.
+    are not finished; ``overdue``: other work there that is overdue.
     """
 
     branch: Annotated[str, fields.BRANCH]
@@ -40,6 +43,7 @@ class ReportRequest(NamedTuple):
     prepared: Annotated[int, fields.COUNT] = 0
     prepared_ms: Annotated[int, fields.COUNT] = 0
     left: Annotated[str, fields.REASON] = ""
+    overdue: Annotated[tuple[OverdueWork, ...], OVERDUE] = ()
 
 
 class ReceivedReport(NamedTuple):
@@ -60,6 +64,20 @@ class ProblemKind(enum.StrEnum):
     UNREACHABLE = "unreachable"
     LEFT_PREPARED = "left_prepared"
     NOT_CONNECTED = "not_connected"
+    OVERDUE_BRANCHES = "overdue_branches"
+    OVERDUE_UNDOS = "overdue_undos"
+    OVERDUE_TASKS = "overdue_tasks"
+    OVERDUE_MESSAGES = "overdue_messages"
+    NOT_CHECKED = "not_checked"
+
+
+WORK_PROBLEMS: Final[Mapping[str, ProblemKind]] = {
+    WorkKind.BRANCHES: ProblemKind.OVERDUE_BRANCHES,
+    WorkKind.UNDOS: ProblemKind.OVERDUE_UNDOS,
+    WorkKind.TASKS: ProblemKind.OVERDUE_TASKS,
+    WorkKind.MESSAGES: ProblemKind.OVERDUE_MESSAGES,
+    WorkKind.UNKNOWN: ProblemKind.NOT_CHECKED,
+}
 
 
 class Problem(NamedTuple):
@@ -73,15 +91,21 @@ class Problem(NamedTuple):
     why: str
     todo: str
     run: str
+    work: OverdueWork | None = None
+
+    @property
+    def txid(self) -> str:
+        """The oldest transaction concerned, or ""."""
+        return self.work.txid if self.work else ""
 
     @property
     def text(self) -> str:
         """The whole problem on one line."""
-        return " ".join(filter(None, self[2:]))
+        return " ".join(filter(None, (self.what, self.why, self.todo, self.run)))
 
     def to_json(self) -> dict[str, Any]:
         """The problem as a dict of JSON values."""
-        return {**self._asdict(), "kind": self.kind.value}
+        return {**self._asdict(), "kind": self.kind.value, "work": self.work and self.work._asdict()}
 
 
 def problems_of(told: Mapping[str, Any]) -> list[Problem]:
@@ -99,6 +123,7 @@ def problems_of(told: Mapping[str, Any]) -> list[Problem]:
         *_of_databases(resources, received),
         *_in_trouble({name: its for name, its in received.items() if name not in resources}),
         *_not_connected(told, answering),
+        *_overdue(received, {name for said in answering for name in said["participants"]}),
     ]
 
 
@@ -185,6 +210,17 @@ def _in_trouble(received: Mapping[str, list[ReceivedReport]]) -> Iterator[Proble
         troubled = [report for report in _live(its) if report.trouble]
         if troubled:
             yield _unreachable("The participant has", f"the database of {name}", troubled[0])._replace(branches=[name])
+
+
+def _overdue(received: Mapping[str, list[ReceivedReport]], connected: Collection[str]) -> Iterator[Problem]:
+    """Several processes may report the same work, so the oldest report counts and they are not added up."""
+    for branch, its in sorted(received.items()):
+        found = [OverdueWork(*row) for report in _live(its) for row in report.overdue if row[0] in WORK_PROBLEMS]
+        if branch in connected:  # a node that has lost this participant reports it as down
+            found = [work for work in found if work.is_served]
+        oldest = {(work.kind, work.name): work for work in sorted(found, key=lambda work: work.age_ms)}
+        for _, work in sorted(oldest.items()):
+            yield Problem(WORK_PROBLEMS[work.kind], [branch], *described(branch, work), work)
 
 
 def _not_connected(told: Mapping[str, Any], answering: Iterable[NodeStatus]) -> Iterator[Problem]:

@@ -189,12 +189,20 @@ def votes_of(row: Row | None, traces: Iterable[Trace]) -> list[BranchVote]:
     from an abort.
     """
     causes = {row["branch"]: row["reason"]} if row and row["branch"] else {}
+    called: dict[str, BranchVote] = {}
     for trace in traces:
+        for step in trace.steps:
+            if step.kind is StepKind.VOTED:
+                called[step.branch] = BranchVote(step.branch, *step.detail.partition(NO_VOTE[-2:])[::2])
+            elif step.kind is StepKind.ASKED:
+                called.setdefault(step.branch, BranchVote(step.branch, "none", ""))
         submitted = next((step for step in trace.steps if step.kind is StepKind.SUBMITTED), None)
         if submitted is not None:
             yes = row["branches"] if row and row["state"] is State.COMMITTED else ()
             return list(_remembered(trace, submitted, yes, causes))
-    return [] if row is None else list(_recorded(row, causes))
+    recorded = {} if row is None else {each.branch: each for each in _recorded(row, causes)}
+    proven = {name: each for name, each in recorded.items() if each.vote != NOT_KNOWN}
+    return list((recorded | called | proven).values())
 
 
 def _remembered(

@@ -7,9 +7,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, TypeVar
 
-from raftcoord.api import fields, operations
+from raftcoord.api import fields, lookups, operations
 from raftcoord.api.answers import ActRow, DamagePage, DamageRow, NodeStatus, Page, ParticipantRow, Row
 from raftcoord.api.explain import Why, explained
+from raftcoord.api.explain_steps import with_steps
 from raftcoord.api.leader import leader_among
 from raftcoord.api.locks import LockRow
 from raftcoord.api.operations import A, Operation, R
@@ -113,6 +114,17 @@ class AsyncAdmin:
         if none does.
         """
         checked = fields.txid(txid)
+        looking = asyncio.ensure_future(self._look_up(str(checked), timeout))
+        try:
+            return with_steps(await self._why_of_nodes(checked, timeout), await looking)
+        finally:
+            looking.cancel()
+            await asyncio.gather(looking, return_exceptions=True)
+
+    async def _look_up(self, text: str, timeout: float = 2.0) -> lookups.HomeRows:
+        return lookups.merged((await self.ask_each(operations.LOOK_UP, text, timeout=timeout)).values())
+
+    async def _why_of_nodes(self, checked: TxId, timeout: float) -> Why:
         replies = await self.ask_each(operations.TRACE, checked, timeout=timeout)
         traces = [each for each in replies.values() if isinstance(each, Trace)]
         if not traces:

@@ -35,7 +35,7 @@ from raftcoord.node.transactions import Transactions, checked_vote, connect_wait
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError
 from raftcoord.telemetry import events
-from raftcoord.types import State, TxId, TxnStatus, Verdict, Vote
+from raftcoord.types import State, TxId, TxnStatus, Verdict, Vote, VoteKind
 
 
 class ParticipantCalls:
@@ -107,6 +107,8 @@ class ParticipantCalls:
             pending.end(error)
 
     def _voted(self, pending: _OpenCall, vote: Vote | VoteUnknown) -> None:
+        if isinstance(vote, VoteUnknown) or vote.kind is VoteKind.YES:
+            self._handlers.reports.note_call(pending.request.participant, pending.request.txid)
         if self.is_stopping and isinstance(vote, VoteUnknown):
             pending.end(RpcError(codes.NOT_KNOWN, "the node stopped before the participant had voted"))
         else:
@@ -172,19 +174,19 @@ class ParticipantCalls:
 class _OpenCall:
     """One open call. It ends when the participant votes or its time is over."""
 
-    __slots__ = ("_answer", "_events", "_request", "_timer", "_timers")
+    __slots__ = ("_answer", "_events", "_timer", "_timers", "request")
 
     def __init__(
         self, request: CallRequest, until: float, timers: TimerQueue, observers: events.Observers, answer: OnAnswer
     ) -> None:
-        self._request = request
+        self.request = request
         self._timers = timers
         self._events = observers
         self._answer: OnAnswer | None = answer
         self._timer = timers.at(until, self._is_late)
 
     def voted(self, vote: Vote | VoteUnknown) -> None:
-        txid, name, *_ = self._request
+        txid, name, *_ = self.request
         vote = checked_vote(name, vote, needs_result=True)
         if self._events.transactions_wanted:
             self._events.tell(events.Voted(txid, name, vote.why if isinstance(vote, VoteUnknown) else vote))
@@ -194,7 +196,7 @@ class _OpenCall:
             self.end(vote)
 
     def _is_late(self) -> None:
-        txid, name, _, _, timeout_ms = self._request
+        txid, name, _, _, timeout_ms = self.request
         self.end(VoteMissing(txid, too_late(name, timeout_ms), AbortCause.NO_ANSWER))
 
     def end(self, result: Vote | RaftcoordError) -> None:

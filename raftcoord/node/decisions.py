@@ -19,6 +19,7 @@ from raftcoord import limits
 from raftcoord._internal.abort_reasons import LOST_REASON
 from raftcoord._internal.env import Env
 from raftcoord.api import fields, operations
+from raftcoord.api.times import Durations
 from raftcoord.core import outcome_queries
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decision import Decision
@@ -42,7 +43,7 @@ from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.sessions import Sessions
 from raftcoord.node.transactions import abort_event
 from raftcoord.rpc import frames
-from raftcoord.telemetry.events import Decided
+from raftcoord.telemetry.events import BlockDecided, Decided
 from raftcoord.types import VERDICTS, State, TxId, TxnStatus, Verdict, first_txid_of, txids_of
 
 _TIMEOUTS_DIFFER_MAX: Final = 0.05
@@ -64,6 +65,7 @@ class DecideHandler:
         delivery: Delivery,
         pauses: CommitPauses,
         handlers: RequestHandlers,
+        durations: Durations,
         env: Env,
     ) -> None:
         self._loop = asyncio.get_running_loop()
@@ -73,6 +75,7 @@ class DecideHandler:
         self._delivery = delivery
         self._pauses = pauses
         self._handlers = handlers
+        self._durations = durations
         self._env = env
 
     # -- many requests --------------------------------------------------------------------------------------------
@@ -104,7 +107,7 @@ class DecideHandler:
             for request, command, result in zip(requests, commands, results, strict=True):
                 if result.first:
                     alike[result.state].append(request[1])
-                    self._tell_participants(result.decision)
+                    self._recorded(result.decision)
                 else:
                     answer(request[1], self._answer_to(command.txid, command.verdict, command.branches, result))
             for state, ids in alike.items():
@@ -164,7 +167,7 @@ class DecideHandler:
             answer(self._answer_to(txid, verdict, branches, result))
             if type(result) is DecideResult:
                 if result.first:
-                    self._tell_participants(result.decision)
+                    self._recorded(result.decision)
                 if self._events.decisions_wanted:
                     self._events.tell(Decided(txid, result.state, result.first))
                 if self._events.transactions_wanted and (abort := abort_event(result)):
@@ -197,10 +200,15 @@ class DecideHandler:
             return outcome_queries.txid_used_error(txid, decision)
         return outcome_queries.status_of_decision(decision)
 
-    def _tell_participants(self, decision: Decision | None) -> None:
-        """Deliver the outcome to participants connected here. The leader delivers it to the others a little later."""
-        if decision is None:
+    def _recorded(self, decision: Decision | None) -> None:
+        """Count the block, and deliver its outcome to participants connected here. The leader reaches the others."""
+        if decision is None or not (decision.branches or decision.cause):
             return
+        # The txid has the time at which the block began, by the program's clock.
+        took_s = max(0, self._env.wall_ms() - decision.txid.ms) / 1000
+        self._durations.add(took_s)
+        if self._events.transactions_wanted:
+            self._events.tell(BlockDecided(decision.txid, decision.state, took_s))
         for branch in decision.outstanding:
             if self._sessions.is_connected(branch):
                 self._delivery.deliver(decision.txid, decision.verdict, branch)

@@ -40,12 +40,13 @@ from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.node.heartbeats import Heartbeats
 from raftcoord.node.listings import StoredDecisions
 from raftcoord.node.replication import ReplicatedLedger, run_query
-from raftcoord.node.sessions import Reports, Sessions
+from raftcoord.node.reports import PARTICIPANTS_SHOWN, Reports
+from raftcoord.node.sessions import Sessions
 from raftcoord.node.traces import RememberedTrace, Traces
 from raftcoord.node.transactions import RequestedLocks, Submission, Transactions
 from raftcoord.telemetry.events import Postponed, Received, Refused
 from raftcoord.tls.principals import Principal, Role
-from raftcoord.types import NodeName, TxId, TxnStatus, Verdict
+from raftcoord.types import NodeName, State, TxId, TxnStatus, Verdict
 
 log: Final = logging.getLogger("raftcoord.node")
 
@@ -294,6 +295,11 @@ class RequestHandlers:
                 self._events.tell(Postponed(txid, branch, sanitize(what)))
         answer(None)
 
+    def report_undone(self, request: operations.UndoneBranch, caller: Caller, answer: OnAnswer) -> None:
+        callers.check_own(caller, request.branch)
+        self._traces.note_undone(*request)
+        answer(None)
+
     def acknowledge(self, request: operations.AcknowledgeRequest, caller: Caller, answer: OnAnswer) -> None:
         self._ask(repairs.acknowledge(self._replica, *request, self._env.wall_ms()), answer)
 
@@ -379,6 +385,8 @@ class RequestHandlers:
     def describe(self, request: operations.EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
         replica = self._replica
         ledger = replica.ledger
+        absent = self._admission.absent()
+        of_absent = self.reports.of_absent(absent, lambda txid: ledger.state(txid) is State.UNDECIDED)
         status: NodeStatus = {
             "node": self._node,
             "cluster": ledger.cluster,
@@ -395,9 +403,9 @@ class RequestHandlers:
             "cluster_version": ledger.version,
             "newest_version": NEWEST,
             "participants": self._sessions.names(),
-            "absent": self._admission.absent(),
+            "absent": absent,
             "resources": sorted(self._sessions.resources),
-            "reports": self.reports.shown(),
+            "reports": [*self.reports.shown(), *islice(of_absent, PARTICIPANTS_SHOWN)],
             "running": len(self._transactions.running),
             "durations": list(self._transactions.durations.counts),
             "peers": replica.peers_status(),

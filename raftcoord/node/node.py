@@ -28,6 +28,7 @@ from raftcoord.node.leader_hints import LeaderHints
 from raftcoord.node.listings import StoredDecisions
 from raftcoord.node.lock_queue import LockQueue
 from raftcoord.node.locks import LeaseExpiry, LockHandlers
+from raftcoord.node.lookups import LookUps
 from raftcoord.node.port_rpc import ClientPort
 from raftcoord.node.recovery import Recovery
 from raftcoord.node.replication import ReplicatedLedger
@@ -110,12 +111,15 @@ class Node:
         )
         tracing.observe(self.events, self.config.name)
         self._watchers = watchers = OutcomeWatchers(self.consensus, self.handlers, self._timers, bounds)
-        decisions = DecideHandler(self.consensus, self.sessions, self.delivery, self._pauses, self.handlers, env)
+        decisions = DecideHandler(
+            self.consensus, self.sessions, self.delivery, self._pauses, self.handlers, self.transactions.durations, env
+        )
         self._calls = ParticipantCalls(
             self.consensus, self.sessions, self.transactions, self.handlers, self._timers, env
         )
         locks = LockHandlers(self.consensus, queue, self._timers, env, bounds)
-        add_routes(self.handlers, self._pauses, watchers, decisions, self._calls, locks)
+        look_ups = LookUps(self._timers, self.sessions.resources)
+        add_routes(self.handlers, self._pauses, watchers, decisions, self._calls, locks, look_ups)
         LeaseExpiry(self.consensus, self._timers, env, bounds).start()
         leader_hints = LeaderHints(self.consensus, self._timers, env, bounds)
         tenants = FairQueue(self._timers, bounds, lambda: len(watchers) + len(queue))

@@ -8,6 +8,7 @@ from raftcoord.node.commit_pauses import CommitPauses
 from raftcoord.node.decisions import DecideHandler
 from raftcoord.node.handlers import RequestHandlers
 from raftcoord.node.locks import LockHandlers
+from raftcoord.node.lookups import LookUps
 from raftcoord.node.watches import OutcomeWatchers
 
 
@@ -18,6 +19,7 @@ def add_routes(
     decisions: DecideHandler,
     calls: ParticipantCalls,
     locks: LockHandlers,
+    look_ups: LookUps,
 ) -> None:
     """Register a handler for every operation in ``handlers``."""
     add = handlers.add
@@ -40,6 +42,7 @@ def add_routes(
     add(operations.REPORT_DAMAGE, handlers.report_damage)
     add(operations.REPORT, handlers.reports.take)
     add(operations.POSTPONED, handlers.report_postponed)
+    add(operations.UNDONE, handlers.report_undone)
     add(operations.ACTS, handlers.list_audit_log)
     add(operations.ACKNOWLEDGE, handlers.acknowledge)
     add(operations.ACKNOWLEDGE_ALL, handlers.acknowledge_all)
@@ -61,6 +64,10 @@ def add_routes(
     add(operations.CALL, calls.call)
     add(operations.TAKE_BACK, calls.take_back)
     add(operations.FINISH, calls.finish)
+
+    add(operations.LOOK_UP, look_ups.look_up)
+    add(operations.POLL_LOOK_UPS, look_ups.poll)
+    add(operations.LOOK_UP_RESULT, look_ups.take_result)
 
     add(operations.LOCK, locks.lock)
     add(operations.UNLOCK, locks.unlock)

@@ -1,4 +1,4 @@
-"""The participants that are connected to a node, and the latest reports of participants and resolvers.
+"""The participants that are connected to a node.
 
 Several instances can serve one participant name if they share its state. ``Sessions.pick`` returns the one with the
 fewest open requests. A participant cannot have the name of a resource in cluster.yaml, because the resolver finishes
@@ -10,13 +10,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from raftcoord import limits
 from raftcoord._internal.sanitize import RateLimitedLogger
-from raftcoord.api.problems import ReceivedReport, ReportRequest
 from raftcoord.errors import AbortCause, LocalProtocolError, Overloaded
-from raftcoord.node.callers import Caller, OnAnswer, check_own
 from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.types import Payload, TxId, Verdict, Vote
 
@@ -210,50 +208,3 @@ class Sessions:
     def names(self) -> list[str]:
         """The names of the participants connected here, sorted."""
         return sorted(self._by_name)
-
-
-REPORTERS_MAX: Final = 4
-"""How many resolvers of a database, or instances of a participant, can have a report here."""
-
-PARTICIPANTS_SHOWN: Final = 20
-
-
-class Reports:
-    """The latest reports of resolvers and participants, in memory. api/problems.py evaluates them.
-
-    Reports are kept only for a database in cluster.yaml or a connected participant, and at most REPORTERS_MAX for each.
-    So a client can neither fill the memory nor displace the reports of others. ``time``: seconds, monotonic.
-    """
-
-    def __init__(self, sessions: Sessions, time: Callable[[], float]) -> None:
-        self._sessions = sessions
-        self._time = time
-        self._of: dict[str, dict[str, tuple[float, ReportRequest]]] = {}
-
-    def take(self, request: ReportRequest, caller: Caller, answer: OnAnswer) -> None:
-        """Store a report, which replaces the last one of its reporter. Reports of silent reporters are dropped."""
-        check_own(caller, request.branch)
-        now = self._time()
-        self._of = {name: its for name, its in self._of.items() if self._is_here(name)}
-        if self._is_here(request.branch):
-            silent_at = now - limits.REPORT_SILENT_MS / 1000
-            reports = self._of.get(request.branch, {})
-            kept = [(key, each) for key, each in reports.items() if key != request.reporter and each[0] > silent_at]
-            self._of[request.branch] = {**dict(kept[1 - REPORTERS_MAX :]), request.reporter: (now, request)}
-        answer(None)
-
-    def shown(self) -> list[dict[str, Any]]:
-        """The reports on databases, and those of connected participants that are in trouble."""
-        now = self._time()
-        databases: list[dict[str, Any]] = []
-        participants: list[dict[str, Any]] = []
-        for name in filter(self._is_here, self._of):
-            rows = [ReceivedReport(report, int((now - at) * 1000)).write() for at, report in self._of[name].values()]
-            if self._sessions.is_resource(name):
-                databases += rows
-            else:
-                participants += [row for row in rows if row["trouble"]]
-        return [*databases, *participants[:PARTICIPANTS_SHOWN]]
-
-    def _is_here(self, name: str) -> bool:
-        return self._sessions.is_resource(name) or self._sessions.is_connected(name)

@@ -61,8 +61,8 @@ _SHOWN: Final[dict[type, tuple[StepKind, Callable[[Any], str]]]] = {
 }
 """The events that are kept, and the text for each."""
 
-_FIRST: Final = (_Submitted, events.Delivering, events.Postponed)
-"""The events that can begin a history: a submit, a delivery by the leader, or a branch that postpones its outcome."""
+_FIRST: Final = (_Submitted, events.Asking, events.Delivering, events.Postponed)
+"""The events that can begin a history: a submit, a call, a delivery by the leader, or a postponed outcome."""
 
 
 _Seen = tuple[Any, int, int, int]
@@ -117,6 +117,10 @@ class Traces:
             then(here)
         else:
             self._past.find(txid, lambda found: then(found.and_then(here) if found else here))
+
+    def note_undone(self, txid: TxId, branch: str) -> None:
+        """The branch has carried out an ABORT that no node has delivered."""
+        self._observe(events.Acknowledged(txid, branch))
 
     def _steps(self, txid: TxId) -> list[TraceStep]:
         steps = []

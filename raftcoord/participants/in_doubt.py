@@ -16,6 +16,7 @@ living program, so the search starts again if that node is lost.
 from __future__ import annotations
 
 import heapq
+import math
 import random
 from collections import deque
 from dataclasses import dataclass
@@ -63,6 +64,8 @@ class _InDoubtBranch:
     asked: int = 0
     open: bool = False
     runs: bool = False
+    failed_at: float = math.inf
+    last_error: str = ""
 
     @property
     def may_run_anywhere(self) -> bool:
@@ -122,6 +125,20 @@ class InDoubtBranches:
         doubt = self._doubts.get(txid)
         if doubt is not None and doubt.coordinator is node and doubt.runs:
             doubt.runs, doubt.resolve_at = False, now
+
+    def failed(self, txid: TxId, error: str, now: float) -> None:
+        """Record why the branch cannot be finished."""
+        if (doubt := self._doubts.get(txid)) is not None:
+            doubt.failed_at, doubt.last_error = min(doubt.failed_at, now), error
+
+    def overdue(self, now: float) -> dict[TxId, str]:
+        """The last error of each branch whose deadline or first failure was limits.OVERDUE_MS ago."""
+        before = now - limits.OVERDUE_MS / 1000
+        return {
+            txid: each.last_error
+            for txid, each in self._doubts.items()
+            if min(each.resolve_at, each.failed_at) <= before
+        }
 
     def drop(self, txid: TxId) -> None:
         """The branch has ended."""

@@ -29,12 +29,15 @@ from raftcoord.api.operations import (
     REPORT,
     RESOLVE_BRANCH,
     STATUS_OF_BRANCH,
+    UNDONE,
     BranchRequest,
     Operation,
     PostponedOutcome,
     R,
     ResolveBranchRequest,
+    UndoneBranch,
 )
+from raftcoord.api.overdue import OverdueWork, WorkKind
 from raftcoord.api.problems import ReportRequest
 from raftcoord.config import Address
 from raftcoord.errors import LocalProtocolError, Overloaded, StorageError
@@ -88,6 +91,7 @@ RESOLVE_TIMEOUT_MS: Final = 3_000
 """How long a node has to resolve a transaction (ms)."""
 
 _DUE_S_MAX: Final = 1.0
+_REPORT_S: Final = limits.REPORT_EVERY_MS / 1000
 
 
 class Worker:
@@ -145,6 +149,8 @@ class Worker:
         self.tally.nodes = lambda: sum(link.conn is not None for link in self._links)
         self._log_postponed = RateLimitedLogger(_log, lambda: asyncio.get_running_loop().time())
         self._troubled_at: float | None = None
+        self._has_reported = False
+        """The last report had a problem."""
         self._due = False
         self._sweep_due = False
         self._sweeping: asyncio.Task[None] | None = None
@@ -387,7 +393,10 @@ class Worker:
                 if txid in self._doubts:
                     tally.outcomes[Verdict.COMMIT if isinstance(request, Commit) else Verdict.ABORT] += 1
                 self._doubts.drop(txid)
+                if conn is None and isinstance(request, Abort):
+                    self._send_to_all(UNDONE, UndoneBranch(txid, self._name))
             case _, error:
+                self._doubts.failed(txid, str(error), asyncio.get_running_loop().time())
                 tally.retries += 1
                 tally.failed("outcome postponed")
                 self._log_postponed.warning(
@@ -423,10 +432,24 @@ class Worker:
             why = sanitize(self._state_trouble(), limits.REASON_LENGTH_MAX)
             prepared = len(self._doubts.txids())
             report = report._replace(trouble=why, trouble_ms=int((now - self._troubled_at) * 1000), prepared=prepared)
-            self._set_timer("report", now + limits.REPORT_EVERY_MS / 1000, self._report)
+        if late := self._doubts.overdue(now):
+            oldest, error = min(late), sanitize(next(filter(None, late.values()), ""), limits.REASON_LENGTH_MAX)
+            age_ms = max(0, self._env.wall_ms() - oldest.ms)
+            work = OverdueWork(WorkKind.BRANCHES, "", len(late), age_ms, True, error, str(oldest))
+            report = report._replace(overdue=(work,))
+        has_problem = bool(late) or self._troubled_at is not None
+        if has_problem or self._has_reported:
+            self._send_to_all(REPORT, report)
+        self._has_reported = has_problem
+        if has_problem or self._doubts:
+            self._set_timer("report", now + _REPORT_S, self._report)
+
+    def _send_to_all(self, operation: Operation[R, None], request: R) -> None:
+        """Failures are ignored, because only operators need these requests."""
         for link in self._links:
             if link.conn is not None:
-                link.conn.call(REPORT.methods[Role.PARTICIPANT], REPORT.encode(report), lambda *_: None)
+                with suppress(Overloaded):
+                    link.conn.call(operation.methods[Role.PARTICIPANT], operation.encode(request), lambda *_: None)
 
     # -- branches in doubt ----------------------------------------------------------------------------------------
 
@@ -461,6 +484,8 @@ class Worker:
         self._wake.set()
 
     def _plan_queries(self) -> None:
+        if self._doubts and "report" not in self._timers:
+            self._set_timer("report", asyncio.get_running_loop().time() + _REPORT_S, self._report)
         at = self._doubts.next_at()
         if at is not None and any(link.conn for link in self._links):
             self._set_timer("queries", at, self._send_queries)
@@ -498,6 +523,7 @@ class Worker:
             return
         state = None if status is None else status.state
         if is_left := status is not None and state is State.FORGOTTEN:  # a person must record the outcome
+            self._doubts.failed(txid, status.reason, asyncio.get_running_loop().time())
             self._log_postponed.warning(
                 "participant %s: transaction %s stays prepared: %s", self._label, str(txid), status.reason
             )

@@ -89,7 +89,7 @@ class Resource:
         """Numbers for metrics."""
         self.sweeping = threading.Lock()
         """``run`` holds it during each sweep, so another thread can take it to pause the sweeps."""
-        self._config = config
+        self.config = config
         self._url = config.url()
         self._database = config.database()
         self._resources = resources
@@ -163,7 +163,7 @@ class Resource:
         except RaftcoordError as error:
             self._set_trouble(_Trouble.NODES, str(error))
         except Exception:
-            shown = self._config.scrub(traceback.format_exc())
+            shown = self.config.scrub(traceback.format_exc())
             log.error("%s: a bug in raftcoord or in the driver; reconnecting\n%s", self.label, shown)
             self._disconnect(_Trouble.BUG, "see above")
         else:
@@ -181,7 +181,7 @@ class Resource:
             return None
         latest = latest or SweepReport()
         trouble_ms = int((self._now() - self._trouble_since) * 1000) if trouble else 0
-        left = self._config.scrub("; ".join(by_reason(latest.left)))
+        left = self.config.scrub("; ".join(by_reason(latest.left)))
         trouble, left = (text[: limits.REASON_LENGTH_MAX] for text in (trouble, left))
         return ReportRequest(
             self.name, reporter, trouble, trouble_ms, len(latest.prepared), int(latest.oldest_s * 1000), left
@@ -264,7 +264,7 @@ class Resource:
         return FinishedSpan(since_ms, min(before_ms, wall_ms - self._bounds.retention_ms_min))
 
     def _warn(self, what: str, error: SqlError) -> None:
-        log.warning("%s: %s: %s", self.label, what, self._config.scrub(self._database.explained(error)))
+        log.warning("%s: %s: %s", self.label, what, self.config.scrub(self._database.explained(error)))
 
     # -- state ----------------------------------------------------------------------------------------------------
 
@@ -277,7 +277,7 @@ class Resource:
         self.tally.failed(kind.name.lower())
         if not self.trouble:
             self._trouble_since = self._now()
-        self.trouble = self._config.scrub(f"{kind.value}: {why}")
+        self.trouble = self.config.scrub(f"{kind.value}: {why}")
         if kind != self._trouble_kind:
             log.warning("%s (%s): %s; trying again", self.label, self.where, self.trouble)
         self._trouble_kind = kind
@@ -297,5 +297,5 @@ class Resource:
         if text := report.text():
             log.info("%s: %s", self.label, text)
         for line in by_reason(left for left in report.left if left not in self._logged):
-            log.warning("%s: left alone: %s", self.label, self._config.scrub(line))
+            log.warning("%s: left alone: %s", self.label, self.config.scrub(line))
         self._logged = dict.fromkeys([*report.left, *self._logged][: max(len(report.left), limits.ROWS_MAX)], True)

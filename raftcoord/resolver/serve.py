@@ -1,4 +1,4 @@
-"""The resolver's process: for each resource one thread that sweeps it, and one that reports its state to the nodes.
+"""The resolver's process: for each resource, threads that sweep it, look for overdue work, and report to the nodes.
 
 A resource that hangs does not delay the others, and the process keeps running while databases or nodes cannot be
 reached. It can resolve the resources of several clusters. Each cluster has its own clients, so one that is down does
@@ -18,11 +18,13 @@ from typing import Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord.api import operations
+from raftcoord.api.overdue import OverdueWork
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Address, Config, load_clusters
-from raftcoord.errors import ConfigError, RaftcoordError
+from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
 from raftcoord.limits import ResolverBounds
 from raftcoord.processes import daemon
+from raftcoord.resolver.owed_work import OwedWork
 from raftcoord.resolver.resource import Resource
 from raftcoord.resolver.sweep import SweepReport
 from raftcoord.tls.keyring import credentials_of
@@ -66,10 +68,11 @@ def resolving(
     *,
     safety_s: float | None = None,
     metrics: Address | None = None,
+    checks_work: bool = True,
 ) -> Iterator[list[Resource]]:
     """Resolve all resources of ``config`` in background threads, until the block ends or ``stop`` is set.
 
-    Arguments as in ``serve``.
+    ``checks_work``: also report overdue undos, tasks and messages. The other arguments are those of ``serve``.
     """
     with ExitStack() as stack:
         resources = _resources(load_clusters(config), stack, safety_s)
@@ -82,7 +85,12 @@ def resolving(
             for resource, _ in resources
         ]
         # Reports have their own threads, because a sweep blocks while its database does not answer.
-        reporting = [threading.Thread(target=_keep_reporting, args=(*each, stop), daemon=True) for each in resources]
+        reporting = []
+        for resource, client in resources:
+            owed = OwedWork(resource.config, client)
+            reporting.append(threading.Thread(target=_keep_reporting, args=(resource, client, owed, stop), daemon=True))
+            if checks_work:
+                reporting.append(threading.Thread(target=owed.run, args=(stop,), daemon=True))
         for thread in (*sweeping, *reporting):
             thread.start()
         try:
@@ -178,19 +186,24 @@ def _safety_s(given: float | None) -> float:
     return limits.RESOLVER_SAFETY_MS / 1000 if given is None else given
 
 
-def _keep_reporting(resource: Resource, client: Client, stop: threading.Event) -> None:
+def _keep_reporting(resource: Resource, client: Client, owed: OwedWork, stop: threading.Event) -> None:
     reporter = secrets.token_hex(16)
     while not stop.is_set():
-        _report(resource, client, reporter)
+        _report(resource, client, reporter, owed.overdue)
         stop.wait(limits.REPORT_EVERY_MS / 1000)
 
 
-def _report(resource: Resource, client: Client, reporter: str) -> None:
+def _report(resource: Resource, client: Client, reporter: str, overdue: tuple[OverdueWork, ...] = ()) -> None:
     """Send the resource's state to every node, so that operators see it whichever node they ask.
 
     Failures are ignored.
     """
     found = resource.report(reporter)
-    if found is not None:
-        with suppress(RaftcoordError):
-            client.ask_each(operations.REPORT, *found)
+    if found is None:
+        return
+    full = found if found.trouble else found._replace(overdue=overdue)
+    with suppress(RaftcoordError):
+        answers = client.ask_each(operations.REPORT, *full)
+        if full.overdue and any(isinstance(each, LocalProtocolError) for each in answers.values()):
+            # Nodes of release 0.2 refuse the longer report. Another id keeps it from being replaced at the others.
+            client.ask_each(operations.REPORT, *found._replace(reporter=reporter[::-1]))

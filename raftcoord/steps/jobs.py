@@ -23,7 +23,10 @@ from raftcoord.steps.tables import FINISHED, UNFINISHED, JobState, RequestId, Ta
 
 _T = TypeVar("_T")
 
-_COLUMNS: Final = "id, request_key, scope, name, arguments, state, owner, txid, at_ms, due_ms, failures, last_error"
+_COLUMNS: Final = (
+    "id, request_key, scope, name, arguments, state, owner, txid, at_ms, due_ms, failures, last_error, changed_ms"
+)
+_WITHOUT_VALUES: Final = _COLUMNS.replace("arguments", "NULL")
 _STEP_COLUMNS: Final = f"{_COLUMNS}, number, digest, result, settled_ms"
 
 
@@ -46,6 +49,8 @@ class Job(NamedTuple):
     due_ms: int
     failures: int
     last_error: str | None
+    changed_ms: int = 0
+    """When it last failed or was finished."""
     number: int = 0
     digest: str = ""
     result: str | None = None
@@ -76,8 +81,10 @@ class Jobs:
     def _run(self, protocol: Callable[..., Steps[_T]], *args: Any, **kwargs: Any) -> _T:
         return self._pool.run(lambda session: session.run(protocol(*args, **kwargs)))
 
-    def select(self, condition: str) -> list[Job]:
-        rows: list[Any] = self._run(self.table.select, _STEP_COLUMNS if self._is_step else _COLUMNS, condition)
+    def select(self, condition: str, *, has_values: bool = True) -> list[Job]:
+        """``has_values``: False omits the arguments and the fields that only steps have."""
+        columns = _STEP_COLUMNS if self._is_step else _COLUMNS
+        rows: list[Any] = self._run(self.table.select, columns if has_values else _WITHOUT_VALUES, condition)
         return [Job(*row)._replace(state=JobState(row[5])) for row in rows]
 
     def update(self, condition: str, *expressions: str, **columns: Value) -> int:
@@ -123,7 +130,14 @@ class Jobs:
         pause_ms = backoff(job.failures, limits.JOB_RETRY_MS_MIN, limits.JOB_RETRY_MS_MAX)
         due_ms = wall_ms() + round(pause_ms * random.uniform(0.5, 1.0))
         leased = f"{self.table.where(id=job.id, owner=job.owner)} AND {self._unfinished}"
-        self.update(leased, owner="", due_ms=due_ms, failures=job.failures + 1, last_error=error_text(error))
+        self.update(
+            leased,
+            owner="",
+            due_ms=due_ms,
+            failures=job.failures + 1,
+            last_error=error_text(error),
+            changed_ms=wall_ms(),
+        )
         return due_ms
 
     def finish(self, ids: Collection[str], state: JobState, only: str = "", **columns: Value) -> int:
@@ -131,7 +145,13 @@ class Jobs:
         columns |= {"result": None} if self._is_step else {}
         condition = f"{self.table.where(id=ids)} AND {only or self._unfinished}"
         return self.update(
-            condition, state=state, owner="", arguments=None, due_ms=wall_ms() + self._kept_ms, **columns
+            condition,
+            state=state,
+            owner="",
+            arguments=None,
+            due_ms=wall_ms() + self._kept_ms,
+            changed_ms=wall_ms(),
+            **columns,
         )
 
     def delete_expired(self) -> bool:

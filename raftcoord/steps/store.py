@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
@@ -20,6 +20,7 @@ from raftcoord.steps import tables
 from raftcoord.steps.jobs import Jobs, delete_due, error_text
 from raftcoord.steps.pool import SessionPool
 from raftcoord.steps.tables import UNDO, JobState, RequestId, Table, Value, is_locked
+from raftcoord.types import TxId
 
 _T = TypeVar("_T")
 
@@ -127,6 +128,27 @@ class Store:
     def keys(self, **columns: Value) -> list[StoredKey]:
         rows: list[Any] = self._in_home(self._keys.select, ", ".join(StoredKey._fields), self._keys.where(**columns))
         return [StoredKey(*row) for row in rows]
+
+    def requests_of(self, txid: TxId) -> set[RequestId]:
+        """The request that this transaction belongs to, if it has left a row.
+
+        Only rc_attempts has an index on the txid. In the other tables, its time narrows the search to a range.
+        """
+        first_ms, last_ms = max(0, txid.ms - limits.TIMEOUT_MS_MAX), txid.ms + limits.TIMEOUT_MS_MAX
+        same, columns = self._keys.where(txid=str(txid)), "request_key, scope"
+        ids = f"id BETWEEN '{first_ms:012x}' AND '{last_ms:012x}' AND {same} LIMIT 1"
+        rows = self._in_journal(self._attempts.select, columns, same)
+        for (kept_ms,) in self._in_home(self._keys.select, "due_ms - at_ms", "1 = 1 ORDER BY due_ms DESC LIMIT 1"):
+            due = f"due_ms BETWEEN {first_ms} + {kept_ms} AND {last_ms} + {kept_ms} AND {same}"
+            rows = rows or self._in_home(self._keys.select, columns, due)
+        rows = rows or self._in_journal(self.steps.table.select, columns, ids)
+        rows = rows or self._in_home(self.tasks.table.select, columns, ids)
+        return {RequestId(str(key), str(scope)) for key, scope in rows}
+
+    def committed_steps(self, ids: Collection[str]) -> set[str]:
+        """Those of these open steps whose commit a worker has not noted yet."""
+        claims = self._in_home(self._claims.select, "id, owner", self._claims.where(id=ids)) if ids else []
+        return {str(step_id) for step_id, owner in claims if owner != UNDO}
 
     def key(self, request: RequestId) -> StoredKey | None:
         """The committed row of the request, unless it has expired."""

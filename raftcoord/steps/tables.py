@@ -117,7 +117,8 @@ class _Columns:
         self.job = (
             f"id {self.id} PRIMARY KEY, {self.request}, name {exact(limits.FUNCTION_NAME_LENGTH_MAX)}, "
             f"arguments {self.text}, state {exact(16)}, owner {self.word}, txid {self.id}, at_ms BIGINT NOT NULL, "
-            f"due_ms BIGINT NOT NULL, failures INTEGER NOT NULL, last_error {self.text}"
+            f"due_ms BIGINT NOT NULL, failures INTEGER NOT NULL, last_error {self.text}, "
+            "changed_ms BIGINT NOT NULL DEFAULT 0"
         )
         self.job_indexes = "UNIQUE (state, due_ms, id), UNIQUE (request_key, scope, id)"
 

@@ -79,6 +79,14 @@ class Decided(NamedTuple):
     cause: AbortCause | None = None
 
 
+class BlockDecided(NamedTuple):
+    """This node has recorded the outcome of a program's transaction, ``seconds`` after the time in its txid."""
+
+    txid: TxId
+    state: State
+    seconds: float
+
+
 class AbortReported(NamedTuple):
     """This node has reported an abort to the program that submitted or decided the transaction.
 

@@ -370,5 +370,5 @@ def _resolver(config: Config) -> Iterator[list[Resource]]:
         with setup.connected(each) as session, suppress(SqlError):  # the user may lack the right, and need no outbox
             ensure_tables(session)
             ensure_inbox(session)
-    with serve.resolving(config, threading.Event()) as resources:
+    with serve.resolving(config, threading.Event(), checks_work=False) as resources:
         yield resources

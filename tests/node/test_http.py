@@ -337,7 +337,7 @@ async def test_waiting_transactions_are_explained_by_branch_and_searchable() -> 
         found = (await world.http.get("/v1/search", params={"text": "B1"})).json()
         assert [row["txid"] for row in found["rows"]] == [str(decided[1])]
         assert (found["looked"], found["all"]) == (3, True)
-        assert (await world.http.get("/v1/search", params={"text": "x" * 101})).status_code == 400
+        assert (await world.http.get("/v1/search", params={"text": "x" * 256})).status_code == 400
 
 
 async def test_the_dashboard_loads_from_this_node_alone() -> None:

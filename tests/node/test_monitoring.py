@@ -21,6 +21,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftcoord.telemetry.counters import BranchTally
 from raftcoord.telemetry.metrics import BranchMetrics
+from raftcoord.types import TxId
 from tests.node.http_port import served_over_http
 from tests.node.world import Bank, new_txid
 
@@ -120,6 +121,7 @@ FIRING = {
     "RaftcoordParticipantAlone": 'raftcoord_connected_nodes{branch="a"} 0',
     "RaftcoordResourceUnreachable": 'raftcoord_resource_reachable{branch="a"} 0',
     "RaftcoordBranchProblem": 'raftcoord_branch_problem{branch="a",problem="no_resolver"} 1',
+    "RaftcoordOverdueWork": 'raftcoord_overdue_oldest_age_seconds{branch="a",work="undos"} 11',
     "RaftcoordLeftAlone": 'raftcoord_left_alone_branches{branch="a"} 1',
 }
 """What makes each alert go off, and no other: samples, one a minute; 0+1x20 grows by one, 20 times."""
@@ -170,3 +172,15 @@ def test_the_dashboard_has_a_place_for_every_panel() -> None:
         assert place["x"] + place["w"] <= 24
         taken |= cells
     assert len({panel["id"] for panel in panels}) == len(panels)
+
+
+@pytest.mark.usefixtures("_disk")
+async def test_a_block_is_counted_once_in_the_latency() -> None:
+    async with served_over_http() as world:
+        txid = str(TxId.new(new_txid().ms - 6000, bytes(10)))
+        for _ in range(2):
+            await world.post("decide", txid=txid, verdict="COMMIT", branches=["a", "b"])
+        text = (await world.http.get("/metrics")).text
+        assert sum((await world.http.get("/v1/node")).json()["durations"]) == 1
+    assert 'raftcoord_transaction_seconds_bucket{le="5.0",outcome="COMMITTED"} 0.0' in text
+    assert 'raftcoord_transaction_seconds_count{outcome="COMMITTED"} 1.0' in text

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord.node.sessions import REPORTERS_MAX
+from raftcoord.node.reports import REPORTERS_MAX
 from raftcoord.rpc.codes import RpcError
 from tests.node.local_consensus import Log
 from tests.node.world import Bank, Caller, Served, serving

@@ -29,6 +29,7 @@ class FakeNode:
         self.conn: Connection | None = None
         self.hellos: list[dict[str, Any]] = []
         self.asked: list[tuple[str, TxId]] = []
+        self.undone: list[TxId] = []
         self.troubles: list[str] = []
         """The participant's reports about its state."""
         self.outcome: Callable[[str, TxId], object] = lambda method, txid: State.UNDECIDED
@@ -82,6 +83,10 @@ class FakeNode:
             conn.reply(request_id, True)
             return
         txid = TxId(params[0])
+        if method == "undone":
+            self.undone.append(txid)
+            conn.reply(request_id, True)
+            return
         self.asked.append((method, txid))
         assert params[1] == self.hellos[-1]["name"]
         answer = self.outcome(method, txid)

@@ -500,6 +500,7 @@ def test_an_overdue_branch_asks_for_its_outcome_and_carries_it_out(
             assert await node.prepare(t, ADD, 20) == YES
             await async_until(lambda: bank.finished(t) is verdict)
             assert node.asked == [("resolve", t)]
+            await async_until(lambda: node.undone == [t] * (state is State.ABORTED))
             await async_until(lambda: not bank.prepared())
 
     run(test)

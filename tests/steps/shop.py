@@ -7,16 +7,18 @@ from typing import Any
 
 import pytest
 
-from raftcoord import AsyncClient, Client, Transaction
+from raftcoord import AsyncClient, Attempt, Client, Transaction
 from raftcoord.config import Config
 from raftcoord.steps.jobs import Job
 from raftcoord.steps.store import Store
 from raftcoord.steps.worker import StepWorker
 from tests.databases.banks import Bank
 from tests.databases.connections import Made, sync_drivers
+from tests.steps.provider import charge, confirm
 
 SPEND = "UPDATE accounts SET amount = amount - 1 WHERE name = 'alice'"
 
+SQLITE = pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
 EACH = pytest.mark.parametrize("driver", sync_drivers(), indirect=True)
 """Runs a test with each kind of home database, and nightly with each driver."""
 
@@ -70,3 +72,14 @@ class Shop(ExitStack):
 def _close(connection: Any) -> None:
     with suppress(Exception):  # raftcoord has closed it, or it belongs to another thread
         connection.close()
+
+
+def buy(shop: Shop, error: type[BaseException] | None = None) -> None:
+    def work(tx: Attempt) -> None:
+        shop.spend(tx)
+        tx.after_commit(confirm, tx.step(charge, "secret-card", 500))
+        if error:
+            raise error
+
+    with suppress(KeyError, Crash):
+        shop.client.run(work, key="o'rder 4711", scope="alice")

@@ -7,7 +7,7 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -16,17 +16,16 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from raftcoord import Attempt, testing
+from raftcoord import testing
 from raftcoord._internal.env import wall_ms
 from raftcoord.config import Config
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord_cli.main import main
-from tests.steps.provider import Provider, charge, confirm, fail_once
-from tests.steps.shop import EACH, Crash, Shop
+from tests.steps.provider import Provider, confirm, fail_once
+from tests.steps.shop import EACH, SQLITE, Crash, Shop, buy
 from tests.support.paths import program_environment
 from tests.support.until import until
 
-SQLITE = pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
 Cli = Callable[..., str]
 
 
@@ -41,17 +40,6 @@ def cli(shop: Shop, config: Config, tmp_path: Path) -> Cli:
         return result.output
 
     return run
-
-
-def buy(shop: Shop, error: type[BaseException] | None = None) -> None:
-    def work(tx: Attempt) -> None:
-        shop.spend(tx)
-        tx.after_commit(confirm, tx.step(charge, "secret-card", 500))
-        if error:
-            raise error
-
-    with suppress(KeyError, Crash):
-        shop.client.run(work, key="o'rder 4711", scope="alice")
 
 
 @EACH

@@ -11,7 +11,8 @@ import asyncio
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Annotated, Any, Final, NamedTuple
 
-from raftcoord.api import answers, fields, operations
+from raftcoord import limits
+from raftcoord.api import answers, fields, lookups, operations
 from raftcoord.api.answers import Row
 from raftcoord.api.fields import WireField
 from raftcoord.api.leader import leader_among, not_voting, voters
@@ -32,7 +33,7 @@ _WHY_S: Final = 2.0
 _SEARCHED_MAX: Final = 5_000
 _SHOWN: Final = 50
 _BRANCHES_EXPLAINED: Final = 8
-_TEXT_MAX: Final = 100
+_TEXT_MAX: Final = limits.REQUEST_KEY_LENGTH_MAX
 
 
 def _text(value: object) -> str:
@@ -59,7 +60,8 @@ CLUSTER: Final = _question("cluster", operations.EmptyRequest)
 WHY: Final = _question("why", operations.TxidRequest)
 WAITING: Final = _question("waiting", operations.EmptyRequest)
 SEARCH: Final = _question("search", Search)
-QUESTIONS: Final = (CLUSTER, WHY, WAITING, SEARCH)
+ATTEMPTS: Final = _question("attempts", lookups.LookUpRequest)
+QUESTIONS: Final = (CLUSTER, WHY, WAITING, SEARCH, ATTEMPTS)
 
 
 class ClusterNodes(NamedTuple):
@@ -95,6 +97,7 @@ class ClusterHandlers:
             WHY: self._why,
             WAITING: self._waiting,
             SEARCH: self._search,
+            ATTEMPTS: self._attempts,
         }
 
     async def close(self) -> None:
@@ -120,6 +123,17 @@ class ClusterHandlers:
 
     async def _why(self, request: operations.TxidRequest) -> dict[str, Any]:
         return (await self.client.why(request.txid, timeout=_WHY_S)).to_json()
+
+    async def _attempts(self, request: lookups.LookUpRequest) -> dict[str, Any]:
+        """The transactions with this key, newest first, and the home databases that were or were not searched."""
+        searched, silent = await self.client._look_up(request.text)
+        rows = [
+            {**row._asdict(), "home": home}
+            for home, its in searched.items()
+            for row in its
+            if row.kind == lookups.RowKind.ATTEMPT
+        ]
+        return {"rows": sorted(rows, key=lambda row: -row["at_ms"]), "searched": list(searched), "silent": silent}
 
     async def _search(self, request: Search) -> dict[str, Any]:
         """``looked``: how many transactions were searched, newest first; ``all``: whether there are no more."""
@@ -155,7 +169,7 @@ class ClusterHandlers:
 
     async def _explained(self, name: str, its: list[Row]) -> dict[str, Any]:
         oldest = its[0]
-        why = await self.client.why(oldest["txid"], timeout=_WHY_S)
+        why = await self.client._why_of_nodes(oldest["txid"], _WHY_S)
         shown = {"branch": name, "count": len(its), "txid": oldest["txid"], "at_ms": oldest["at_ms"]}
         return {**shown, "why": why.about(name)}
 

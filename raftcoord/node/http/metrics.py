@@ -30,6 +30,7 @@ from prometheus_client.registry import Collector
 from raftcoord import limits
 from raftcoord.api.answers import NodeStatus
 from raftcoord.api.operations import OPERATIONS
+from raftcoord.api.overdue import OverdueWork, WorkKind
 from raftcoord.api.problems import ProblemKind, problems_of
 from raftcoord.errors import AbortCause, InDoubt
 from raftcoord.node.replication import ReplicatedLedger
@@ -123,7 +124,7 @@ class Metrics(Collector):
         )
         self._transactions = Histogram(
             "raftcoord_transaction_seconds",
-            "Time from a submit until its outcome is recorded",
+            "Time from the start of a block or submit until its outcome is recorded",
             ["outcome"],
             buckets=_BOUNDS_S,
             registry=registry,
@@ -160,6 +161,7 @@ class Metrics(Collector):
         self._takes: dict[type, Callable[[Any], None]] = {
             events.Submitting: self._submitting,
             events.Decided: self._decided,
+            events.BlockDecided: lambda event: self._transactions.labels(event.state.name).observe(event.seconds),
             events.AbortReported: self._aborted,
             events.Asking: self._asking,
             events.Voted: self._voted,
@@ -317,18 +319,22 @@ class Metrics(Collector):
             status["damages"],
         )
         yield _gauge("raftcoord_participants", "Participants connected to this node", len(status["participants"]))
-        yield self._of_branches()
+        yield from self._of_branches()
 
-    def _of_branches(self) -> Metric:
+    def _of_branches(self) -> Iterator[Metric]:
         """The problems of databases and participants.
 
         Each series exists from the start, so that alerts see it change.
         """
         status = self._facts.status
-        found = {(name, each.kind) for each in problems_of({status["node"]: status}) for name in each.branches}
-        participants = islice(sorted({*status["participants"], *status["absent"]}), limits.METRICS_PARTICIPANTS_MAX)
+        current = problems_of({status["node"]: status})
+        found = {(name, each.kind) for each in current for name in each.branches}
+        participants = sorted({*status["participants"], *status["absent"]})[: limits.METRICS_PARTICIPANTS_MAX]
         possible_problems = [
-            *product(status["resources"], (kind for kind in ProblemKind if kind is not ProblemKind.NOT_CONNECTED)),
+            *product(
+                status["resources"],
+                (ProblemKind.NO_RESOLVER, ProblemKind.UNREACHABLE, ProblemKind.LEFT_PREPARED, ProblemKind.NOT_CHECKED),
+            ),
             *product(participants, (ProblemKind.UNREACHABLE, ProblemKind.NOT_CONNECTED)),
         ]
         problems = GaugeMetricFamily(
@@ -338,7 +344,24 @@ class Metrics(Collector):
         )
         for name, kind in possible_problems:
             problems.add_metric([name, kind.value], (name, kind) in found)
-        return problems
+        yield problems
+        overdue: dict[tuple[str, str], list[OverdueWork]] = {
+            labels: []
+            for labels in (
+                *product(status["resources"], (WorkKind.UNDOS, WorkKind.TASKS, WorkKind.MESSAGES)),
+                *product(participants, (WorkKind.BRANCHES,)),
+            )
+        }
+        for each in current:
+            if each.work is not None and each.kind is not ProblemKind.NOT_CHECKED:
+                overdue.setdefault((each.branches[0], each.work.kind), []).append(each.work)
+        names = ["branch", "work"]
+        items = GaugeMetricFamily("raftcoord_overdue_items", "Overdue branches, undos, tasks or messages", labels=names)
+        age = GaugeMetricFamily("raftcoord_overdue_oldest_age_seconds", "The age of the oldest of them", labels=names)
+        for labels, its in overdue.items():
+            items.add_metric(labels, sum(work.items for work in its))
+            age.add_metric(labels, max((work.age_ms for work in its), default=0) / 1000)
+        yield from (items, age)
 
     def _of_machine(self) -> Iterator[Metric]:
         ahead = GaugeMetricFamily(

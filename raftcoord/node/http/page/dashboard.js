@@ -48,7 +48,7 @@ function ofBranches(cluster) {
     const its = problem.branches.filter((name) => late.has(name)).map((name) => late.get(name));
     its.forEach((each) => late.delete(each.branch));
     const next = problem.kind === "not_connected" ? repair(cluster, problem.branches[0], problem) : problem;
-    return { what: problem.what, why: [problem.why, ...its.map(waits)].join(" "), todo: next.todo, run: next.run, txid: its[0]?.txid };
+    return { what: problem.what, why: [problem.why, ...its.map(waits)].join(" "), todo: next.todo, run: next.run, txid: problem.work?.txid || its[0]?.txid };
   });
   return [...needs, ...[...late.values()].map((each) => ({ what: waits(each), why: each.why, txid: each.txid }))];
 }
@@ -124,8 +124,8 @@ function showParts(cluster, now) {
   const names = new Set([...up.flatMap((node) => node.participants), ...known, ...waiting.branches.map((each) => each.branch)]);
   const waits = Object.fromEntries(waiting.branches.map((each) => [each.branch, each]));
   const trouble = (name) => {
-    const found = cluster.problems.find((problem) => problem.branches.includes(name));
-    return found && badge(found.kind.replace("_", " "), "bad");
+    const kinds = new Set(cluster.problems.filter((problem) => problem.branches.includes(name)).map((problem) => problem.kind));
+    return kinds.size ? made("span", {}, ...[...kinds].flatMap((kind) => [" ", badge(kind.replace("_", " "), "bad")]).slice(1)) : null;
   };
   const row = (name, state) => {
     const late = waits[name];
@@ -136,7 +136,7 @@ function showParts(cluster, now) {
     const state = at === 0 ? badge("not connected", "bad") : at < up.length ? badge(`connected to ${at} of ${up.length} nodes`, "some") : badge("connected", "");
     return row(name, trouble(name) || state);
   });
-  rows.push(...cluster.resources.map((name) => row(name, trouble(name) || "database; no problem reported")));
+  rows.push(...cluster.resources.map((name) => row(name, trouble(name) || "database, no problems")));
   fill($("parts"), rows);
   $("parts").parentElement.hidden = !rows.length;
 }

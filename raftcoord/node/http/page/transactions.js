@@ -3,6 +3,7 @@
 import { $, ask, button, drawn, fill, made, nowMs, say, span } from "./page.js";
 
 const EVERY_MS = 2000;
+const TYPING_MS = 400;
 const LANES = 12;
 const FEW = 12;
 
@@ -19,6 +20,30 @@ function shownRow(row, now) {
   return [open, state, span(now - row.at_ms), row.branches.join(", ") || "–", made("span", { className: "short", title: why }, why || "–")];
 }
 
+let keyed = { text: "", rows: [], note: "" };
+let typing;
+
+async function findKey() {
+  // This reads the application's database, so it runs only when the user has stopped typing or presses Enter.
+  const text = $("text").value.trim();
+  if (!text) return;
+  const found = await ask(`/v1/attempts?${new URLSearchParams({ text })}`).catch((error) => ({ rows: [], searched: [], silent: [], error }));
+  if (text !== $("text").value.trim()) return;
+  const rows = found.rows.map((row) => ({
+    ...row,
+    state: { committed: "committed", failed: "aborted" }[row.state] || "unknown",
+    branches: [row.home],
+    reason: [row.key && `key ${row.key}`, row.scope && `scope ${row.scope}`, row.error].filter(Boolean).join(", ") || "–",
+  }));
+  const notes = [
+    found.searched.length && ` Looked up the exact key in ${found.searched.join(", ")}.`,
+    found.silent.length && ` The keys in ${found.silent.join(", ")} were not searched: its resolver does not respond.`,
+    found.error && ` Keys were not searched: ${found.error.message}`,
+  ];
+  keyed = { text, rows, note: notes.filter(Boolean).join("") };
+  await list();
+}
+
 async function list() {
   const text = $("text").value.trim(), kind = $("kind").value, turn = ++asked;
   const isWaiting = kind === "waiting";
@@ -30,12 +55,14 @@ async function list() {
     return;
   }
   if (turn !== asked) return; // the user has continued to type
+  const hasKeys = !isWaiting && keyed.text === text;
+  if (hasKeys) found.rows.unshift(...keyed.rows.filter((row) => (!kind || row.state === kind) && !found.rows.some((each) => each.txid === row.txid)));
   const rows = isWaiting && text ? found.rows.filter((row) => JSON.stringify(row).toLowerCase().includes(text.toLowerCase())) : found.rows;
   fill($("list"), rows.slice(0, isLong ? rows.length : FEW).map((row) => shownRow(row, nowMs())));
   $("more").hidden = isLong || rows.length <= FEW;
   $("list").hidden = !rows.length;
   if (isWaiting) end = rows.length ? "" : "No transaction is waiting.";
-  else if (text) end = `${rows.length ? "" : "None found. "}Searched ${found.all ? "all" : "the newest"} ${found.looked.toLocaleString("en")} transactions.`;
+  else if (text) end = `${rows.length ? "" : "None found. "}Searched ${found.all ? "all" : "the newest"} ${found.looked.toLocaleString("en")} transactions.${hasKeys ? keyed.note : ""}`;
   else if (!rows.length) end = "There are no transactions yet.";
   say($("list-end"), end);
 }
@@ -99,7 +126,7 @@ function draw(found) {
   lanes.forEach((lane, index) => {
     const y = top + index * high + high / 2;
     const asks = at(lane, "asked"), votes = at(lane, "voted"), done = at(lane, "acknowledged");
-    const end = done ?? (found.state === "ABORTED" && decided ? decided.at_ms : times[times.length - 1]);
+    const end = done ?? (found.state === "ABORTED" && decided && !at(lane, "postponed") ? decided.at_ms : times[times.length - 1]);
     parts.push(drawn("text", { x: left - 10, y: y + 4, "text-anchor": "end" }, lane.length > 17 ? `${lane.slice(0, 16)}…` : lane));
     parts.push(drawn("line", { x1: left, x2: right, y1: y, y2: y, class: "grid" }));
     if (asks) bar(asks, votes ?? end, y, "asked");
@@ -117,13 +144,14 @@ function draw(found) {
 }
 
 export function begin() {
-  $("search").onsubmit = (event) => {
+  $("search").onsubmit = async (event) => {
     event.preventDefault();
     const text = $("text").value.trim().replaceAll("-", "");
-    if (/^[0-9a-f]{32}$/i.test(text)) location.hash = text.toLowerCase();
-    else list();
+    await findKey();
+    const isKey = keyed.rows.some((row) => row.key === keyed.text); // a UUID can be either
+    if (/^[0-9a-f]{32}$/i.test(text) && !isKey) location.hash = text.toLowerCase();
   };
-  $("text").oninput = list;
+  $("text").oninput = () => { clearTimeout(typing); typing = setTimeout(findKey, TYPING_MS); list(); };
   $("kind").onchange = list;
   $("more").onclick = () => { isLong = true; list(); };
   $("one").onclose = () => { if (location.hash) history.pushState(null, "", location.pathname); };

@@ -1,0 +1,112 @@
+"""Requests that look up a key or a txid in the home databases.
+
+Keys, steps and tasks are stored only there, and nodes have no database passwords. So the resolver of each home waits at
+the nodes for look-ups, and sends back the rows. A commit takes no part in this.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable
+from typing import Annotated, Any, Final, NamedTuple
+
+from raftcoord.api import fields
+from raftcoord.api.answers import Codec, UnreadableAnswer
+from raftcoord.errors import LocalProtocolError, RaftcoordError
+from raftcoord.types import TxId
+
+ROWS_MAX: Final = 100
+"""The rows that one home returns for a look-up."""
+
+WAITING_MAX: Final = 16
+"""The look-ups that can wait at one node."""
+
+POLL_MS: Final = 1_000
+"""How long a resolver's request waits for a look-up (ms)."""
+
+ANSWER_MS: Final = 1_800
+"""How long a look-up waits for the resolvers (ms). Clients wait two seconds for a node."""
+
+_Text = Annotated[str, fields.REASON]
+
+
+class RowKind(enum.StrEnum):
+    """The values are on the wire."""
+
+    ATTEMPT = "attempt"
+    STEP = "step"
+    TASK = "task"
+
+
+class HomeRow(NamedTuple):
+    """An attempt, step or task of a request, without its arguments and result.
+
+    ``state``: see AttemptRow and JobState. ``changed_ms``: when it last failed or ended, or 0.
+    """
+
+    kind: _Text
+    txid: Annotated[TxId, fields.TXID]
+    key: _Text
+    scope: _Text
+    state: _Text
+    at_ms: Annotated[int, fields.TIME_MS]
+    error: Annotated[str, fields.ERROR] = ""
+    name: _Text = ""
+    id: _Text = ""
+    failures: Annotated[int, fields.COUNT] = 0
+    changed_ms: Annotated[int, fields.TIME_MS] = 0
+
+
+_ROWS: Final = fields.rows_of(HomeRow, ROWS_MAX)
+
+
+class LookUpRequest(NamedTuple):
+    """Get the attempts, steps and tasks of the requests that have ``text`` as their key or txid."""
+
+    text: _Text
+
+
+class PollRequest(NamedTuple):
+    """Wait a second for texts to look up in the home database ``branch``. Resolvers send this."""
+
+    branch: Annotated[str, fields.BRANCH]
+
+
+class LookUpResult(NamedTuple):
+    """Report the rows that the home database ``branch`` has for ``text``. Resolvers send this."""
+
+    branch: Annotated[str, fields.BRANCH]
+    text: _Text
+    rows: Annotated[tuple[HomeRow, ...], _ROWS]
+
+
+class HomeRows(NamedTuple):
+    """``searched``: the rows by home database. ``silent``: the homes whose resolver has not responded."""
+
+    searched: dict[str, tuple[HomeRow, ...]]
+    silent: list[str]
+
+
+def merged(answers: Iterable[HomeRows | RaftcoordError]) -> HomeRows:
+    """One result from those of all nodes."""
+    found = [each for each in answers if isinstance(each, HomeRows)]
+    searched = {name: rows for each in found for name, rows in each.searched.items()}
+    return HomeRows(searched, sorted({name for each in found for name in each.silent} - searched.keys()))
+
+
+def _texts(value: Any) -> list[str]:
+    if type(value) is list and all(type(each) is str for each in value):
+        return value
+    raise UnreadableAnswer(value)
+
+
+def _home_rows(value: Any) -> HomeRows:
+    try:
+        searched, silent = value
+        return HomeRows({str(name): _ROWS.read(rows) for name, rows in searched.items()}, _texts(silent))
+    except (LocalProtocolError, TypeError, ValueError, AttributeError):
+        raise UnreadableAnswer(value) from None
+
+
+TEXTS: Final[Codec[list[str]]] = Codec(_texts, list)
+HOME_ROWS: Final[Codec[HomeRows]] = Codec(_home_rows, list)

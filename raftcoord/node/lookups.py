@@ -1,0 +1,80 @@
+"""Passes look-ups to the resolvers of the home databases, and their rows back (api/lookups.py). Nothing is stored."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from functools import partial
+
+from raftcoord import limits
+from raftcoord.api.lookups import (
+    ANSWER_MS,
+    POLL_MS,
+    WAITING_MAX,
+    HomeRow,
+    HomeRows,
+    LookUpRequest,
+    LookUpResult,
+    PollRequest,
+)
+from raftcoord.errors import Overloaded
+from raftcoord.node.callers import Caller, OnAnswer, check_own
+from raftcoord.node.timers import TimerQueue
+
+
+@dataclass(eq=False)
+class _LookUp:
+    text: str
+    answer: OnAnswer
+    awaited: set[str]
+    rows: dict[str, tuple[HomeRow, ...]] = field(default_factory=dict)
+
+
+class LookUps:
+    """The open look-ups of one node. ``resources``: the databases in cluster.yaml."""
+
+    def __init__(self, timers: TimerQueue, resources: Collection[str]) -> None:
+        self._timers = timers
+        self._resources = resources
+        self._open: list[_LookUp] = []
+        self._polls: dict[OnAnswer, str] = {}
+        self._polled_at: dict[str, float] = {}
+
+    def look_up(self, request: LookUpRequest, caller: Caller, answer: OnAnswer) -> None:
+        if len(self._open) >= WAITING_MAX:
+            raise Overloaded(f"{WAITING_MAX} look-ups are waiting at this node; try again in a moment")
+        since = self._timers.time() - limits.REPORT_SILENT_MS / 1000
+        new = _LookUp(request.text, answer, {name for name, at in self._polled_at.items() if at > since})
+        self._open.append(new)
+        self._timers.after(ANSWER_MS if new.awaited else 0, partial(self._end, new))
+        for poll in tuple(self._polls):
+            self._end_poll(poll)
+
+    def poll(self, request: PollRequest, caller: Caller, answer: OnAnswer) -> None:
+        check_own(caller, request.branch)
+        if request.branch in self._resources:
+            self._polled_at[request.branch] = self._timers.time()
+        self._polls[answer] = request.branch
+        self._timers.after(0 if self._texts(request.branch) else POLL_MS, partial(self._end_poll, answer))
+
+    def take_result(self, request: LookUpResult, caller: Caller, answer: OnAnswer) -> None:
+        check_own(caller, request.branch)
+        for each in tuple(self._open):
+            if each.text == request.text and request.branch in each.awaited:
+                each.awaited.remove(request.branch)
+                each.rows[request.branch] = request.rows
+                if not each.awaited:
+                    self._end(each)
+        answer(None)
+
+    def _texts(self, branch: str) -> list[str]:
+        return [each.text for each in self._open if branch in each.awaited]
+
+    def _end_poll(self, answer: OnAnswer) -> None:
+        if (branch := self._polls.pop(answer, None)) is not None:
+            answer(self._texts(branch))
+
+    def _end(self, ended: _LookUp) -> None:
+        if ended in self._open:
+            self._open.remove(ended)
+            ended.answer(HomeRows(ended.rows, sorted(self._polled_at.keys() - ended.rows.keys())))

@@ -1,0 +1,157 @@
+"""Reads a home database for operators: the history of a request, and the overdue undos and tasks.
+
+It changes nothing, and never returns arguments or results, which can contain customers' data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from raftcoord import limits
+from raftcoord._internal.env import wall_ms
+from raftcoord._internal.sanitize import is_printable
+from raftcoord.api.lookups import ROWS_MAX, HomeRow, RowKind
+from raftcoord.errors import LocalProtocolError
+from raftcoord.steps.jobs import Job, Jobs
+from raftcoord.steps.store import Store
+from raftcoord.steps.tables import UNFINISHED, JobState, Value
+from raftcoord.types import TxId
+
+_NOT_COMMITTED: Final = (JobState.UNDOING, JobState.UNDONE, JobState.GIVEN_UP, JobState.RECHECK, JobState.NOT_CALLED)
+
+KEPT_MS: Final = round(limits.REQUEST_KEY_S_DEFAULT * 1000)
+"""For a Store of an operator, who does not have the application's options."""
+
+
+class JobRow(NamedTuple):
+    """A step or task. ``id`` is its idempotency key at the provider. ``due_ms``: the next try; None if finished."""
+
+    id: str
+    kind: str
+    name: str
+    state: str
+    resource: str
+    key: str
+    scope: str
+    txid: str
+    at_ms: int
+    due_ms: int | None
+    failures: int
+    last_error: str | None
+    changed_ms: int
+
+
+class AttemptRow(NamedTuple):
+    """One transaction of a request. ``state``: committed, failed, or unknown if it is running or its program died."""
+
+    txid: str
+    at_ms: int
+    state: str
+    reason: str
+
+
+class RequestHistory(NamedTuple):
+    """Everything that one home database has about a key in one scope."""
+
+    resource: str
+    scope: str
+    attempts: list[AttemptRow]
+    jobs: list[JobRow]
+
+    @property
+    def is_committed(self) -> bool:
+        return any(each.state == "committed" for each in self.attempts)
+
+    def inferred(self, attempt: AttemptRow) -> AttemptRow:
+        """``attempt`` as failed, if it has not stored its key and all its steps are being undone.
+
+        An outcome in the ledger has priority: a prepared transaction may have rolled its steps back to a savepoint.
+        """
+        states = {row.state for row in self.jobs if row.txid == attempt.txid}
+        if attempt.state == "unknown" and JobState.OPEN not in states and states.intersection(_NOT_COMMITTED):
+            return attempt._replace(state="failed", reason="its program ended before the commit")
+        return attempt
+
+    def to_json(self) -> dict[str, Any]:
+        rows = {"attempts": [each._asdict() for each in self.attempts], "jobs": [each._asdict() for each in self.jobs]}
+        return {"resource": self.resource, "scope": self.scope, "committed": self.is_committed, **rows}
+
+
+def overdue(store: Store, jobs: Jobs, limit: int) -> list[Job]:
+    """Rows that keep failing, that no worker has taken in time, or that may hang: up to ``limit`` of each state."""
+    now_ms, found = wall_ms(), []
+    late_ms = now_ms - limits.OVERDUE_MS
+    for state in UNFINISHED:
+        if (state is JobState.WAITING) is not (jobs is store.tasks):
+            continue
+        late = f"due_ms < {late_ms} OR (failures > 0 AND at_ms < {late_ms})"
+        if state in (JobState.UNDOING, JobState.WAITING):
+            late += f" OR at_ms < {now_ms - limits.JOB_RUNNING_MS_MAX}"
+        page = f"{jobs.table.where(state=state)} AND ({late}) ORDER BY due_ms LIMIT {limit}"
+        rows = jobs.select(page, has_values=False)
+        # A full page of committed steps could hide an undo, and shows that no worker is running anyway.
+        found += rows if len(rows) == limit else [job for job in _settled(store, rows) if job.state in UNFINISHED]
+    return found
+
+
+def look_up(store: Store, text: str) -> list[HomeRow]:
+    """The rows of the requests with this txid or key: those of the txid first, and then the newest."""
+    wanted: list[dict[str, Value]] = [{"request_key": text}] if text and is_printable(text) else []
+    with suppress(LocalProtocolError):  # it is not a txid
+        wanted += [request.columns() for request in store.requests_of(TxId.parse(text))]
+    rows = []
+    for columns in wanted:
+        key = str(columns["request_key"])
+        for history in histories(store, columns):
+            scope = history.scope if key else ""
+            for txid, at_ms, state, reason in (history.inferred(each) if key else each for each in history.attempts):
+                rows.append(HomeRow(RowKind.ATTEMPT, TxId.parse(txid), key, scope, state, at_ms, reason))
+            for job in history.jobs:
+                details = job.last_error or "", job.name, job.id, job.failures, job.changed_ms
+                rows.append(HomeRow(job.kind, TxId.parse(job.txid), key, scope, job.state, job.at_ms, *details))
+    return sorted(rows, key=lambda row: (str(row.txid) != text, -row.txid.ms))[:ROWS_MAX]
+
+
+def _settled(store: Store, jobs: list[Job]) -> list[Job]:
+    """Without a worker, committed steps would look as if they had to be undone."""
+    committed = store.committed_steps([job.id for job in jobs if job.state is JobState.OPEN])
+    return [job._replace(state=JobState.COMMITTED) if job.id in committed else job for job in jobs]
+
+
+def histories(store: Store, columns: dict[str, Value]) -> Iterator[RequestHistory]:
+    """The requests whose rows have these values, one for each scope."""
+    tables = (store.steps, store.tasks)
+    rows = [
+        row_of(store, jobs, job)
+        for jobs in tables
+        for job in _settled(store, jobs.select(jobs.table.where(**columns), has_values=False))
+    ]
+    states = {(row.scope, row.txid): ("unknown", "") for row in rows}
+    states |= {(each.scope, each.txid): ("failed", each.reason) for each in store.attempts(**columns)}
+    proofs = [row for row in rows if row.kind == "task" or row.state == JobState.COMMITTED]  # the key may have expired
+    states |= {(row.scope, row.txid): ("committed", "") for row in proofs}
+    states |= {(each.scope, each.txid): ("committed", "") for each in store.keys(**columns)}
+    for scope in sorted({scope for scope, _ in states}):
+        txids = sorted(txid for its, txid in states if its == scope)
+        attempts = [AttemptRow(txid, TxId.parse(txid).ms, *states[scope, txid]) for txid in txids]
+        yield RequestHistory(store.resource.name, scope, attempts, sorted(row for row in rows if row.scope == scope))
+
+
+def row_of(store: Store, jobs: Jobs, job: Job) -> JobRow:
+    return JobRow(
+        id=job.id,
+        kind="step" if jobs is store.steps else "task",
+        name=job.name,
+        state=str(job.state),
+        resource=store.resource.name,
+        key=job.request_key,
+        scope=job.scope if job.request_key else "",
+        txid=job.txid,
+        at_ms=job.at_ms,
+        due_ms=job.due_ms if job.state in UNFINISHED else None,
+        failures=job.failures,
+        last_error=job.last_error,
+        changed_ms=job.changed_ms,
+    )

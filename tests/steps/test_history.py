@@ -1,0 +1,77 @@
+"""What the resolver reads from each kind of home database."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from raftcoord import TxId, limits
+from raftcoord.api import operations
+from raftcoord.api.overdue import WorkKind
+from raftcoord.resolver.owed_work import OwedWork
+from raftcoord.steps import history
+from tests.steps.provider import Provider, fail_once
+from tests.steps.shop import EACH, SQLITE, Shop, buy
+
+
+@pytest.fixture
+def owed(shop: Shop) -> Iterator[OwedWork]:
+    with closing(OwedWork(shop.store.resource, shop.client)) as made:
+        yield made
+
+
+def overdue(owed: OwedWork) -> list[tuple[str, int, bool]]:
+    owed.check()
+    report = operations.REPORT.given("orders", "a" * 32, "", 0, 0, 0, "", owed.overdue)
+    return [(work.kind, work.items, work.is_served) for work in report.overdue if work.kind != WorkKind.MESSAGES]
+
+
+@EACH
+def test_only_late_work_is_overdue(shop: Shop, provider: Provider, owed: OwedWork) -> None:
+    fail_once(provider.hooks, "refund", OSError("a long page\n" * 500))
+    buy(shop, KeyError)
+    buy(shop)
+    assert overdue(owed) == []
+    shop.store.steps.update("1 = 1", "at_ms = at_ms - 60000")
+    assert overdue(owed) == [("undos", 1, True)]
+    for jobs in (shop.store.steps, shop.store.tasks):
+        jobs.update("1 = 1", due_ms=0)
+    assert overdue(owed) == [("undos", 1, False), ("tasks", 1, False)]  # the second step is committed
+    shop.run_worker()
+    assert overdue(owed) == []
+
+
+@SQLITE
+@pytest.mark.usefixtures("provider")
+def test_a_task_that_hangs_is_overdue(shop: Shop, owed: OwedWork) -> None:
+    buy(shop)
+    shop.store.tasks.lease(shop.store.tasks.select("1 = 1"))
+    shop.store.tasks.update("1 = 1", f"at_ms = at_ms - {2 * limits.JOB_RUNNING_MS_MAX}")
+    assert overdue(owed) == [("tasks", 1, True)]
+
+
+@SQLITE
+def test_a_table_that_cannot_be_read_is_reported(shop: Shop, owed: OwedWork, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop.orders.sql("DROP TABLE rc_tasks")
+    assert overdue(owed) == []
+    monkeypatch.setattr(limits, "OVERDUE_MS", 0)
+    assert overdue(owed) == [("unknown", 0, False)]
+
+
+@EACH
+def test_a_request_is_found_by_its_key_and_by_each_txid(shop: Shop, provider: Provider) -> None:
+    fail_once(provider.hooks, "refund", OSError("x" * 5000))
+    buy(shop, KeyError)
+    buy(shop)
+    shop.client.run(lambda tx: bool(shop.spend(tx)), key="only a key")
+    rows = history.look_up(shop.store, "o'rder 4711")
+    assert sorted(row.state for row in rows) == ["committed", "committed", "failed", "undoing", "waiting"]
+    assert len(operations.LOOK_UP_RESULT.given("orders", "", rows).rows) == 5
+    for txid in {row.txid for row in rows}:
+        assert sorted(history.look_up(shop.store, str(txid))) == sorted(rows)
+    (alone,) = history.look_up(shop.store, "only a key")
+    assert history.look_up(shop.store, str(alone.txid)) == [alone]
+    for text in ("", "\0", "%", "f" * 32, str(TxId.new())):
+        assert history.look_up(shop.store, text) == []
