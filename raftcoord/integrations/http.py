@@ -65,14 +65,14 @@ STATUSES: Final = (
         409,
         "",
         "the request was refused; nothing was changed",
-        "a participant that was called voted no: the same request will fail again",
+        "a participant voted no, so the same request will fail again",
     ),
     Answered(
         InDoubt,
         202,
         "Location",
         "the request is still being processed; please do not send it again",
-        "it may be committed: a client that repeats it may order twice, so it must ask for the outcome",
+        "the transaction may have committed, so the client must check the outcome before retrying",
     ),
 )
 """The response for each error.
@@ -90,7 +90,7 @@ REFUSED: Final = Answered(
 """The response for a cause that is not retryable."""
 
 NOT_COMMITTED: Final = tuple(row.error for row in STATUSES)
-"""For ``except``, and for the error handlers of a framework. Other errors are handled as without raftcoord."""
+"""The errors to catch and pass to ``answer``. They include InDoubt, whose transaction may have committed."""
 
 _log: Final = logging.getLogger("raftcoord.http")
 

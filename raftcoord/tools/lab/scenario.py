@@ -96,16 +96,16 @@ def _split(rng: random.Random, sites: Sites, span: Span) -> Fault:
 
 
 FAULTS: Final[dict[str, tuple[str, DrawFault]]] = {
-    "kill": ("a process is killed, and starts again from its disk", _one("kill")),
-    "power": ("a machine loses its power, and all data that was not forced to its disk; it comes back", _one("power")),
+    "kill": ("a process is killed and restarted", _one("kill")),
+    "power": ("a machine loses power and restarts without its unsynced data", _one("power")),
     "outage": (
-        "a machine is lost, and never comes back",
+        "a machine fails permanently",
         lambda rng, sites, span: Fault(span[0], math.inf, "outage", (_anybody(rng, sites),)),
     ),
-    "split": ("the network is cut in two for a while", _split),
-    "pause": ("a process is paused for a while", _one("pause")),
+    "split": ("the network is temporarily partitioned", _split),
+    "pause": ("a process is temporarily suspended", _one("pause")),
     "slow": (
-        "every message takes up to 1 s for a while",
+        "messages are temporarily delayed by up to 1 s",
         lambda rng, sites, span: Fault(*span, "slow", (), rng.choice((0.1, 0.4, 1.0))),
     ),
 }

@@ -37,7 +37,7 @@ RUNS = [
         r"^\| ([A-E]) \| .* \| `raftcoord lab replay \S+ (\d+) --faults (\S+)` \| (t\d) \|$", PAGE, re.MULTILINE
     )
 ]
-_FATES = PAGE.partition("The results, and how long")[2].partition("\n## ")[0]
+_FATES = PAGE.partition("The next table shows each outcome")[2].partition("\n## ")[0]
 CELLS = {
     name: cells.split(" | ") for name, cells in re.findall(r"^\| `([\w-]+)` \| ([^\n]*) \|$", _FATES, re.MULTILINE)
 }
