@@ -31,7 +31,7 @@ def backup(file: Path, node: str | None, config: Config, output: Output) -> None
     """Back up the ledger to FILE while the cluster runs.
 
     Run it on the machine of a node, as the user who runs that node. FILE holds every decision up to one entry of the
-    log, with checksums. `raftcoord restore` founds a cluster from it.
+    log, with checksums. `raftcoord restore` creates a cluster from it.
     """
     from raftcoord.admin.backup import archive
 
@@ -113,7 +113,7 @@ _with_ahead = click.option(
 @click.command()
 @click.argument("file", type=FILE)
 @click.option("--node", help="The node that gets the data. [default: the first one in cluster.yaml]")
-@click.option("--check", is_flag=True, help="Check FILE and show what it contains; change nothing.")
+@click.option("--check", is_flag=True, help="Check FILE and show its contents; change nothing.")
 @_with_ahead
 @with_yes
 @with_cluster
@@ -122,8 +122,8 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
 
     Use this if the data of all nodes is lost. If one node still has its data, use `raftcoord recover`.
 
-    One node gets the data, and the others are added to it. Decisions made after the backup are lost. Transactions of
-    that time get no outcome until a person records it (raftcoord txn record).
+    One node gets the data, and the others are added to it. Decisions made after the backup are lost. The affected
+    transactions have no outcome until an operator records one (raftcoord txn record).
     """
     from raftcoord.admin.backup import archive, recovery
 
@@ -164,8 +164,8 @@ def recover(
     DIRECTORIES are the remaining data directories, copied to this machine. The default is those of cluster.yaml. Give
     all of them: the cluster is started again from the newest data. One node gets it, and the others are added.
 
-    Decisions that only the lost nodes had are lost. Transactions of that time get no outcome until a person records it
-    (raftcoord txn record).
+    Decisions that only the lost nodes had are lost. The affected transactions have no outcome until an operator records
+    one (raftcoord txn record).
     """
     from raftcoord.admin.backup import recovery, survivors
 

@@ -32,11 +32,9 @@ def _seconds(what: str) -> Callable[[Function], Function]:
     return click.option("--seconds", "--duration", "seconds", type=Number(0, min_open=True), help=what)
 
 
-_SECONDS: Final = _seconds("Of each measurement. [default: 5]")
-_NODES: Final = click.option("--nodes", type=int, help="Nodes of the throwaway cluster: 1, 3, 5 or 7. [default: 3]")
-_TLS: Final = click.option(
-    "--tls", is_flag=True, default=None, help="Over encrypted connections; needs the extra 'tls'."
-)
+_SECONDS: Final = _seconds("Duration of each measurement. [default: 5]")
+_NODES: Final = click.option("--nodes", type=int, help="Number of nodes: 1, 3, 5 or 7. [default: 3]")
+_TLS: Final = click.option("--tls", is_flag=True, default=None, help="Use TLS; needs the extra 'tls'.")
 _DELAY: Final = click.option(
     "--delay",
     "delay_ms",
@@ -44,7 +42,9 @@ _DELAY: Final = click.option(
     help="Milliseconds that a message between two nodes takes, as if they were far apart. [default: 0]",
 )
 _with_measurement = with_options(
-    click.option("--in-flight", type=int, multiple=True, help="Calls at a time. Repeatable. [default: 1, 64, 512]"),
+    click.option(
+        "--in-flight", type=int, multiple=True, help="Number of concurrent calls. Repeatable. [default: 1, 64, 512]"
+    ),
     _SECONDS,
     _NODES,
     _TLS,
@@ -99,8 +99,8 @@ def clusters(output: Output, **given: Any) -> None:
 
     All of them run on this machine. With --rate each cluster does the same work in each case, so that a transaction
     costs the same as long as the machine has enough cores. Without it the same number of transactions is in flight in
-    each case, spread over the clusters. The fewer a cluster has in flight, the fewer share a message and a sync, and
-    the more each costs.
+    each case, spread over the clusters. Lower concurrency means smaller batches, and therefore a higher cost per
+    transaction.
 
     CPU us: the processor time of a transaction over two databases in microseconds, without that of the databases: for
     all processes together, and then for each kind.
@@ -160,7 +160,7 @@ def calls(output: Output, **given: Any) -> None:
 
 
 @bench.command()
-@click.option("--nodes", type=int, help="Nodes of the throwaway cluster: 3, 5 or 7. [default: 3]")
+@click.option("--nodes", type=int, help="Number of nodes: 3, 5 or 7. [default: 3]")
 @_seconds("How long, at most 60. [default: 5]")
 @with_output
 def hops(output: Output, **given: Any) -> None:
@@ -190,7 +190,7 @@ def hops(output: Output, **given: Any) -> None:
 @click.option(
     "--processes", type=click.IntRange(1), help="How many processes share the threads. [default: one for each core]"
 )
-@_seconds("Of each kind per measurement. [default: 6]")
+@_seconds("Seconds to measure each kind of transfer. [default: 6]")
 @_NODES
 @with_output
 def databases(output: Output, **given: Any) -> None:
@@ -223,7 +223,7 @@ def databases(output: Output, **given: Any) -> None:
 
 
 @bench.command()
-@click.option("--kills", type=click.IntRange(1), help="How often. [default: 20]")
+@click.option("--kills", type=click.IntRange(1), help="Number of leader kills. [default: 20]")
 @click.option("--nodes", type=int, help="3, 5 or 7. [default: 3]")
 @click.option("--seed", type=int, help="Chooses the orders and the times of the kills. [default: 1]")
 @_DELAY
@@ -257,9 +257,9 @@ def _quantity(ctx: click.Context, parameter: click.Parameter, value: str | None)
 def growth(output: Output, **given: Any) -> int:
     """Fill a ledger, restart a node, copy the ledger to an emptied one.
 
-    The temporary cluster is in the temporary directory (TMPDIR chooses the disk). Ten times on the way the command
-    shows the rate, and the memory and disk space of each node: one figure for n1, one for n2, and so on. per million:
-    the growth since the ledger was empty, for each million decisions.
+    The temporary cluster is in the temporary directory (TMPDIR chooses the disk). At ten points during the run, the
+    command shows the rate, and the memory and disk space of each node: one figure for n1, one for n2, and so on. per
+    million: the growth since the ledger was empty, for each million decisions.
 
     Then one node is killed and started again. Finally it is killed and started without its data, which it gets from the
     leader. A client makes decisions all the time and reports its longest pause.

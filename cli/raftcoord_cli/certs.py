@@ -52,8 +52,8 @@ def init(config: Config, output: Output) -> None:
 
 @certs.command()
 @click.argument("who", nargs=-1, required=True)
-@click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="How long it is valid.")
-@click.option("--token", is_flag=True, help="A token instead of a certificate.")
+@click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="Validity period in days.")
+@click.option("--token", is_flag=True, help="Issue a token instead of a certificate.")
 @with_cluster
 def issue(who: tuple[str, ...], days: int, token: bool, config: Config, output: Output) -> None:
     """Issue new credentials for WHO, such as client:shop.
@@ -144,9 +144,9 @@ def show(config: Config, output: Output) -> int:
 @with_yes
 @with_cluster
 def rotate(yes: bool, config: Config, output: Output) -> None:
-    """Replace the authority by a new one, in three steps.
+    """Replace the certificate authority in three steps.
 
-    Each call makes the next step: (1) all processes trust both authorities, (2) the new one issues all certificates,
+    Each run performs the next step: (1) all processes trust both authorities, (2) the new one issues all certificates,
     (3) the old one is not trusted any more. After each step, copy the files to their machines, and let every
     node read them.
     """

@@ -28,9 +28,9 @@ _COLOURS: Final = ("cyan", "yellow", "green", "magenta", "blue", "bright_cyan", 
 
 @click.command()
 @click.option(
-    "--nodes", type=click.Choice(["1", "3", "5", "7"]), default="3", show_default=True, help="How many nodes."
+    "--nodes", type=click.Choice(["1", "3", "5", "7"]), default="3", show_default=True, help="Number of nodes."
 )
-@click.option("--name", default="", help="The cluster's name: a-z, 0-9 and '-'. [default: the directory's]")
+@click.option("--name", default="", help="The cluster's name: a-z, 0-9 and '-'. [default: the directory name]")
 @click.option(
     "--http", is_flag=True, help="Give each node a port for health, metrics and JSON; needs the extra 'http'."
 )
@@ -48,7 +48,7 @@ _COLOURS: Final = ("cyan", "yellow", "green", "magenta", "blue", "bright_cyan", 
 )
 @with_output
 def init(nodes: str, name: str, http: bool, force: bool, path: Path, output: Output) -> None:
-    """Write a cluster.yaml for nodes on free ports of this machine. Nothing is started."""
+    """Write a cluster.yaml for local nodes on free ports. Nothing is started."""
     from raftcoord_cli.cluster_file import write_new
 
     config = write_new(path, int(nodes), name, http=http, force=force)
@@ -69,9 +69,9 @@ def init(nodes: str, name: str, http: bool, force: bool, path: Path, output: Out
 )
 @with_cluster
 def up(detach: bool, tls: bool, config: Config, output: Output) -> int:
-    """Start the nodes of cluster.yaml on this machine.
+    """Start the nodes in cluster.yaml on this machine.
 
-    If the file names resources, a resolver is started too. A running resolver is replaced if it is of an older release,
+    If the file names resources, a resolver is started too. A running resolver is replaced if it runs an older release,
     or if the file has changed. Without -d the command shows the logs, and Ctrl-C stops the nodes that it has started.
     """
     import asyncio
@@ -105,9 +105,9 @@ def up(detach: bool, tls: bool, config: Config, output: Output) -> int:
             raise
         return 0
     others = len(config.nodes) - len(started)
-    stays = f"{others} of {len(config.nodes)} were running already and keep running; " if others else ""
+    stays = f"{others} of {len(config.nodes)} were already running and will keep running; " if others else ""
     ending = [*([_RESOLVER] if resolver_started else []), *started]
-    output.progress(f"{stays}Ctrl-C stops {', '.join(ending) or 'nothing but this view'}")
+    output.progress(f"{stays}Ctrl-C stops {', '.join(ending) or 'only this view'}")
     try:
         asyncio.run(_Foreground(config, cluster, logs, output).watch())
     except KeyboardInterrupt:
@@ -126,7 +126,7 @@ def up(detach: bool, tls: bool, config: Config, output: Output) -> int:
 def down(config: Config, output: Output) -> None:
     """Stop everything that was started from cluster.yaml on this machine.
 
-    These are the nodes and the resolver, and participants that raftcoord has started in the background. Their data is
+    This includes the nodes, the resolver, and any participants that raftcoord started in the background. Their data is
     kept. Running programs that use Client.local do not restart them.
     """
     from raftcoord._internal.permissions import check_access
@@ -137,7 +137,9 @@ def down(config: Config, output: Output) -> None:
     stopped = cluster.stop_all()
     lines = [f"stopped: {', '.join(stopped)}" if stopped else "nothing was running"]
     left = cluster.former()
-    lines += [f"node {name} runs, and is no longer in {config.path}; next: raftcoord node stop {name}" for name in left]
+    lines += [
+        f"node {name} is running but is no longer in {config.path}; next: raftcoord node stop {name}" for name in left
+    ]
     output.result({"stopped": stopped, "left": left}, "\n".join(lines))
 
 
@@ -146,7 +148,8 @@ def down(config: Config, output: Output) -> None:
 def status(config: Config, output: Output) -> int:
     """Show the status of each node.
 
-    This includes its role, its term, its progress, and the connected participants. Lines below the table name problems.
+    This includes its role, its term, its progress, and the connected participants. Any problems are listed below the
+    table.
 
     Exit code 5 if there is no leader.
     """
@@ -173,7 +176,7 @@ def top(every: float, count: int | None, config: Config, output: Output) -> None
 
     Keys: s sorts by newest or longest waiting, p pauses, up and down choose a transaction, enter explains it, q quits.
 
-    Without a terminal, and with -o json, it prints once, or as often as -n says.
+    Without a terminal, and with -o json, it prints once, or as many times as you specify with -n.
     """
     import asyncio
 
@@ -196,7 +199,7 @@ def _secured(config: Config, output: Output) -> Config:
         output.progress(f"issued {counted(len(issued), 'certificate')} in {config.tls}")
         LocalCluster(config).reload()  # nodes that are already running
     if late := [row.who for row in listed(config.tls) if row.fault or row.is_late]:
-        output.progress(f"invalid, or expiring soon: {', '.join(late)}; raftcoord certs show says why and what to do")
+        output.progress(f"invalid, or expiring soon: {', '.join(late)}; run raftcoord certs show for details")
     return config
 
 
@@ -238,7 +241,7 @@ def _report(config: Config, cluster: LocalCluster, started: list[str], output: O
         value,
         f"cluster {config.cluster} is up: {voting}{already}, {leader.name} leads in term "
         f"{leader.term}\n{''.join(f'{name}: {why}{chr(10)}' for name, why in missing.items())}"
-        f"{f'a resolver looks after {watched}{chr(10)}' if watched else ''}"
+        f"{f'a resolver is monitoring {watched}{chr(10)}' if watched else ''}"
         f"{f'dashboard: {page}{chr(10)}' if page else ''}next: raftcoord status; raftcoord down",
     )
 
@@ -291,7 +294,7 @@ class _Foreground:
                 self._show_logs()
                 self._show_ends()
                 if not any(self._running.values()):
-                    raise RaftcoordError("every node has ended; their last lines say why: raftcoord node logs NAME")
+                    raise RaftcoordError("all nodes have exited; check their logs: raftcoord node logs NAME")
                 now = View(self._config.cluster, await client.nodes(timeout=1.0)).leader
                 if now is not None and now != leader:
                     leader = now
@@ -309,12 +312,12 @@ class _Foreground:
             if runs != was_running:
                 self._running[name] = runs
                 self._line(
-                    name, "runs again" if runs else f"has ended; start it again: raftcoord node start {name}", "red"
+                    name, "is running again" if runs else f"has exited; restart it: raftcoord node start {name}", "red"
                 )
 
         if self._resolver_runs and self._cluster.resolver.pid is None:
             self._resolver_runs = False
-            self._line(_RESOLVER, "has ended; start it again: raftcoord up, or raftcoord resolver run", "red")
+            self._line(_RESOLVER, "has exited; restart it: raftcoord up, or raftcoord resolver run", "red")
 
     def _line(self, who: str, text: str, colour: str) -> None:
         styled = click.style(f"{who:>8}", fg=colour)

@@ -46,12 +46,12 @@ def _files(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...
 )
 @with_cluster
 def doctor(audit: bool, files: dict[str, Path], config: Config, output: Output) -> int:
-    """Find problems of nodes, databases, clocks and disks, and show how to fix them.
+    """Find problems with nodes, databases, clocks and disks, and show how to fix them.
 
     It checks every node and resource of cluster.yaml, and changes nothing. Run it on each machine that has a node,
-    because it can only check the data directories of its own machine. It takes 15 s at most.
+    because it can check only local data directories. It takes 15 s at most.
 
-    --audit compares every transaction that the ledger knows with the databases, while they are in use. Run it after a
+    --audit compares every transaction in the ledger with the databases, while they are in use. Run it after a
     recovery, or after a database was restored from a backup.
 
     \b
@@ -84,13 +84,15 @@ def doctor(audit: bool, files: dict[str, Path], config: Config, output: Output) 
 
 
 @click.command("audit-log")
-@click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="How many, newest first.")
+@click.option(
+    "--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="Maximum rows, newest first."
+)
 @with_cluster
 def audit_log(limit: int, config: Config, output: Output) -> None:
     """Show the audit log: who changed what, when and why.
 
     With TLS the name comes from a certificate or a token. The cluster keeps the newest 5,000 entries.
-    `acts` is another name of this command.
+    `acts` is an alias for this command.
     """
     with connect(config, "audit-log") as client:
         rows = client.acts(limit=limit)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftcoord.tools.demos.interactive import InteractiveDemo
     from raftcoord.tools.drills.series import SeriesRow
 
-_SEED: Final = click.option("--seed", type=int, help="Chooses the orders, the victims and the times. [default: 1]")
+_SEED: Final = click.option("--seed", type=int, help="Random seed for orders and faults. [default: 1]")
 _NODES: Final = click.option("--nodes", type=int, help="3, 5 or 7; of databases-crash-matrix also 1. [default: 3]")
 _KEEP: Final = click.option("--keep", is_flag=True, help="Keep the files and logs even if every promise held.")
 _REPORTS: Final = (
@@ -28,7 +28,7 @@ _REPORTS: Final = (
 )
 _FAULTS: Final = (
     click.option(
-        "--duration", "--seconds", "duration_s", type=Number(1), help="Seconds in which faults are made. [default: 15]"
+        "--duration", "--seconds", "duration_s", type=Number(1), help="Seconds of fault injection. [default: 15]"
     ),
     click.option("--rounds", type=click.IntRange(1), help="This many faults, instead of a duration."),
     click.option("--rate", type=Number(0, min_open=True), help="Orders per second. [default: 200]"),
@@ -45,7 +45,7 @@ _STAGING: Final = (
 )
 _TRANSFERS: Final = (
     click.option("--transfers", type=click.IntRange(1), help="How many orders are paid. [default: 2000]"),
-    click.option("--workers", type=click.IntRange(1), help="Programs that pay, at a time. [default: 8]"),
+    click.option("--workers", type=click.IntRange(1), help="Number of concurrent programs. [default: 8]"),
     click.option(
         "--orders",
         type=FILE,
@@ -61,7 +61,7 @@ _CRASHES: Final = (
         "victims",
         multiple=True,
         type=click.Choice(["program", "server"]),
-        help="The victims; can be repeated. [default: both]",
+        help="The processes to kill; can be repeated. [default: both]",
     ),
     click.option(
         "--at-a-time", "lanes", type=int, help="Programs side by side, each on its own databases. [default: 3]"
@@ -74,18 +74,18 @@ _NAMED: Final = "raftcoord.drills"
 @click.command()
 @click.option("--orders", type=FILE, help="A CSV or TSV file of payment orders; without it orders are generated.")
 @click.option("--nodes", type=int, help="1, 3, 5 or 7. [default: 3]")
+@click.option("--databases", is_flag=True, help="Use temporary PostgreSQL and MariaDB servers.")
 @click.option(
-    "--databases", is_flag=True, help="On a real PostgreSQL and a real MariaDB, each in a temporary directory."
+    "--count", type=click.IntRange(1), help="Number of orders to generate. [default: 1500; --databases: 1000]"
+)
+@click.option("--seed", type=int, help="Random seed for the orders. [default: 1]")
+@click.option(
+    "--in-flight", type=click.IntRange(1), help="Number of concurrent orders. [default: 64; --databases: 4 programs]"
 )
 @click.option(
-    "--count", type=click.IntRange(1), help="How many orders are generated. [default: 1500; --databases: 1000]"
+    "--hold", is_flag=True, help="Keep the cluster running, with a dashboard for injecting faults, until Ctrl-C."
 )
-@click.option("--seed", type=int, help="Generates the orders. [default: 1]")
-@click.option("--in-flight", type=click.IntRange(1), help="Orders at a time. [default: 64; --databases: 4 programs]")
-@click.option(
-    "--hold", is_flag=True, help="Keep the cluster running, with a dashboard to break it by hand, until Ctrl-C."
-)
-@click.option("--tls", is_flag=True, help="With TLS; needs the extra 'tls'.")
+@click.option("--tls", is_flag=True, help="Use TLS; needs the extra 'tls'.")
 @click.option("--keep", is_flag=True, default=None, help="Keep the files and logs even if every promise held.")
 @with_output
 def demo(output: Output, databases: bool, hold: bool, tls: bool, **given: Any) -> int:
@@ -93,10 +93,11 @@ def demo(output: Output, databases: bool, hold: bool, tls: bool, **given: Any) -
 
     Several banks process payment orders while the leader and a bank are killed with kill -9.
 
-    With --databases, programs pay between two database servers. A program in the middle of a commit, the resolver and a
-    server are killed as well.
+    With --databases, programs transfer money between two database servers. A program in the middle of a commit, the
+    resolver and a server are killed as well.
 
-    With --hold, you kill, pause and cut off nodes yourself, on the dashboard. The check follows at Ctrl-C.
+    With --hold, you kill, pause and cut off nodes yourself, on the dashboard. Press Ctrl-C to stop and audit the
+    outcomes.
 
     All processes and files are removed at the end. Exit code 0: every promise held; 6: one was broken.
     """
@@ -185,7 +186,7 @@ def _complete(ctx: click.Context, parameter: click.Parameter, incomplete: str) -
 @drill.command(cls=_Run)
 @click.argument("names", nargs=-1, metavar="[NAMES]", shell_complete=_complete)
 @click.option(
-    "--file", "files", multiple=True, type=FILE, help="A drill of your own: a YAML file of steps; may be repeated."
+    "--file", "files", multiple=True, type=FILE, help="A YAML file that defines a custom drill; may be repeated."
 )
 @click.option("--dry-run", is_flag=True, help="Check everything, show what would be done, and do nothing.")
 @with_options(*_FAULTS, *_STAGING, *_TRANSFERS, *_CRASHES, _MYSQL, _SEED, _NODES, _KEEP, *_REPORTS)
@@ -193,13 +194,13 @@ def _complete(ctx: click.Context, parameter: click.Parameter, incomplete: str) -
 def run(names: tuple[str, ...], files: tuple[Path, ...], dry_run: bool, output: Output, **given: Any) -> int:
     """Run drills on temporary clusters, or on the running cluster of --cluster.
 
-    `raftcoord drill ls` lists the names, and `raftcoord drill run NAME --help` shows what one does and takes.
+    `raftcoord drill ls` lists the names, and `raftcoord drill run NAME --help` describes a drill and its options.
     `all` runs every drill that takes a few minutes and whose databases are installed.
     Ctrl-C ends a drill early; it still checks the outcomes so far.
 
     --duration, --rounds and --rate are for drills with faults under load. --transfers, --workers and --orders are for
     databases-transfers, and the others for databases-crash-matrix. If you run several drills, each uses the options
-    that it knows.
+    that apply to it.
 
     On a running cluster (--cluster) the drill uses its own participants and accounts. It kills nodes only with the
     commands that you give with --hook.

@@ -86,7 +86,7 @@ def report(error: BaseException, as_json: bool) -> int:
         kind, message = type(error).__name__, _one_line(f"{error}{notes}")
     elif _is_nowhere():
         kind, code = "Usage", USAGE
-        message = "the directory that you are in was deleted: change to another one (cd), and run it again"
+        message = "the current directory was deleted: change to another directory and try again"
     else:
         kind = "Internal"
         message = (

@@ -31,8 +31,10 @@ def job() -> None:
 
 
 @job.command()
-@click.option("--all", "every", is_flag=True, help="Also the unfinished ones that are neither failing nor overdue.")
-@click.option("--limit", type=click.IntRange(1, 10_000), default=50, show_default=True, help="How many, oldest first.")
+@click.option("--all", "every", is_flag=True, help="List all unfinished jobs.")
+@click.option(
+    "--limit", type=click.IntRange(1, 10_000), default=50, show_default=True, help="Maximum rows, oldest first."
+)
 @with_cluster
 def ls(every: bool, limit: int, config: Config, output: Output) -> None:
     """List the undos and tasks that are failing or overdue."""
@@ -50,7 +52,7 @@ def ls(every: bool, limit: int, config: Config, output: Output) -> None:
 
 @job.command()
 @click.argument("ids", metavar="[ID]...", nargs=-1)
-@click.option("--all", "every", is_flag=True, help="All that are failing, instead of ID.")
+@click.option("--all", "every", is_flag=True, help="Retry all failing jobs.")
 @with_cluster
 def retry(ids: tuple[str, ...], every: bool, config: Config, output: Output) -> None:
     """Have a worker retry failing undos or tasks now, instead of after their pause."""

@@ -50,7 +50,7 @@ def lab() -> None:
 )
 @_FAULTS
 @click.option("--report", type=FILE, help="Write a report with plots and diagrams to this HTML file.")
-@click.option("--workers", type=int, help="Processes. [default: one per core]")
+@click.option("--workers", type=int, help="Number of processes. [default: one per core]")
 @with_output
 def run(
     names: tuple[str, ...], span: str, faults: str, report: Path | None, workers: int | None, output: Output

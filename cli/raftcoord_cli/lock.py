@@ -67,7 +67,9 @@ def lock() -> None:
 @lock.command()
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="-- COMMAND")
-@click.option("--timeout", type=Number(0.001, 600), default=60.0, show_default=True, help="Seconds to wait for it.")
+@click.option(
+    "--timeout", type=Number(0.001, 600), default=60.0, show_default=True, help="Seconds to wait for the lock."
+)
 @click.option(
     "--ttl",
     type=Number(1, 600),
@@ -197,7 +199,7 @@ def _signal(process: subprocess.Popen[bytes], group: int | None, number: int) ->
 @click.argument("resource", shell_complete=complete_resource)
 @with_cluster
 def init(resource: str, config: Config, output: Output) -> None:
-    """Create the table of fences in RESOURCE, a database of cluster.yaml.
+    """Create the fence table in the database RESOURCE.
 
     With it, tx.fence() refuses a program that has lost its lock. An existing table is not changed.
     """
@@ -213,12 +215,12 @@ def init(resource: str, config: Config, output: Output) -> None:
 
 @lock.command()
 @click.argument("name", required=False)
-@click.option("--limit", type=click.IntRange(1, 1000), default=100, show_default=True, help="How many to show.")
+@click.option("--limit", type=click.IntRange(1, 1000), default=100, show_default=True, help="Maximum rows.")
 @with_cluster
 def ls(name: str | None, limit: int, config: Config, output: Output) -> None:
-    """List locks, their holders, and the programs that wait.
+    """List locks with their holders and waiters.
 
-    With NAME it shows only that lock. The newest changes can be missing, because one node answers.
+    With NAME it shows only that lock. The list comes from one node, so it may be slightly out of date.
     """
     with connect(config, "lock ls") as client:
         page = client.held_locks(name, limit=limit)
@@ -252,7 +254,7 @@ def _table(rows: Iterable[LockRow]) -> PrintedTable:
 def break_(name: str, who: str, why: str, config: Config, output: Output) -> None:
     """Take the lock NAME away from the program that holds it.
 
-    The program notices that within a third of its ttl, and keeps working until then: stop it first if you can.
+    The program detects the loss within a third of its ttl, and keeps working until then: stop it first if you can.
 
     If a transaction holds the lock, it is aborted, unless it is decided. The lock is then free at once, although a
     participant may still have to carry out the outcome: see raftcoord txn why.

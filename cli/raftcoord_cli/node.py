@@ -47,7 +47,7 @@ def start(name: str, config: Config, output: Output) -> None:
 @click.argument("name", shell_complete=complete_node)
 @with_cluster
 def stop(name: str, config: Config, output: Output) -> None:
-    """Stop node NAME (SIGTERM). If it does not run, nothing happens.
+    """Stop node NAME (SIGTERM). Does nothing if it is not running.
 
     This also works for a node that was removed from cluster.yaml.
     """
@@ -90,7 +90,7 @@ def resume(name: str, config: Config, output: Output) -> None:
 @node.command()
 @click.argument("name", shell_complete=complete_node)
 @click.option(
-    "-n", "--lines", type=click.IntRange(0, 100_000), default=50, show_default=True, help="How many of the last lines."
+    "-n", "--lines", type=click.IntRange(0, 100_000), default=50, show_default=True, help="Number of lines to show."
 )
 @click.option("-f", "--follow", is_flag=True, help="Keep showing new lines until Ctrl-C. Text only.")
 @with_cluster
@@ -138,8 +138,8 @@ def add(name: str, here: bool, why: str, config: Config, output: Output) -> None
 
     With --here, all nodes of the cluster run on this machine, and the command writes cluster.yaml and starts the node.
 
-    Otherwise the new node must run already, in an empty data directory and with a cluster.yaml that names all members
-    and itself. Afterwards add it to the cluster.yaml of the other nodes.
+    Otherwise the new node must already be running, in an empty data directory and with a cluster.yaml that names all
+    members and itself. Afterwards add it to the cluster.yaml of the other nodes.
     """
     if here:
         from raftcoord.processes.autostart import start_another_node
@@ -165,7 +165,7 @@ def add(name: str, here: bool, why: str, config: Config, output: Output) -> None
 def remove(name: str, yes: bool, why: str, config: Config, output: Output) -> None:
     """Remove node NAME from the cluster.
 
-    It need not run. Stop it afterwards, and remove it from every cluster.yaml.
+    The node can be offline. Stop it afterwards, and remove it from every cluster.yaml.
     """
     confirm(f"remove node {name} from the cluster permanently?", yes)
     with connect(config, "remove") as client:

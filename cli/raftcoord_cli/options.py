@@ -236,8 +236,8 @@ def _login_name() -> str:
 with_who = click.option(
     "--as", "who", metavar="NAME", default=_login_name, help="Your name, for the audit log. [default: your login name]"
 )
-with_yes = click.option("-y", "--yes", is_flag=True, help="Do not ask.")
-with_why = click.option("--why", default="", help="Why you do this; it is recorded (raftcoord audit-log).")
+with_yes = click.option("-y", "--yes", is_flag=True, help="Skip the confirmation prompt.")
+with_why = click.option("--why", default="", help="The reason, for the audit log.")
 
 
 def complete_node(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:

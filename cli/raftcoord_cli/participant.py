@@ -42,7 +42,7 @@ def participant() -> None:
 @click.option(
     "--name", required=True, help="The participant's name, which is the name of its branches: a-z, 0-9 and '-'."
 )
-@click.option("--db", required=True, type=FILE, help="Its SQLite file; made if absent.")
+@click.option("--db", required=True, type=FILE, help="The SQLite file, created if missing.")
 @click.option(
     "--open",
     "accounts",
@@ -89,7 +89,7 @@ _secret_option = click.option(
 
 @participant.command()
 @click.argument("name")
-@click.option("--url", required=True, help="Where it serves prepare, commit, abort, prepared and join.")
+@click.option("--url", required=True, help="The base URL of the service's five endpoints.")
 @_secret_option
 @with_metrics
 @with_configs
@@ -142,7 +142,7 @@ def http(
 def check(url: str, payload: str, run: str, watch: str, secret_file: Path | None, output: Output) -> None:
     """Check whether the HTTP service at URL works as a participant.
 
-    Use a new state that you can throw away: the check commits transactions, and joins the service to a cluster that
+    Use disposable data: the check commits transactions, and joins the service to a cluster that
     does not exist. It shows each broken rule with how to fix it. The exit code is then 6.
     """
     from raftcoord.participants.http.checks import check_all

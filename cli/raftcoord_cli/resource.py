@@ -44,7 +44,7 @@ def init(name: str | None, config: Config, output: Output) -> int:
     The table proves which branches were committed. It also names its cluster and resource, so that a connection to
     another database is refused. An existing table is not changed.
 
-    The command also shows what else the database lacks. Exit code 2: branches cannot be prepared there; 5: it cannot be
+    The command also reports any other missing setup. Exit code 2: branches cannot be prepared there; 5: it cannot be
     reached.
     """
     from raftcoord.errors import ConfigError, RaftcoordError
@@ -84,7 +84,8 @@ def init(name: str | None, config: Config, output: Output) -> int:
 def ls(config: Config, output: Output) -> int:
     """List the prepared branches in each resource.
 
-    For each branch it shows the cluster, since when it is prepared, and the decision in the ledger. Nothing is changed.
+    For each branch it shows the cluster, how long it has been prepared, and the decision in the ledger. Nothing is
+    changed.
 
     Exit code 5 if a resource cannot be reached.
     """
@@ -113,7 +114,7 @@ def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:
     """Roll back the branches of other clusters in resource NAME, a copy of their database.
 
     A copy, or a restored backup, contains the branches that were prepared when it was made. They keep their locks, and
-    no node of this cluster knows their transactions.
+    this cluster has no record of their transactions.
 
     Never use it on the database that the other cluster uses. There it would undo a part of committed transactions.
     """
@@ -186,7 +187,7 @@ def resolver() -> None:
     type=Number(0.1, 3600),
     default=1.2,
     show_default=True,
-    help="Seconds for which an undecided branch is left to its program, before its transaction is aborted.",
+    help="Seconds to wait for a program before aborting its undecided transaction.",
 )
 @with_metrics
 @with_configs

@@ -37,7 +37,7 @@ _with_recipe = with_options(
         "--seconds",
         "duration_s",
         type=Number(0),
-        help="Virtual seconds in which faults are made. [default: 8]",
+        help="Virtual seconds of fault injection. [default: 8]",
     ),
     click.option(
         "--with",
@@ -68,7 +68,7 @@ def faults(output: Output) -> None:
 
 @sim.command()
 @click.option("--seeds", "span", metavar="A:B", required=True, help="From A up to, not including, B.")
-@click.option("--workers", type=int, help="Processes. [default: one per core]")
+@click.option("--workers", type=int, help="Number of processes. [default: one per core]")
 @_with_recipe
 @with_output
 def run(span: str, workers: int | None, output: Output, **given: Any) -> int:

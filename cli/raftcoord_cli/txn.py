@@ -48,7 +48,9 @@ def txn() -> None:
 @click.option(
     "--state", type=click.Choice(["committed", "aborted", "open"]), help="open: a branch has not acknowledged yet."
 )
-@click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="How many, newest first.")
+@click.option(
+    "--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="Maximum rows, newest first."
+)
 @click.option("--before", help="Only those older than this txid, to see the next page.")
 @click.option("--heuristic", is_flag=True, help="Show damaged branches, first those without an acknowledgement.")
 @with_cluster
@@ -82,7 +84,7 @@ def show(txid: str, config: Config, output: Output) -> int:
     """Show the outcome of a transaction, its votes, and missing acknowledgements.
 
     The node that ran the transaction remembers the votes, until it is restarted or has run a few thousand more. After
-    that only what the ledger has recorded is known.
+    that, only the recorded decision is available.
     """
     from raftcoord.types import State
 
@@ -185,7 +187,7 @@ def watch(txid: str, after: int | None, timeout: float | None, config: Config, o
 
 @txn.command()
 @click.argument("txid")
-@click.option("--timeout", type=Number(0.001, 600), default=10.0, show_default=True, help="Seconds.")
+@click.option("--timeout", type=Number(0.001, 600), default=10.0, show_default=True, help="Timeout in seconds.")
 @with_cluster
 def resolve(txid: str, timeout: float, config: Config, output: Output) -> int:
     """Get the final outcome of a transaction; an undecided one is aborted.
@@ -220,8 +222,8 @@ def _answered(answer: Answer, output: Output) -> int:
 @click.argument("txid", required=False)
 @click.argument("branch", required=False)
 @with_who
-@click.option("--all", "every", is_flag=True, help="All damage that was reported so far.")
-@click.option("--of", metavar="BRANCH", help="With --all: only of this branch.")
+@click.option("--all", "every", is_flag=True, help="Acknowledge all damage reported so far.")
+@click.option("--of", metavar="BRANCH", help="With --all: limit it to this branch.")
 @with_yes
 @with_cluster
 def acknowledge(
@@ -268,8 +270,8 @@ def acknowledge(
 @click.argument("branch")
 @click.argument("txid", required=False)
 @with_who
-@click.option("--why", required=True, help="Why it will never come back: a sentence.")
-@click.option("--all", "every", is_flag=True, help="In every open COMMIT, instead of TXID.")
+@click.option("--why", required=True, help="The reason, for the audit log.")
+@click.option("--all", "every", is_flag=True, help="Close the branch in every open COMMIT.")
 @with_yes
 @with_cluster
 def close(

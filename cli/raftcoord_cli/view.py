@@ -118,7 +118,7 @@ class View:
 
         statuses = dict(self._answering())
         if damages := max((status["damages"] for status in statuses.values()), default=0):
-            yield Text(f"damaged branches without an acknowledgement: {damages} (raftcoord txn ls --heuristic)", "red")
+            yield Text(f"unacknowledged damaged branches: {damages} (raftcoord txn ls --heuristic)", "red")
         behind = [status for status in statuses.values() if status.get("oldest_open_ms")]
         waited_ms = max((status["wall_ms"] - status["oldest_open_ms"] for status in behind), default=0)
         if waited_ms >= LATE_MS:
@@ -149,7 +149,7 @@ class View:
     def missing(self, ended: Collection[str]) -> dict[str, str]:
         """Why nodes that were started do not vote yet, by name. ``ended``: nodes whose process has ended."""
         found = {
-            name: f"has ended; its last lines say why: raftcoord node logs {name}"
+            name: f"has exited; check its log: raftcoord node logs {name}"
             if name in ended
             else "does not answer at its address in cluster.yaml; if that was changed, restart it: raftcoord "
             f"node stop {name}"

@@ -22,7 +22,9 @@ if TYPE_CHECKING:
     shell_complete=complete_resource,
     help="The database with the keys, steps and tasks. [default: the one that has their tables, or the first]",
 )
-@click.option("--threads", type=click.IntRange(1, 200), default=8, show_default=True, help="Undos and tasks at a time.")
+@click.option(
+    "--threads", type=click.IntRange(1, 200), default=8, show_default=True, help="Number of concurrent undos and tasks."
+)
 @click.option("--resolver", is_flag=True, help="Also run the resolver.")
 @click.option(
     "--participant",

@@ -178,7 +178,7 @@ class LocalProcess:
                 if only_if_died and not self._has_died(file):  # checked under the lock that ``keep_stopped`` takes
                     return False
                 if (pid := self._alive(file)[0]) is not None:
-                    raise ConfigError(f"{self.what} is running already (pid {pid}); nothing was started")
+                    raise ConfigError(f"{self.what} is already running (pid {pid}); nothing was started")
                 self.starting = StartupLog(self.what, self.log_path)
                 self._child = subprocess.Popen(
                     self.command,

@@ -128,7 +128,7 @@ def test_a_hello_of_another_version_gets_the_supported_version(site: Site, port:
 
 def test_a_directory_in_use_names_the_process_that_has_it(site: Site) -> None:
     pid = site.cluster.pid("n1")
-    assert f"node n1 is running already (pid {pid})" in site.refusal("node", "start", "n1")
+    assert f"node n1 is already running (pid {pid})" in site.refusal("node", "start", "n1")
     done = site.process("node", "run", "n1")
     assert (done.code, f"is in use by process {pid}: stop that node first" in done.stderr) == (2, True)
 
@@ -168,7 +168,7 @@ def test_ctrl_c_of_a_second_up_leaves_the_nodes_of_the_first(site: Site) -> None
     up = subprocess.Popen(site.command("up"), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     try:
         assert up.stdout is not None
-        assert "3 of 3 were running already" in up.stdout.readline() + up.stdout.readline()
+        assert "3 of 3 were already running" in up.stdout.readline() + up.stdout.readline()
         assert "leads in term" in up.stdout.readline()
         up.send_signal(signal.SIGINT)
         stdout, stderr = up.communicate(timeout=WAIT_S)

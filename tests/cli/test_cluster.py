@@ -162,7 +162,7 @@ def test_damage_is_shown_everywhere_until_it_is_acknowledged(site: Site) -> None
     assert "no branch is damaged" in site.run("txn", "ls", "--heuristic")[1]
     txid = site.json("submit", "-", "--wait", "completed", stdin=PAY)["txid"]
     site.client.report_damage(txid, "bank-a", "rolled back by hand [at 9:15]")
-    until(lambda: "damaged branches without an acknowledgement: 1" in site.run("status")[1])
+    until(lambda: "unacknowledged damaged branches: 1" in site.run("status")[1])
     until(lambda: site.json("txn", "ls", "--heuristic")["pending"] == 1)
     for command in (("txn", "ls", "--heuristic"), ("txn", "show", txid)):
         assert "rolled back by hand [at 9:15]" in site.run(*command)[1]
@@ -172,7 +172,7 @@ def test_damage_is_shown_everywhere_until_it_is_acknowledged(site: Site) -> None
     assert site.json("txn", "acknowledge", txid, "bank-a", "--as", "ann")["acknowledged_by"] == "ann"
     late = site.run("txn", "acknowledge", txid, "bank-a", "--as", "bob")[1]
     assert "acknowledged by ann, who was first; bob is not recorded" in late
-    until(lambda: "without an acknowledgement" not in site.run("status")[1])
+    until(lambda: "unacknowledged" not in site.run("status")[1])
     until(lambda: site.json("txn", "ls", "--heuristic")["damages"][0]["acknowledged_by"] == "ann")
     assert site.run("txn", "ls", "--heuristic", "--state", "open")[0] == 2
 

@@ -459,7 +459,7 @@ def test_a_deleted_working_directory_is_reported(
     gone.mkdir()
     monkeypatch.chdir(gone)
     gone.rmdir()
-    assert "the directory that you are in was deleted" in refusal(*command)
+    assert "the current directory was deleted" in refusal(*command)
 
 
 def test_the_help_of_a_drill_shows_what_it_does_and_takes() -> None:

@@ -30,7 +30,7 @@ def test_waiting_for_a_leader_names_nodes_that_ended_or_listen_elsewhere(
     with pytest.raises(Unavailable) as refused:
         asyncio.run(view.wait_for_leader(client, write_local_config(tmp_path), local))
     assert "n1 does not answer at its address in cluster.yaml; if that was changed, restart it" in str(refused.value)
-    assert "n2 has ended; its last lines say why: raftcoord node logs n2" in str(refused.value)
+    assert "n2 has exited; check its log: raftcoord node logs n2" in str(refused.value)
 
 
 def test_releases_are_shown_only_if_they_differ() -> None:

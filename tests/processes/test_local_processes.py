@@ -73,7 +73,7 @@ def test_starting_twice_is_refused_and_starts_nothing(room: Room) -> None:
     process = room.process(READY)
     process.start()
     pid = process.pid
-    with pytest.raises(ConfigError, match=rf"node x is running already \(pid {pid}\); nothing was started"):
+    with pytest.raises(ConfigError, match=rf"node x is already running \(pid {pid}\); nothing was started"):
         room.process(READY).start()
     assert process.pid == pid
 
@@ -311,10 +311,10 @@ def test_second_start_of_a_cluster_does_not_stop_it(way: str, tmp_path: Path, mo
 
     monkeypatch.setattr(LocalProcess, "start", late)
     try:
-        with pytest.raises(ConfigError, match="n1 is running already"):
+        with pytest.raises(ConfigError, match="n1 is already running"):
             second.start_all() if way == "start_all" else second.start("n1")
         assert first.pid("n1") is not None
-        with pytest.raises(ConfigError, match="n1 is running already"):
+        with pytest.raises(ConfigError, match="n1 is already running"):
             first.start("n1")
         assert first.pid("n1") is not None
     finally:

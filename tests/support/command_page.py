@@ -12,7 +12,7 @@ from raftcoord_cli.main import main
 
 HEAD = """# Commands
 
-Made from the help texts of the commands, which `raftcoord COMMAND --help` shows. \
+This page is generated from `raftcoord COMMAND --help`. \
 Every command takes `-o json` for programs,
 and most take `-c PATH` for the cluster.yaml. [Errors](errors.md#exit-codes-of-commands) lists the exit codes.
 """
@@ -55,7 +55,7 @@ def described(words: tuple[str, ...], command: click.Command) -> Iterator[str]:
         if (record := parameter.get_help_record(context))
     ]
     if rows:
-        yield from ("| option | |", "| --- | --- |")
+        yield from ("| option | description |", "| --- | --- |")
         yield from (f"| `{option.replace('|', escaped('|'))}` | {escaped(about)} |" for option, about in rows)
         yield ""
 

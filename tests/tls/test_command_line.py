@@ -124,7 +124,7 @@ def test_certificates_are_renewed_and_revoked_while_a_node_runs(
     before = node.read_text()
     told = run("up", "-d", "--tls").output
     assert "issued 1 certificate" in told
-    assert "invalid, or expiring soon: client:shop; raftcoord certs show says why" in told
+    assert "invalid, or expiring soon: client:shop; run raftcoord certs show for details" in told
     assert node.read_text() != before
     assert "issued" not in run("up", "-d", "--tls").output
     with Client.from_config(config, credentials=shop) as client:

@@ -191,7 +191,7 @@ def paid(figures: Mapping[str, int | float]) -> str:
     again = int(figures["transactions"] - figures["orders_paid"])
     kinds = {"aborted": "aborted", "never_attempted": "refused before anything was attempted"}
     named = ", ".join(f"{figures[name]} {words}" for name, words in kinds.items() if figures[name])
-    repeated = f"; attempts that came to nothing and were repeated: {again} ({named})" if again else ""
+    repeated = f"; failed attempts that were retried: {again} ({named})" if again else ""
     return (
         f"paid {figures['orders_paid']:,} orders, {text_of(int(figures['moved_cents']))} in all, each exactly "
         f"once{repeated}"
@@ -218,7 +218,7 @@ _NEXT_STEPS: Final = (
 def check_possible() -> None:
     """Raise ConfigError with what to install, if a server or a driver is missing."""
     if lack := lack_of_databases():
-        raise ConfigError(f"the demo on databases is not possible here: {lack}. {_SAFETY_NET}")
+        raise ConfigError(f"the database demo cannot run here: {lack}. {_SAFETY_NET}")
 
 
 def strikes(programs: Sequence[PayingProgram], seed: int) -> tuple[tuple[float, Act, float], ...]:

@@ -53,11 +53,10 @@ def test_the_figures_of_a_verdict_add_up_and_the_rest_is_named() -> None:
 def test_the_attempts_that_paid_nothing_are_named() -> None:
     figures = {**HELD, "orders_paid": 2, "moved_cents": 1_50}
     said = "paid 2 orders, 1.50 in all, each exactly once"
-    assert paid(figures) == f"{said}; attempts that came to nothing and were repeated: 1 (1 aborted)"
+    assert paid(figures) == f"{said}; failed attempts that were retried: 1 (1 aborted)"
     more = {**figures, "transactions": 6, "never_attempted": 3}
     assert paid(more) == (
-        f"{said}; attempts that came to nothing and were repeated: 4 (1 aborted, 3 refused before anything "
-        "was attempted)"
+        f"{said}; failed attempts that were retried: 4 (1 aborted, 3 refused before anything was attempted)"
     )
     assert paid({**figures, "transactions": 2, "aborted": 0}) == said
     with pytest.raises(Halt, match="one committed transaction"):
