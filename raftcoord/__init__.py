@@ -20,7 +20,7 @@ There are two ways to run a transaction:
 committed and another attempt can succeed. `Client.submit_many` submits many transactions at a time. `AsyncClient` has
 the same methods for asyncio. `Clusters` and `AsyncClusters` choose one of several clusters by a key.
 
-`Client.run(work, key=...)` commits a request once, however often it is repeated. `step` declares a call of a foreign
+`Client.run(work, key=...)` commits a request once, however often it is repeated. `step` declares a call to an external
 service that is undone if the transaction does not commit, and `task` declares work that follows the commit.
 
 Programs must also handle two other kinds of errors, each in its own way:

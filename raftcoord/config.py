@@ -90,7 +90,7 @@ class Address:
 
     @property
     def everywhere(self) -> bool:
-        """Whether it is 0.0.0.0 or ::, to which a port can listen but nobody can connect."""
+        """Whether it is 0.0.0.0 or ::, a wildcard address that is valid only for listening."""
         address = self._ip
         return address is not None and address.is_unspecified
 
@@ -312,7 +312,7 @@ class Config:
 
 
 def load_clusters(files: str | Path | Config | Iterable[str | Path | Config]) -> tuple[Config, ...]:
-    """Read the cluster.yaml of each cluster that one program uses. ``files``: paths, or what was read from them.
+    """Read the cluster.yaml of each cluster that one program uses. ``files``: paths or Config objects.
 
     Raises ConfigError if there is none, or if two of them have the same name or the same node.
     """

@@ -66,7 +66,7 @@ __all__ = [
 
 
 class RaftcoordError(Exception):
-    """The base class of every exception of raftcoord. It can be pickled and copied, with all its attributes."""
+    """The base class of raftcoord's exceptions. It can be pickled and copied, with all its attributes."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         """``Exception`` would call the class with only the message, but ``Aborted`` and others need more arguments."""
@@ -78,7 +78,7 @@ def _rebuilt(kind: type[RaftcoordError], args: tuple[Any, ...]) -> RaftcoordErro
 
 
 class AbortCause(enum.StrEnum):
-    """Why a transaction was aborted, for programs.
+    """The machine-readable cause of an abort.
 
     ``retryable`` says whether the same transaction may succeed later. The values are stored and sent over the network:
     never change them.
@@ -98,7 +98,7 @@ class AbortCause(enum.StrEnum):
     DEADLOCK = "deadlock"
     """A database, or the cluster's lock table, ended a deadlock by aborting it."""
     LOCKED = "locked"
-    """A lock was not free in time."""
+    """A wait for a lock timed out."""
     SERIALIZATION = "serialization"
     """It could not be serialized with a concurrent transaction."""
     NOT_CONNECTED = "not-connected"
@@ -162,9 +162,9 @@ def code_of(reason: str) -> str | None:
 
 
 class Aborted(RaftcoordError):
-    """The transaction was aborted. No database and no service keeps any change of it.
+    """The transaction was aborted. Its changes are rolled back in every database and service.
 
-    ``txid``: the transaction. ``reason``: why, in words. ``cause``: the same for programs. ``branch``: the database or
+    ``txid``: the transaction. ``reason``: a readable explanation. ``cause``: an AbortCause. ``branch``: the database or
     service that caused the abort, or None. ``code``: the participant's code, such as ``sold-out``, or None. If a
     database refused the transaction, ``__cause__`` is the error of its driver. To try again, start a new transaction.
     """
@@ -317,7 +317,7 @@ class Overloaded(RaftcoordError):
 
 
 class NotLocked(RaftcoordError):
-    """The lock was not free in time. The program neither holds the lock nor waits for it."""
+    """The wait for the lock timed out. The program neither holds the lock nor waits for it."""
 
 
 class Deadlock(NotLocked):
@@ -347,7 +347,7 @@ class ProtocolError(RaftcoordError):
 
 
 class LocalProtocolError(ProtocolError):
-    """The call was wrong, such as an argument that is not allowed. Nothing was changed."""
+    """The API was used incorrectly, for example with an invalid argument. Nothing was changed."""
 
 
 class KeyReused(LocalProtocolError):
@@ -402,7 +402,7 @@ class CorruptionError(RaftcoordError):
 
 
 class StorageError(RaftcoordError):
-    """The disk refused a write or a sync. The node stops, because it cannot know what was stored."""
+    """The disk refused a write or a sync. The node stops, because the state of its files is unknown."""
 
 
 class Halt(RaftcoordError):

@@ -218,7 +218,7 @@ class State(enum.IntEnum):
     """
 
     ABORTED = 0
-    """Final: no branch keeps any change of it."""
+    """Final: every branch has rolled back, or will."""
     COMMITTED = 1
     """Final: every branch has committed, or will."""
     UNDECIDED = 2
@@ -278,7 +278,7 @@ class Outcome:
     """The outcome of a transaction, as recorded in the ledger at (``term``, ``index``). It never changes.
 
     ``if outcome`` is true for a commit. After an abort, ``reason`` says why, and ``branch`` names the database or
-    service that caused it, or is None. ``cause`` is the reason for programs, and None for a commit. ``code`` is the
+    service that caused it, or is None. ``cause`` is the machine-readable reason, or None for a commit. ``code`` is the
     code that a participant gave with its no vote, such as ``sold-out``, or None.
     """
 
@@ -394,7 +394,7 @@ class Vote(_VoteFields):
         """The participant cannot do the work, and keeps nothing of it. The client gets ``reason``, cut at
         500 characters.
 
-        ``code``: the reason for programs, such as ``sold-out``: up to 40 letters, digits, ``.``, ``_`` and ``-``.
+        ``code``: a machine-readable reason, such as ``sold-out``: up to 40 letters, digits, ``.``, ``_`` and ``-``.
         ``cause``: pass ``AbortCause.UNAVAILABLE`` if the same request may succeed later; ``Client.run``
         then retries it.
         """

@@ -39,8 +39,8 @@ class WatchedOutcome(NamedTuple):
 
 
 class OutcomesMissed(NamedTuple):
-    """The outcomes after log index ``after`` and up to ``upto`` are no longer in the log, because the client was
-    away too long.
+    """The outcomes after log index ``after`` and up to ``upto`` are no longer in the log, because the client fell too
+    far behind.
 
     They are still in the ledger. Use ``resolve`` for the transactions that matter, or list them.
     """

@@ -67,9 +67,9 @@ class AsyncAdmin:
     ) -> list[Row]:
         """Recorded decisions as one node has stored them, newest first. The latest changes can be missing.
 
-        ``state``: "committed", "aborted", "open" (a branch has not acknowledged), or None for all. ``limit``: 1
-        to 1000. ``before``: only txids below this one, for the next page. ``timeout``: of each answer. Raises
-        Unavailable.
+        ``state``: "committed", "aborted", "open" (a branch has not acknowledged), or None for all. ``limit``: 1 to
+        1000. ``before``: only txids below this one, for the next page. ``timeout``: seconds to wait for each response.
+        Raises Unavailable.
         """
         wanted = operations.TRANSACTIONS.given(state, limit, before)
         rows, left, is_cut = list[Row](), wanted.limit, True
@@ -109,8 +109,8 @@ class AsyncAdmin:
     async def why(self, txid: TxId | str, *, timeout: float = 2.0) -> Why:
         """Explain a transaction from the histories of all nodes: sentences, and one timeline.
 
-        ``timeout``: of each node's answer. Nodes that do not answer are named in ``unknown``. Raises Unavailable
-        if none does.
+        ``timeout``: seconds to wait for each node. Nodes that do not answer are named in ``unknown``. Raises
+        Unavailable if none does.
         """
         checked = fields.txid(txid)
         replies = await self.ask_each(operations.TRACE, checked, timeout=timeout)
@@ -136,8 +136,8 @@ class AsyncAdmin:
         """Add the node ``node_name`` to the cluster. It gets the ledger, and votes when it has caught up.
 
         It must run, in an empty data directory and with a cluster.yaml that names the members and itself. Returns
-        ``node``, ``step``, ``by`` (the leader), ``epoch`` and ``members``. ``why``: for the audit log. The call can be
-        repeated. Raises LocalProtocolError if the change is not possible, and Unavailable if it was not done within
+        ``node``, ``step``, ``by`` (the leader), ``epoch`` and ``members``. ``why``: for the audit log. The call is
+        idempotent. Raises LocalProtocolError if the change is not possible, and Unavailable if it was not done within
         ``timeout`` seconds.
         """
         return await self._change_members("add", node_name, why, timeout)
@@ -203,7 +203,7 @@ class AsyncAdmin:
         ``identity``: of the new state (32 hexadecimal digits). The default is the one that a node has refused under
         that name, so start the participant on its new state first. ``who``: your name. Branches that were prepared in
         the old state are recorded as damage. Returns ``name``, ``identity``, ``before``, ``who`` and ``at_ms``. The
-        call can be repeated. Raises LocalProtocolError if the old state is connected or the name is unknown, and
+        call is idempotent. Raises LocalProtocolError if the old state is connected or the name is unknown, and
         Unavailable if no other state was refused, or no node confirms the change within ``timeout`` seconds.
         """
         return await self.ask(operations.REPLACE_PARTICIPANT, name, identity, who, why, timeout=timeout)
@@ -229,7 +229,7 @@ class AsyncAdmin:
     async def report_damage(self, txid: TxId | str, branch: str, what: str, *, timeout: float = TIMEOUT_S) -> None:
         """Record that ``branch`` was finished outside the protocol. The first record for a branch is kept.
 
-        ``what``: what happened, in 1 to 500 characters. The call can be repeated. Raises Unavailable if no node
+        ``what``: what happened, in 1 to 500 characters. The call is idempotent. Raises Unavailable if no node
         confirms it within ``timeout`` seconds.
         """
         await self.ask(operations.REPORT_DAMAGE, txid, branch, what, timeout=timeout)
@@ -238,7 +238,7 @@ class AsyncAdmin:
         """Record that ``who`` has corrected the damage of ``branch``. The ledger stops waiting for that branch.
 
         Returns the recorded damage; ``acknowledged_by`` can be an earlier name. It stays in the list until it is older
-        than the horizon. The call can be repeated. Raises LocalProtocolError if there is no such damage, and
+        than the horizon. The call is idempotent. Raises LocalProtocolError if there is no such damage, and
         Unavailable if no node confirms it within ``timeout`` seconds.
         """
         return await self.ask(operations.ACKNOWLEDGE, txid, branch, who, timeout=timeout)
@@ -263,7 +263,7 @@ class AsyncAdmin:
         """Stop waiting for branches that will never come back, and free their locks. Returns how many were closed.
 
         ``branches``: at most 500 in all, by txid. ``who`` and ``why``: for the audit log. Outcomes do not change: a
-        branch that comes back still gets COMMIT. The call can be repeated. Raises LocalProtocolError, and closes none,
+        branch that comes back still gets COMMIT. The call is idempotent. Raises LocalProtocolError, and closes none,
         if a transaction is not decided or a participant is connected, and Unavailable if no node confirms it within
         ``timeout`` seconds.
         """
@@ -282,7 +282,7 @@ class AsyncAdmin:
         """Record the outcome of a transaction whose decision was lost with the disks of the nodes.
 
         ``branches``: those that are still prepared and must carry out the outcome. ``who`` and ``why``: for the audit
-        log. Returns the recorded outcome; the first one counts. The call can be repeated. Raises LocalProtocolError if
+        log. Returns the recorded outcome; the first one counts. The call is idempotent. Raises LocalProtocolError if
         no decision of that time was lost, and InDoubt or Unavailable if no node confirms it within ``timeout`` seconds.
         """
         checked = fields.txid(txid)
@@ -294,7 +294,7 @@ class AsyncAdmin:
     ) -> Page[LockRow]:
         """The holders of locks and the waiting programs, earliest first: of all locks, or of ``name``.
 
-        The newest changes can be missing, because one node answers.
+        The list comes from one node, so it may be slightly out of date.
         """
         return await self.ask(operations.LOCKS, limit, name, timeout=timeout)
 
@@ -356,9 +356,9 @@ class Admin(ABC):
     ) -> list[Row]:
         """Recorded decisions as one node has stored them, newest first. The latest changes can be missing.
 
-        ``state``: "committed", "aborted", "open" (a branch has not acknowledged), or None for all. ``limit``: 1
-        to 1000. ``before``: only txids below this one, for the next page. ``timeout``: of each answer. Raises
-        Unavailable.
+        ``state``: "committed", "aborted", "open" (a branch has not acknowledged), or None for all. ``limit``: 1 to
+        1000. ``before``: only txids below this one, for the next page. ``timeout``: seconds to wait for each response.
+        Raises Unavailable.
         """
         return self._run(lambda: self._admin.transactions(state, limit=limit, before=before, timeout=timeout))
 
@@ -380,8 +380,8 @@ class Admin(ABC):
     def why(self, txid: TxId | str, *, timeout: float = 2.0) -> Why:
         """Explain a transaction from the histories of all nodes: sentences, and one timeline.
 
-        ``timeout``: of each node's answer. Nodes that do not answer are named in ``unknown``. Raises Unavailable
-        if none does.
+        ``timeout``: seconds to wait for each node. Nodes that do not answer are named in ``unknown``. Raises
+        Unavailable if none does.
         """
         return self._run(lambda: self._admin.why(txid, timeout=timeout))
 
@@ -389,8 +389,8 @@ class Admin(ABC):
         """Add the node ``node_name`` to the cluster. It gets the ledger, and votes when it has caught up.
 
         It must run, in an empty data directory and with a cluster.yaml that names the members and itself. Returns
-        ``node``, ``step``, ``by`` (the leader), ``epoch`` and ``members``. ``why``: for the audit log. The call can be
-        repeated. Raises LocalProtocolError if the change is not possible, and Unavailable if it was not done within
+        ``node``, ``step``, ``by`` (the leader), ``epoch`` and ``members``. ``why``: for the audit log. The call is
+        idempotent. Raises LocalProtocolError if the change is not possible, and Unavailable if it was not done within
         ``timeout`` seconds.
         """
         return self._run(lambda: self._admin.add_node(node_name, why=why, timeout=timeout))
@@ -449,7 +449,7 @@ class Admin(ABC):
         ``identity``: of the new state (32 hexadecimal digits). The default is the one that a node has refused under
         that name, so start the participant on its new state first. ``who``: your name. Branches that were prepared in
         the old state are recorded as damage. Returns ``name``, ``identity``, ``before``, ``who`` and ``at_ms``. The
-        call can be repeated. Raises LocalProtocolError if the old state is connected or the name is unknown, and
+        call is idempotent. Raises LocalProtocolError if the old state is connected or the name is unknown, and
         Unavailable if no other state was refused, or no node confirms the change within ``timeout`` seconds.
         """
         return self._run(
@@ -473,7 +473,7 @@ class Admin(ABC):
     def report_damage(self, txid: TxId | str, branch: str, what: str, *, timeout: float = TIMEOUT_S) -> None:
         """Record that ``branch`` was finished outside the protocol. The first record for a branch is kept.
 
-        ``what``: what happened, in 1 to 500 characters. The call can be repeated. Raises Unavailable if no node
+        ``what``: what happened, in 1 to 500 characters. The call is idempotent. Raises Unavailable if no node
         confirms it within ``timeout`` seconds.
         """
         return self._run(lambda: self._admin.report_damage(txid, branch, what, timeout=timeout))
@@ -482,7 +482,7 @@ class Admin(ABC):
         """Record that ``who`` has corrected the damage of ``branch``. The ledger stops waiting for that branch.
 
         Returns the recorded damage; ``acknowledged_by`` can be an earlier name. It stays in the list until it is older
-        than the horizon. The call can be repeated. Raises LocalProtocolError if there is no such damage, and
+        than the horizon. The call is idempotent. Raises LocalProtocolError if there is no such damage, and
         Unavailable if no node confirms it within ``timeout`` seconds.
         """
         return self._run(lambda: self._admin.acknowledge(txid, branch, who, timeout=timeout))
@@ -501,7 +501,7 @@ class Admin(ABC):
         """Stop waiting for branches that will never come back, and free their locks. Returns how many were closed.
 
         ``branches``: at most 500 in all, by txid. ``who`` and ``why``: for the audit log. Outcomes do not change: a
-        branch that comes back still gets COMMIT. The call can be repeated. Raises LocalProtocolError, and closes none,
+        branch that comes back still gets COMMIT. The call is idempotent. Raises LocalProtocolError, and closes none,
         if a transaction is not decided or a participant is connected, and Unavailable if no node confirms it within
         ``timeout`` seconds.
         """
@@ -520,7 +520,7 @@ class Admin(ABC):
         """Record the outcome of a transaction whose decision was lost with the disks of the nodes.
 
         ``branches``: those that are still prepared and must carry out the outcome. ``who`` and ``why``: for the audit
-        log. Returns the recorded outcome; the first one counts. The call can be repeated. Raises LocalProtocolError if
+        log. Returns the recorded outcome; the first one counts. The call is idempotent. Raises LocalProtocolError if
         no decision of that time was lost, and InDoubt or Unavailable if no node confirms it within ``timeout`` seconds.
         """
         return self._run(lambda: self._admin.record_outcome(txid, verdict, branches, who, why, timeout=timeout))
@@ -528,7 +528,7 @@ class Admin(ABC):
     def held_locks(self, name: str | None = None, *, limit: int = 100, timeout: float = TIMEOUT_S) -> Page[LockRow]:
         """The holders of locks and the waiting programs, earliest first: of all locks, or of ``name``.
 
-        The newest changes can be missing, because one node answers.
+        The list comes from one node, so it may be slightly out of date.
         """
         return self._run(lambda: self._admin.held_locks(name, limit=limit, timeout=timeout))
 

@@ -60,7 +60,7 @@ def program_name() -> str:
 def not_an_address(kind: str) -> LocalProtocolError:
     """The error for a client that is created from something else, such as the name of a file."""
     return LocalProtocolError(
-        f"a client is made with {kind}.from_config('cluster.yaml') or {kind}.from_addresses(['127.0.0.1:7501'])"
+        f"create a client with {kind}.from_config('cluster.yaml') or {kind}.from_addresses(['127.0.0.1:7501'])"
     )
 
 
@@ -89,7 +89,7 @@ def _with_urls(resources: Iterable[ResourceConfig], urls: Mapping[str, str]) -> 
 
 
 class AsyncClient(AsyncAdmin):
-    """A client of one cluster. Make it with ``from_config`` or ``from_addresses``, and use it in one event loop.
+    """A client of one cluster. Create it with ``from_config`` or ``from_addresses``, and use it in one event loop.
 
         async with AsyncClient.from_config("cluster.yaml") as client:
             outcome = await client.submit({"stock": {"name": "tea", "amount": 1}})
@@ -112,20 +112,20 @@ class AsyncClient(AsyncAdmin):
         prefer: str = LEADER,
         keyring: Keyring | None = None,
     ) -> None:
-        """``cluster_name``: refuse nodes of any other; and of any other ``cluster_id``, if that is known
-        from ``source``.
+        """Create a client. Most programs call ``from_config`` or ``from_addresses`` instead.
 
-        ``name``: of this program, for the nodes' logs, and for those who wait for its locks; "": as ``program_name``
-        says. ``env``: a simulator's, or the real.
-        ``resources``: the names that connections may be enlisted by, because a resolver looks after them; none: by any.
-        ``grace``: seconds (0 to 600) after the timeout of a transaction in which its outcome is still asked for, if it
-        may be decided, and in which a database may finish what was decided.
-        ``prefer``: "leader": requests go to the node that leads, which saves work, and to all in turn when it is
-        overloaded. "any": they go to one node, chosen at random, as long as it serves. Either way the other nodes are
-        asked when it does not. ``keyring``: who this client is; None: the nodes speak plain text.
+        ``cluster_name``, ``cluster_id``: reject nodes that belong to a different cluster. ``source``: where the
+        expected id came from.
+
+        ``name``: identifies this program in node logs and lock listings; the default is its script and process id.
+        ``env``: the real or simulated environment. ``resources``: the names that ``enlist`` accepts, because a resolver
+        monitors them. If empty, any name is accepted. ``grace``: how many seconds (0 to 600) after a transaction's
+        timeout the client keeps trying to get and apply the outcome. ``prefer``: "leader" sends requests to the leader,
+        and spreads them over all nodes while it is overloaded. "any" uses one random node. Both fail over to other
+        nodes. ``keyring``: the client's credentials, or None for a cluster without TLS.
         """
         if not endpoints:
-            raise ConfigError("a client without an address; give at least one node's host:port")
+            raise ConfigError("the client has no address; pass at least one node's host:port")
         if not all(isinstance(each, NodeAddress) for each in endpoints):
             raise not_an_address("AsyncClient")
         self._settings = settings = ClientSettings(
@@ -156,7 +156,7 @@ class AsyncClient(AsyncAdmin):
 
     @property
     def grace(self) -> float:
-        """Seconds after the timeout of a transaction in which the client still asks for its outcome."""
+        """How many seconds after a transaction's timeout the client keeps trying to get the outcome."""
         return self._settings.grace
 
     @grace.setter
@@ -178,21 +178,19 @@ class AsyncClient(AsyncAdmin):
         undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
         key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
     ) -> Self:
-        """A client of the cluster that cluster.yaml describes: its path, or the Config read from it. Raises
-        ConfigError.
+        """Create a client from the path to a cluster.yaml, or from a Config. Raises ConfigError.
 
-        ``name``: of this program, for errors, logs and `raftcoord lock ls`. The default is its script and process:
-        ``shipping.py (4711)``. ``grace``: seconds after the timeout of a transaction in which the client still asks for
-        its outcome and carries it out. ``prefer``: "leader", or "any" to stay with a node that is chosen at random.
-        ``credentials``: for a cluster with TLS, the file with this program's certificate or token. The default is the
-        file that RAFTCOORD_CREDENTIALS names, or one next to the certificates of cluster.yaml.
+        ``name``: identifies this program in errors, logs and `raftcoord lock ls`. The default is its script and
+        process: ``shipping.py (4711)``. ``grace``: how many seconds after a transaction's timeout the client keeps
+        trying to get and apply the outcome. ``prefer``: "leader", or "any" to stay with a node that is chosen at
+        random. ``credentials``: for a cluster with TLS, the file with this program's certificate or token. The default
+        is the file that RAFTCOORD_CREDENTIALS names, or one next to the certificates of cluster.yaml.
 
         ``resources``: URLs of databases by name, which replace those of cluster.yaml for keys, steps and tasks.
-        ``home``: the resource that stores these. The default is the first one, and it stays the home if they
-        are reordered.
-        ``worker``: run undos and tasks in threads of this process. ``undo_after``: the seconds after its transaction's
-        timeout in which a retry can take over the step of a dead program. ``key_ttl``: the seconds for which a key is
-        kept, by default 7 days.
+        ``home``: the resource that stores these. The default is the first one, and it stays the home if they are
+        reordered. ``worker``: run undos and tasks in threads of this process. ``undo_after``: how many seconds after
+        the transaction's timeout a retry can still reuse a crashed program's step. ``key_ttl``: the seconds for which a
+        key is kept, by default 7 days.
         """
         from raftcoord.config import Config  # it brings PyYAML, which a client by addresses does not need
         from raftcoord.storage.files import founded_in
@@ -230,7 +228,7 @@ class AsyncClient(AsyncAdmin):
         undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
         key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
     ) -> Self:
-        """A client of the nodes whose client ports are at ``addresses``, each ``host:port``. Raises ConfigError.
+        """Create a client from the nodes' client addresses, each written as ``host:port``. Raises ConfigError.
 
         The other arguments are those of ``from_config``.
         """
@@ -342,9 +340,9 @@ class AsyncClient(AsyncAdmin):
         ``timeout``: seconds (0.001 to 600) until an undecided transaction is aborted. ``wait``: "decided", or
         "completed" to return after every participant has carried out the outcome, or when ``timeout`` has passed.
 
-        ``txid``: yours, so that you can submit the same transaction again, for example after a crash. It runs once, and
-        each call returns the recorded outcome. Other payloads under that txid raise LocalProtocolError. An aborted
-        transaction needs a new txid.
+        ``txid``: pass your own id to be able to submit the same transaction again, for example after a crash. It runs
+        once, and each call returns the recorded outcome. Other payloads under that txid raise LocalProtocolError. An
+        aborted transaction needs a new txid.
 
         ``locks``: names of up to 64 locks that the transaction holds until every participant has carried out the
         outcome. If one is not free in time, or this task holds it, the transaction is aborted, and ``Outcome.reason``
@@ -374,11 +372,10 @@ class AsyncClient(AsyncAdmin):
                 {"trips": {"guest": "alice"}, "flights": {"trip": {"$result": "trips.number"}}}, timeout=30
             )
 
-        If a step says no, or does not answer, the earlier steps undo their work. ``{"$result": "trips.number"}`` is
+        If a step votes no or does not respond, the earlier steps undo their work. ``{"$result": "trips.number"}`` is
         replaced by the ``number`` that the step of ``trips`` returned.
 
-        ``timeout``: seconds for all steps together. ``wait``: "completed" also waits until the steps are undone, if
-        they must be.
+        ``timeout``: seconds for all steps together. ``wait``: "completed" also waits for any compensations.
         """
         warn_inside(self, "saga")
         return await self._requests.executor().submit(steps, timeout, txid, wait, self.grace, operations.SAGA)
@@ -397,10 +394,10 @@ class AsyncClient(AsyncAdmin):
             async for result in client.submit_many({"stock": {"name": name, "amount": 1}} for name in names):
                 print(bool(result))
 
-        Each transaction is what ``submit`` takes, or a tuple of a txid and that, or of a txid, that and the names of
-        its locks. A list of steps is a saga. With your own txids you can submit the same batch again after a crash.
+        Each item is ``payloads``, ``(txid, payloads)`` or ``(txid, payloads, locks)``. A list of steps is a saga. With
+        your own txids you can submit the same batch again after a crash.
 
-        The iterable is read only while there is room. If you stop before the end, up to ``concurrency`` transactions
+        The iterable is consumed lazily. If you stop before the end, up to ``concurrency`` transactions
         may be decided without a result.
         """
         return Submissions(self, self._locking, concurrency, timeout, wait).results(transactions)
@@ -428,11 +425,11 @@ class AsyncClient(AsyncAdmin):
                 print(seen)
 
         ``after``: the log index after which to begin. Several outcomes can have the same ``index``, so continue after
-        the last ``index`` minus 1; some outcomes then come again. Without it, watching begins now.
+        the last ``index`` minus 1; you may then receive duplicates. Without it, watching begins now.
 
         The nodes keep their newest few thousand log entries. If older ones are needed, an OutcomesMissed is yielded.
-        Raises Unavailable if no node answers for 30 s. A program that may have got no outcome by then continues after
-        the ``applied_index`` of ``node_info()``.
+        Raises Unavailable if no node answers for 30 s. If you have not received an outcome yet, resume from the
+        ``applied_index`` of ``node_info()``.
         """
         watched = WatchPosition(after)
         while True:
@@ -444,10 +441,10 @@ class AsyncClient(AsyncAdmin):
     async def resolve(self, txid: TxId | str, *, branch: str | None = None, timeout: float = TIMEOUT_S) -> Answer:
         """The final outcome of a transaction. If it is undecided, this call aborts it.
 
-        Returns COMMITTED or ABORTED, or FORGOTTEN if the transaction is finished and older than the horizon.
-        ``branch``: returns what that prepared branch must do. That is ABORTED if the COMMIT does not name it, or is
-        forgotten, and FORGOTTEN if damage was recorded for it. Raises InDoubt if no node confirms the outcome within
-        ``timeout`` seconds, and Unavailable if no node could be asked.
+        Returns COMMITTED or ABORTED, or FORGOTTEN if the transaction is finished and older than the horizon. With
+        ``branch``, returns the outcome for that prepared branch: ABORTED if the COMMIT omits it or has been forgotten,
+        and FORGOTTEN if damage was recorded for it. Raises InDoubt if no node confirms the outcome within ``timeout``
+        seconds, and Unavailable if no node could be asked.
         """
         return await self._requests.executor().resolve(txid, branch, timeout)
 
@@ -463,7 +460,7 @@ class AsyncClient(AsyncAdmin):
         branch: str | None = None,
         code: str | None = None,
     ) -> Outcome:
-        """Propose the outcome of a transaction that the caller coordinates. The first proposal counts.
+        """Propose the outcome of a transaction that the caller coordinates. The first proposal wins.
 
         Returns the recorded outcome, which can differ from ``verdict``. ``branches``: those that must carry it out;
         report them with ``complete``. ``reason``, ``cause``, ``branch`` and ``code`` explain an abort, as in Outcome.
@@ -484,7 +481,7 @@ class AsyncClient(AsyncAdmin):
     ) -> None:
         """Report that ``branches`` (None: all) have carried out the outcome, so that it can be forgotten later.
 
-        The call can be repeated. Raises Unavailable if no node confirms it within ``timeout`` seconds.
+        The call is idempotent. Raises Unavailable if no node confirms it within ``timeout`` seconds.
         """
         await self.ask(operations.COMPLETE, txid, branches, timeout=timeout)
 
@@ -517,7 +514,7 @@ class AsyncClient(AsyncAdmin):
             async with client.snapshot(billing=pg, orders=my):
                 ...
 
-        ``connections``: by the names of their resources, as for ``enlist``. Read over them; writes are refused.
+        ``connections``: keyword arguments named after their resources. They are read-only inside the block.
         ``timeout``: seconds (0.001 to 600) until the block begins. Raises Unavailable if the databases did not agree in
         that time, or at the end of the block if a table was truncated or replaced during it: then read
         everything again.
@@ -548,12 +545,12 @@ class AsyncClient(AsyncAdmin):
             await client.run(buy, timeout=10)
 
         It retries after an abort whose ``cause`` is retryable, after Unavailable and Overloaded, and after a deadlock,
-        serialization failure or lock timeout of a database. If the outcome is in doubt, it asks for it first. It raises
-        any other error, and the last one.
+        serialization failure or lock timeout of a database. If the outcome is in doubt, it asks for it first. Other
+        errors propagate, as does the error of the last attempt.
 
         Work on enlisted connections and calls of participants are undone before the next attempt; other work is not.
-        ``attempts``: how many at most. ``timeout`` and ``wait``: as in ``transaction``, for each attempt. The pauses
-        grow from 50 ms to 2 s.
+        ``attempts``: the maximum number of attempts. ``timeout`` and ``wait``: as in ``transaction``, for each attempt.
+        The pauses grow from 50 ms to 2 s.
 
         ``key``: an idempotency key of 1 to 255 characters. The work is committed once, and every repeat returns the
         stored result, even a concurrent one or one after InDoubt. The result must be storable, as for ``tx.step``.
@@ -591,16 +588,17 @@ class AsyncClient(AsyncAdmin):
             async with client.lock("order:4711", timeout=5, ttl=10) as lock:
                 ...
 
-        ``timeout``: seconds (0.001 to 600) to wait; then NotLocked. Programs get the lock in the order in which they
-        asked. ``ttl``: seconds (1 to 600) after which others get it if this program dies or stands still. Until then it
-        is renewed in the background. ``shared``: hold it together with other programs that ask for a shared lock.
+        ``timeout``: seconds (0.001 to 600) to wait before NotLocked is raised. Programs get the lock in the order in
+        which they asked. ``ttl``: seconds (1 to 600) after which others get it if this program dies or stalls. Until
+        then it is renewed in the background. ``shared``: hold it together with other programs that ask for a shared
+        lock.
 
-        A program that stood still for longer than ``ttl`` has lost the lock. Then ``lock.lost`` is true, and
+        A program that stalls for longer than ``ttl`` loses the lock. Then ``lock.lost`` is true, and
         ``lock.token``, ``lock.check()`` and the end of the block raise LockLost. A paused virtual machine may not
         detect that, so protect your data with a fence (``tx.fence``).
 
-        ``wound``: take the lock from a task that began later and also uses ``wound``. It notices that at its next
-        renewal, so use a fence.
+        ``wound``: take the lock from a task that began later and also uses ``wound``. That holder detects the loss only
+        at its next renewal, so use a fence.
 
         Raises Deadlock if tasks wait for each other's locks and this one began last.
         """

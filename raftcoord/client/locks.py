@@ -75,7 +75,7 @@ class AsyncLock:
 
     @property
     def lost(self) -> bool:
-        """Whether it was held, and another program may hold it."""
+        """Whether the lock was lost, so that another program may hold it."""
         return bool(self._token) and (bool(self._why) or self._is_of_parent or self._locking.now() >= self._until)
 
     @property
@@ -147,7 +147,7 @@ class AsyncLock:
                 return answer
 
     async def release(self) -> None:
-        """Release the lock. Raises LockLost if another program may have held it meanwhile."""
+        """Release the lock. Raises LockLost if another program may have acquired it."""
         number, self._number = self._number, 0
         if not number:
             return
@@ -160,7 +160,7 @@ class AsyncLock:
             raise self._lost(why)
 
     def renewed(self, sent_at: float) -> None:
-        """The cluster has confirmed the ticket in the answer to a request that was sent at ``sent_at``.
+        """Record that the cluster confirmed the ticket. ``sent_at``: when the client sent the request.
 
         A lost lock stays lost: the lease may have ended, and the ticket may come from a repeated request.
         """

@@ -46,19 +46,18 @@ _T = TypeVar("_T")
 
 
 class Client(Admin):
-    """A client of one cluster, for any number of threads. Each method does the same as that of AsyncClient,
-    without ``await``.
+    """A client of one cluster, for any number of threads. It has the methods of AsyncClient, without ``await``.
 
         with Client.from_config("cluster.yaml") as client:
             outcome = client.submit({"stock": {"name": "tea", "amount": 1}})
 
-    Make it with ``from_config``, ``from_addresses`` or ``local``, after any fork. ``with`` closes it; otherwise call
+    Create it with ``from_config``, ``from_addresses`` or ``local``, after any fork. ``with`` closes it; otherwise call
     ``client.close()``. If Ctrl-C interrupts ``submit`` or ``decide``, the transaction may have been decided: give it a
     txid, and ``resolve`` that.
     """
 
     def __init__(self, asynchronous: AsyncClient) -> None:
-        """Takes over a client that has not been used yet; ``from_config`` and ``from_addresses`` make one."""
+        """Wrap an unused AsyncClient. Most programs call ``from_config`` or ``from_addresses`` instead."""
         if not isinstance(asynchronous, AsyncClient):
             raise not_an_address("Client")
         self._client = asynchronous
@@ -85,21 +84,19 @@ class Client(Admin):
         undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
         key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
     ) -> Self:
-        """A client of the cluster that cluster.yaml describes: its path, or the Config read from it. Raises
-        ConfigError.
+        """Create a client from the path to a cluster.yaml, or from a Config. Raises ConfigError.
 
-        ``name``: of this program, for errors, logs and `raftcoord lock ls`. The default is its script and process:
-        ``shipping.py (4711)``. ``grace``: seconds after the timeout of a transaction in which the client still asks for
-        its outcome and carries it out. ``prefer``: "leader", or "any" to stay with a node that is chosen at random.
-        ``credentials``: for a cluster with TLS, the file with this program's certificate or token. The default is the
-        file that RAFTCOORD_CREDENTIALS names, or one next to the certificates of cluster.yaml.
+        ``name``: identifies this program in errors, logs and `raftcoord lock ls`. The default is its script and
+        process: ``shipping.py (4711)``. ``grace``: how many seconds after a transaction's timeout the client keeps
+        trying to get and apply the outcome. ``prefer``: "leader", or "any" to stay with a node that is chosen at
+        random. ``credentials``: for a cluster with TLS, the file with this program's certificate or token. The default
+        is the file that RAFTCOORD_CREDENTIALS names, or one next to the certificates of cluster.yaml.
 
         ``resources``: URLs of databases by name, which replace those of cluster.yaml for keys, steps and tasks.
-        ``home``: the resource that stores these. The default is the first one, and it stays the home if they
-        are reordered.
-        ``worker``: run undos and tasks in threads of this process. ``undo_after``: the seconds after its transaction's
-        timeout in which a retry can take over the step of a dead program. ``key_ttl``: the seconds for which a key is
-        kept, by default 7 days.
+        ``home``: the resource that stores these. The default is the first one, and it stays the home if they are
+        reordered. ``worker``: run undos and tasks in threads of this process. ``undo_after``: how many seconds after
+        the transaction's timeout a retry can still reuse a crashed program's step. ``key_ttl``: the seconds for which a
+        key is kept, by default 7 days.
         """
         return cls(
             AsyncClient.from_config(
@@ -131,7 +128,7 @@ class Client(Admin):
         undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
         key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
     ) -> Self:
-        """A client of the nodes whose client ports are at ``addresses``, each ``host:port``. Raises ConfigError.
+        """Create a client from the nodes' client addresses, each written as ``host:port``. Raises ConfigError.
 
         The other arguments are those of ``from_config``.
         """
@@ -162,8 +159,7 @@ class Client(Admin):
         undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
         key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
     ) -> Self:
-        """A client of a cluster with one node in ``directory``, for the programs of this machine. No
-        cluster.yaml is needed.
+        """Create a client for a local single-node cluster in ``directory``. No cluster.yaml is needed.
 
             client = Client.local("raftcoord-data", resources={"orders": "postgresql://shop@127.0.0.1/orders"})
 
@@ -174,8 +170,8 @@ class Client(Admin):
         ``resources``: the URLs of your databases, by the names for ``enlist``. Raises ConfigError if the directory
         already has another database under one of the names. A new password is accepted.
 
-        It creates its tables in the databases. If the user of a URL may not, the ConfigError contains the SQL. The
-        other arguments are those of ``from_config``.
+        It creates its tables in the databases. If the database user lacks the privileges, the ConfigError contains the
+        SQL to run. The other arguments are those of ``from_config``.
         """
         return cls(
             AsyncClient.local(
@@ -221,9 +217,9 @@ class Client(Admin):
         ``timeout``: seconds (0.001 to 600) until an undecided transaction is aborted. ``wait``: "decided", or
         "completed" to return after every participant has carried out the outcome, or when ``timeout`` has passed.
 
-        ``txid``: yours, so that you can submit the same transaction again, for example after a crash. It runs once, and
-        each call returns the recorded outcome. Other payloads under that txid raise LocalProtocolError. An aborted
-        transaction needs a new txid.
+        ``txid``: pass your own id to be able to submit the same transaction again, for example after a crash. It runs
+        once, and each call returns the recorded outcome. Other payloads under that txid raise LocalProtocolError. An
+        aborted transaction needs a new txid.
 
         ``locks``: names of up to 64 locks that the transaction holds until every participant has carried out the
         outcome. If one is not free in time, or this thread holds it, the transaction is aborted, and ``Outcome.reason``
@@ -256,11 +252,10 @@ class Client(Admin):
 
             client.saga({"trips": {"guest": "alice"}, "flights": {"trip": {"$result": "trips.number"}}}, timeout=30)
 
-        If a step says no, or does not answer, the earlier steps undo their work. ``{"$result": "trips.number"}`` is
+        If a step votes no or does not respond, the earlier steps undo their work. ``{"$result": "trips.number"}`` is
         replaced by the ``number`` that the step of ``trips`` returned.
 
-        ``timeout``: seconds for all steps together. ``wait``: "completed" also waits until the steps are undone, if
-        they must be.
+        ``timeout``: seconds for all steps together. ``wait``: "completed" also waits for any compensations.
         """
         warn_inside(self, "saga")
         return self._request(lambda executor: executor.submit(steps, timeout, txid, wait, self.grace, operations.SAGA))
@@ -279,10 +274,10 @@ class Client(Admin):
             for result in client.submit_many({"stock": {"name": name, "amount": 1}} for name in names):
                 print(bool(result))
 
-        Each transaction is what ``submit`` takes, or a tuple of a txid and that, or of a txid, that and the names of
-        its locks. A list of steps is a saga. With your own txids you can submit the same batch again after a crash.
+        Each item is ``payloads``, ``(txid, payloads)`` or ``(txid, payloads, locks)``. A list of steps is a saga. With
+        your own txids you can submit the same batch again after a crash.
 
-        The iterable is read only while there is room. If you stop before the end, up to ``concurrency`` transactions
+        The iterable is consumed lazily. If you stop before the end, up to ``concurrency`` transactions
         may be decided without a result.
         """
         warn_inside(self, "submit_many")
@@ -311,11 +306,11 @@ class Client(Admin):
                 print(seen)
 
         ``after``: the log index after which to begin. Several outcomes can have the same ``index``, so continue after
-        the last ``index`` minus 1; some outcomes then come again. Without it, watching begins now.
+        the last ``index`` minus 1; you may then receive duplicates. Without it, watching begins now.
 
         The nodes keep their newest few thousand log entries. If older ones are needed, an OutcomesMissed is yielded.
-        Raises Unavailable if no node answers for 30 s. A program that may have got no outcome by then continues after
-        the ``applied_index`` of ``node_info()``.
+        Raises Unavailable if no node answers for 30 s. If you have not received an outcome yet, resume from the
+        ``applied_index`` of ``node_info()``.
         """
         watched = WatchPosition(after)
         while True:
@@ -326,10 +321,10 @@ class Client(Admin):
     def resolve(self, txid: TxId | str, *, branch: str | None = None, timeout: float = TIMEOUT_S) -> Answer:
         """The final outcome of a transaction. If it is undecided, this call aborts it.
 
-        Returns COMMITTED or ABORTED, or FORGOTTEN if the transaction is finished and older than the horizon.
-        ``branch``: returns what that prepared branch must do. That is ABORTED if the COMMIT does not name it, or is
-        forgotten, and FORGOTTEN if damage was recorded for it. Raises InDoubt if no node confirms the outcome within
-        ``timeout`` seconds, and Unavailable if no node could be asked.
+        Returns COMMITTED or ABORTED, or FORGOTTEN if the transaction is finished and older than the horizon. With
+        ``branch``, returns the outcome for that prepared branch: ABORTED if the COMMIT omits it or has been forgotten,
+        and FORGOTTEN if damage was recorded for it. Raises InDoubt if no node confirms the outcome within ``timeout``
+        seconds, and Unavailable if no node could be asked.
         """
         return self._request(lambda executor: executor.resolve(txid, branch, timeout))
 
@@ -345,7 +340,7 @@ class Client(Admin):
         branch: str | None = None,
         code: str | None = None,
     ) -> Outcome:
-        """Propose the outcome of a transaction that the caller coordinates. The first proposal counts.
+        """Propose the outcome of a transaction that the caller coordinates. The first proposal wins.
 
         Returns the recorded outcome, which can differ from ``verdict``. ``branches``: those that must carry it out;
         report them with ``complete``. ``reason``, ``cause``, ``branch`` and ``code`` explain an abort, as in Outcome.
@@ -364,7 +359,7 @@ class Client(Admin):
     def complete(self, txid: TxId | str, branches: Iterable[str] | None = None, *, timeout: float = TIMEOUT_S) -> None:
         """Report that ``branches`` (None: all) have carried out the outcome, so that it can be forgotten later.
 
-        The call can be repeated. Raises Unavailable if no node confirms it within ``timeout`` seconds.
+        The call is idempotent. Raises Unavailable if no node confirms it within ``timeout`` seconds.
         """
         return self._request(lambda executor: executor.ask(operations.COMPLETE, (txid, branches), timeout))
 
@@ -397,7 +392,7 @@ class Client(Admin):
             with client.snapshot(billing=pg, orders=my):
                 ...
 
-        ``connections``: by the names of their resources, as for ``enlist``. Read over them; writes are refused.
+        ``connections``: keyword arguments named after their resources. They are read-only inside the block.
         ``timeout``: seconds (0.001 to 600) until the block begins. Raises Unavailable if the databases did not agree in
         that time, or at the end of the block if a table was truncated or replaced during it: then read
         everything again.
@@ -427,12 +422,12 @@ class Client(Admin):
             client.run(buy, timeout=10)
 
         It retries after an abort whose ``cause`` is retryable, after Unavailable and Overloaded, and after a deadlock,
-        serialization failure or lock timeout of a database. If the outcome is in doubt, it asks for it first. It raises
-        any other error, and the last one.
+        serialization failure or lock timeout of a database. If the outcome is in doubt, it asks for it first. Other
+        errors propagate, as does the error of the last attempt.
 
         Work on enlisted connections and calls of participants are undone before the next attempt; other work is not.
-        ``attempts``: how many at most. ``timeout`` and ``wait``: as in ``transaction``, for each attempt. The pauses
-        grow from 50 ms to 2 s.
+        ``attempts``: the maximum number of attempts. ``timeout`` and ``wait``: as in ``transaction``, for each attempt.
+        The pauses grow from 50 ms to 2 s.
 
         ``key``: an idempotency key of 1 to 255 characters. The work is committed once, and every repeat returns the
         stored result, even a concurrent one or one after InDoubt. The result must be storable, as for ``tx.step``.
@@ -477,16 +472,17 @@ class Client(Admin):
             with client.lock("order:4711", timeout=5, ttl=10) as lock:
                 ...
 
-        ``timeout``: seconds (0.001 to 600) to wait; then NotLocked. Programs get the lock in the order in which they
-        asked. ``ttl``: seconds (1 to 600) after which others get it if this program dies or stands still. Until then it
-        is renewed in the background. ``shared``: hold it together with other programs that ask for a shared lock.
+        ``timeout``: seconds (0.001 to 600) to wait before NotLocked is raised. Programs get the lock in the order in
+        which they asked. ``ttl``: seconds (1 to 600) after which others get it if this program dies or stalls. Until
+        then it is renewed in the background. ``shared``: hold it together with other programs that ask for a shared
+        lock.
 
-        A program that stood still for longer than ``ttl`` has lost the lock. Then ``lock.lost`` is true, and
+        A program that stalls for longer than ``ttl`` loses the lock. Then ``lock.lost`` is true, and
         ``lock.token``, ``lock.check()`` and the end of the block raise LockLost. A paused virtual machine may not
         detect that, so protect your data with a fence (``tx.fence``).
 
-        ``wound``: take the lock from a program that began later and also uses ``wound``. It notices that at its next
-        renewal, so use a fence.
+        ``wound``: take the lock from a program that began later and also uses ``wound``. That holder detects the loss
+        only at its next renewal, so use a fence.
 
         Raises Deadlock if threads wait for each other's locks and this one began last.
         """
@@ -511,7 +507,7 @@ class Client(Admin):
 
     @property
     def grace(self) -> float:
-        """Seconds after the timeout of a transaction in which the client still asks for its outcome."""
+        """How many seconds after a transaction's timeout the client keeps trying to get the outcome."""
         return self._client.grace
 
     @property

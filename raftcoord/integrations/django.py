@@ -8,8 +8,8 @@
 
 For Django, the block is an outermost atomic block on each alias (django_connections.py). So an inner
 ``transaction.atomic()`` is a savepoint, ``on_commit`` waits, and ``needs_rollback`` is respected. An inner block of
-this module is a savepoint in all databases. A rollback to any of these savepoints also takes back the calls of
-participants since then.
+this module is a savepoint in all databases. A rollback to any of these savepoints also cancels the participant calls
+made since then.
 
 Django's connections belong to a thread. All asynchronous queries of a request run in the same thread, and so do the
 start and end of the block. So queries of other tasks become part of the block, too, and the program is warned.
@@ -79,9 +79,9 @@ class atomic:
     Inside another such block, or under AtomicRequests, it is a savepoint and returns the same Transaction. The outer
     block must have all of its aliases, and the outer ``timeout`` and ``wait`` apply.
 
-    It raises LocalProtocolError, and changes nothing, if one of the connections is in a transaction of Django alone,
-    because of ATOMIC_REQUESTS or ``transaction.atomic``. A TestCase rolls everything back, so there the block is a
-    savepoint in each database and needs no cluster (see Rehearsal).
+    It raises LocalProtocolError, and changes nothing, if one of the connections is already in a plain Django
+    transaction, because of ATOMIC_REQUESTS or ``transaction.atomic``. A TestCase rolls everything back, so there the
+    block is a savepoint in each database and needs no cluster (see Rehearsal).
     """
 
     def __init__(

@@ -95,8 +95,8 @@ class Session(orm.Session):
 
     With one PostgreSQL engine it behaves exactly like sqlalchemy.orm.Session. ``client``: a Client (with AsyncSession,
     an AsyncClient). ``timeout``: seconds (0.001 to 600) from the first branch until an undecided transaction is
-    aborted. ``twophase=True``: the first engine is already a branch, not only with the second one. ``wait``: see
-    Client.transaction.
+    aborted. ``twophase=True``: make the first engine a branch immediately, instead of when a second engine joins.
+    ``wait``: see Client.transaction.
 
     With several engines, commit() raises Aborted if nothing was committed anywhere; the session is rolled back and can
     be used again. It raises InDoubt if the outcome is not known: ask ``client.resolve(error.txid)``. The session is
@@ -156,7 +156,7 @@ class Session(orm.Session):
     def call(self, participant: str, payload: Payload, timeout: float | None = None) -> Payload:
         """Let ``participant`` process ``payload`` as part of this session's transaction; returns its result.
 
-        See Transaction.call. A rollback of ``begin_nested`` takes back the calls that were made inside.
+        See Transaction.call. A rollback of ``begin_nested`` cancels the calls made inside it.
         """
         if not self.in_transaction():
             self.begin()

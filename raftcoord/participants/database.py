@@ -639,7 +639,7 @@ class DatabaseBacked(SeveralClusters):
 
 
 class DatabaseParticipant(DatabaseBacked):
-    """Derive from it, and write the three functions.
+    """Subclass it and implement the three functions.
 
     ``name``: the participant's name. ``url``: its database, as postgresql://, mariadb:// or sqlite:///FILE.
     """

@@ -119,7 +119,7 @@ Reply = Vote | RaftcoordError | None
 
 
 class Participant(abc.ABC):
-    """A service that takes part in transactions. Derive from it, and implement the five abstract methods.
+    """A service that takes part in transactions. Subclass it and implement the five abstract methods.
 
     ``run`` handles many requests at once, for participants that can share one sync among them. The numbered obligations
     are listed at the top of this module.
@@ -187,7 +187,7 @@ class Participant(abc.ABC):
         """Why the state cannot be used now, such as "the database is down"; "" if it can. The nodes show it
         to operators.
 
-        It is called after each ``run`` and ``prepared``, in another thread than they run in.
+        It is called after each ``run`` and ``prepared``, from a different thread.
         """
         return ""
 

@@ -65,7 +65,7 @@ class _Step(DatabaseBacked):
 class DatabaseStep(_Step):
     """A step that changes the database at ``url``: postgresql://, mariadb:// or sqlite:///FILE.
 
-    ``name``: the participant's.
+    ``name``: the participant's name.
     """
 
     @abc.abstractmethod
@@ -79,7 +79,7 @@ class DatabaseStep(_Step):
 
     @abc.abstractmethod
     def undo(self, connection: Any, payload: Any, result: Any) -> None:
-        """Undo what ``do`` did; ``result`` is what it returned.
+        """Reverse the effects of ``do``. ``result`` is its return value.
 
         After an exception, which is logged, it is called again.
         """

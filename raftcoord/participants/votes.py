@@ -21,7 +21,7 @@ _log: Final = logging.getLogger("raftcoord.participants")
 class VoteNo(Exception):
     """Raise it to vote no. The client gets the ``reason``.
 
-    ``code`` is a short reason for programs, such as ``sold-out``: up to 40 letters, digits, ``.``, ``_`` and ``-``.
+    ``code`` is a machine-readable reason, such as ``sold-out``: up to 40 letters, digits, ``.``, ``_`` and ``-``.
     ``cause``: pass ``AbortCause.UNAVAILABLE`` if the same request may succeed later; ``Client.run`` then retries it.
     """
 

@@ -82,7 +82,7 @@ class _Registered:
 
 
 class Step(_Registered, Generic[_P, _R]):
-    """A call of a foreign service that can be undone. ``@raftcoord.step`` creates it, and ``tx.step`` runs it."""
+    """A call to an external service that can be undone. ``@raftcoord.step`` creates it, and ``tx.step`` runs it."""
 
     _KIND, _USAGE = "step", "step"
 
@@ -171,7 +171,7 @@ def step(
     name: str | None = None,
     key_lifetime: float = limits.PROVIDER_KEY_S_DEFAULT,
 ) -> Any:
-    """Declare a call of a foreign service that is undone if the transaction does not commit.
+    """Declare a call to an external service that is undone if the transaction does not commit.
 
         @raftcoord.step
         def charge(key, card, cents):

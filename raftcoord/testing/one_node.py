@@ -83,7 +83,7 @@ class OneNodeCluster:
         self._to_close: list[Any] = []
         self._earlier_messages: set[str] = set()
         self.closes_participants = False
-        """Whether the cluster closes every participant that it serves, at its end."""
+        """Whether the cluster closes all of its participants when it stops."""
         self._is_closed = False
         self._pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name="raftcoord test cluster", daemon=True)
@@ -94,7 +94,7 @@ class OneNodeCluster:
         return [str(node.client) for node in self.config.nodes]
 
     def client(self, **options: Any) -> Client:
-        """A new client, which the cluster closes at its end. ``options``: those of Client.from_config."""
+        """Create a client that is closed when the cluster stops. ``options``: those of Client.from_config."""
         return self._open.enter_context(Client(self.async_client(**options)))
 
     def async_client(self, **options: Any) -> AsyncClient:
@@ -109,8 +109,8 @@ class OneNodeCluster:
         under this name.
 
         It is connected when this returns, so each test can use a participant with its own state. A string is the URL of
-        a service on this machine, as for ``raftcoord participant http``. A function creates the participant, and the
-        cluster closes that one at its end.
+        a service on this machine, as for ``raftcoord participant http``. If you pass a factory, the cluster also closes
+        the participant when it stops.
         """
         self._check_here()
         if isinstance(participant, str):
