@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
 
+from raftcoord.node import lookups
 from raftcoord.node.reports import REPORTERS_MAX
 from raftcoord.rpc.codes import RpcError
 from tests.node.local_consensus import Log
-from tests.node.world import Bank, Caller, Served, serving
+from tests.node.world import Bank, Caller, Served, new_txid, serving
 
 REAL_TIME = True
 
@@ -41,3 +43,22 @@ async def test_a_participant_reports_only_on_itself_and_is_shown_while_it_is_in_
             await bank.ask("report", "other", "a" * 32)
         await bank.ask("report", "bank", "a" * 32)
         assert await reports(served) == []
+
+
+async def test_a_look_up_goes_to_the_resolver_and_names_one_that_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lookups, "POLL_MS", 1)
+    async with serving(Log("n1"), resources=("orders", "stock")) as (served,):
+        operator, resolver = await Caller.of(served), await Caller.of(served)
+        assert await operator.ask("look_up", "k") == [{}, []]
+        assert await resolver.ask("poll_look_ups", "orders") == []
+        monkeypatch.setattr(lookups, "POLL_MS", 30_000)
+        looking = asyncio.ensure_future(operator.ask("look_up", "k"))
+        assert await resolver.ask("poll_look_ups", "orders") == ["k"]
+        with pytest.raises(RpcError, match="give at most 100 lists"):
+            await resolver.ask("look_up_result", "orders", "k", [["attempt"]])
+        row = ["attempt", bytes(new_txid()), "k", "", "failed", 1, "sold out", "", "", 0, 0]
+        await resolver.ask("look_up_result", "orders", "another key", [])
+        await resolver.ask("look_up_result", "orders", "k", [row])
+        assert await looking == [{"orders": [row]}, []]
+        monkeypatch.setattr(lookups, "ANSWER_MS", 1)
+        assert await operator.ask("look_up", "k") == [{}, ["orders"]]

@@ -77,11 +77,11 @@ class Transaction(TransactionBlock):
         return self
 
     def enlist(self, connection: _T, branch: str) -> _T:
-        """Let the database that ``connection`` leads to take part, and return the connection to work with.
+        """Add a database connection to the transaction, and return the connection to use inside the block.
 
-        ``branch``: the name of the database below ``resources`` in cluster.yaml. The connection must be open and in no
-        transaction. Autocommit is suspended during the block. The block commits or rolls back; do not do it yourself.
-        The connection that is returned is the same one, except for sqlite3: use the returned one there.
+        ``branch`` is the database's name under ``resources`` in cluster.yaml. The connection must be open and outside
+        of a transaction. Autocommit is suspended during the block. Do not commit or roll back the connection yourself.
+        For sqlite3, you must use the returned wrapper; other connections are returned unchanged.
 
         If the database is not set up or cannot be reached, it raises LocalProtocolError, ConfigError or Unavailable,
         and nothing was changed.
@@ -93,14 +93,14 @@ class Transaction(TransactionBlock):
         return enlisted
 
     def call(self, participant: str, payload: Payload, timeout: float | None = None) -> Payload:
-        """Let ``participant`` do ``payload`` as a part of this transaction; what it returns with its yes.
+        """Send ``payload`` to ``participant`` as part of this transaction, and return its result.
 
-        It has prepared by then, and gets the outcome of the block from the nodes, even if this program dies. Call each
-        participant once. ``timeout``: seconds for its answer; None: what the block has left.
+        The participant is prepared when this returns, and receives the outcome even if this program dies. Call each
+        participant only once. ``timeout`` is in seconds, and defaults to the remaining time of the block.
 
-        Raises Declined if it votes no, and Unavailable or Overloaded if it was not asked. It holds nothing then, and
-        the block can continue. Raises Aborted if it may have prepared and gave no answer: the block can only be aborted
-        then. If a savepoint is rolled back, the calls made after it are aborted at once.
+        Raises Declined if the participant votes no, and Unavailable or Overloaded if it was not reached. In these cases
+        it has reserved nothing, and the block can continue. Raises Aborted if its response is lost; the block can then
+        only be aborted. Rolling back to a savepoint immediately aborts the calls made after it.
         """
         self._check_open()
         return self._io.drive(self._coordinator.call(participant, payload, timeout))
