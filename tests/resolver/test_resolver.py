@@ -555,7 +555,7 @@ def test_no_password_is_logged(my: MariaDbBank, looking: Look, caplog: pytest.Lo
     with caplog.at_level(logging.DEBUG):
         assert resolver.look() is None
     assert "1045" in resolver.trouble or "Access denied" in resolver.trouble
-    assert "s3cret" not in caplog.text + resolver.trouble + repr(resolver.__dict__["_config"])
+    assert "s3cret" not in caplog.text + resolver.trouble + repr(resolver.__dict__["config"])
 
 
 # -- several at once ----------------------------------------------------------------------------------------------
