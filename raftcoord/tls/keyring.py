@@ -35,6 +35,7 @@ VARIABLE: Final = "RAFTCOORD_CREDENTIALS"
 """This variable names the file with the credentials of a client or a participant."""
 
 _BLOCK: Final = re.compile(r"-----BEGIN ([A-Z ]+)-----\n.*?\n-----END \1-----", re.DOTALL)
+_PROGRAM_ROLES: Final = (Role.OPERATOR, Role.CLIENT, Role.OBSERVER)
 _RENEW: Final = "issue a new one: raftcoord certs issue"
 
 
@@ -333,8 +334,8 @@ def found_credentials(directory: Path) -> Path:
 
     If there are several for a role, those with the name of this user. Raises ConfigError if there are none.
     """
-    for role in (Role.OPERATOR, Role.CLIENT, Role.OBSERVER):
-        paths = sorted(path for path in directory.glob(f"{role.value}.*") if path.suffix in (".pem", ".token"))
+    for role in _PROGRAM_ROLES:
+        paths = _files_of(directory, role)
         mine = [path for path in paths if path.name.split(".")[1] == this_user()] if len(paths) > 1 else paths
         if mine:
             return mine[0]
@@ -347,6 +348,20 @@ def found_credentials(directory: Path) -> Path:
         f"this cluster requires a certificate or a token, and {directory} has none for a program; issue one: "
         f"raftcoord certs issue client:NAME; or say where it is with {VARIABLE}=FILE"
     )
+
+
+def node_credentials(directory: Path | None) -> Path | None:
+    """A node's certificate in ``directory``, or None if there is none or a program has its own credentials.
+
+    The role of a node is sufficient to read the state of the cluster.
+    """
+    if directory is None or os.environ.get(VARIABLE) or any(_files_of(directory, role) for role in _PROGRAM_ROLES):
+        return None
+    return next(iter(_files_of(directory, Role.NODE)), None)
+
+
+def _files_of(directory: Path, role: Role) -> list[Path]:
+    return sorted(path for path in directory.glob(f"{role.value}.*") if path.suffix in (".pem", ".token"))
 
 
 def credentials_for(directory: Path | None, principal: Principal | None = None) -> Path | None:

@@ -10,7 +10,8 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from pathlib import Path
+from typing import Final, NamedTuple, TypeVar
 
 from raftcoord._internal.env import Env
 from raftcoord.admin.doctor import branches, clocks, databases, disks, nodes
@@ -20,9 +21,11 @@ from raftcoord.api.answers import DamagePage
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.config import Config, NodeConfig
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.errors import RaftcoordError, Unavailable
+from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
 from raftcoord.node.preflight import LISTEN, why_local_only
 from raftcoord.rpc.destination import LOOKUP_S_MAX
+from raftcoord.tls.keyring import VARIABLE, keyring_for, node_credentials
+from raftcoord.tls.principals import Role
 from raftcoord.types import State, TxId
 
 DATABASE_S: Final = 9.0
@@ -48,12 +51,29 @@ def examine(config: Config, tell: Callable[[str], None] = lambda _: None) -> Doc
     return asyncio.run(_Examination(config, tell).run())
 
 
+class _FoundCredentials(NamedTuple):
+    """The credentials for requests to the nodes, or the ``error`` why there are none. Empty without TLS."""
+
+    path: Path | None = None
+    role: Role | None = None
+    error: str = ""
+
+
+def _find_credentials(config: Config) -> _FoundCredentials:
+    try:
+        keyring = keyring_for(config.tls, node_credentials(config.tls))
+    except ConfigError as error:
+        return _FoundCredentials(error=str(error))
+    return _FoundCredentials() if keyring is None else _FoundCredentials(keyring.path, keyring.held.principal.role)
+
+
 class _Examination:
     def __init__(self, config: Config, tell: Callable[[str], None]) -> None:
         self._config = config
         self._tell = tell
         self._now_ms = Env.real().wall_ms
         self._waiting: dict[str, None] = {}
+        self._credentials = _find_credentials(config)
 
     async def run(self) -> DoctorReport:
         teller = asyncio.create_task(self._progress())
@@ -75,10 +95,15 @@ class _Examination:
     # -- the nodes, and the prepared branches about which they are asked ----------------------------------------------
 
     async def _nodes(self, looks: list[asyncio.Task[DatabaseLook]]) -> list[Row]:
+        if self._credentials.error:
+            what = f"the nodes and the prepared branches were not checked: {self._credentials.error}"
+            fix = f"run this as the user of the node, or set {VARIABLE} to a valid certificate or token"
+            unchecked = Row(CLUSTER, "credentials", Severity.ERROR, what, fix)
+            return [unchecked, *(row for each in await asyncio.gather(*looks) for row in each.rows)]
         rows: list[Row] = []
         found: DamagePage | RaftcoordError = Unavailable("no node of the cluster answers")
         states: dict[TxId, State | None] = {}
-        async with AsyncClient.from_config(self._config, name="doctor") as client:
+        async with AsyncClient.from_config(self._config, name="doctor", credentials=self._credentials.path) as client:
             answers = await self._waits("the nodes", client.nodes(timeout=nodes.ASK_S))
             ids = [info["cluster"] for info in answers.values() if isinstance(info, dict) and info["cluster"]]
             cluster = str(ids[0]) if ids else ""
@@ -132,6 +157,12 @@ class _Examination:
 
     async def _database(self, resource: ResourceConfig) -> DatabaseLook:
         name = f"resource {resource.name}"
+        if self._credentials.role is Role.NODE:
+            try:
+                resource.url()
+            except ConfigError as error:  # a node does not need the passwords of databases
+                fix = "run raftcoord doctor with the resolver's environment variables"
+                return DatabaseLook([Row(name, "url", Severity.NOTE, f"not checked on this node: {error}", fix)], None)
         try:
             work = in_thread(lambda: databases.look(resource, self._now_ms), DATABASE_S)
             return await self._waits(name, work)
