@@ -35,10 +35,12 @@ def init(config: Config, output: Output) -> None:
     If cluster.yaml has no line 'tls: certs', it is added. Existing certificates are kept, unless they expire
     within 30 days.
     """
-    from raftcoord.processes.certificates import prepare, with_tls
+    from raftcoord.processes.certificates import authority_of, prepare, with_tls
 
     config = with_tls(config)
     issued = prepare(config)
+    lists = authority_of(config).create_lists()  # a directory of an earlier release can lack them
+    changes = f"created {' and '.join(path.name for path in lists)}" if lists else "nothing was changed"
     written = "\n".join(f"  {path}" for path in issued)
     output.result(
         {"directory": str(config.tls), "issued": [str(path) for path in issued]},
@@ -46,7 +48,7 @@ def init(config: Config, output: Output) -> None:
         f"{config.tls}/authority.pem can issue more: keep it only on the machine where you do that\n"
         "next: raftcoord up -d; for a program: raftcoord certs issue client:NAME"
         if issued
-        else f"{config.tls} has all that is needed; nothing was changed",
+        else f"{config.tls} has all that is needed; {changes}",
     )
 
 

@@ -86,6 +86,7 @@ class Authority:
         signer = _create_issuer(cluster)
         made = cls(directory, cluster, signer, [signer.certificate])
         made._write(_TRUSTED, _pem(signer.certificate))
+        made.create_lists()
         made._write(_SIGNER, _issuer_pem(signer))
         return made
 
@@ -103,6 +104,15 @@ class Authority:
         except (OSError, ValueError) as error:
             raise ConfigError(f"the authority in {directory} cannot be read: {error}") from None
         return cls(directory, cluster, signer, trusted)
+
+    def create_lists(self) -> list[Path]:
+        """Create ``revoked`` and ``tokens`` if they are missing, so that a deployment can always copy them.
+
+        Returns the new files.
+        """
+        with self._locked():
+            missing = [name for name in (issued.REVOKED, issued.TOKENS) if not (self._directory / name).exists()]
+            return [self._write(name, "") for name in missing]
 
     # -- issuing --------------------------------------------------------------------------------------------------
 

@@ -6,7 +6,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from raftcoord._internal import permissions
 from raftcoord._internal.env import wall_ms
 from raftcoord.errors import ConfigError
 from raftcoord.tls import issued
@@ -40,7 +39,7 @@ class CredentialsRow(NamedTuple):
 def listed(directory: Path) -> list[CredentialsRow]:
     """All credentials in ``directory``. Raises ConfigError if it cannot be read."""
     try:
-        paths = list(permissions.plain_files(directory))
+        paths = sorted(path for path in directory.iterdir() if path.is_file())  # Kubernetes mounts files as links
         known = issued.read(directory, issued.TOKENS)
     except OSError as error:
         raise ConfigError(f"{directory} cannot be read: {error.strerror}; create it: raftcoord certs init") from None

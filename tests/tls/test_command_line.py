@@ -207,3 +207,21 @@ def test_cluster_yaml_stays_private_while_tls_is_added(tmp_path: Path, monkeypat
     finally:
         os.umask(before)
     assert modes == [0o600]
+
+
+def test_init_creates_the_lists_that_a_deployment_copies_and_keeps_existing_ones(directory: Path) -> None:
+    revoked, tokens = directory / "certs" / "revoked", directory / "certs" / "tokens"
+    run("certs", "init")
+    assert revoked.read_text() == tokens.read_text() == ""
+    run("certs", "issue", "--token", "observer:grafana")
+    revoked.unlink()  # as in a directory of release 0.2.0
+    assert "created revoked" in run("certs", "init").output
+    assert revoked.read_text() == ""
+    assert "observer:grafana" in tokens.read_text()
+
+
+def test_show_lists_certificates_that_are_mounted_as_links(directory: Path) -> None:
+    run("certs", "init")
+    path = directory / "certs" / "node.n1.pem"
+    path.symlink_to(path.rename(directory / "mounted"))
+    assert "node:n1" in run("certs", "show").output
