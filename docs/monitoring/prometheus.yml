@@ -1,5 +1,5 @@
 # A Prometheus for the cluster that `raftcoord init --http` writes. Put the http addresses of your nodes here, and
-# those of --metrics for participants and the resolver.
+# those of --metrics for participants and the resolver. For a cluster with TLS, use prometheus-tls.yml.
 global:
   evaluation_interval: 5s # the default of a minute would not notice a short time without a leader
 scrape_configs:

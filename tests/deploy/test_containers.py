@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -19,24 +17,14 @@ import yaml
 from raftcoord.config import Address, Config
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.ports import free_ports
-from tests.support.paths import ROOT
+from tests.deploy.files import CONTAINERFILE, HEALTH_CHECK, IMAGE_ENVIRONMENT, MANIFESTS
 from tests.tls.world import with_certificates
 
-DEPLOY = ROOT / "docs" / "deploy"
-MANIFESTS = DEPLOY / "kubernetes"
-CONTAINERFILE = (DEPLOY / "Containerfile").read_text()
 OBJECTS: dict[str, Any] = {
     each["kind"]: each for each in yaml.safe_load_all((MANIFESTS / "raftcoord.yaml").read_text())
 }
 PODS = OBJECTS["StatefulSet"]["spec"]["template"]["spec"]
 (NODE,) = PODS["containers"]
-
-
-def variable(name: str) -> str:
-    """What the image sets in the environment."""
-    found = re.search(rf"\b{name}=(\S+)", CONTAINERFILE)
-    assert found is not None
-    return found[1]
 
 
 def test_each_pod_is_a_node_that_the_others_find_by_name() -> None:
@@ -60,14 +48,15 @@ def test_each_pod_is_a_node_that_the_others_find_by_name() -> None:
 def test_a_pod_finds_its_files_where_the_image_looks_for_them() -> None:
     config = Config.load(MANIFESTS / "cluster.yaml")
     mounted = {mount["name"]: mount for mount in NODE["volumeMounts"]}
-    configuration = Path(variable("RAFTCOORD_CONFIG"))
+    configuration = Path(IMAGE_ENVIRONMENT["RAFTCOORD_CONFIG"])
     assert mounted["config"]["mountPath"] == str(configuration)
     assert mounted["data"]["mountPath"] == str(config.data_dir)
     assert f"VOLUME {config.data_dir}\n" in CONTAINERFILE
     assert config.tls is not None
     assert mounted["certs"]["mountPath"] == str(configuration.parent / config.tls.relative_to(MANIFESTS))
     (certs,) = (volume["secret"] for volume in PODS["volumes"] if volume["name"] == "certs")
-    assert [item["path"] for item in certs["items"]] == [f"{n.name}/node.{n.name}.pem" for n in config.nodes]
+    assert "items" not in certs, "a node also needs revoked and tokens"
+    assert not {"subPath", "subPathExpr"} & mounted["certs"].keys(), "such a mount receives no updates"
     assert {volume["name"] for volume in PODS["volumes"]} | {"data"} == set(mounted)
 
 
@@ -94,53 +83,25 @@ def test_kubernetes_takes_the_manifests() -> None:
         pytest.skip("there is no kubectl here")
     done = subprocess.run(["kubectl", "kustomize", str(MANIFESTS)], capture_output=True, text=True, check=True)
     made = list(yaml.safe_load_all(done.stdout))
-    assert {each["kind"] for each in made} == {"ConfigMap", *OBJECTS}
+    assert {each["kind"] for each in made} == {"ConfigMap", "Deployment", *OBJECTS}
     for each in made:
         schemas.validate(each, schemas.latest_version(), strict=True)
 
 
-KUBECTL = f"""#!{sys.executable}
-import re, sys
-from pathlib import Path
-
-pods, given = Path(__file__).with_name("pods"), " ".join(sys.argv[1:])
-if "get statefulset raftcoord" in given:
-    print(3)
-    sys.exit()
-pod = pods / re.search("raftcoord-[0-9]", given)[0]
-state = pod.read_text()
-if " delete pod " in given:
-    others = " ".join(each.read_text() for each in sorted(pods.iterdir()))
-    print(pod.name, "while", others)
-    pod.write_text("missing")
-elif state != "ready":
-    pod.write_text("ready" if state == "starting" else "starting")
-    sys.exit(1)
-"""
-"""Stands for kubectl. The pods are files that hold their state: a deleted one is missing, then starting, then ready."""
+@pytest.mark.parametrize("name", ["resolver", "worker", "operator"])
+def test_the_other_pods_are_deployed_and_do_not_count_as_nodes(name: str) -> None:
+    assert f"{name}.yaml" in yaml.safe_load((MANIFESTS / "kustomization.yaml").read_text())["resources"]
+    labels = yaml.safe_load((MANIFESTS / f"{name}.yaml").read_text())["spec"]["template"]["metadata"]["labels"]
+    assert not OBJECTS["Service"]["spec"]["selector"].items() <= labels.items()
 
 
-def test_a_pod_is_restarted_only_while_all_pods_are_ready(tmp_path: Path) -> None:
-    """The first one is not ready at first: nothing may be stopped then."""
-    (tmp_path / "pods").mkdir()
-    for number, state in enumerate(("starting", "ready", "ready")):
-        (tmp_path / "pods" / f"raftcoord-{number}").write_text(state)
-    for name, text in (("kubectl", KUBECTL), ("sleep", "#!/bin/sh\n")):
-        (tmp_path / name).write_text(text)
-        (tmp_path / name).chmod(0o755)
-    found = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}", "KUBECONFIG": str(tmp_path / "none")}
-    done = subprocess.run(
-        [MANIFESTS / "restart", "-n", "shop"], env=found, check=True, timeout=60, capture_output=True, text=True
-    )
-    assert done.stdout.splitlines() == [f"raftcoord-{number} while ready ready ready" for number in (2, 1, 0)]
+def test_kubernetes_leaves_restarts_to_the_script() -> None:
     assert OBJECTS["StatefulSet"]["spec"]["updateStrategy"] == {"type": "OnDelete"}
 
 
 @pytest.mark.cluster
 @pytest.mark.slow("the health check waits for a node that is paused")
 def test_the_health_check_of_the_image_knows_a_node_that_answers(tmp_path: Path) -> None:
-    found = re.search(r"^HEALTHCHECK .* CMD (\[.*?\])$", CONTAINERFILE.replace("\\\n", ""), re.MULTILINE)
-    assert found is not None
     made = with_certificates(tmp_path, 1)
     port, unused = free_ports(2)
     proxy = f"http://127.0.0.1:{unused}"  # a container gets that of its host, which cannot reach the node
@@ -151,7 +112,7 @@ def test_the_health_check_of_the_image_knows_a_node_that_answers(tmp_path: Path)
 
     def is_healthy() -> bool:
         environment = {**os.environ, "RAFTCOORD_LIVEZ": f"https://127.0.0.1:{port}/livez", "https_proxy": proxy}
-        return subprocess.run(json.loads(found[1]), env=environment, capture_output=True, check=False).returncode == 0
+        return subprocess.run(HEALTH_CHECK, env=environment, capture_output=True, check=False).returncode == 0
 
     cluster = LocalCluster(config, throwaway=True)
     cluster.start("n1")

@@ -16,23 +16,22 @@ import pytest
 
 from raftcoord import COMMIT, Client, TxId
 from raftcoord.processes.local_cluster import write_local_config
-from tests.support.paths import ROOT
+from tests.deploy.files import UNITS
 
-UNITS = ROOT / "docs" / "deploy" / "systemd"
-INSTALLED = "/opt/raftcoord/bin/raftcoord"
+INSTALLED = re.compile(r"(?<=ExecStart=)/opt/\S+/bin/raftcoord")
 EXPOSURE_MAX = 15
 """Of 100, as `systemd-analyze security` counts. A service without any restriction has 96."""
 
 pytestmark = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd-analyze here")
 
 
-@pytest.fixture(params=["raftcoord-node@.service", "raftcoord-resolver.service"])
+@pytest.fixture(params=["raftcoord-node@.service", "raftcoord-resolver.service", "raftcoord-worker.service"])
 def unit(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """The unit for the raftcoord of this environment, which is not installed where the unit says."""
     text = (UNITS / request.param).read_text()
-    assert INSTALLED in text
+    assert INSTALLED.search(text)
     copy = tmp_path / request.param
-    copy.write_text(text.replace(INSTALLED, str(Path(sys.executable).with_name("raftcoord"))))
+    copy.write_text(INSTALLED.sub(str(Path(sys.executable).with_name("raftcoord")), text))
     return copy
 
 

@@ -23,5 +23,10 @@ nodes:
     http: raftcoord-2.raftcoord:7601
     listen: 0.0.0.0
 
-# Beside this file, where `raftcoord certs init` writes them. A pod gets the certificate of its own node alone (raftcoord.yaml).
+# Your databases. The variables come from the Secret raftcoord-env, which the nodes do not need.
+resources:
+  - name: orders
+    url: ${ORDERS_DATABASE}
+
+# `raftcoord certs init` creates this directory next to this file, and ./apply-certs copies its files to the pods.
 tls: certs

@@ -69,6 +69,8 @@ spec:
           env:
             - name: NODE
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: RAFTCOORD_CREDENTIALS # for read-only commands in this pod, such as `raftcoord status`
+              value: /etc/raftcoord/certs/node.$(NODE).pem
           ports:
             - {name: peer, containerPort: 7401}
             - {name: client, containerPort: 7501}
@@ -102,20 +104,14 @@ spec:
             - {name: data, mountPath: /var/lib/raftcoord}
             - {name: temporary, mountPath: /tmp}
             - {name: config, mountPath: /etc/raftcoord/cluster.yaml, subPath: cluster.yaml, readOnly: true}
-            - {name: certs, mountPath: /etc/raftcoord/certs, subPathExpr: $(NODE), readOnly: true}
+            - {name: certs, mountPath: /etc/raftcoord/certs, readOnly: true} # a subPath would not receive updates
       volumes:
         - name: temporary
           emptyDir: {}
         - name: config
           configMap: {name: raftcoord}
         - name: certs
-          secret:
-            secretName: raftcoord-certs
-            defaultMode: 0440
-            items: # a directory for each node, with its certificate alone
-              - {key: node.raftcoord-0.pem, path: raftcoord-0/node.raftcoord-0.pem}
-              - {key: node.raftcoord-1.pem, path: raftcoord-1/node.raftcoord-1.pem}
-              - {key: node.raftcoord-2.pem, path: raftcoord-2/node.raftcoord-2.pem}
+          secret: {secretName: raftcoord-certs, defaultMode: 0440} # from ./apply-certs
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

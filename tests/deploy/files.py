@@ -1,0 +1,37 @@
+"""The contents of the deployment files and their page."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Final
+
+from tests.support.paths import ROOT
+
+DEPLOY: Final = ROOT / "docs" / "deploy"
+MANIFESTS: Final = DEPLOY / "kubernetes"
+UNITS: Final = DEPLOY / "systemd"
+CONTAINERFILE: Final = (DEPLOY / "Containerfile").read_text()
+
+
+def _instruction(name: str) -> str:
+    (found,) = re.findall(rf"^{name} (.*)$", CONTAINERFILE.replace("\\\n", ""), re.MULTILINE)
+    return str(found)
+
+
+ENTRYPOINT: Final[list[str]] = json.loads(_instruction("ENTRYPOINT"))
+HEALTH_CHECK: Final[list[str]] = json.loads(_instruction("HEALTHCHECK").partition(" CMD ")[2])
+IMAGE_ENVIRONMENT: Final = dict(each.split("=", 1) for each in _instruction("ENV").split())
+
+
+def documented_commands(heading: str) -> list[str]:
+    """The shell commands in a section of the page on deployment."""
+    page = (ROOT / "docs" / "operations" / "deploy.md").read_text()
+    section = page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    return "".join(re.findall(r"^```sh\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)).splitlines()
+
+
+def unit_settings(unit: Path, name: str) -> list[str]:
+    """The values of ``name`` in a systemd unit, one for each line."""
+    return re.findall(rf"^{name}=(.*)$", unit.read_text(), re.MULTILINE)
