@@ -1,0 +1,115 @@
+"""The services of the Compose file work with its commands, users and volumes, and Prometheus can scrape them."""
+
+from __future__ import annotations
+
+import json
+import secrets
+import shutil
+from pathlib import Path
+
+import pytest
+
+from raftcoord.processes.ports import free_ports
+from raftcoord.tools.database_servers import DatabaseServer
+from tests.deploy.application import Application, http_status
+from tests.deploy.files import DEPLOY, ENTRYPOINT, HEALTH_CHECK, IMAGE_ENVIRONMENT
+from tests.deploy.sandbox import Mount, Sandbox, Site, output_of, skip_without
+from tests.support.until import until
+
+pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
+
+NODES = ["n1", "n2", "n3"]
+
+
+class Compose:
+    """Starts services in sandboxes, from the file as Compose has parsed it."""
+
+    def __init__(self, site: Site, directory: Path, application: Mount) -> None:
+        self._site, self._application = site, application
+        parsed = output_of(["docker-compose", "--profile=*", "config", "--format=json"], directory)
+        self._services = json.loads(parsed.replace("$$", "$"))["services"]
+        self.run("certs")
+        default = [name for name, each in self._services.items() if "depends_on" in each and "profiles" not in each]
+        self.running = {name: self.start(name) for name in default}
+
+    def start(self, name: str, *arguments: str) -> Sandbox:
+        service = self._services[name]
+        mounts = [self._application]
+        for each in service["volumes"]:
+            owner = 10001 if each["target"] == "/var/lib/raftcoord" else 0  # a new volume gets it from the image
+            source = Path(each["source"]) if each["type"] == "bind" else self._site.volume(each["source"], owner)
+            mounts.append(Mount(source, each["target"], each.get("read_only", False)))
+        is_application = service["image"] == "shop"
+        return self._site.start(
+            name,
+            [*(service.get("entrypoint") or ENTRYPOINT), *(arguments or service["command"])],
+            int(service["user"].partition(":")[0]),
+            ({} if is_application else IMAGE_ENVIRONMENT) | service.get("environment", {}),
+            mounts,
+            self._application.target if is_application else "/",
+        )
+
+    def run(self, name: str, *arguments: str) -> None:
+        sandbox = self.start(name, *arguments)
+        assert sandbox.process.wait(120) == 0, sandbox.log.read_text()
+
+
+@pytest.fixture
+def compose(site: Site, application: Application, postgresql: DatabaseServer) -> Compose:
+    skip_without("docker-compose")
+    directory = site.copy(DEPLOY / "compose")
+    application.write_secrets(directory, postgresql.make(f"orders_{secrets.token_hex(4)}"))
+    compose = Compose(site, directory, application.code)
+    for each in compose.running.values():
+        each.wait_until_ready()
+    until(lambda: all(http_status(site.address(name), "/readyz") == 200 for name in NODES), "the nodes are ready")
+    compose.run("operator", "resource", "init", "orders")
+    return compose
+
+
+def test_a_crashed_order_is_finished_and_every_service_stops(compose: Compose, application: Application) -> None:
+    worker = compose.start("worker")
+    application.check_recovery(worker)
+    compose.run("certs")  # every `up` repeats it
+    compose.run("operator")
+    assert [each.stop() for each in (worker, *compose.running.values())] == [0] * 5
+
+
+def test_a_revoked_certificate_is_refused(compose: Compose, site: Site) -> None:
+    certificate = site.volume("client-certs") / "client.worker.pem"
+    assert http_status(site.address("n1"), "/metrics", certificate) == 200
+    compose.run("certs", "revoke", "client:worker")
+    compose.running["n1"].run("sh", "-c", "kill -HUP 1")
+    until(lambda: http_status(site.address("n1"), "/metrics", certificate) == 401, "the certificate is refused")
+
+
+def test_the_health_check_requires_a_port_only_of_a_node(compose: Compose, site: Site) -> None:
+    def is_healthy(service: str, host: str) -> bool:
+        check = [word.replace("127.0.0.1", site.address(host)) for word in HEALTH_CHECK]
+        return compose.running[service].exit_code_of(*check) == 0
+
+    assert is_healthy("n1", "n1")
+    assert not is_healthy("n1", "resolver")
+    assert is_healthy("resolver", "resolver")
+
+
+def test_prometheus_scrapes_the_nodes_and_the_resolver(compose: Compose, site: Site) -> None:
+    skip_without("prometheus", "promtool")
+    compose.run("certs", "issue", "observer:prometheus")
+    directory = shutil.copytree(DEPLOY.with_name("monitoring"), site.directory / "monitoring")
+    (directory / "certs").mkdir(exist_ok=True)
+    for name in ("authorities.crt", "observer.prometheus.pem"):
+        shutil.copy(site.volume("authority") / name, directory / "certs")
+    output_of(["promtool", "check", "config", "prometheus.yml", "prometheus-tls.yml"], directory)
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    mounts = [Mount(directory, "/etc/prometheus"), Mount(Path(str(shutil.which("prometheus"))), "/prometheus")]
+    command = ["/prometheus", "--config.file=/etc/prometheus/prometheus-tls.yml", f"--web.listen-address={address}"]
+    site.start("prometheus", [*command, "--storage.tsdb.path=/tmp/data"], 0, {}, mounts)
+
+    def instances(query: str) -> set[str]:
+        result = output_of(["promtool", "query", "instant", "-o", "json", f"http://{address}", query])
+        return {each["metric"]["instance"].partition(":")[0] for each in json.loads(result)}
+
+    until(lambda: instances("raftcoord_has_leader == 1") == set(NODES), "the nodes are scraped")
+    until(lambda: "resolver" in instances("raftcoord_resource_reachable == 1"), "the resolver is scraped")
+    assert not instances("up == 0")

@@ -1,0 +1,79 @@
+"""The Kubernetes deployment works with the documented commands."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from pathlib import Path
+
+import pytest
+
+from raftcoord.tools.database_servers import DatabaseServer
+from tests.deploy.application import Application, http_status
+from tests.deploy.files import MANIFESTS, documented_commands
+from tests.deploy.kubernetes import BAD_TAG, Kubernetes
+from tests.deploy.sandbox import Site
+from tests.support.until import until
+
+pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
+
+NODES = ["raftcoord-0", "raftcoord-1", "raftcoord-2"]
+
+
+@pytest.fixture
+def directory(site: Site, application: Application, postgresql: DatabaseServer) -> Path:
+    copy = site.copy(MANIFESTS)
+    application.write_secrets(copy, postgresql.make(f"orders_{secrets.token_hex(4)}"))
+    return copy
+
+
+@pytest.fixture
+def cluster(site: Site, application: Application, directory: Path) -> Kubernetes:
+    cluster = Kubernetes(site, application.code)
+    cluster.script(directory, "\n".join(documented_commands("Kubernetes")[1:]))
+    cluster.wait(lambda: len(cluster.ready) == 8, "3 nodes, 2 resolvers, 2 workers and the operator's pod are ready")
+    return cluster
+
+
+def test_a_crashed_order_is_finished_and_operators_can_work(cluster: Kubernetes, application: Application) -> None:
+    operator, node = cluster.pod("raftcoord-operator"), cluster.pod("raftcoord-1")
+    operator.run("raftcoord", "resource", "init", "orders")
+    application.check_recovery(cluster.pod("raftcoord-worker"))
+    node.run("raftcoord", "status")
+    until(lambda: node.run("raftcoord", "doctor"), "the doctor finds no error")
+    operator.run("raftcoord", "node", "remove", "raftcoord-2", "--yes")  # needs the role operator
+
+
+def test_credentials_change_without_a_restart(cluster: Kubernetes, site: Site, directory: Path) -> None:
+    def statuses(file: str) -> list[int]:
+        return [http_status(site.address(f"{n}.raftcoord"), "/metrics", directory / "certs" / file) for n in NODES]
+
+    pids = [cluster.pod(name).pid for name in NODES]
+    cluster.script(directory, "raftcoord certs issue client:a; raftcoord certs issue --token observer:b; ./apply-certs")
+    until(lambda: statuses("client.a.pem") == statuses("observer.b.token") == [200] * 3, "both are accepted")
+
+    cluster.script(directory, "raftcoord certs revoke client:a; raftcoord certs issue --days 5 node:raftcoord-1")
+    cluster.script(directory.parent, "kubernetes/apply-certs -n default")
+    until(lambda: statuses("client.a.pem") == [401] * 3, "the certificate is refused")
+    rows = json.loads(cluster.pod("raftcoord-0").run("raftcoord", "doctor", "-o", "json"))["rows"]
+    expiring = [row["subject"] for row in rows if (row["check"], row["verdict"]) == ("certificate", "warning")]
+    assert expiring == ["node raftcoord-1"]
+    assert [cluster.pod(name).pid for name in NODES] == pids
+
+    cluster.kubectl("set", "image", "statefulset/raftcoord", f"node=raftcoord:{BAD_TAG}")
+    cluster.script(directory, "raftcoord certs revoke observer:b; kubectl delete pod raftcoord-0")
+    cluster.wait(lambda: "raftcoord-0" not in cluster.ready, "a node is down")
+    assert "not reloaded: pod/raftcoord-0." in cluster.script(directory, "WAIT_S=10 ./apply-certs", code=1)
+    assert statuses("observer.b.token") == [0, 401, 401]
+
+
+def test_restart_stops_at_a_bad_image_and_continues_with_a_corrected_one(cluster: Kubernetes, directory: Path) -> None:
+    set_tag = "kubectl set image statefulset/raftcoord node=raftcoord:"
+    cluster.fewest_ready_nodes = 3
+    for _ in range(2):  # a repeat must not stop a second node
+        cluster.script(directory, f"{set_tag}{BAD_TAG}; timeout 15 ./restart", code=124)
+        assert [name in cluster.ready for name in NODES] == [True, True, False]
+    output = cluster.script(directory, f"{set_tag}corrected; timeout 120 ./restart -n default")
+    assert [cluster.ready[name] for name in NODES] == ["raftcoord:corrected"] * 3
+    assert output.count(" deleted") == 3
+    assert cluster.fewest_ready_nodes == 2

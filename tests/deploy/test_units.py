@@ -1,0 +1,75 @@
+"""The commands of the systemd units work with the files that the documented commands install."""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.deploy.application import Application
+from tests.deploy.files import UNITS, documented_commands, unit_settings
+from tests.deploy.sandbox import Mount, Sandbox, Site, output_of, skip_without
+from tests.support.until import until
+
+pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
+
+CLUSTER = """
+cluster: shop
+data_dir: /var/lib/raftcoord
+tls: certs
+nodes: [{name: n1, peer: "n1:7401", client: "n1:7501", listen: ADDRESS}]
+resources: [{name: orders, url: "${ORDERS_DATABASE}"}]
+"""
+
+
+def start(site: Site, name: str, users: dict[str, int], application: Mount) -> Sandbox:
+    """Start a unit with its user, environment, writable directories and system call filter."""
+    unit, root = UNITS / f"raftcoord-{name}.service", site.volume("root")
+    user = users[unit_settings(unit, "User")[0]]
+    lines = unit_settings(unit, "Environment")
+    for file in unit_settings(unit, "EnvironmentFile"):
+        lines += (root / file.lstrip("-/")).read_text().splitlines()
+    environment = dict(line.split("=", 1) for line in lines)
+    mounts = [application, Mount(root / "etc/raftcoord", "/etc/raftcoord"), Mount(root / "srv", "/srv")]
+    for path in unit_settings(unit, "ReadWritePaths"):
+        mounts.append(Mount(root / path.lstrip("-/"), path.lstrip("-"), is_read_only=False))
+    for state in unit_settings(unit, "StateDirectory"):
+        mounts.append(Mount(site.volume(state, user), f"/var/lib/{state}", is_read_only=False))
+    (line,) = unit_settings(unit, "ExecStart")
+    line = re.sub(r"(?<= )\$(\w+)", lambda found: environment.get(found[1], ""), line)
+    program, *arguments = line.replace("%i", "n1").replace("$$", "$").split()
+    command = [sys.executable, str(Path(__file__).with_name("confined.py")), str(unit), Path(program).name, *arguments]
+    sandbox = site.start(name, command, user, environment, mounts, *unit_settings(unit, "WorkingDirectory"))
+    sandbox.wait_until_ready()
+    return sandbox
+
+
+@pytest.mark.parametrize("database", ["postgresql", "sqlite"])
+def test_a_crashed_order_is_finished(
+    site: Site, application: Application, database: str, request: pytest.FixtureRequest
+) -> None:
+    skip_without("systemd-analyze")
+    users = {"raftcoord": 10001, "shop": 10001 if database == "sqlite" else 10002}
+    file = site.volume("root/srv/raftcoord", users["raftcoord"]) / "orders.db"
+    if database == "sqlite":
+        file.touch(0o600)
+        os.chown(file, users["raftcoord"], users["raftcoord"])
+        url = "sqlite:////srv/raftcoord/orders.db"
+    else:
+        url = request.getfixturevalue(database).make(f"orders_{secrets.token_hex(4)}")
+    application.write_secrets(site.directory, url)
+    (site.directory / "cluster.yaml").write_text(CLUSTER.replace("ADDRESS", site.address("n1")))
+    installs = "\n".join(line for line in documented_commands("systemd") if line.startswith("install "))
+    installs = re.sub(r"(?<=-o )\w+", lambda found: str(users[found[0]]), installs)
+    installs = installs.replace(" /", f" {site.volume('root')}/")
+    output_of(["sh", "-ec", f"raftcoord certs init; raftcoord certs issue client:worker; {installs}"], site.directory)
+
+    node, resolver, worker = (start(site, name, users, application.code) for name in ("node@", "resolver", "worker"))
+    worker.run("raftcoord", "resource", "init", "orders")
+    application.check_recovery(worker)
+    until(lambda: node.run("raftcoord", "doctor"), "the doctor finds no error")
+    assert [each.stop() for each in (worker, resolver, node)] == [0, 0, 0]
