@@ -356,7 +356,7 @@ WHO: Final = checked_by(_who, line_of(limits.WHO_LENGTH_MAX))
 WHY: Final = checked_by(_why, line_of(limits.REASON_LENGTH_MAX))
 """An operator's reason."""
 REASON: Final = WireField(_reason, _read_reason, {"type": "string", "maxLength": limits.REASON_LENGTH_MAX})
-ERROR: Final = checked_by(_read_reason, REASON.schema)
+ERROR: Final = checked_by(_read_reason, {"type": "string"})
 """The text of an error. A long one is truncated."""
 WHAT: Final = WireField(_what, _read_what, {"type": "string", "minLength": 1, "maxLength": limits.REASON_LENGTH_MAX})
 """What happened to a branch."""
