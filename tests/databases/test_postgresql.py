@@ -402,6 +402,7 @@ def test_a_program_can_choose_the_isolation_level_in_the_block(
     client: Client, bank: PostgreSqlBank, driver: str
 ) -> None:
     """PostgreSQL refuses that after a query. enlist runs a query only the first time on a connection."""
+    bank.sql(f"INSERT INTO raftcoord.marks VALUES ('{Owner(client.cluster_id(), 'bank')}') ON CONFLICT DO NOTHING")
     connection = SYNC[driver][1](bank)
     for _ in range(2):
         with client.transaction() as tx:

@@ -376,6 +376,8 @@ class ClientCoordinator:
         connection, leads_to = connection_facts(session), (cluster, session.branch)
         place = connection.places.get(leads_to)
         marks = await self._begin(session, gid, checked=place is not None)
+        if marks is Marks.NAMED and place is None:
+            connection.dialect = await self._io.run(session, session.dialect.fastest())
         if marks and place is None and session.database.joins and not session.joined:
             # The queries that verified the database have fixed the isolation level. The program may want to choose it,
             # so begin again.
@@ -389,7 +391,6 @@ class ClientCoordinator:
         if place is None:
             place = await self._io.run(session, session.dialect.place())
             if marks is Marks.NAMED:
-                connection.dialect = await self._io.run(session, session.dialect.fastest())
                 connection.places[leads_to] = place
         return Enlisted(session, gid, place, connection)
 

@@ -262,7 +262,7 @@ class PostgreSql(Dialect):
                 f"PREPARE TRANSACTION '{text}'", ahead=(*_DEFERRED, marker), replicated=True, proof=listed
             )
         except SqlError as error:
-            if self._marker is _CALL and error.code == UNDEFINED_FUNCTION:
+            if self._marker is _CALL and error.code in (UNDEFINED_FUNCTION, NO_RIGHT):
                 raise Outdated(f"{error}; try the transaction again", AbortCause.UNAVAILABLE) from error.__cause__
             raise _branch_error(error) from error.__cause__
         _check_tag("PREPARE TRANSACTION", done.tag)
