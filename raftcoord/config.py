@@ -217,8 +217,8 @@ class Config:
         except FileNotFoundError:
             where = "" if path.is_absolute() else f" in {Path.cwd()}"
             raise ConfigError(
-                f"there is no file {path}{where}. Name the file of your cluster (for a command: -c PATH), or make a "
-                "new one here: raftcoord init"
+                f"there is no file {path}{where}. Give your cluster.yaml with -c PATH. For Client.local or Django, "
+                "give the data directory, such as -c raftcoord-data. To create a cluster here, run: raftcoord init"
             ) from None
         except OSError as error:
             raise ConfigError(

@@ -264,9 +264,9 @@ def test_a_long_document_is_refused_at_the_line_that_exceeds_the_limit(monkeypat
 
 
 def test_a_missing_unreadable_or_too_long_file_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"there is no file .*absent\.yaml\. Name the file of your cluster"):
+    with pytest.raises(ConfigError, match=r"there is no file .*absent\.yaml\. Give your cluster"):
         Config.load(tmp_path / "absent.yaml")
-    with pytest.raises(ConfigError, match=r"there is no file .*cluster\.yaml\. Name the file of your cluster"):
+    with pytest.raises(ConfigError, match=r"there is no file .*cluster\.yaml\. Give your cluster"):
         Config.load(tmp_path)  # a directory stands for the cluster.yaml in it
     file = tmp_path / "c.yaml"
     file.write_bytes(GOOD.encode() + b"#" * (limits.CONFIG_BYTES_MAX - len(GOOD)))

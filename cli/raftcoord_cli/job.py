@@ -42,7 +42,7 @@ def ls(every: bool, limit: int, config: Config, output: Output) -> None:
     with _homes(config) as homes:
         rows = homes.unfinished(limit + 1, only_problems=not every)
     lines = [
-        f"{row.id}  {when(row.at_ms)}  {f'key {safe(row.key)}  ' * bool(row.key)}{_job_text(row)}"
+        f"job {row.id}  {when(row.at_ms)}  {f'key {safe(row.key)}  ' * bool(row.key)}{_job_text(row)}"
         for row in rows[:limit]
     ]
     if has_more := len(rows) > limit:
@@ -119,7 +119,7 @@ def _with_outcome(attempt: AttemptRow, history: RequestHistory, config: Config) 
         with connect(config, "txn") as client:
             answer = client.status(attempt.txid, timeout=_LEDGER_S)
     except (Unavailable, Overloaded):
-        return attempt._replace(reason="no node answers")
+        return attempt._replace(reason="the cluster has no quorum, or cannot be reached")
     if answer.state in (State.COMMITTED, State.ABORTED):
         return attempt._replace(
             state="committed" if answer.state is State.COMMITTED else "failed", reason=answer.reason
@@ -133,7 +133,7 @@ def _history_lines(key: str, history: RequestHistory) -> Iterator[str]:
     for attempt in history.attempts:
         reason = f": {safe(attempt.reason)}" * bool(attempt.reason)
         yield f"  {when(attempt.at_ms)}  attempt {attempt.txid}  {attempt.state}{reason}"
-        yield from (f"      {row.id}  {_job_text(row)}" for row in history.jobs if row.txid == attempt.txid)
+        yield from (f"      job {row.id}  {_job_text(row)}" for row in history.jobs if row.txid == attempt.txid)
 
 
 def _job_text(row: JobRow) -> str:
@@ -141,6 +141,10 @@ def _job_text(row: JobRow) -> str:
     from raftcoord._internal.env import wall_ms
 
     parts = [f"{row.kind} {safe(row.name)}: {_STATES.get(row.state, row.state)}"]
+    if row.state in ("undone", "done"):
+        return f"{parts[0]} at {when(row.changed_ms)}" + f", after {counted(row.failures, 'failure')}" * bool(
+            row.failures
+        )
     if row.failures:
         parts.append(counted(row.failures, "failure"))
     if row.due_ms is not None and row.due_ms < wall_ms() - limits.JOB_UNSERVED_MS:

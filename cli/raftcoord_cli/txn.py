@@ -132,8 +132,15 @@ def why(txid: str | None, key: str | None, scope: str | None, config: Config, ou
         return
     if txid is None or key is not None or scope is not None:
         raise click.UsageError("give either TXID, or --key KEY with an optional --scope")
+    from raftcoord.errors import LocalProtocolError
+    from raftcoord.types import TxId
+
+    try:
+        parsed = TxId.parse(txid)
+    except LocalProtocolError as error:
+        raise LocalProtocolError(f"{error}. To look up an idempotency key, use --key") from None
     with connect(config, "txn") as client:
-        found = client.why(txid)
+        found = client.why(parsed)
     output.result(found.to_json(), why_text(found) + _hint(found))
 
 
@@ -197,7 +204,23 @@ def resolve(txid: str, timeout: float, config: Config, output: Output) -> int:
     Exit code 0: committed, or forgotten; 3: aborted; 4: not known yet, try again.
     """
     with connect(config, "txn") as client:
+        if config.resources:
+            _check_resolvable(client, txid, timeout)
         return _answered(client.resolve(txid, timeout=timeout), output)
+
+
+def _check_resolvable(client: Client, given: str, timeout: float) -> None:
+    """Refuse ids of committed work that the ledger does not have, for which the result would be a misleading abort."""
+    from raftcoord.api import lookups, operations
+    from raftcoord.errors import LocalProtocolError
+    from raftcoord.types import State, TxId
+
+    txid = TxId.parse(given)
+    found = lookups.merged(client.ask_each(operations.LOOK_UP, str(txid)).values())
+    if mistake := found.mistaken_id(txid):
+        raise LocalProtocolError(f"{mistake} Nothing was changed")
+    if found.is_committed(txid) and client.status(txid, timeout=timeout).state is State.UNDECIDED:
+        raise LocalProtocolError(f"{txid} was committed in a single database, without the nodes. Nothing was changed")
 
 
 def _answered(answer: Answer, output: Output) -> int:

@@ -18,6 +18,8 @@ from typing import Any, Final
 from raftcoord import limits
 
 _CUT: Final = " ..."
+_URL: Final = re.compile(r"(?<=://)(?:\S*@)?([^\s/?#]*)[^\s'\")]*")
+"""A URL after its scheme. Any part but the host can be a secret."""
 _JOINER: Final = re.compile("[\u200c\u200d]")
 _VIRAMA: Final = 9
 """The combining class of the signs that join consonants in Indic scripts."""
@@ -49,6 +51,12 @@ def sanitize(text: object, length_max: int = limits.FOREIGN_LENGTH_MAX) -> str:
     if not is_printable(made):
         made = "".join(one if one.isprintable() else _escaped(one) for one in made)
     return made if len(whole) <= length_max and len(made) <= length_max else made[:length_max] + _CUT
+
+
+def error_for_observers(error: object) -> str:
+    """An error of the application's code or of a target, for reports. Of each URL, only the scheme and host remain."""
+    text = _URL.sub(r"\1", str(error)[: 10 * limits.REASON_LENGTH_MAX])
+    return sanitize(text, limits.REASON_LENGTH_MAX - len(_CUT))
 
 
 def _escaped(one: str) -> str:

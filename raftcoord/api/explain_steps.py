@@ -26,6 +26,8 @@ _FAILING: Final = ("undoing", "waiting", "recheck")
 
 def with_steps(why: Why, found: HomeRows) -> Why:
     """``why`` with the rows of the home databases."""
+    if mistake := found.mistaken_id(why.txid):
+        return Why(why.txid, None, [mistake], [], [], [])
     sentences, timeline, state = list(why.sentences), list(why.timeline), why.state
     for home, rows in found.searched.items():
         own = [row for row in rows if row.txid == why.txid]
@@ -52,6 +54,11 @@ def with_steps(why: Why, found: HomeRows) -> Why:
             sentences.append(f"The {_progress(job).rstrip('.')}.")
             timeline += _moments(job, home)
     unknown = [f"The steps and tasks in {name} are unknown: its resolver does not respond." for name in found.silent]
+    if found.silent and state is State.UNDECIDED and not timeline:
+        sentences = [
+            "The nodes have no outcome for it. If it wrote to only one database, it may have committed there. Start "
+            "the resolver and ask again, or use raftcoord txn why --key KEY."
+        ]
     timeline.sort(key=lambda moment: moment.at_ms)
     return why._replace(state=state, sentences=sentences, timeline=timeline, unknown=[*why.unknown, *unknown])
 

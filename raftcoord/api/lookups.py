@@ -86,6 +86,15 @@ class HomeRows(NamedTuple):
     searched: dict[str, tuple[HomeRow, ...]]
     silent: list[str]
 
+    def mistaken_id(self, txid: TxId) -> str:
+        """A sentence if ``txid`` is really the id of a step or task, which looks the same; otherwise ""."""
+        job = next((row for rows in self.searched.values() for row in rows if row.id == str(txid)), None)
+        return "" if job is None else f"This is the id of the {job.kind} {job.name}. Its transaction is {job.txid}."
+
+    def is_committed(self, txid: TxId) -> bool:
+        """Whether a home database shows that the transaction is committed."""
+        return any((row.txid, row.state) == (txid, "committed") for rows in self.searched.values() for row in rows)
+
 
 def merged(answers: Iterable[HomeRows | RaftcoordError]) -> HomeRows:
     """One result from those of all nodes."""

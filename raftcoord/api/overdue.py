@@ -16,7 +16,7 @@ from raftcoord.api.times import span_text
 COUNT_MAX: Final = 1_000
 """Counting stops here, so that a long backlog causes no long queries."""
 
-_NAMES_MAX: Final = 5
+NAMES_MAX: Final = 5
 """The functions or topics of one kind in a report."""
 
 
@@ -28,7 +28,7 @@ class WorkKind(enum.StrEnum):
     TASKS = "tasks"
     MESSAGES = "messages"
     UNKNOWN = "unknown"
-    """The tables cannot be read."""
+    """The tables cannot be read, or no worker tidies them."""
 
 
 class OverdueWork(NamedTuple):
@@ -46,13 +46,13 @@ class OverdueWork(NamedTuple):
     txid: Annotated[str, fields.PREFIX] = ""
 
 
-OVERDUE: Final = fields.rows_of(OverdueWork, _NAMES_MAX * len(WorkKind))
+OVERDUE: Final = fields.rows_of(OverdueWork, NAMES_MAX * len(WorkKind))
 
 
 def oldest_of_each_kind(found: Iterable[OverdueWork]) -> tuple[OverdueWork, ...]:
     """As many as fit into a report."""
     by_age = sorted(found, key=lambda work: -work.age_ms)
-    return tuple(work for kind in WorkKind for work in [each for each in by_age if each.kind == kind][:_NAMES_MAX])
+    return tuple(work for kind in WorkKind for work in [each for each in by_age if each.kind == kind][:NAMES_MAX])
 
 
 _WHAT: Final[dict[str, tuple[str, str, str]]] = {
@@ -68,7 +68,7 @@ _FAILING_JOB: Final = (
 )
 _NO_WORKER: Final = (
     "No worker is running this function, or the workers cannot keep up.",
-    "Start your application, or a worker (in Django, manage.py raftcoord_worker):",
+    "In Django, run manage.py raftcoord_worker, or send the restarted site a request. Otherwise run:",
     "raftcoord worker MODULE",
 )
 _ADVICE: Final[dict[tuple[str, bool], tuple[str, str, str]]] = {
@@ -77,7 +77,11 @@ _ADVICE: Final[dict[tuple[str, bool], tuple[str, str, str]]] = {
         "Correct the cause. For details:",
         "raftcoord txn why {txid}",
     ),
-    (WorkKind.BRANCHES, False): ("The participant is down.", "Start it, and then check:", "raftcoord txn why {txid}"),
+    (WorkKind.BRANCHES, False): (
+        "The participant is down or does not respond.",
+        "Start it again, and then check:",
+        "raftcoord txn why {txid}",
+    ),
     (WorkKind.UNDOS, True): _FAILING_JOB,
     (WorkKind.UNDOS, False): _NO_WORKER,
     (WorkKind.TASKS, True): _FAILING_JOB,
@@ -99,6 +103,9 @@ def described(branch: str, work: OverdueWork) -> tuple[str, str, str, str]:
     """What is wrong, why, the next step, and the command for it."""
     age = span_text(work.age_ms)
     error = f" Last error: {work.last_error.rstrip('.')}." if work.last_error else ""
+    if work.kind == WorkKind.UNKNOWN and work.items:
+        what = f"No worker has recorded the committed steps in {branch} for {age}."
+        return what, "There are so many that overdue undos may not be reported.", *_NO_WORKER[1:]
     if work.kind == WorkKind.UNKNOWN:
         return (
             f"The resolver has not been able to check the {work.name} in {branch} for {age}.",

@@ -9,7 +9,7 @@ A node has only the reports that it received since it started. So "no resolver h
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Any, Final, NamedTuple
 
 from raftcoord import limits
@@ -123,15 +123,18 @@ def problems_of(told: Mapping[str, Any]) -> list[Problem]:
         *_of_databases(resources, received),
         *_in_trouble({name: its for name, its in received.items() if name not in resources}),
         *_not_connected(told, answering),
-        *_overdue(received, {name for said in answering for name in said["participants"]}),
+        *_overdue(received),
     ]
 
 
-def _newest(answering: Iterable[NodeStatus]) -> dict[str, list[ReceivedReport]]:
+def _newest(answering: Sequence[NodeStatus]) -> dict[str, list[ReceivedReport]]:
     """For each branch, the latest report of each reporter, from whichever node received it."""
     found: dict[tuple[str, str], ReceivedReport] = {}
-    for row in (row for said in answering for row in said["reports"]):
+    connected = {name for said in answering for name in said["participants"]}
+    for said, row in ((each, row) for each in answering for row in each["reports"]):
         match row:
+            case {"branch": str(branch)} if branch in connected and branch in said["absent"]:
+                pass  # only that node has lost the participant, and its report is out of date
             case {"branch": str(branch), "reporter": str(reporter), "ago_ms": int(ago_ms)}:
                 known = found.get((branch, reporter))
                 if known is None or ago_ms < known.ago_ms:
@@ -212,12 +215,10 @@ def _in_trouble(received: Mapping[str, list[ReceivedReport]]) -> Iterator[Proble
             yield _unreachable("The participant has", f"the database of {name}", troubled[0])._replace(branches=[name])
 
 
-def _overdue(received: Mapping[str, list[ReceivedReport]], connected: Collection[str]) -> Iterator[Problem]:
+def _overdue(received: Mapping[str, list[ReceivedReport]]) -> Iterator[Problem]:
     """Several processes may report the same work, so the oldest report counts and they are not added up."""
     for branch, its in sorted(received.items()):
         found = [OverdueWork(*row) for report in _live(its) for row in report.overdue if row[0] in WORK_PROBLEMS]
-        if branch in connected:  # a node that has lost this participant reports it as down
-            found = [work for work in found if work.is_served]
         oldest = {(work.kind, work.name): work for work in sorted(found, key=lambda work: work.age_ms)}
         for _, work in sorted(oldest.items()):
             yield Problem(WORK_PROBLEMS[work.kind], [branch], *described(branch, work), work)

@@ -108,7 +108,7 @@ class ParticipantCalls:
 
     def _voted(self, pending: _OpenCall, vote: Vote | VoteUnknown) -> None:
         if isinstance(vote, VoteUnknown) or vote.kind is VoteKind.YES:
-            self._handlers.reports.note_call(pending.request.participant, pending.request.txid)
+            self._handlers.reports.note_call(pending.request.participant, pending.request.txid, pending.request.held_ms)
         if self.is_stopping and isinstance(vote, VoteUnknown):
             pending.end(RpcError(codes.NOT_KNOWN, "the node stopped before the participant had voted"))
         else:

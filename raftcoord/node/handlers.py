@@ -46,7 +46,7 @@ from raftcoord.node.traces import RememberedTrace, Traces
 from raftcoord.node.transactions import RequestedLocks, Submission, Transactions
 from raftcoord.telemetry.events import Postponed, Received, Refused
 from raftcoord.tls.principals import Principal, Role
-from raftcoord.types import NodeName, State, TxId, TxnStatus, Verdict
+from raftcoord.types import NodeName, TxId, TxnStatus, Verdict
 
 log: Final = logging.getLogger("raftcoord.node")
 
@@ -386,7 +386,6 @@ class RequestHandlers:
         replica = self._replica
         ledger = replica.ledger
         absent = self._admission.absent()
-        of_absent = self.reports.of_absent(absent, lambda txid: ledger.state(txid) is State.UNDECIDED)
         status: NodeStatus = {
             "node": self._node,
             "cluster": ledger.cluster,
@@ -405,7 +404,7 @@ class RequestHandlers:
             "participants": self._sessions.names(),
             "absent": absent,
             "resources": sorted(self._sessions.resources),
-            "reports": [*self.reports.shown(), *islice(of_absent, PARTICIPANTS_SHOWN)],
+            "reports": [*self.reports.shown(), *islice(self.reports.of_silent(absent, ledger), PARTICIPANTS_SHOWN)],
             "running": len(self._transactions.running),
             "durations": list(self._transactions.durations.counts),
             "peers": replica.peers_status(),

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final
+from collections.abc import Callable, Collection, Iterator
+from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord.api.overdue import COUNT_MAX, OverdueWork, WorkKind
 from raftcoord.api.problems import ReceivedReport, ReportRequest
+from raftcoord.core.ledger import Ledger
 from raftcoord.node.callers import Caller, OnAnswer, check_own
 from raftcoord.node.sessions import Sessions
-from raftcoord.types import TxId
+from raftcoord.types import State, TxId
 
 REPORTERS_MAX: Final = 4
 """How many resolvers of a database, or instances of a participant, can have a report here."""
@@ -20,6 +22,20 @@ PARTICIPANTS_SHOWN: Final = 20
 
 _NODE: Final = "0" * 32
 """The reporter of the reports that a node makes itself."""
+
+
+class _Call(NamedTuple):
+    txid: TxId
+    at: float
+    overdue_at: float
+
+
+def _is_prepared(name: str, txid: TxId, ledger: Ledger, *, is_absent: bool) -> bool:
+    """If the decision does not name a connected participant, that one may be of release 0.2, which does not report."""
+    decision = ledger.decision(txid)
+    if decision is None:
+        return ledger.state(txid) is State.UNDECIDED
+    return name in decision.outstanding or (is_absent and name not in decision.branches)
 
 
 class Reports:
@@ -34,30 +50,37 @@ class Reports:
         self._time = time
         self._of: dict[str, dict[str, tuple[float, ReportRequest]]] = {}
         self._last_overdue: dict[str, tuple[float, OverdueWork]] = {}
-        self._calls: dict[str, deque[tuple[float, TxId]]] = defaultdict(lambda: deque(maxlen=COUNT_MAX))
+        self._calls: dict[str, deque[_Call]] = defaultdict(lambda: deque(maxlen=COUNT_MAX))
         sessions.on_connected.append(self._connected)
 
     def _connected(self, name: str) -> None:
         self._last_overdue.pop(name, None)
+        self._calls.pop(name, None)
 
-    def note_call(self, name: str, txid: TxId) -> None:
+    def note_call(self, name: str, txid: TxId, held_ms: int) -> None:
         """The participant may have a prepared branch that the ledger does not show."""
-        self._calls[name].append((self._time(), txid))
-
-    def of_absent(self, names: Iterable[str], is_undecided: Callable[[TxId], bool]) -> Iterator[dict[str, Any]]:
-        """Reports for participants that are down, from their last report or from the calls without an outcome."""
         now = self._time()
-        for name in names:
+        self._calls[name].append(_Call(txid, now, now + (held_ms + limits.OVERDUE_MS) / 1000))
+
+    def of_silent(self, absent: Collection[str], ledger: Ledger) -> Iterator[dict[str, Any]]:
+        """Reports for participants that are down or frozen, from their last report or from their calls.
+
+        A participant reports regularly while it has prepared branches.
+        """
+        now = self._time()
+        for name in (*absent, *self._sessions.names()):
+            reported_at = max((at for at, _ in self._of.get(name, {}).values()), default=-math.inf)
+            if name not in absent and now - reported_at < limits.REPORT_SILENT_MS / 1000:
+                continue
+            late = (call for call in self._calls.get(name, ()) if call.overdue_at <= now)
             if name in self._last_overdue:
                 at, work = self._last_overdue[name]
-            elif calls := [call for call in self._calls.get(name, ()) if is_undecided(call[1])]:
-                at, txid = calls[0]
-                work = OverdueWork(WorkKind.BRANCHES, "", len(calls), 0, False, txid=str(txid))
+            elif calls := [call for call in late if _is_prepared(name, call.txid, ledger, is_absent=name in absent)]:
+                at, work = calls[0].at, OverdueWork(WorkKind.BRANCHES, "", len(calls), 0, False, "", str(calls[0].txid))
             else:
                 continue
             work = work._replace(age_ms=work.age_ms + int((now - at) * 1000), is_served=False)
-            if work.age_ms >= limits.OVERDUE_MS:
-                yield ReceivedReport(ReportRequest(name, _NODE, overdue=(work,)), 0).write()
+            yield ReceivedReport(ReportRequest(name, _NODE, overdue=(work,)), 0).write()
 
     def take(self, request: ReportRequest, caller: Caller, answer: OnAnswer) -> None:
         """Store a report, which replaces the last one of its reporter. Reports of silent reporters are dropped."""
@@ -70,6 +93,9 @@ class Reports:
             kept = [(key, each) for key, each in reports.items() if key != request.reporter and each[0] > silent_at]
             self._of[request.branch] = {**dict(kept[1 - REPORTERS_MAX :]), request.reporter: (now, request)}
             self._last_overdue.pop(request.branch, None)
+            calls = self._calls.get(request.branch)
+            while calls and (not request.prepared or calls[0].overdue_at <= now):  # the report covers these
+                calls.popleft()
             if request.overdue:
                 self._last_overdue[request.branch] = (now, request.overdue[0])
         answer(None)

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord._internal.env import Env
-from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
+from raftcoord._internal.sanitize import RateLimitedLogger, error_for_observers, sanitize
 from raftcoord._internal.user_code import call_blocking, run_to_end
 from raftcoord.api.answers import UnreadableAnswer
 from raftcoord.api.operations import (
@@ -54,7 +54,7 @@ from raftcoord.participants.interface import (
     WrongCluster,
     check_methods,
 )
-from raftcoord.participants.links import IncomingRequest, WorkerLink, encodable
+from raftcoord.participants.links import IncomingRequest, WorkerLink
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.telemetry.counters import BranchTally
@@ -149,8 +149,6 @@ class Worker:
         self.tally.nodes = lambda: sum(link.conn is not None for link in self._links)
         self._log_postponed = RateLimitedLogger(_log, lambda: asyncio.get_running_loop().time())
         self._troubled_at: float | None = None
-        self._has_reported = False
-        """The last report had a problem."""
         self._due = False
         self._sweep_due = False
         self._sweeping: asyncio.Task[None] | None = None
@@ -403,7 +401,7 @@ class Worker:
                     "participant %s could not finish transaction %s yet: %s", self._label, str(txid), error
                 )
                 if conn is None:  # otherwise the node gets the error as the reply
-                    self._report_postponed(txid, encodable(str(error)))
+                    self._report_postponed(txid, error_for_observers(error))
                 self._doubts.retry(txid, asyncio.get_running_loop().time())
 
     def _report_postponed(self, txid: TxId, why: str) -> None:
@@ -430,18 +428,14 @@ class Worker:
         report, now = ReportRequest(self._name, 2 * self._hello["instance"]), asyncio.get_running_loop().time()
         if self._troubled_at is not None:
             why = sanitize(self._state_trouble(), limits.REASON_LENGTH_MAX)
-            prepared = len(self._doubts.txids())
-            report = report._replace(trouble=why, trouble_ms=int((now - self._troubled_at) * 1000), prepared=prepared)
+            report = report._replace(trouble=why, trouble_ms=int((now - self._troubled_at) * 1000))
         if late := self._doubts.overdue(now):
-            oldest, error = min(late), sanitize(next(filter(None, late.values()), ""), limits.REASON_LENGTH_MAX)
+            oldest, error = min(late), error_for_observers(next(filter(None, late.values()), ""))
             age_ms = max(0, self._env.wall_ms() - oldest.ms)
             work = OverdueWork(WorkKind.BRANCHES, "", len(late), age_ms, True, error, str(oldest))
             report = report._replace(overdue=(work,))
-        has_problem = bool(late) or self._troubled_at is not None
-        if has_problem or self._has_reported:
-            self._send_to_all(REPORT, report)
-        self._has_reported = has_problem
-        if has_problem or self._doubts:
+        self._send_to_all(REPORT, report._replace(prepared=len(self._doubts)))
+        if self._doubts or self._troubled_at is not None:
             self._set_timer("report", now + _REPORT_S, self._report)
 
     def _send_to_all(self, operation: Operation[R, None], request: R) -> None:

@@ -12,11 +12,10 @@ from typing import Final
 
 from raftcoord import limits
 from raftcoord._internal.env import monotonic, wall_ms
-from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
+from raftcoord._internal.sanitize import RateLimitedLogger, error_for_observers
 from raftcoord.api import lookups, operations
 from raftcoord.api.overdue import COUNT_MAX, OverdueWork, WorkKind, oldest_of_each_kind
 from raftcoord.client.synchronous import Client
-from raftcoord.databases import drivers
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.databases.steps import SqlError
@@ -24,7 +23,7 @@ from raftcoord.outbox import last_errors, messages
 from raftcoord.steps import history, tables
 from raftcoord.steps.jobs import Job, Jobs
 from raftcoord.steps.pool import SessionPool
-from raftcoord.steps.store import Store
+from raftcoord.steps.store import Store, connect_with_lock_limit
 
 log: Final = logging.getLogger("raftcoord.resolver")
 
@@ -41,7 +40,10 @@ class OwedWork:
         self.overdue: tuple[OverdueWork, ...] = ()
         self._resource = resource
         self._client = client
-        self._pool = SessionPool(lambda: drivers.connect(resource.url()), is_file=resource.database().server is None)
+        self._pool = SessionPool(
+            lambda: connect_with_lock_limit(resource.url(), resource.database()),
+            is_file=resource.database().server is None,
+        )
         self._store: Store | None = None
         self._found: dict[str, list[OverdueWork]] = {}
         self._failing_since: dict[str, float] = {}
@@ -82,7 +84,7 @@ class OwedWork:
                 self._found[what] = [OverdueWork(WorkKind.UNKNOWN, what, 0, age_ms, False, self._shown(error))]
 
     def _shown(self, error: Exception) -> str:
-        return _text(self._resource.scrub(str(error)))
+        return error_for_observers(self._resource.scrub(str(error)))
 
     def _overdue_jobs(self) -> Iterator[OverdueWork]:
         prefix = self._pool.run(lambda session: _prefix_of(session, tables.KEYS))
@@ -111,10 +113,6 @@ class OwedWork:
         return bool(answers)
 
 
-def _text(text: str) -> str:
-    return sanitize(text, limits.REASON_LENGTH_MAX)
-
-
 def _prefix_of(session: DriverSession, table: str) -> str | None:
     """None if the table does not exist."""
     if session.dialect.home:  # ask the catalog, because PostgreSQL would log each query of a missing table
@@ -131,14 +129,19 @@ def _prefix_of(session: DriverSession, table: str) -> str | None:
 
 def _by_function(kind: WorkKind, store: Store, jobs: Jobs) -> Iterator[OverdueWork]:
     by_name: dict[str, list[Job]] = {}
+    committed: list[Job] = []
     for job in history.overdue(store, jobs, COUNT_MAX):
-        by_name.setdefault(job.name, []).append(job)
+        (by_name.setdefault(job.name, []) if job.state in tables.UNFINISHED else committed).append(job)
     now_ms = wall_ms()
+    if len(committed) >= COUNT_MAX:
+        yield OverdueWork(WorkKind.UNKNOWN, kind, len(committed), max(0, now_ms - committed[0].at_ms), False)
     for name, its in by_name.items():
         oldest = min(its, key=lambda job: job.at_ms)
         error = max(its, key=lambda job: job.changed_ms).last_error or ""
         is_served = all(job.due_ms >= now_ms - limits.OVERDUE_MS for job in its)
-        yield OverdueWork(kind, name, len(its), max(0, now_ms - oldest.at_ms), is_served, _text(error), oldest.txid)
+        yield OverdueWork(
+            kind, name, len(its), max(0, now_ms - oldest.at_ms), is_served, error_for_observers(error), oldest.txid
+        )
 
 
 def _overdue_messages(session: DriverSession) -> Iterator[OverdueWork]:
@@ -151,4 +154,6 @@ def _overdue_messages(session: DriverSession) -> Iterator[OverdueWork]:
     for work in oldest_of_each_kind(found):
         error, at_ms = errors.get(work.name, ("", 0))
         if count := messages.count_up_to(session, work.name, COUNT_MAX):
-            yield work._replace(items=count, is_served=now_ms - at_ms < _RELAY_SILENT_MS, last_error=_text(error))
+            yield work._replace(
+                items=count, is_served=now_ms - at_ms < _RELAY_SILENT_MS, last_error=error_for_observers(error)
+            )

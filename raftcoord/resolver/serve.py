@@ -21,7 +21,7 @@ from raftcoord.api import operations
 from raftcoord.api.overdue import OverdueWork
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Address, Config, load_clusters
-from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
+from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.limits import ResolverBounds
 from raftcoord.processes import daemon
 from raftcoord.resolver.owed_work import OwedWork
@@ -204,6 +204,6 @@ def _report(resource: Resource, client: Client, reporter: str, overdue: tuple[Ov
     full = found if found.trouble else found._replace(overdue=overdue)
     with suppress(RaftcoordError):
         answers = client.ask_each(operations.REPORT, *full)
-        if full.overdue and any(isinstance(each, LocalProtocolError) for each in answers.values()):
+        if full.overdue and any(isinstance(each, RaftcoordError) for each in answers.values()):
             # Nodes of release 0.2 refuse the longer report. Another id keeps it from being replaced at the others.
             client.ask_each(operations.REPORT, *found._replace(reporter=reporter[::-1]))

@@ -1,6 +1,6 @@
 """Reads a home database for operators: the history of a request, and the overdue undos and tasks.
 
-It changes nothing, and never returns arguments or results, which can contain customers' data.
+It changes no row, and never returns arguments or results, which can contain customers' data.
 """
 
 from __future__ import annotations
@@ -11,8 +11,9 @@ from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord._internal.env import wall_ms
-from raftcoord._internal.sanitize import is_printable
+from raftcoord._internal.sanitize import error_for_observers, is_printable
 from raftcoord.api.lookups import ROWS_MAX, HomeRow, RowKind
+from raftcoord.api.overdue import NAMES_MAX
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.jobs import Job, Jobs
 from raftcoord.steps.store import Store
@@ -80,7 +81,10 @@ class RequestHistory(NamedTuple):
 
 
 def overdue(store: Store, jobs: Jobs, limit: int) -> list[Job]:
-    """Rows that keep failing, that no worker has taken in time, or that may hang: up to ``limit`` of each state."""
+    """Rows that keep failing, that no worker has taken in time, or that may hang.
+
+    Each query reads up to ``limit`` rows. The result includes committed steps that no worker has recorded as such.
+    """
     now_ms, found = wall_ms(), []
     late_ms = now_ms - limits.OVERDUE_MS
     for state in UNFINISHED:
@@ -89,10 +93,14 @@ def overdue(store: Store, jobs: Jobs, limit: int) -> list[Job]:
         late = f"due_ms < {late_ms} OR (failures > 0 AND at_ms < {late_ms})"
         if state in (JobState.UNDOING, JobState.WAITING):
             late += f" OR at_ms < {now_ms - limits.JOB_RUNNING_MS_MAX}"
-        page = f"{jobs.table.where(state=state)} AND ({late}) ORDER BY due_ms LIMIT {limit}"
-        rows = jobs.select(page, has_values=False)
-        # A full page of committed steps could hide an undo, and shows that no worker is running anyway.
-        found += rows if len(rows) == limit else [job for job in _settled(store, rows) if job.state in UNFINISHED]
+        names = {""}
+        for _ in range(NAMES_MAX):  # the backlog of one function must not hide the others
+            which = f"{jobs.table.where(state=state)} AND NOT {jobs.table.where(name=names)}"
+            rows = jobs.select(f"{which} AND ({late}) ORDER BY due_ms LIMIT {limit}", has_values=False)
+            found += _settled(store, rows)
+            names.update(job.name for job in rows)
+            if len(rows) < limit:
+                break
     return found
 
 
@@ -107,9 +115,11 @@ def look_up(store: Store, text: str) -> list[HomeRow]:
         for history in histories(store, columns):
             scope = history.scope if key else ""
             for txid, at_ms, state, reason in (history.inferred(each) if key else each for each in history.attempts):
-                rows.append(HomeRow(RowKind.ATTEMPT, TxId.parse(txid), key, scope, state, at_ms, reason))
+                rows.append(
+                    HomeRow(RowKind.ATTEMPT, TxId.parse(txid), key, scope, state, at_ms, error_for_observers(reason))
+                )
             for job in history.jobs:
-                details = job.last_error or "", job.name, job.id, job.failures, job.changed_ms
+                details = error_for_observers(job.last_error or ""), job.name, job.id, job.failures, job.changed_ms
                 rows.append(HomeRow(job.kind, TxId.parse(job.txid), key, scope, job.state, job.at_ms, *details))
     return sorted(rows, key=lambda row: (str(row.txid) != text, -row.txid.ms))[:ROWS_MAX]
 

@@ -12,6 +12,7 @@ from raftcoord import limits
 from raftcoord._internal import permissions
 from raftcoord._internal.env import wall_ms
 from raftcoord.databases import drivers
+from raftcoord.databases.database import Database
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.databases.steps import ConnectionLost, LoginRefused, SqlError, Statement, Steps, text_of
@@ -64,7 +65,7 @@ class Store:
         self._url = resource.url()
         self._file = database.place.file(self._url) if database.statements.steps.has_one_writer else None
         is_file = self._file is not None
-        self._home = SessionPool(self._connect, is_file=is_file)
+        self._home = SessionPool(lambda: connect_with_lock_limit(self._url, database), is_file=is_file)
         self._journal = SessionPool(self._connect_to_journal, is_file=True) if is_file else self._home
         self.branches = SessionPool(self._connect_for_branch, is_file=is_file)
         """Sessions to enlist if the program does not enlist the home."""
@@ -90,13 +91,6 @@ class Store:
             yield
         except (SqlError, ConnectionLost) as error:
             raise reported(self.resource, error) from None
-
-    def _connect(self) -> DriverSession:
-        session = drivers.connect(self._url)
-        if self._file is not None:  # the journal mode of the program's file is not ours to change
-            return session
-        statements = self.database.statements
-        return _with_settings(session, *statements.own.settings, statements.lock_wait(limits.CLAIM_WAIT_MS))
 
     def _connect_to_journal(self) -> DriverSession:
         path = Path(f"{self._file}{JOURNAL_SUFFIX}")
@@ -130,13 +124,13 @@ class Store:
         return [StoredKey(*row) for row in rows]
 
     def requests_of(self, txid: TxId) -> set[RequestId]:
-        """The request that this transaction belongs to, if it has left a row.
+        """The request that this transaction, step or task belongs to, if it has left a row.
 
         Only rc_attempts has an index on the txid. In the other tables, its time narrows the search to a range.
         """
         first_ms, last_ms = max(0, txid.ms - limits.TIMEOUT_MS_MAX), txid.ms + limits.TIMEOUT_MS_MAX
         same, columns = self._keys.where(txid=str(txid)), "request_key, scope"
-        ids = f"id BETWEEN '{first_ms:012x}' AND '{last_ms:012x}' AND {same} LIMIT 1"
+        ids = f"id BETWEEN '{first_ms:012x}' AND '{last_ms:012x}' AND '{txid}' IN (txid, id) LIMIT 1"
         rows = self._in_journal(self._attempts.select, columns, same)
         for (kept_ms,) in self._in_home(self._keys.select, "due_ms - at_ms", "1 = 1 ORDER BY due_ms DESC LIMIT 1"):
             due = f"due_ms BETWEEN {first_ms} + {kept_ms} AND {last_ms} + {kept_ms} AND {same}"
@@ -233,6 +227,14 @@ class Store:
 def identity_of(store: Store) -> Steps[str]:
     """A text that differs between databases, even between a database and its copy."""
     return text_of((yield Statement(store.database.statements.steps.identity, reads=True)).rows[0][0])
+
+
+def connect_with_lock_limit(url: str, database: Database) -> DriverSession:
+    """A session whose statements wait only briefly for locks."""
+    session, statements = drivers.connect(url), database.statements
+    if statements.steps.has_one_writer:  # the journal mode of the program's file is not ours to change
+        return session
+    return _with_settings(session, *statements.own.settings, statements.lock_wait(limits.CLAIM_WAIT_MS))
 
 
 def _with_settings(session: DriverSession, *statements: str) -> DriverSession:

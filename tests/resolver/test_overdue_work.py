@@ -42,13 +42,14 @@ BROKEN = (
     Expected("orders", "tasks", "1 call of the task confirm", "answered 503", "raftcoord job ls"),
     Expected("orders", "messages", "1 outbox message of the topic orders", "500", "raftcoord outbox ls orders"),
     Expected("voucher", "branches", "1 branch of the participant voucher", "answered 503", "raftcoord txn why"),
-    Expected("points", "branches", "1 branch of the participant points", "is down", "Start it"),
+    Expected("points", "branches", "1 branch of the participant points", "does not respond", "Start it"),
 )
 KILLED = (
     BROKEN[0]._replace(next_step="raftcoord worker MODULE"),
     BROKEN[1]._replace(next_step="raftcoord worker MODULE"),
     BROKEN[2]._replace(next_step="raftcoord outbox run orders --to orders=URL"),
     BROKEN[3]._replace(next_step="Start it"),
+    BROKEN[4],
 )
 
 
@@ -101,7 +102,7 @@ class TroubledShop(ExitStack):
         self.cluster.start_resolver()
         self.start("worker", "points")
         until(lambda: self.get("node")["participants"] == ["points", "voucher"])
-        for number, how in enumerate(("paid", "killed", "killed_with_participant"), 4710):
+        for number, how in enumerate(("paid", "killed", "killed_with_frozen_participant"), 4710):
             command = [sys.executable, "-m", SHOP, how, f"Order-{number}", str(self._processes["points"].pid)]
             assert self._spawn(command).wait() == (0 if how == "paid" else -9)
         self.start("relay")
@@ -155,12 +156,18 @@ def test_every_view_shows_failing_work_and_explains_a_killed_order(shop: Trouble
     paid = shop.get("why", txid=shop.attempt("Order-4710")["txid"])
     assert paid["state"] == "COMMITTED"
     assert "The task confirm has not finished yet" in paid["why"]
+    assert "committed in a single database" in shop.shell.refusal("txn", "resolve", paid["txid"])
+    job = shop.shell.json("job", "ls")["jobs"][0]
+    assert f"Its transaction is {job['txid']}" in shop.shell.refusal("txn", "resolve", job["id"])
+    assert f"Its transaction is {job['txid']}" in shop.shell.run("txn", "why", job["id"]).stdout
 
 
 @pytest.mark.nightly
 def test_every_view_shows_the_work_of_dead_processes_until_it_is_done(shop: TroubledShop) -> None:
     shop.check_views(BROKEN)
-    shop.kill("worker", "relay")
+    shop.kill("worker", "relay", "points")
+    (txid,) = (each["work"]["txid"] for each in shop.get("cluster")["problems"] if BROKEN[4].what in each["what"])
+    assert shop.shell.run("txn", "resolve", txid).code == 3
     shop.check_views(KILLED)
     (shop.directory / "repaired").touch()
     shop.start("worker", "relay", "points")
@@ -169,7 +176,9 @@ def test_every_view_shows_the_work_of_dead_processes_until_it_is_done(shop: Trou
     txid = shop.attempt("Order-4711")["txid"]
     until(lambda: "voucher undid its part" in shop.get("why", txid=txid)["why"])
     assert "The step charge was undone" in shop.get("why", txid=txid)["why"]
+    paid = shop.attempt("Order-4710")["txid"]
     shop.cluster.resolver.kill()
+    assert "may have committed there" in shop.get("why", txid=paid)["why"]
     assert "overdue work is not reported" in until(lambda: shop.get("cluster")["problems"])[0]["why"]
     assert shop.get("attempts", text="Order-4711")["silent"] == ["orders"]
 

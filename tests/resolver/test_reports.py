@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from raftcoord import Client, TxId, limits
+from raftcoord import Client, LocalProtocolError, TxId, limits
+from raftcoord.api.overdue import OverdueWork
 from raftcoord.api.problems import ProblemKind
 from raftcoord.config import Config
+from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from raftcoord.resolver import serve
+from raftcoord.resolver.resource import Resource
+from tests.client.scripted_node import a_node
 from tests.databases.banks import SqliteBank
 from tests.support.shell import Shell
 from tests.support.until import until
@@ -45,3 +51,21 @@ def test_operators_see_a_database_that_is_down_and_a_resolver_that_is_gone(
             assert any(sentence.startswith(said) for sentence in client.why(TxId.new()).sentences)
     finally:
         cluster.stop_all()
+
+
+def test_a_node_that_refuses_overdue_work_gets_the_rest_of_the_report(tmp_path: Path) -> None:
+    """Nodes of release 0.2 take seven parameters."""
+
+    def report(method: str, params: list[object]) -> bool:
+        if len(params) > 7:
+            raise LocalProtocolError("8 parameters were given")
+        return True
+
+    SqliteBank(tmp_path / "a.db").close()
+    with a_node() as node, Client.from_addresses([node.address]) as client:
+        node.answers |= {"report": report, "txns": [], "node": node.info() | {"cluster": "0" * 15 + "1"}}
+        config = ResourceConfig.of_program("a", f"sqlite:///{tmp_path / 'a.db'}")
+        with closing(Resource(config, frozenset("a"), client, safety_s=1)) as resource:
+            assert resource.look() is not None, resource.trouble
+            serve._report(resource, client, "ab" * 16, (OverdueWork("undos", "charge", 1, 1, True),))
+    assert [len(params) for method, params in node.asked if method == "report"] == [8, 2]

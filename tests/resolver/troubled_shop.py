@@ -55,9 +55,9 @@ def killed(tx: raftcoord.Attempt) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def killed_with_participant(tx: raftcoord.Attempt) -> None:
+def killed_with_frozen_participant(tx: raftcoord.Attempt) -> None:
     tx.call("points", 5)
-    os.kill(int(sys.argv[3]), signal.SIGKILL)
+    os.kill(int(sys.argv[3]), signal.SIGSTOP)
     os.kill(os.getpid(), signal.SIGKILL)
 
 

@@ -10,6 +10,7 @@ import pytest
 from raftcoord import TxId, limits
 from raftcoord.api import operations
 from raftcoord.api.overdue import WorkKind
+from raftcoord.resolver import owed_work
 from raftcoord.resolver.owed_work import OwedWork
 from raftcoord.steps import history
 from tests.steps.provider import Provider, fail_once
@@ -75,3 +76,31 @@ def test_a_request_is_found_by_its_key_and_by_each_txid(shop: Shop, provider: Pr
     assert history.look_up(shop.store, str(alone.txid)) == [alone]
     for text in ("", "\0", "%", "f" * 32, str(TxId.new())):
         assert history.look_up(shop.store, text) == []
+
+
+@SQLITE
+@pytest.mark.usefixtures("provider")
+def test_a_backlog_hides_no_other_function_and_invents_no_undos(
+    shop: Shop, owed: OwedWork, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(owed_work, "COUNT_MAX", 1)
+    buy(shop)
+    (task,) = shop.store.tasks.select("1 = 1")
+    error = "503 for https://user:secret@pay.example/hook/secret?key=secret"
+    shop.store.tasks.insert(task._replace(id=str(TxId.new()), name="other", last_error=error))
+    for jobs in (shop.store.steps, shop.store.tasks):
+        jobs.update("1 = 1", due_ms=0)
+    assert overdue(owed) == [("tasks", 1, False), ("tasks", 1, False), ("unknown", 1, False)]
+    for shown in (owed.overdue, history.look_up(shop.store, task.txid)):
+        assert "pay.example" in str(shown)
+        assert "secret" not in str(shown)
+
+
+@pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
+def test_a_locked_outbox_leaves_no_waiting_session(shop: Shop, owed: OwedWork) -> None:
+    with shop.orders.connect() as migration:
+        migration.execute("LOCK raftcoord.rc_outbox")
+        owed.check()
+        assert not shop.orders.sql(
+            "SELECT 1 FROM pg_locks WHERE NOT granted AND relation = 'raftcoord.rc_outbox'::regclass"
+        )
