@@ -35,10 +35,12 @@ def init(config: Config, output: Output) -> None:
     If cluster.yaml has no line 'tls: certs', it is added. Existing certificates are kept, unless they expire
     within 30 days.
     """
-    from raftcoord.processes.certificates import prepare, with_tls
+    from raftcoord.processes.certificates import authority_of, prepare, with_tls
 
     config = with_tls(config)
     issued = prepare(config)
+    lists = authority_of(config).create_lists()  # a directory of an earlier release can lack them
+    changes = f"created {' and '.join(path.name for path in lists)}" if lists else "nothing was changed"
     written = "\n".join(f"  {path}" for path in issued)
     output.result(
         {"directory": str(config.tls), "issued": [str(path) for path in issued]},
@@ -46,14 +48,14 @@ def init(config: Config, output: Output) -> None:
         f"{config.tls}/authority.pem can issue more: keep it only on the machine where you do that\n"
         "next: raftcoord up -d; for a program: raftcoord certs issue client:NAME"
         if issued
-        else f"{config.tls} has all that is needed; nothing was changed",
+        else f"{config.tls} has all that is needed; {changes}",
     )
 
 
 @certs.command()
 @click.argument("who", nargs=-1, required=True)
-@click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="How long it is valid.")
-@click.option("--token", is_flag=True, help="A token instead of a certificate.")
+@click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="Validity period in days.")
+@click.option("--token", is_flag=True, help="Issue a token instead of a certificate.")
 @with_cluster
 def issue(who: tuple[str, ...], days: int, token: bool, config: Config, output: Output) -> None:
     """Issue new credentials for WHO, such as client:shop.
@@ -144,9 +146,9 @@ def show(config: Config, output: Output) -> int:
 @with_yes
 @with_cluster
 def rotate(yes: bool, config: Config, output: Output) -> None:
-    """Replace the authority by a new one, in three steps.
+    """Replace the certificate authority in three steps.
 
-    Each call makes the next step: (1) all processes trust both authorities, (2) the new one issues all certificates,
+    Each run performs the next step: (1) all processes trust both authorities, (2) the new one issues all certificates,
     (3) the old one is not trusted any more. After each step, copy the files to their machines, and let every
     node read them.
     """

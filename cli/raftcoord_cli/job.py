@@ -12,8 +12,9 @@ from raftcoord_cli.options import Commands, Output, confirm, connect, counted, w
 from raftcoord_cli.reports import safe
 
 if TYPE_CHECKING:
-    from raftcoord.admin.jobs import AttemptRow, Homes, JobRow, RequestHistory
+    from raftcoord.admin.jobs import Homes
     from raftcoord.config import Config
+    from raftcoord.steps.history import AttemptRow, JobRow, RequestHistory
 
 _STATES: Final = {
     "open": "called; it is undone unless its transaction or a retry commits",
@@ -31,15 +32,17 @@ def job() -> None:
 
 
 @job.command()
-@click.option("--all", "every", is_flag=True, help="Also the unfinished ones that are neither failing nor overdue.")
-@click.option("--limit", type=click.IntRange(1, 10_000), default=50, show_default=True, help="How many, oldest first.")
+@click.option("--all", "every", is_flag=True, help="List all unfinished jobs.")
+@click.option(
+    "--limit", type=click.IntRange(1, 10_000), default=50, show_default=True, help="Maximum rows, oldest first."
+)
 @with_cluster
 def ls(every: bool, limit: int, config: Config, output: Output) -> None:
     """List the undos and tasks that are failing or overdue."""
     with _homes(config) as homes:
         rows = homes.unfinished(limit + 1, only_problems=not every)
     lines = [
-        f"{row.id}  {when(row.at_ms)}  {f'key {safe(row.key)}  ' * bool(row.key)}{_job_text(row)}"
+        f"job {row.id}  {when(row.at_ms)}  {f'key {safe(row.key)}  ' * bool(row.key)}{_job_text(row)}"
         for row in rows[:limit]
     ]
     if has_more := len(rows) > limit:
@@ -50,7 +53,7 @@ def ls(every: bool, limit: int, config: Config, output: Output) -> None:
 
 @job.command()
 @click.argument("ids", metavar="[ID]...", nargs=-1)
-@click.option("--all", "every", is_flag=True, help="All that are failing, instead of ID.")
+@click.option("--all", "every", is_flag=True, help="Retry all failing jobs.")
 @with_cluster
 def retry(ids: tuple[str, ...], every: bool, config: Config, output: Output) -> None:
     """Have a worker retry failing undos or tasks now, instead of after their pause."""
@@ -116,14 +119,12 @@ def _with_outcome(attempt: AttemptRow, history: RequestHistory, config: Config) 
         with connect(config, "txn") as client:
             answer = client.status(attempt.txid, timeout=_LEDGER_S)
     except (Unavailable, Overloaded):
-        return attempt._replace(reason="no node answers")
+        return attempt._replace(reason="the cluster has no quorum, or cannot be reached")
     if answer.state in (State.COMMITTED, State.ABORTED):
         return attempt._replace(
             state="committed" if answer.state is State.COMMITTED else "failed", reason=answer.reason
         )
-    if any(row.txid == attempt.txid and row.state in ("undoing", "undone", "given-up") for row in history.jobs):
-        return attempt._replace(state="failed", reason="its program ended before the commit")
-    return attempt._replace(reason="it is still running, or its program ended before the commit")
+    return history.inferred(attempt._replace(reason="it is still running, or its program ended before the commit"))
 
 
 def _history_lines(key: str, history: RequestHistory) -> Iterator[str]:
@@ -132,7 +133,7 @@ def _history_lines(key: str, history: RequestHistory) -> Iterator[str]:
     for attempt in history.attempts:
         reason = f": {safe(attempt.reason)}" * bool(attempt.reason)
         yield f"  {when(attempt.at_ms)}  attempt {attempt.txid}  {attempt.state}{reason}"
-        yield from (f"      {row.id}  {_job_text(row)}" for row in history.jobs if row.txid == attempt.txid)
+        yield from (f"      job {row.id}  {_job_text(row)}" for row in history.jobs if row.txid == attempt.txid)
 
 
 def _job_text(row: JobRow) -> str:
@@ -140,6 +141,10 @@ def _job_text(row: JobRow) -> str:
     from raftcoord._internal.env import wall_ms
 
     parts = [f"{row.kind} {safe(row.name)}: {_STATES.get(row.state, row.state)}"]
+    if row.state in ("undone", "done"):
+        return f"{parts[0]} at {when(row.changed_ms)}" + f", after {counted(row.failures, 'failure')}" * bool(
+            row.failures
+        )
     if row.failures:
         parts.append(counted(row.failures, "failure"))
     if row.due_ms is not None and row.due_ms < wall_ms() - limits.JOB_UNSERVED_MS:

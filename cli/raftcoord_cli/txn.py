@@ -48,7 +48,9 @@ def txn() -> None:
 @click.option(
     "--state", type=click.Choice(["committed", "aborted", "open"]), help="open: a branch has not acknowledged yet."
 )
-@click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="How many, newest first.")
+@click.option(
+    "--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="Maximum rows, newest first."
+)
 @click.option("--before", help="Only those older than this txid, to see the next page.")
 @click.option("--heuristic", is_flag=True, help="Show damaged branches, first those without an acknowledgement.")
 @with_cluster
@@ -82,7 +84,7 @@ def show(txid: str, config: Config, output: Output) -> int:
     """Show the outcome of a transaction, its votes, and missing acknowledgements.
 
     The node that ran the transaction remembers the votes, until it is restarted or has run a few thousand more. After
-    that only what the ledger has recorded is known.
+    that, only the recorded decision is available.
     """
     from raftcoord.types import State
 
@@ -130,8 +132,15 @@ def why(txid: str | None, key: str | None, scope: str | None, config: Config, ou
         return
     if txid is None or key is not None or scope is not None:
         raise click.UsageError("give either TXID, or --key KEY with an optional --scope")
+    from raftcoord.errors import LocalProtocolError
+    from raftcoord.types import TxId
+
+    try:
+        parsed = TxId.parse(txid)
+    except LocalProtocolError as error:
+        raise LocalProtocolError(f"{error}. To look up an idempotency key, use --key") from None
     with connect(config, "txn") as client:
-        found = client.why(txid)
+        found = client.why(parsed)
     output.result(found.to_json(), why_text(found) + _hint(found))
 
 
@@ -185,7 +194,7 @@ def watch(txid: str, after: int | None, timeout: float | None, config: Config, o
 
 @txn.command()
 @click.argument("txid")
-@click.option("--timeout", type=Number(0.001, 600), default=10.0, show_default=True, help="Seconds.")
+@click.option("--timeout", type=Number(0.001, 600), default=10.0, show_default=True, help="Timeout in seconds.")
 @with_cluster
 def resolve(txid: str, timeout: float, config: Config, output: Output) -> int:
     """Get the final outcome of a transaction; an undecided one is aborted.
@@ -195,7 +204,23 @@ def resolve(txid: str, timeout: float, config: Config, output: Output) -> int:
     Exit code 0: committed, or forgotten; 3: aborted; 4: not known yet, try again.
     """
     with connect(config, "txn") as client:
+        if config.resources:
+            _check_resolvable(client, txid, timeout)
         return _answered(client.resolve(txid, timeout=timeout), output)
+
+
+def _check_resolvable(client: Client, given: str, timeout: float) -> None:
+    """Refuse ids of committed work that the ledger does not have, for which the result would be a misleading abort."""
+    from raftcoord.api import lookups, operations
+    from raftcoord.errors import LocalProtocolError
+    from raftcoord.types import State, TxId
+
+    txid = TxId.parse(given)
+    found = lookups.merged(client.ask_each(operations.LOOK_UP, str(txid)).values())
+    if mistake := found.mistaken_id(txid):
+        raise LocalProtocolError(f"{mistake} Nothing was changed")
+    if found.is_committed(txid) and client.status(txid, timeout=timeout).state is State.UNDECIDED:
+        raise LocalProtocolError(f"{txid} was committed in a single database, without the nodes. Nothing was changed")
 
 
 def _answered(answer: Answer, output: Output) -> int:
@@ -220,8 +245,8 @@ def _answered(answer: Answer, output: Output) -> int:
 @click.argument("txid", required=False)
 @click.argument("branch", required=False)
 @with_who
-@click.option("--all", "every", is_flag=True, help="All damage that was reported so far.")
-@click.option("--of", metavar="BRANCH", help="With --all: only of this branch.")
+@click.option("--all", "every", is_flag=True, help="Acknowledge all damage reported so far.")
+@click.option("--of", metavar="BRANCH", help="With --all: limit it to this branch.")
 @with_yes
 @with_cluster
 def acknowledge(
@@ -268,8 +293,8 @@ def acknowledge(
 @click.argument("branch")
 @click.argument("txid", required=False)
 @with_who
-@click.option("--why", required=True, help="Why it will never come back: a sentence.")
-@click.option("--all", "every", is_flag=True, help="In every open COMMIT, instead of TXID.")
+@click.option("--why", required=True, help="The reason, for the audit log.")
+@click.option("--all", "every", is_flag=True, help="Close the branch in every open COMMIT.")
 @with_yes
 @with_cluster
 def close(

@@ -15,11 +15,14 @@ from typing import Annotated, Any, Final, NamedTuple
 from raftcoord import limits
 from raftcoord.api import fields
 from raftcoord.api.answers import NodeStatus
+from raftcoord.api.overdue import OVERDUE, OverdueWork, WorkKind, described
 from raftcoord.api.times import span_text
 
 _NAMES_SHOWN: Final = 5
 
-_RESOLVER_GONE: Final = "Branches that crashed programs leave prepared there keep their locks."
+_RESOLVER_GONE: Final = (
+    "Branches that crashed programs leave prepared there keep their locks, and overdue work is not reported."
+)
 _NONE_SEEN: Final = (
     "Either none is running, or it is of an earlier release, which does not report; then restart it with this release."
 )
@@ -30,7 +33,7 @@ class ReportRequest(NamedTuple):
 
     ``reporter``: a random id of the process; ``trouble``: why it cannot use the database, or "", and for how long;
     ``prepared``: the number of branches that are prepared there, and the age of the oldest; ``left``: why some of them
-    are not finished.
+    are not finished; ``overdue``: other work there that is overdue.
     """
 
     branch: Annotated[str, fields.BRANCH]
@@ -40,6 +43,7 @@ class ReportRequest(NamedTuple):
     prepared: Annotated[int, fields.COUNT] = 0
     prepared_ms: Annotated[int, fields.COUNT] = 0
     left: Annotated[str, fields.REASON] = ""
+    overdue: Annotated[tuple[OverdueWork, ...], OVERDUE] = ()
 
 
 class ReceivedReport(NamedTuple):
@@ -60,6 +64,20 @@ class ProblemKind(enum.StrEnum):
     UNREACHABLE = "unreachable"
     LEFT_PREPARED = "left_prepared"
     NOT_CONNECTED = "not_connected"
+    OVERDUE_BRANCHES = "overdue_branches"
+    OVERDUE_UNDOS = "overdue_undos"
+    OVERDUE_TASKS = "overdue_tasks"
+    OVERDUE_MESSAGES = "overdue_messages"
+    NOT_CHECKED = "not_checked"
+
+
+WORK_PROBLEMS: Final[Mapping[str, ProblemKind]] = {
+    WorkKind.BRANCHES: ProblemKind.OVERDUE_BRANCHES,
+    WorkKind.UNDOS: ProblemKind.OVERDUE_UNDOS,
+    WorkKind.TASKS: ProblemKind.OVERDUE_TASKS,
+    WorkKind.MESSAGES: ProblemKind.OVERDUE_MESSAGES,
+    WorkKind.UNKNOWN: ProblemKind.NOT_CHECKED,
+}
 
 
 class Problem(NamedTuple):
@@ -73,15 +91,21 @@ class Problem(NamedTuple):
     why: str
     todo: str
     run: str
+    work: OverdueWork | None = None
+
+    @property
+    def txid(self) -> str:
+        """The oldest transaction concerned, or ""."""
+        return self.work.txid if self.work else ""
 
     @property
     def text(self) -> str:
         """The whole problem on one line."""
-        return " ".join(filter(None, self[2:]))
+        return " ".join(filter(None, (self.what, self.why, self.todo, self.run)))
 
     def to_json(self) -> dict[str, Any]:
         """The problem as a dict of JSON values."""
-        return {**self._asdict(), "kind": self.kind.value}
+        return {**self._asdict(), "kind": self.kind.value, "work": self.work and self.work._asdict()}
 
 
 def problems_of(told: Mapping[str, Any]) -> list[Problem]:
@@ -99,14 +123,18 @@ def problems_of(told: Mapping[str, Any]) -> list[Problem]:
         *_of_databases(resources, received),
         *_in_trouble({name: its for name, its in received.items() if name not in resources}),
         *_not_connected(told, answering),
+        *_overdue(received),
     ]
 
 
-def _newest(answering: Iterable[NodeStatus]) -> dict[str, list[ReceivedReport]]:
+def _newest(answering: Sequence[NodeStatus]) -> dict[str, list[ReceivedReport]]:
     """For each branch, the latest report of each reporter, from whichever node received it."""
     found: dict[tuple[str, str], ReceivedReport] = {}
-    for row in (row for said in answering for row in said["reports"]):
+    connected = {name for said in answering for name in said["participants"]}
+    for said, row in ((each, row) for each in answering for row in each["reports"]):
         match row:
+            case {"branch": str(branch)} if branch in connected and branch in said["absent"]:
+                pass  # only that node has lost the participant, and its report is out of date
             case {"branch": str(branch), "reporter": str(reporter), "ago_ms": int(ago_ms)}:
                 known = found.get((branch, reporter))
                 if known is None or ago_ms < known.ago_ms:
@@ -185,6 +213,15 @@ def _in_trouble(received: Mapping[str, list[ReceivedReport]]) -> Iterator[Proble
         troubled = [report for report in _live(its) if report.trouble]
         if troubled:
             yield _unreachable("The participant has", f"the database of {name}", troubled[0])._replace(branches=[name])
+
+
+def _overdue(received: Mapping[str, list[ReceivedReport]]) -> Iterator[Problem]:
+    """Several processes may report the same work, so the oldest report counts and they are not added up."""
+    for branch, its in sorted(received.items()):
+        found = [OverdueWork(*row) for report in _live(its) for row in report.overdue if row[0] in WORK_PROBLEMS]
+        oldest = {(work.kind, work.name): work for work in sorted(found, key=lambda work: work.age_ms)}
+        for _, work in sorted(oldest.items()):
+            yield Problem(WORK_PROBLEMS[work.kind], [branch], *described(branch, work), work)
 
 
 def _not_connected(told: Mapping[str, Any], answering: Iterable[NodeStatus]) -> Iterator[Problem]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
@@ -12,6 +12,7 @@ from raftcoord import limits
 from raftcoord._internal import permissions
 from raftcoord._internal.env import wall_ms
 from raftcoord.databases import drivers
+from raftcoord.databases.database import Database
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.databases.steps import ConnectionLost, LoginRefused, SqlError, Statement, Steps, text_of
@@ -20,6 +21,7 @@ from raftcoord.steps import tables
 from raftcoord.steps.jobs import Jobs, delete_due, error_text
 from raftcoord.steps.pool import SessionPool
 from raftcoord.steps.tables import UNDO, JobState, RequestId, Table, Value, is_locked
+from raftcoord.types import TxId
 
 _T = TypeVar("_T")
 
@@ -63,7 +65,7 @@ class Store:
         self._url = resource.url()
         self._file = database.place.file(self._url) if database.statements.steps.has_one_writer else None
         is_file = self._file is not None
-        self._home = SessionPool(self._connect, is_file=is_file)
+        self._home = SessionPool(lambda: connect_with_lock_limit(self._url, database), is_file=is_file)
         self._journal = SessionPool(self._connect_to_journal, is_file=True) if is_file else self._home
         self.branches = SessionPool(self._connect_for_branch, is_file=is_file)
         """Sessions to enlist if the program does not enlist the home."""
@@ -89,13 +91,6 @@ class Store:
             yield
         except (SqlError, ConnectionLost) as error:
             raise reported(self.resource, error) from None
-
-    def _connect(self) -> DriverSession:
-        session = drivers.connect(self._url)
-        if self._file is not None:  # the journal mode of the program's file is not ours to change
-            return session
-        statements = self.database.statements
-        return _with_settings(session, *statements.own.settings, statements.lock_wait(limits.CLAIM_WAIT_MS))
 
     def _connect_to_journal(self) -> DriverSession:
         path = Path(f"{self._file}{JOURNAL_SUFFIX}")
@@ -127,6 +122,27 @@ class Store:
     def keys(self, **columns: Value) -> list[StoredKey]:
         rows: list[Any] = self._in_home(self._keys.select, ", ".join(StoredKey._fields), self._keys.where(**columns))
         return [StoredKey(*row) for row in rows]
+
+    def requests_of(self, txid: TxId) -> set[RequestId]:
+        """The request that this transaction, step or task belongs to, if it has left a row.
+
+        Only rc_attempts has an index on the txid. In the other tables, its time narrows the search to a range.
+        """
+        first_ms, last_ms = max(0, txid.ms - limits.TIMEOUT_MS_MAX), txid.ms + limits.TIMEOUT_MS_MAX
+        same, columns = self._keys.where(txid=str(txid)), "request_key, scope"
+        ids = f"id BETWEEN '{first_ms:012x}' AND '{last_ms:012x}' AND '{txid}' IN (txid, id) LIMIT 1"
+        rows = self._in_journal(self._attempts.select, columns, same)
+        for (kept_ms,) in self._in_home(self._keys.select, "due_ms - at_ms", "1 = 1 ORDER BY due_ms DESC LIMIT 1"):
+            due = f"due_ms BETWEEN {first_ms} + {kept_ms} AND {last_ms} + {kept_ms} AND {same}"
+            rows = rows or self._in_home(self._keys.select, columns, due)
+        rows = rows or self._in_journal(self.steps.table.select, columns, ids)
+        rows = rows or self._in_home(self.tasks.table.select, columns, ids)
+        return {RequestId(str(key), str(scope)) for key, scope in rows}
+
+    def committed_steps(self, ids: Collection[str]) -> set[str]:
+        """Those of these open steps whose commit a worker has not noted yet."""
+        claims = self._in_home(self._claims.select, "id, owner", self._claims.where(id=ids)) if ids else []
+        return {str(step_id) for step_id, owner in claims if owner != UNDO}
 
     def key(self, request: RequestId) -> StoredKey | None:
         """The committed row of the request, unless it has expired."""
@@ -211,6 +227,14 @@ class Store:
 def identity_of(store: Store) -> Steps[str]:
     """A text that differs between databases, even between a database and its copy."""
     return text_of((yield Statement(store.database.statements.steps.identity, reads=True)).rows[0][0])
+
+
+def connect_with_lock_limit(url: str, database: Database) -> DriverSession:
+    """A session whose statements wait only briefly for locks."""
+    session, statements = drivers.connect(url), database.statements
+    if statements.steps.has_one_writer:  # the journal mode of the program's file is not ours to change
+        return session
+    return _with_settings(session, *statements.own.settings, statements.lock_wait(limits.CLAIM_WAIT_MS))
 
 
 def _with_settings(session: DriverSession, *statements: str) -> DriverSession:
