@@ -123,6 +123,35 @@ def test_rabbitmq_takes_a_routing_key_with_dots_and_gets_no_copies_during_an_ala
     assert [each.id for each in broker.messages()] == [first.id, second.id]
 
 
+def test_a_message_that_is_too_large_for_rabbitmq_fails_only_its_first_batch(start: Start) -> None:
+    broker = start(RabbitMq, prepare=lambda made: (made.directory / "none.conf").write_text("max_message_size=5000\n"))
+    large = message("large", "1" * 600_000)
+    with closing(broker_for(broker.url)) as adapter:
+        adapter.send_many([large, message()])
+        for _ in range(10):
+            errors = adapter.send_many([message("a"), large, message("b")])
+            assert (errors[0], "max size 5000" in str(errors[1]), errors[2]) == (None, True, None)
+        broker.control("eval", "application:set_env(rabbit, max_message_size, 1000000).")
+        adapter.send(large)
+
+
+def test_a_connection_on_which_rabbitmq_refuses_messages_is_replaced(start: Start) -> None:
+    """A failover can leave a channel that refuses everything. To the client, a full queue looks the same."""
+
+    async def declare(channel: Any) -> None:
+        await channel.declare_queue("full", durable=True, arguments={"x-max-length": 1, "x-overflow": "reject-publish"})
+
+    def has_reconnected() -> bool:
+        assert "has refused it" in str(adapter.send_many([message()])[0])
+        return sum(each.read_text().count("provided name: relay") for each in broker.directory.glob("*.log")) > 1
+
+    broker = start(RabbitMq)
+    asyncio.run(broker._with_channel(declare))
+    with closing(broker_for(f"{broker.url}?routing_key=full&name=relay")) as adapter:
+        assert [error is None for error in adapter.send_many([message("a"), message("b")])] == [True, False]
+        until(has_reconnected, seconds=20)
+
+
 def test_kafka_names_a_missing_topic_and_takes_a_batch_above_the_topics_limit(start: Start) -> None:
     broker = start(Kafka, "--override", "message.max.bytes=5000")
     broker.topic = "later"

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import re
+import time
 from collections import deque
 from collections.abc import Sequence
 from typing import Any, Final
@@ -27,6 +30,9 @@ _TLS_OPTIONS: Final = ("cafile", "capath", "cadata", "certfile", "keyfile", "no_
 _ROUTING_KEY_BYTES_MAX: Final = 255
 _CHECK_S: Final = 1.0
 """How often the connection is checked while confirms are missing (s)."""
+_RENEW_S: Final = 2.0
+"""How long a connection is kept after RabbitMQ has refused a message on it (s)."""
+_TOO_LARGE: Final = re.compile(r"is larger than (?:configured )?max size ([0-9]+)")
 
 
 class RabbitMqExchange(common.AsyncAdapter):
@@ -59,17 +65,24 @@ class RabbitMqExchange(common.AsyncAdapter):
         self._exchange: Any = None
         self._unconfirmed: dict[str, asyncio.Task[NotDelivered | None]] = {}
         """By message id. RabbitMQ stores these when an alarm ends, so a retry waits for them and adds no copy."""
+        self._renew_at = math.inf
+        self._body_bytes_max = math.inf
+        """The server's max_message_size, which it reports only in an error."""
         super().__init__()
 
     async def _connect(self) -> Any:
         async with self._connecting:
+            if time.monotonic() >= self._renew_at and all(task.done() for task in self._unconfirmed.values()):
+                self._disconnect()
             if self._exchange is None or self._connection.is_closed or self._exchange.channel.is_closed:
                 self._disconnect()
                 self._connection = await self._open()
-                channel = await self._connection.channel(publisher_confirms=True, on_return_raises=True)
-                name = self._exchange_name
-                self._exchange = await channel.get_exchange(name) if name else channel.default_exchange
+                self._exchange = await self._exchange_on_new_channel()
             return self._exchange
+
+    async def _exchange_on_new_channel(self) -> Any:
+        channel = await self._connection.channel(publisher_confirms=True, on_return_raises=True)
+        return await channel.get_exchange(self._exchange_name) if self._exchange_name else channel.default_exchange
 
     async def _open(self) -> Any:
         errors = []
@@ -112,7 +125,10 @@ class RabbitMqExchange(common.AsyncAdapter):
             content_type="application/json",
             delivery_mode=self._pika.DeliveryMode.PERSISTENT,
         )
+        separate = None
         try:
+            if len(made.body) > self._body_bytes_max:  # RabbitMQ would close the channel of the other messages
+                exchange = separate = await self._exchange_on_new_channel()
             await exchange.publish(made, routing_key=routing_key, mandatory=True)
         except self._pika.exceptions.PublishError:
             if self._exchange_name:
@@ -121,9 +137,16 @@ class RabbitMqExchange(common.AsyncAdapter):
                 missing = f"queue {routing_key!r}: declare it"
             return NotDelivered(f"RabbitMQ has no {missing}")
         except self._pika.exceptions.DeliveryError:
-            return NotDelivered("RabbitMQ has refused it; a full queue is the usual reason")
+            # A channel opened just after a quorum queue's leader failed can be refused even after the election.
+            self._renew_at = min(self._renew_at, time.monotonic() + _RENEW_S)
+            return NotDelivered("RabbitMQ has refused it; the usual reason is a full queue or one without a leader")
         except Exception as error:
+            if found := _TOO_LARGE.search(str(error)):
+                self._body_bytes_max = int(found[1])
             return self._refusal(error)
+        finally:
+            if separate is not None:
+                self._in_background(separate.channel.close())
         return None
 
     def _disconnect(self) -> None:
@@ -132,6 +155,7 @@ class RabbitMqExchange(common.AsyncAdapter):
         if self._connection is not None:
             self._in_background(self._connection.close())
         self._connection, self._exchange, self._unconfirmed = None, None, {}
+        self._renew_at = math.inf
 
 
 async def _check_unblocked(connection: Any) -> None:
