@@ -72,6 +72,7 @@ class Hook:
         self.got: list[tuple[str, dict[str, str], bytes]] = []
         self.answer: Callable[[dict[str, str], bytes], int] = lambda headers, body: 204
         self.response_headers: dict[str, str] = {}
+        self.response_body = b""
         hook = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -84,10 +85,11 @@ class Hook:
                 if 200 <= status < 300:
                     hook.got.append((self.path, headers, body))
                 self.send_response(status)
-                self.send_header("Content-Length", "0")
+                self.send_header("Content-Length", str(len(hook.response_body)))
                 for name, value in hook.response_headers.items():
                     self.send_header(name, value)
                 self.end_headers()
+                self.wfile.write(hook.response_body)
 
             def log_message(self, *_: Any) -> None:
                 pass

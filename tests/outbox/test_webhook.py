@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import standardwebhooks
 
+from raftcoord.errors import ConfigError
 from raftcoord.outbox import NotDelivered, TargetBusy
 from raftcoord.outbox.adapters import Webhook
 from raftcoord.processes.ports import free_ports
@@ -69,6 +70,29 @@ def test_headers_are_sent_and_no_error_repeats_a_secret(hook: Hook) -> None:
         with pytest.raises(NotDelivered, match="to /login") as raised:
             adapter.send(message())
     assert "s3cret" not in str(raised.value)
+
+
+@pytest.mark.parametrize("echo", ["ab/s3cret+c/d=", r"ab\/s3cret+c\/d=", "ab%2fs3cret%252Bc%2Fd%3D"])
+@pytest.mark.parametrize(("query", "header"), [("?t=ab/s3cret%2Bc/d=", "1"), ("", "Bearer ab/s3cret+c/d=")])
+def test_an_error_has_no_part_of_a_base64_token(hook: Hook, echo: str, query: str, header: str) -> None:
+    hook.answer, hook.response_body = lambda *_: 401, f"invalid: {echo}".encode()
+    with (
+        closing(Webhook(hook.url + query, headers={"Authorization": header})) as adapter,
+        pytest.raises(NotDelivered, match=r"\(invalid: \*\*\*\).*--header"),
+    ):
+        adapter.send(message())
+
+
+def test_an_invalid_url_is_refused_without_its_token(hook: Hook) -> None:
+    with pytest.raises(ConfigError) as raised:
+        Webhook(f"{hook.url}/s3cret ")
+    assert "s3cret" not in str(raised.value)
+
+
+def test_an_error_omits_an_html_page_and_names_the_accepted_statuses(hook: Hook) -> None:
+    hook.answer, hook.response_body = lambda *_: 502, b"<!DOCTYPE HTML>\n<html></html>"
+    with closing(Webhook(hook.url)) as adapter, pytest.raises(NotDelivered, match=r"Bad Gateway: see .* 200 to 299"):
+        adapter.send(message())
 
 
 @pytest.mark.nightly

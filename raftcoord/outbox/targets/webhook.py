@@ -51,7 +51,9 @@ class Webhook:
         given = dict(_checked_header(*each) for each in (headers or {}).items())
         self._headers = {"Content-Type": "application/json", **given}
         parts = urlsplit(url)
-        words = re.split(r"[ /&=]", " ".join((parts.path, parts.query, *given.values())))
+        values = (each.partition("=")[2] for each in parts.query.split("&"))
+        text = " ".join((parts.path, parts.query, *values, *given.values()))
+        words = (*text.split(), *re.split(r"[ /&=]", text))  # whole values too, because base64 contains '/'
         self._hidden = {form for word in words for form in (word, unquote(word)) if len(form) >= _SECRET_LENGTH_MIN}
 
     def send(self, message: OutboxMessage) -> None:

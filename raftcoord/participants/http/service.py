@@ -70,6 +70,13 @@ _NEXT: Final = {
 }
 """The next step for each status."""
 _OTHERWISE: Final = "see the log of the service; it must answer 200 to every request that it understands"
+_NEXT_FOR_WEBHOOK: Final = {
+    **_NEXT,
+    **dict.fromkeys((401, 403), "check the secret, the --header options and the receiver's clock"),
+    429: "raise the receiver's rate limit if messages wait too long",
+}
+_OTHERWISE_FOR_WEBHOOK: Final = "see the receiver's log; any status from 200 to 299 accepts the message"
+_HTML: Final = re.compile(rb"\s*<(!doctype html|html)", re.IGNORECASE)
 _WRITE: Final = "write http://HOST:PORT/PATH, such as http://127.0.0.1:8080/tcc"
 _ALIASES: Final = {302: 301, 303: 301, 307: 301, 308: 301}
 
@@ -142,7 +149,8 @@ class Service:
         what, path = f"POST to {self.origin}", self._path or "/"
         status, headers_of, answer = self._call(what, "POST", path, body, headers, timeout_s)
         if not 200 <= status < 300:
-            raise _status_error(what, status, headers_of, answer, hidden)
+            advice = _NEXT_FOR_WEBHOOK.get(_ALIASES.get(status, status), _OTHERWISE_FOR_WEBHOOK)
+            raise _status_error(what, status, headers_of, b"" if _HTML.match(answer) else answer, advice, hidden)
 
     def ask(
         self, method: str, verb: str, question: Mapping[str, Any] | None = None, timeout_s: float = CALL_S
@@ -159,7 +167,7 @@ class Service:
             headers["Idempotency-Key"] = txid if verb == "prepare" else f"{txid}-{verb}"
         status, headers_of, answer = self._call(what, method, f"{self._path}/{verb}", body, headers, timeout_s)
         if status != 200:
-            raise _status_error(what, status, headers_of, answer)
+            raise _status_error(what, status, headers_of, answer, _NEXT.get(_ALIASES.get(status, status), _OTHERWISE))
         return _object(what, answer)
 
     def _call(
@@ -343,9 +351,9 @@ class _TimedReader(io.RawIOBase):
 
 def _parse_url(url: str, has_query: bool) -> tuple[Address, bool, str]:
     """The address, whether it uses TLS, and the path with the query."""
-    # There may be a password before an '@'.
+    # There may be a password before an '@', and a webhook may have a token in its path or query.
     shown_url = "the URL" if "@" in url else f"the URL {sanitize(url, _QUOTED_MAX)}"
-    wrong = f"{shown_url} cannot be read: {_WRITE}"
+    wrong = f"{'the URL of a webhook' if has_query else shown_url} cannot be read: {_WRITE}"
     try:
         read = urlsplit(url)
         host, port = read.hostname, read.port
@@ -369,19 +377,26 @@ def _parse_url(url: str, has_query: bool) -> tuple[Address, bool, str]:
 
 
 def _status_error(
-    what: str, status: int, headers: http.client.HTTPMessage, answer: bytes, hidden: Collection[str] = ()
+    what: str, status: int, headers: http.client.HTTPMessage, answer: bytes, advice: str, hidden: Collection[str] = ()
 ) -> ServiceFailed:
     """An error that names the status, the reason or the target of a redirect, and the next step."""
     target = headers.get("Location")
     quoted = f"to {target}" if target else answer.decode("utf-8", "replace")
     for secret in sorted(hidden, key=len, reverse=True):
-        quoted = quoted.replace(secret, "***")
+        quoted = re.sub("".join(map(_escaped_forms, secret)), "***", quoted)
     quoted = sanitize(quoted[:_QUOTED_MAX].strip(), _QUOTED_MAX)
     reason = http.client.responses.get(status, "")
     response = " ".join(filter(None, (str(status), reason, f"({quoted})" if quoted else "")))
-    error = ServiceFailed(f"{what} was answered {response}: {_NEXT.get(_ALIASES.get(status, status), _OTHERWISE)}")
+    error = ServiceFailed(f"{what} was answered {response}: {advice}")
     error.status, error.retry_after_s = status, _retry_after_s(headers)
     return error
+
+
+def _escaped_forms(character: str) -> str:
+    """A pattern for ``character`` as it is, after a backslash as in JSON, or percent-encoded one or more times."""
+    if character.isalnum():
+        return character
+    return rf"(?:%(?:25)*(?i:{ord(character):02x})|\\?{re.escape(character)})"
 
 
 def _retry_after_s(headers: http.client.HTTPMessage) -> float:
