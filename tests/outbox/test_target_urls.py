@@ -50,11 +50,14 @@ def test_an_unreadable_url_is_refused_without_its_secret(rest: str, path_has_at:
         ("amqp", "exchange=a&exchange=b"),
         ("redis", "password="),
         ("kafka", "enable.idempotence=false"),
+        ("kafka", "ssl.ca.location=s3cret"),
+        ("kafka", f"bootstrap.servers={HERE}"),
+        ("redis", "db=2"),
         ("kafka", "group.id=s3cret"),
     ],
 )
 def test_an_option_without_effect_is_logged(scheme: str, query: str, caplog: pytest.LogCaptureFixture) -> None:
-    with closing(broker_for(f"{scheme}://{HERE}?{query}")):
+    with closing(broker_for(f"{scheme}://{HERE}/1?{query}")):
         until(lambda: query.partition("=")[0] in caplog.text)
     assert "s3cret" not in caplog.text
 
@@ -71,3 +74,16 @@ def test_an_option_without_effect_is_logged(scheme: str, query: str, caplog: pyt
 def test_wrong_files_for_nats_are_refused_at_the_start(query: str, why: str) -> None:
     with pytest.raises(ConfigError, match=why):
         broker_for(f"nats://{HERE}?{query.replace('FILE', __file__)}")
+
+
+def test_a_list_that_repeats_the_scheme_or_the_login_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(ConfigError, match="list of URLs"):
+        BrokerUrl("nats://bob:s3cret@localhost,nats://bob:s3cret@localhost", "NATS", path_has_at=True)
+    BrokerUrl(f"nats://bob:s3cret@{HERE},bob:s3cret@{HERE}", "NATS")
+    assert "repeats its login" in caplog.text
+    assert "s3cret" not in caplog.text
+
+
+def test_a_kafka_setting_that_cannot_be_text_is_refused() -> None:
+    with pytest.raises(ConfigError, match="cannot be used"):
+        broker_for(f"kafka://{HERE}?delivery.report.only.error=true")

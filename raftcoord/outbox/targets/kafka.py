@@ -64,6 +64,12 @@ class KafkaTopic(BatchAdapter):
             if "sasl.mechanism" not in self._settings:  # both names are valid
                 self._settings.setdefault("sasl.mechanisms", "PLAIN")
             self._settings.setdefault("security.protocol", "SASL_SSL")
+        if not self._settings.get("security.protocol", "").upper().endswith("SSL"):
+            for option in parts.options:
+                if option.startswith("ssl."):
+                    parts.warn(option, "the connection is not encrypted without security.protocol=SSL or SASL_SSL")
+        if any(parts.hosts) and "bootstrap.servers" in parts.options:
+            log.warning("bootstrap.servers replaces the hosts in the URL of Kafka; keep one of the two")
         self._trouble = ""
         """The last error of the connection."""
         self._producer = self._new_producer()
@@ -76,7 +82,7 @@ class KafkaTopic(BatchAdapter):
     def _new_producer(self) -> Any:
         try:
             return self._kafka.Producer(self._settings, logger=self._log)
-        except (self._kafka.KafkaException, ValueError) as error:
+        except (self._kafka.KafkaException, TypeError, ValueError) as error:
             raise ConfigError(f"the URL of Kafka cannot be used: {_kafka_text(error)}") from None
 
     def _on_error(self, error: Any) -> None:

@@ -63,6 +63,8 @@ class RedisStream(BatchAdapter):
                 "the path in the URL of Redis is ignored, because it is not the number of a database. Messages go to "
                 "the stream with the name of their topic"
             )
+        elif path and "db" in parts.options:
+            log.warning("the option db replaces the database in the path of the URL of Redis; keep one of the two")
         self._connection_class = self._options.pop("connection_class", redis.Connection)
         self._is_cluster = False
         self._has_checked_eviction = False

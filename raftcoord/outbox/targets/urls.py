@@ -20,6 +20,7 @@ _PARTS: Final = re.compile(r"([^:]*)://([^/?#]*)([^?#]*)\??([^#]*)#?(.*)", re.DO
 _HOST: Final = re.compile(r"(\[[\w:.%]+\]|[^\s:\[\]]*)(?::([0-9]{0,5}))?")
 _SECRET_OPTION: Final = re.compile(r"password|passphrase|secret|token$")
 _SPECIAL_IN_QUERY: Final = re.compile(r"[+&#\s]|%(?![0-9A-Fa-f]{2})")
+_LIST: Final = "write the scheme and the login once, as in SCHEME://USER:PASSWORD@HOST:PORT,HOST:PORT/PATH"
 _ENCODE: Final = "In a password, write '/' as %2F, '?' as %3F and '#' as %23, or pass it as ${VARIABLE}"
 
 
@@ -48,6 +49,10 @@ class BrokerUrl:
         for host in self.hosts:
             if (found := _HOST.fullmatch(host)) is None or not 0 < int(found[2] or 1) < 1 << 16:
                 raise self._unreadable()
+        if len(self.hosts) > 1 and hosts.endswith(":") and self.path.startswith("//"):
+            raise ConfigError(f"the URL of {broker} is a list of URLs: {_LIST}")
+        if re.fullmatch(r"([^@]+)(@[^@]+,\1)+", self.login):
+            log.warning("the URL of %s repeats its login, so only the last host is used: %s", broker, _LIST)
         # After a '/' in a password, the beginning of the password would be looked up as a host, and logged.
         if re.search(r"@.*(:[0-9]|/.)" if path_has_at else "@", self.path) or "@" in fragment:
             raise self._unreadable()
