@@ -11,7 +11,7 @@ must not examine them again for every page:
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftcoord.databases.session import DriverSession, execute
@@ -56,9 +56,13 @@ class Pages:
         """The keys that the last read left out, if it reached the end of the table."""
         self._repeat_at = 0.0
 
-    def numbered(self, numbers: Iterable[int]) -> list[OutboxMessage]:
-        """The messages with these numbers, at most ``rows``."""
-        return self._messages(f" AND number IN ({', '.join(map(str, numbers))})")
+    def again(self, failed: Collection[RowId]) -> list[OutboxMessage]:
+        """Those of the ``failed`` messages that still exist. Pass at most ``rows``."""
+        numbers, ids = ", ".join([str(each.number) for each in failed]), {each.id for each in failed}
+        found = [each for each in self._messages(f" AND number IN ({numbers})") if each.id in ids]
+        if len(found) < len(failed):  # if numbers were reused, the key can have messages below the missing one
+            self._floor = None
+        return found
 
     def oldest(self, without: Collection[str], held: Mapping[str, int], now: float) -> list[OutboxMessage]:
         """The oldest messages of all keys but ``without``. ``now``: monotonic time (s).

@@ -64,9 +64,9 @@ rounds, and one that accepts only some messages is not flooded.
 
 @dataclass(slots=True)
 class _Held:
-    """A key whose message ``number`` has failed. Only that message is read and sent again."""
+    """A key whose message in ``row`` has failed. Only that message is read and sent again."""
 
-    number: int
+    row: RowId
     failures: int
     why: str
     due: float
@@ -242,7 +242,7 @@ class OutboxRelay:
         retries, page = self._read_due(pages, now), []
         taken = self._sending.keys() | self._held.keys()
         if len(taken) < self._bounds.held_keys_max:
-            page = pages.oldest(taken, {key: held.number for key, held in self._held.items()}, now)
+            page = pages.oldest(taken, {key: held.row.number for key, held in self._held.items()}, now)
             page = [each for each in page if each.key not in taken]  # the database may compare keys differently
         for messages in (page, retries):  # separately, so that a retry that hangs does not delay a batch of new keys
             by_key: dict[str, list[OutboxMessage]] = {}
@@ -255,12 +255,11 @@ class OutboxRelay:
 
     def _read_due(self, pages: Pages, now: float) -> list[OutboxMessage]:
         """The failed messages whose pause is over."""
-        over = ((key, held.number) for key, held in self._held.items() if held.due <= now and key not in self._sending)
+        over = ((key, held.row) for key, held in self._held.items() if held.due <= now and key not in self._sending)
         due = dict(islice(over, pages.rows))
         if not due:
             return []
-        # SQLite may have reused a number.
-        found = {each.key: each for each in pages.numbered(due.values()) if due.get(each.key) == each.number}
+        found = {each.key: each for each in pages.again(due.values())}
         for key in due.keys() - found.keys():  # another relay has sent the message, or it was deleted by hand
             del self._held[key]
         return [found[key] for key in due if key in found]
@@ -312,7 +311,7 @@ class OutboxRelay:
         due = max(not_before, now + pause_s)
         if failure.is_busy:  # other keys go first, or a message that is always refused would keep the topic paused
             due = max(not_before, self._sender.throttle.paused_until) + pause_s
-        self._held[failure.key] = _Held(failure.number, failures + 1, failure.why, due, not_before)
+        self._held[failure.key] = _Held(failure.row, failures + 1, failure.why, due, not_before)
         if self._is_closed or (before and before.why == failure.why):
             return
         if failure.is_busy:

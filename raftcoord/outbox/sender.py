@@ -31,10 +31,10 @@ _CHECK_S: Final = 0.1
 
 
 class Failure(NamedTuple):
-    """Message ``number`` was not accepted. It is sent again after at least ``pause_s``."""
+    """The message in ``row`` was not accepted. It is sent again after at least ``pause_s``."""
 
     key: str
-    number: int
+    row: RowId
     why: str
     pause_s: float
     is_busy: bool
@@ -129,12 +129,13 @@ class Sender:
         messages = [stack.pop() for stack in stacks]
         accepted, finished, failed = [], [], []
         for stack, message, error in zip(stacks, messages, self._call(messages), strict=True):
+            row = RowId(message.number, message.id)
             if error is not None:
                 why, is_busy = str(error) or "it gave no reason", isinstance(error, TargetBusy)
-                failed.append(Failure(message.key, message.number, why, error.pause_s, is_busy))
+                failed.append(Failure(message.key, row, why, error.pause_s, is_busy))
                 error.__traceback__ = None  # its frames would keep the messages until the next garbage collection
                 continue
-            accepted.append(RowId(message.number, message.id))
+            accepted.append(row)
             if stack:
                 job.append(stack)
             else:

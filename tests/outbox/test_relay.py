@@ -13,10 +13,12 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from raftcoord.databases.session import execute
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import NotDelivered, OutboxMessage, TargetBusy, last_errors
 from raftcoord.outbox.adapters import KafkaTopic
 from raftcoord.outbox.interface import BatchAdapter
+from raftcoord.outbox.messages import all_messages
 from raftcoord.outbox.sender import THREADS
 from tests.databases.proxy import Proxy
 from tests.outbox.brokers import Nats, Redis
@@ -130,6 +132,29 @@ def test_a_subclass_that_overrides_send_gets_every_message(url: str) -> None:
     write(url, "ab")
     with relaying(url, adapter := Changing()):
         until(lambda: [each.body for each in adapter.target.taken] == ["7", "7"])
+
+
+def test_order_is_kept_if_the_number_of_a_failed_message_is_reused(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """SQLite reuses numbers after a deletion by hand, and a server after a failover that lost transactions."""
+    monkeypatch.setattr("raftcoord.outbox.pages._RAISE_S", 0)
+    target = Remembering()
+
+    def refuses(sent: OutboxMessage) -> str:
+        if sent.id == poisoned:
+            with speaking(url) as other:
+                execute(other, "DELETE FROM rc_outbox WHERE message_key = 'a'")
+            write(url, "aaaa")
+            raise NotDelivered("no", pause_s=0.15)  # the floor rises above the new messages
+        return "no" if sent.key == "held" else ""
+
+    target.refuses = refuses
+    write(url, ["held", "gap", "gap", "a"])
+    with speaking(url) as session:
+        execute(session, "DELETE FROM rc_outbox WHERE message_key = 'gap'")
+        poisoned = all_messages(session)[-1].id
+    with relaying(url, target):
+        until(lambda: 3 in target.bodies("a"))
+    assert target.bodies("a") == [0, 1, 2, 3]
 
 
 def behind(proxy: Proxy, url: str) -> str:
