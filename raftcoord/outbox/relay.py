@@ -169,7 +169,7 @@ class OutboxRelay:
     def _serve(self, lock: TopicLock, pages: Pages, stop: threading.Event) -> None:
         while not stop.is_set():
             lock.check()
-            has_more = self._send_page(pages, lambda: lock.is_valid() and not self._stopping.is_set())
+            has_more = self._send_page(lock, pages)
             if self._waits_for_database:
                 self._waits_for_database = False
                 log.info("outbox topic %s: its database works again", self.topic)
@@ -228,7 +228,7 @@ class OutboxRelay:
             )
         return table
 
-    def _send_page(self, pages: Pages, can_send: Callable[[], bool]) -> bool:
+    def _send_page(self, lock: TopicLock, pages: Pages) -> bool:
         """Delete accepted messages, read a page, and pass it to the sender. Returns whether there may be more to read.
 
         A message that is accepted after the deletion is not read again: its key stays in ``_sending`` until the next
@@ -244,12 +244,14 @@ class OutboxRelay:
         if len(taken) < self._bounds.held_keys_max:
             page = pages.oldest(taken, {key: held.row.number for key, held in self._held.items()}, now)
             page = [each for each in page if each.key not in taken]  # the database may compare keys differently
+        if not lock.is_valid():  # the read was slow; the sender would return this page, and every later one
+            lock.check()
         for messages in (page, retries):  # separately, so that a retry that hangs does not delay a batch of new keys
             by_key: dict[str, list[OutboxMessage]] = {}
             for message in messages:
                 by_key.setdefault(message.key, []).append(message)
                 self._sending[message.key] = self._sending.get(message.key, 0) + len(message.body)
-            self._sender.start(by_key.values(), can_send)
+            self._sender.start(by_key.values(), lambda: lock.is_valid() and not self._stopping.is_set())
         pages.fit_to(page + retries)
         return len(page) + len(retries) >= rows
 

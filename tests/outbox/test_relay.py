@@ -19,6 +19,7 @@ from raftcoord.outbox import NotDelivered, OutboxMessage, TargetBusy, last_error
 from raftcoord.outbox.adapters import KafkaTopic
 from raftcoord.outbox.interface import BatchAdapter
 from raftcoord.outbox.messages import all_messages
+from raftcoord.outbox.pages import Pages
 from raftcoord.outbox.sender import THREADS
 from tests.databases.proxy import Proxy
 from tests.outbox.brokers import Nats, Redis
@@ -155,6 +156,22 @@ def test_order_is_kept_if_the_number_of_a_failed_message_is_reused(url: str, mon
     with relaying(url, target):
         until(lambda: 3 in target.bodies("a"))
     assert target.bodies("a") == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("url", ["postgresql"], indirect=True)
+def test_a_page_is_sent_even_if_reading_it_takes_long(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    adapter, reads, oldest = Batches(), list[None](), Pages.oldest
+
+    def slowly(*arguments: Any) -> list[OutboxMessage]:
+        reads.append(None)
+        return oldest(*arguments)
+
+    monkeypatch.setattr(Pages, "oldest", slowly)
+    monkeypatch.setattr("raftcoord.outbox.topic_lock.monotonic", lambda: len(reads) * OutboxBounds().lock_idle_s * 0.6)
+    write(url, "a")
+    with relaying(url, adapter):
+        until(lambda: adapter.batches or len(reads) > 20)
+    assert adapter.batches
 
 
 def behind(proxy: Proxy, url: str) -> str:
