@@ -86,7 +86,8 @@ class CheckedAdapter:
             self._loop.stop()
             raise
         # A subclass that overrides ``send`` must get every message there.
-        self.has_batches = getattr(self._adapter.send, "__func__", None) is BatchAdapter.send
+        is_inherited = getattr(self._adapter.send, "__func__", None) is BatchAdapter.send
+        self.has_batches = is_inherited and isinstance(self._adapter, BatchAdapter)
 
     def _created(self, given: Any) -> Any:
         if inspect.isawaitable(given):  # first, because a coroutine also has the methods send and close

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -133,6 +134,13 @@ def test_a_subclass_that_overrides_send_gets_every_message(url: str) -> None:
     write(url, "ab")
     with relaying(url, adapter := Changing()):
         until(lambda: [each.body for each in adapter.target.taken] == ["7", "7"])
+
+
+def test_an_adapter_can_borrow_the_send_method_of_a_broker(url: str) -> None:
+    broker = Batches()
+    write(url, "ab")
+    with relaying(url, SimpleNamespace(send=broker.send, close=broker.close)):
+        until(lambda: len(broker.target.taken) == 2)
 
 
 def test_order_is_kept_if_the_number_of_a_failed_message_is_reused(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
