@@ -132,7 +132,7 @@ class Sender:
             row = RowId(message.number, message.id)
             if error is not None:
                 why, is_busy = str(error) or "it gave no reason", isinstance(error, TargetBusy)
-                failed.append(Failure(message.key, row, why, error.pause_s, is_busy))
+                failed.append(Failure(message.key, row, why, _pause_s(error), is_busy))
                 error.__traceback__ = None  # its frames would keep the messages until the next garbage collection
                 continue
             accepted.append(row)
@@ -152,3 +152,12 @@ class Sender:
             # The reason is stored in the database, and the text of an unknown exception may contain a secret.
             why = f"the adapter failed with {type(error).__name__}; the relay's log has the traceback"
             return [NotDelivered(why)] * len(messages)
+
+
+def _pause_s(error: NotDelivered) -> float:
+    """The requested pause, or 0 if it is not a number. An adapter may pass the header Retry-After, or None."""
+    try:
+        pause_s = float(error.pause_s)
+    except (TypeError, ValueError):
+        return 0.0
+    return pause_s if math.isfinite(pause_s) else 0.0

@@ -143,6 +143,23 @@ def test_an_adapter_can_borrow_the_send_method_of_a_broker(url: str) -> None:
         until(lambda: len(broker.target.taken) == 2)
 
 
+@pytest.mark.parametrize(
+    ("kind", "retry_after"), [(TargetBusy, None), (NotDelivered, "0.01"), (TargetBusy, "Monday"), (TargetBusy, "inf")]
+)
+def test_a_pause_that_is_not_a_number_does_not_stop_the_relay(url: str, kind: Any, retry_after: str | None) -> None:
+    target, errors = Remembering(), [kind("too many requests", retry_after)]
+
+    def refuses(_: OutboxMessage) -> str:
+        if errors:
+            raise errors.pop()
+        return ""
+
+    target.refuses = refuses
+    write(url, "a")
+    with relaying(url, target, bounds=OutboxBounds(retry_ms_min=1)):
+        until(lambda: target.taken)
+
+
 def test_order_is_kept_if_the_number_of_a_failed_message_is_reused(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """SQLite reuses numbers after a deletion by hand, and a server after a failover that lost transactions."""
     monkeypatch.setattr("raftcoord.outbox.pages._RAISE_S", 0)
