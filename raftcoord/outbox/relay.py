@@ -362,6 +362,13 @@ class OutboxRelay:
                 max(0, time.time_ns() // 1_000_000 - first.at_ms) // 1000,
                 sanitize(self._last_error()),
             )
+        if len(self._held) >= self._bounds.held_keys_max:
+            log.warning(
+                "outbox topic %s is at its limit of %d held keys, and starts no other key. Repair the target, or "
+                "delete the messages that it refuses",
+                self.topic,
+                self._bounds.held_keys_max,
+            )
         self._unserved.report(session, now, self._bounds)
 
 

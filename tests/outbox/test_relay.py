@@ -199,6 +199,15 @@ def test_a_page_is_sent_even_if_reading_it_takes_long(url: str, monkeypatch: pyt
     assert adapter.batches
 
 
+def test_the_log_says_when_held_keys_stop_the_topic(url: str, caplog: pytest.LogCaptureFixture) -> None:
+    target = Remembering()
+    target.refuses = lambda _: "no"
+    write(url, "ab")
+    with relaying(url, target, bounds=OutboxBounds(held_keys_max=2, report_ms=1)):
+        until(lambda: "2 keys are held back" in caplog.text)
+    assert "starts no other key" in caplog.text
+
+
 def behind(proxy: Proxy, url: str) -> str:
     return url.replace(f":{urlsplit(url).port}/", f":{proxy.port}/")
 
