@@ -62,6 +62,9 @@ def put(connection: Any, topic: str, key: str, body: Payload) -> str:
     order in which their transactions were committed; other writers of the key wait until this transaction has ended.
     ``body``: any value that JSON can represent.
 
+    A session with several engines writes to its default engine. If your changes are in another one, pass
+    ``session.connection(bind_arguments={"bind": engine})``.
+
     Raises LocalProtocolError for invalid input, and for a connection that is asynchronous or in autocommit. Then
     nothing was written.
     """
