@@ -11,7 +11,7 @@ configMapGenerator:
 images:
   - name: raftcoord
     newName: registry.example.com/raftcoord # where your cluster finds the image
-    newTag: 0.2.0
+    newTag: 0.3.0
   - name: shop
     newName: registry.example.com/shop # your application, for the worker
     newTag: 1.0.0
