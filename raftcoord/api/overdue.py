@@ -100,12 +100,12 @@ _ADVICE: Final[dict[tuple[str, bool], tuple[str, str, str]]] = {
 
 
 def described(branch: str, work: OverdueWork) -> tuple[str, str, str, str]:
-    """What is wrong, why, the next step, and the command for it."""
+    """The problem, its cause, the next step, and the command for it."""
     age = span_text(work.age_ms)
     error = f" Last error: {work.last_error.rstrip('.')}." if work.last_error else ""
     if work.kind == WorkKind.UNKNOWN and work.items:
         what = f"No worker has recorded the committed steps in {branch} for {age}."
-        return what, "There are so many that overdue undos may not be reported.", *_NO_WORKER[1:]
+        return what, "This backlog can hide overdue undos.", *_NO_WORKER[1:]
     if work.kind == WorkKind.UNKNOWN:
         return (
             f"The resolver has not been able to check the {work.name} in {branch} for {age}.",

@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import logging
 import math
-import re
 import time
 from typing import Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord._internal.sanitize import sanitize
+from raftcoord._internal.sanitize import error_for_observers, sanitize
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.databases.steps import SqlError, text_of
 from raftcoord.outbox.messages import NO_TABLE, error_table_statement, literal, table_in
 
 log: Final = logging.getLogger("raftcoord.outbox")
-
-_URL: Final = re.compile(r"(?<=://)(?:\S*@)?([^\s/?#]*)[^\s'\")]*")
-"""A URL after its scheme. Any part but the host can be a secret."""
 
 
 class LastError(NamedTuple):
@@ -35,7 +31,7 @@ def read(session: DriverSession) -> dict[str, LastError]:
         if error.code in NO_TABLE or error.code in session.database.statements.steps.denied:
             return {}
         raise
-    return {text_of(topic): LastError(_shown(text_of(text)), int(at_ms)) for topic, text, at_ms in rows}
+    return {text_of(topic): LastError(error_for_observers(text_of(text)), int(at_ms)) for topic, text, at_ms in rows}
 
 
 def ensure_table(session: DriverSession) -> None:
@@ -96,7 +92,7 @@ class ErrorWriter:
         """Returns whether anything was written."""
         table, where = f"{table_in(session)}_errors", f"WHERE topic = '{self._topic}'"
         exists = bool(execute(session, f"SELECT 1 FROM {table} {where}", reads=True).rows)
-        reason, now_ms = literal(session.database, _shown(text)), time.time_ns() // 1_000_000
+        reason, now_ms = literal(session.database, error_for_observers(text)), time.time_ns() // 1_000_000
         if text and exists:
             execute(session, f"UPDATE {table} SET reason = {reason}, at_ms = {now_ms} {where}")
         elif text:
@@ -104,7 +100,3 @@ class ErrorWriter:
         elif exists:
             execute(session, f"DELETE FROM {table} {where}")
         return exists or bool(text)
-
-
-def _shown(text: str) -> str:
-    return sanitize(_URL.sub(r"\1", text), limits.REASON_LENGTH_MAX)[: limits.REASON_LENGTH_MAX]
