@@ -51,7 +51,7 @@ def test_an_unreadable_url_is_refused_without_its_secret(rest: str, path_has_at:
         ("redis", "password="),
         ("kafka", "enable.idempotence=false"),
         ("kafka", "ssl.ca.location=s3cret"),
-        ("kafka", f"bootstrap.servers={HERE}"),
+        pytest.param("kafka", f"bootstrap.servers={HERE}", id="kafka-bootstrap.servers"),
         ("redis", "db=2"),
         ("kafka", "group.id=s3cret"),
     ],
