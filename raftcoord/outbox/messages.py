@@ -58,8 +58,8 @@ def put(connection: Any, topic: str, key: str, body: Payload) -> str:
     """Write a message in the open transaction of ``connection``. It is sent after the commit. Returns its id.
 
     ``connection``: that of a driver, of ``tx.enlist`` or of Django, or a session or connection of SQLAlchemy.
-    ``topic``: chooses the target; it consists of [a-z0-9-]. ``key``: messages of one topic and key are sent in the
-    order in which their transactions were committed; other writers of the key wait until this transaction has ended.
+    ``topic`` determines where the relay sends the message, and consists of [a-z0-9-]. Messages with the same topic and
+    ``key`` are sent in commit order, so other writers of that key wait until this transaction has ended.
     ``body``: any value that JSON can represent.
 
     A session with several engines writes to its default engine. If your changes are in another one, pass

@@ -179,7 +179,7 @@ def test_addresses_that_are_none_are_a_config_error(addresses: list[str]) -> Non
 @pytest.mark.parametrize("given", ["cluster.yaml", ["127.0.0.1:7501"]])
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 def test_a_client_of_a_file_name_or_of_addresses_says_how_one_is_made(kind: Any, given: Any) -> None:
-    with pytest.raises(LocalProtocolError, match=rf"made with {kind.__name__}\.from_config\('cluster.yaml'\) or "):
+    with pytest.raises(LocalProtocolError, match=rf"client with {kind.__name__}\.from_config\('cluster.yaml'\) or "):
         kind(given)
 
 

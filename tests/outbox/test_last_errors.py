@@ -31,7 +31,7 @@ def test_the_cause_is_stored_until_the_target_recovers(
         connection.commit()
         with relaying(url, target, bounds=SOON):
             first = until(lambda: last_errors.read(other)["orders"])
-            assert first.text == "it's down\\nat https://shop.example ".ljust(REASON_LENGTH_MAX, "ä")
+            assert first.text == "it's down\\nat https://shop.example ".ljust(REASON_LENGTH_MAX - 4, "ä") + " ..."
             target.refuses = lambda message: ""
             until(lambda: last_errors.read(other) == {})
 

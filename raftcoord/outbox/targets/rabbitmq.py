@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 import re
-import time
 from collections import deque
 from collections.abc import Sequence
 from typing import Any, Final
@@ -72,7 +71,9 @@ class RabbitMqExchange(common.AsyncAdapter):
 
     async def _connect(self) -> Any:
         async with self._connecting:
-            if time.monotonic() >= self._renew_at and all(task.done() for task in self._unconfirmed.values()):
+            if asyncio.get_running_loop().time() >= self._renew_at and all(
+                task.done() for task in self._unconfirmed.values()
+            ):
                 self._disconnect()
             if self._exchange is None or self._connection.is_closed or self._exchange.channel.is_closed:
                 self._disconnect()
@@ -138,7 +139,7 @@ class RabbitMqExchange(common.AsyncAdapter):
             return NotDelivered(f"RabbitMQ has no {missing}")
         except self._pika.exceptions.DeliveryError:
             # A channel opened just after a quorum queue's leader failed can be refused even after the election.
-            self._renew_at = min(self._renew_at, time.monotonic() + _RENEW_S)
+            self._renew_at = min(self._renew_at, asyncio.get_running_loop().time() + _RENEW_S)
             return NotDelivered("RabbitMQ has refused it; the usual reason is a full queue or one without a leader")
         except Exception as error:
             if found := _TOO_LARGE.search(str(error)):

@@ -8,7 +8,7 @@ from sqlalchemy.orm import Session
 
 @contextmanager
 def rolled_back() -> Iterator[Session]:
-    """What is committed inside is gone afterwards."""
+    """Roll back all changes on exit."""
     with billing.connect() as users, orders.connect() as addresses:
         outer = users.begin(), addresses.begin()
         binds = {User: users, Address: addresses}
