@@ -14,6 +14,7 @@ import json
 import tempfile
 import time
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -23,10 +24,11 @@ from tests.outbox.brokers import BROKERS, Broker, running
 from tests.support.kill_harness import RAFTCOORD, SETTLE_S, Tell, Victims
 from tests.support.until import until
 
+_UNSENT: Final = "SELECT count(*) FROM raftcoord.rc_outbox"
 CUSTOMERS: Final = tuple(f"customer {number}" for number in range(10))
 
 
-def write(directory: Path, messages: int) -> None:
+def write(directory: Path) -> None:
     """The program. One transaction writes a message for each customer, and counts it."""
     import psycopg
 
@@ -36,12 +38,15 @@ def write(directory: Path, messages: int) -> None:
             with closing(psycopg.connect(resource.url(), connect_timeout=3)) as connection:
                 while True:
                     rows = connection.execute("UPDATE customers SET n = n + 1 RETURNING name, n").fetchall()
-                    if sum(number for _, number in rows) > messages:
+                    ((allowed,),) = connection.execute("SELECT n FROM allowed").fetchall()
+                    if sum(number for _, number in rows) > allowed:
                         connection.rollback()
-                        time.sleep(3600)
+                        time.sleep(0.05)
+                        continue
                     for name, number in rows:
                         put(connection, "orders", name, number)
                     connection.commit()
+                    time.sleep(0.01)
         except psycopg.Error:
             time.sleep(0.05)
 
@@ -67,10 +72,11 @@ def kill_everybody(
         world.rows("ledger", "CREATE TABLE customers (name TEXT PRIMARY KEY, n INT)")
         rows = ", ".join(f"('{name}', 0)" for name in CUSTOMERS)
         world.rows("ledger", f"INSERT INTO customers VALUES {rows}")
+        world.rows("ledger", "CREATE TABLE allowed AS SELECT 0 AS n")
         world.command("outbox", "init", "ledger")
         world.start("relay", RAFTCOORD, "outbox", "run", "ledger", "--to", f"orders={broker.url}")
         began = time.monotonic()
-        world.start_module("program", __spec__.name, "--dir", str(directory), "--messages", str(messages), "--write")
+        world.start_module("program", __spec__.name, "--dir", str(directory), "--write")
 
         def broker_again() -> None:
             broker.kill()
@@ -81,13 +87,18 @@ def kill_everybody(
         def written() -> int:
             return int(world.rows("ledger", "SELECT sum(n) FROM customers")[0][0])
 
+        def has_written(count: int) -> bool:
+            return written() > count - len(CUSTOMERS)
+
+        # Each kill has its own share of the messages, so that a slow restart does not leave later kills without any.
         for number in range(kills):
-            until(lambda share=number: written() >= messages * share // kills, "messages to be written", SETTLE_S * 4)  # type: ignore[misc]
+            begin, end = messages * number // kills, messages * (number + 1) // kills
+            world.rows("ledger", f"UPDATE allowed SET n = {end}")
+            until(partial(has_written, (begin + end) // 2), "messages to be written", SETTLE_S * 4)
+            tell(f"kill {number + 1} at {written()} messages")
             again[number % len(again)]()
-            tell(f"{number + 1} kills, {written()} messages")
-        until(lambda: written() >= messages, "all messages to be written", SETTLE_S * 4)
-        unsent = "SELECT count(*) FROM raftcoord.rc_outbox"
-        until(lambda: world.rows("ledger", unsent) == [(0,)], "every message to be sent", SETTLE_S * 4)
+            until(partial(has_written, end), "messages to be written", SETTLE_S * 4)
+            until(lambda: world.rows("ledger", _UNSENT) == [(0,)], "every message to be sent", SETTLE_S * 4)
         took_s = time.monotonic() - began
         found = broker.messages()
         first = {each.id: each for each in found}
@@ -108,7 +119,7 @@ if __name__ == "__main__":
     parser.add_argument("--write", action="store_true", help=argparse.SUPPRESS)
     given = parser.parse_args()
     if given.write:
-        write(given.dir, given.messages)
+        write(given.dir)
     for kind in BROKERS:
         if given.broker and kind.name not in given.broker:
             continue
