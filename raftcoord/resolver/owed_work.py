@@ -17,10 +17,9 @@ from raftcoord.api import lookups, operations
 from raftcoord.api.overdue import COUNT_MAX, OverdueWork, WorkKind, oldest_of_each_kind
 from raftcoord.client.synchronous import Client
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.session import DriverSession, execute
-from raftcoord.databases.steps import SqlError
+from raftcoord.databases.session import DriverSession
 from raftcoord.outbox import last_errors, messages
-from raftcoord.steps import history, tables
+from raftcoord.steps import history, setup, tables
 from raftcoord.steps.jobs import Job, Jobs
 from raftcoord.steps.pool import SessionPool
 from raftcoord.steps.store import Store, connect_with_lock_limit
@@ -30,7 +29,7 @@ log: Final = logging.getLogger("raftcoord.resolver")
 _EVERY_S: Final = limits.REPORT_EVERY_MS / 1000
 _ASK_S: Final = 0.5
 _RELAY_SILENT_MS: Final = 45_000
-"""A running relay renews its last error three times in this period."""
+"""A running relay renews its last error several times in this period."""
 
 
 class OwedWork:
@@ -87,7 +86,7 @@ class OwedWork:
         return error_for_observers(self._resource.scrub(str(error)))
 
     def _overdue_jobs(self) -> Iterator[OverdueWork]:
-        prefix = self._pool.run(lambda session: _prefix_of(session, tables.KEYS))
+        prefix = self._pool.run(lambda session: setup.prefix_of(session, tables.KEYS))
         if self._store is not None and self._store.prefix != prefix:
             self._store.close()
             self._store = None
@@ -113,20 +112,6 @@ class OwedWork:
         return bool(answers)
 
 
-def _prefix_of(session: DriverSession, table: str) -> str | None:
-    """None if the table does not exist."""
-    if session.dialect.home:  # ask the catalog, because PostgreSQL would log each query of a missing table
-        return next(iter(session.run(session.dialect.places(table, found_by_name=True))), None)
-    try:
-        execute(session, f"SELECT 1 FROM {table} WHERE 1 = 0", reads=True)
-    except SqlError as error:
-        # MariaDB and MySQL deny access to a table whether or not it exists.
-        if error.code in messages.NO_TABLE or error.code in session.database.statements.steps.denied:
-            return None
-        raise
-    return ""
-
-
 def _by_function(kind: WorkKind, store: Store, jobs: Jobs) -> Iterator[OverdueWork]:
     by_name: dict[str, list[Job]] = {}
     committed: list[Job] = []
@@ -145,7 +130,7 @@ def _by_function(kind: WorkKind, store: Store, jobs: Jobs) -> Iterator[OverdueWo
 
 
 def _overdue_messages(session: DriverSession) -> Iterator[OverdueWork]:
-    if _prefix_of(session, messages.TABLE) is None:
+    if setup.prefix_of(session, messages.TABLE) is None:
         return
     now_ms = wall_ms()
     late = [first for first in messages.first_messages(session) if now_ms - first.at_ms >= limits.OVERDUE_MS]
@@ -154,6 +139,4 @@ def _overdue_messages(session: DriverSession) -> Iterator[OverdueWork]:
     for work in oldest_of_each_kind(found):
         error, at_ms = errors.get(work.name, ("", 0))
         if count := messages.count_up_to(session, work.name, COUNT_MAX):
-            yield work._replace(
-                items=count, is_served=now_ms - at_ms < _RELAY_SILENT_MS, last_error=error_for_observers(error)
-            )
+            yield work._replace(items=count, is_served=now_ms - at_ms < _RELAY_SILENT_MS, last_error=error)

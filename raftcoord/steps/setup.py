@@ -32,15 +32,21 @@ def connected(resource: ResourceConfig) -> Iterator[DriverSession]:
 
 def find_tables(session: DriverSession) -> str | None:
     """The prefix of the tables for keys, steps and tasks; None if this database has none."""
-    if found := session.run(session.dialect.places(tables.KEYS, found_by_name=True)):
-        return found[0]
+    return prefix_of(session, tables.KEYS)
+
+
+def prefix_of(session: DriverSession, table: str) -> str | None:
+    """The schema of ``table`` with a dot, or ""; None if the table does not exist."""
+    if session.dialect.home:  # ask the catalog, because PostgreSQL would log each query of a missing table
+        return next(iter(session.run(session.dialect.places(table, found_by_name=True))), None)
     try:
-        execute(session, f"SELECT 1 FROM {session.dialect.home}{tables.KEYS} WHERE 1 = 0", reads=True)
+        execute(session, f"SELECT 1 FROM {table} WHERE 1 = 0", reads=True)
     except SqlError as error:
+        # MariaDB and MySQL deny access to a table whether or not it exists.
         if error.code in messages.NO_TABLE or error.code in session.database.statements.steps.denied:
             return None
         raise
-    return session.dialect.home
+    return ""
 
 
 def create_tables(session: DriverSession, resource: ResourceConfig) -> str:
