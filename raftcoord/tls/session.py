@@ -115,7 +115,7 @@ class TlsSession:
     def receive(self, data: bytes) -> bytes:
         """The plain text of all complete records. After NotTrusted the connection cannot be used any more."""
         if not self.is_open:
-            self._check_handshake_data(data)
+            return self._receive_handshake(data)
         if len(data) <= _PORTION_BYTES:
             return self._receive(data)
         portions = (data[at : at + _PORTION_BYTES] for at in range(0, len(data), _PORTION_BYTES))
@@ -143,16 +143,20 @@ class TlsSession:
         """Free the memory of OpenSSL after the connection has ended. ``principal`` and ``proof`` can still be read."""
         del self._tls, self._incoming, self._outgoing
 
-    def _check_handshake_data(self, data: bytes) -> None:
+    def _receive_handshake(self, data: bytes) -> bytes:
+        """Continue the handshake. The first request can follow in ``data``, and does not count towards the limit."""
         if self._accepts and not self._handshake_bytes and data[0] != _HANDSHAKE:
             raise PlainText(
                 "it speaks plain text, and this port requires TLS; use the same cluster.yaml, with 'tls:', on both ends"
             )
-        self._handshake_bytes += len(data)
-        if self._handshake_bytes > limits.TLS_HANDSHAKE_BYTES_MAX:
+        size = min(len(data), _PORTION_BYTES, limits.TLS_HANDSHAKE_BYTES_MAX - self._handshake_bytes)
+        self._handshake_bytes += size
+        plain = self._receive(data[:size])
+        if not self.is_open and self._handshake_bytes == limits.TLS_HANDSHAKE_BYTES_MAX:
             raise NotTrusted(
                 f"its handshake has more than {limits.TLS_HANDSHAKE_BYTES_MAX} bytes; send fewer certificates"
             )
+        return plain if size == len(data) else plain + self.receive(data[size:])
 
     def _shake_hands(self) -> bool:
         try:
