@@ -765,6 +765,9 @@ OBSERVER_REST: Final = 100
 HTTP_CONNECTIONS_MAX: Final = 128
 """Connections to the HTTP port of a node, from probes, scrapers and a few programs. Further ones are closed."""
 
+HTTP_HEAD_BYTES_MAX: Final = 256 * 1024
+"""The request line and headers of one request. Browsers send the cookies of every application on localhost."""
+
 HTTP_PATIENCE_MS: Final = 10_000
 """How long a connection may take for its first request, a request for its body, and a reader between two reads (ms)."""
 

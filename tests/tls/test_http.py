@@ -7,8 +7,12 @@ import base64
 import http.client
 import json
 import ssl
+import urllib.error
+import urllib.request
 from dataclasses import replace
 from pathlib import Path
+
+import pytest
 
 from raftcoord.config import Address, Config
 from raftcoord.consensus.link_ends import Outbound
@@ -46,6 +50,11 @@ class Browser:
         finally:
             asked.close()
 
+    def upload(self, path: str, body: bytes) -> None:
+        """POST with urllib, which sends `Connection: close`."""
+        handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=self._context)
+        urllib.request.build_opener(*handlers).open(f"https://127.0.0.1:{self._port}{path}", body, timeout=10).close()
+
     def post(self, path: str, body: dict[str, object], authorization: str = "") -> tuple[int, str]:
         asked = http.client.HTTPSConnection("127.0.0.1", self._port, timeout=10, context=self._context)
         try:
@@ -78,6 +87,10 @@ def look(keys: Keys, port: int, token: str) -> None:
     for path in ("/", "/metrics", "/openapi.json", "/v1/node", "/v1/cluster"):
         status, told = stranger.get(path)
         assert (status, json.loads(told)["error"]) == (401, "not_trusted")
+    with pytest.raises(urllib.error.HTTPError, match="401") as refused:  # while urllib is still sending
+        stranger.upload("/v1/submit", b" " * 16_000_000)
+    refused.value.close()
+    assert ann.get("/v1/node?" + "x" * 1_000_000)[0] == 400
     basic = base64.b64encode(f"anybody:{token}".encode()).decode()
     for given in (f"Bearer {token}", f"Basic {basic}"):
         status, told = stranger.get("/metrics", given)

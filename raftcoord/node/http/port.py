@@ -14,15 +14,14 @@ from typing import Any, Final, Literal, cast
 
 from starlette.applications import Starlette
 from uvicorn import Config, Server
-from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from raftcoord import limits
-from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.config import Address
 from raftcoord.errors import ConfigError, NotTrusted
 from raftcoord.node.http.app import NodeGate, made_app
 from raftcoord.node.http.cluster import ClusterHandlers, ClusterNodes
-from raftcoord.node.http.guard import SESSION, AuthenticatedApp
+from raftcoord.node.http.connection import BoundedProtocol
+from raftcoord.node.http.guard import AuthenticatedApp
 from raftcoord.node.http.metrics import Metrics
 from raftcoord.node.node import Node
 from raftcoord.node.trust import Trust
@@ -30,83 +29,6 @@ from raftcoord.rpc.sockets import to_bind
 from raftcoord.rpc.tls_transport import SecuredProtocol, TlsTransport
 
 log: Final = logging.getLogger("raftcoord.http")
-_limited_log: Final = RateLimitedLogger(log, lambda: asyncio.get_running_loop().time())
-
-
-class BoundedProtocol(H11Protocol):
-    """A connection that is closed if the client sends no request or does not read the answer.
-
-    If there are more than limits.HTTP_CONNECTIONS_MAX, the oldest idle one is closed. So health checks get through,
-    however many silent clients connect.
-    """
-
-    _born = 0.0
-    _silent: asyncio.TimerHandle | None = None
-    _stuck: asyncio.TimerHandle | None = None
-
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        super().connection_made(transport)
-        self.app_state = {**self.app_state, SESSION: transport.get_extra_info("tls")}
-        # asyncio does this only for sockets with an explicit protocol. Without it, every answer but the first is 40 ms
-        # late.
-        transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._born = self.loop.time()
-        self._silent = self.loop.call_later(limits.HTTP_PATIENCE_MS / 1000, self._give_up)
-        if len(self.connections) <= limits.HTTP_CONNECTIONS_MAX:
-            return
-        open_now = [each for each in self.connections if isinstance(each, BoundedProtocol) and each.is_open]
-        if len(open_now) > limits.HTTP_CONNECTIONS_MAX:
-            idle = [each for each in open_now if each.is_idle and each is not self]
-            min(idle, key=lambda each: each._born, default=self).transport.abort()
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        super().connection_lost(exc)
-        for timer in (self._silent, self._stuck):
-            if timer is not None:
-                timer.cancel()
-
-    @property
-    def is_open(self) -> bool:
-        return not self.transport.is_closing()
-
-    @property
-    def closed(self) -> bool:
-        """See SecuredProtocol."""
-        return not self.is_open
-
-    def fault(self, reason: str) -> None:
-        """See SecuredProtocol."""
-        _limited_log.warning("closed the connection of %s: %s", self.client and self.client[0], reason)
-        self.close(reason)
-
-    def close(self, reason: str) -> None:
-        """See SecuredProtocol."""
-        self.transport.close()
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether it has no request in progress."""
-        return self.cycle is None or self.cycle.response_complete
-
-    def pause_writing(self) -> None:
-        """Abort the connection if the client does not continue to read."""
-        super().pause_writing()
-        self._stuck = self.loop.call_later(limits.HTTP_PATIENCE_MS / 1000, self.transport.abort)
-
-    def resume_writing(self) -> None:
-        super().resume_writing()
-        if self._stuck is not None:
-            self._stuck.cancel()
-
-    def shutdown(self) -> None:
-        """Close the connection, even during an answer without an end: a stream."""
-        super().shutdown()
-        if not self.is_idle and self.cycle.response_started:
-            self.transport.close()
-
-    def _give_up(self) -> None:
-        if self.cycle is None:
-            self.transport.abort()
 
 
 def _plain_text_answer(error: NotTrusted) -> bytes:
