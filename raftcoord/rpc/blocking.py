@@ -43,7 +43,7 @@ from raftcoord.rpc.destination import destination, open_socket
 from raftcoord.rpc.dial import not_trusted, refusal
 from raftcoord.rpc.keepalive import QUIET_S, Keepalive
 from raftcoord.rpc.sockets import is_ready, keep_alive, written
-from raftcoord.rpc.tls_socket import AnySocket, TlsSocket, secured
+from raftcoord.rpc.tls_socket import AnySocket, TlsSocket, fault_of, secured
 from raftcoord.tls.session import MakeSession
 
 _READ_BYTES: Final = 64 << 10
@@ -381,6 +381,7 @@ def dial(
 ) -> tuple[SharedConnection, dict[str, Any]]:
     """As ``rpc.dial.connect``, in the calling thread."""
     there = destination(host, port)
+    sock: AnySocket | None = None
     try:
         opened = open_socket(there.find(), timeout)
         timeout = opened.patience_s(timeout)
@@ -390,14 +391,16 @@ def dial(
             sock, ConnectionBounds(), max_frame_bytes=max_frame_bytes, label=label, on_notify=on_notify
         )
     except OSError as error:
+        if fault := fault_of(sock):
+            raise not_trusted(host, port, fault) from None
         raise refusal(host, port, timeout, error) from None
     except NotTrusted as error:
         raise not_trusted(host, port, error) from None
     try:
         reply = conn.wait(conn.put(hello.METHOD, (hello.PROTOCOL_VERSION, role, details)), until)
         if isinstance(reply, RpcError):
-            if isinstance(sock, TlsSocket) and sock.fault is not None:
-                raise not_trusted(host, port, sock.fault)
+            if fault := fault_of(sock):
+                raise not_trusted(host, port, fault)
             raise refusal(host, port, timeout, TimeoutError() if reply is SILENT else reply)
         said = hello.read_answer(reply, conn.peername)
     except RaftcoordError as error:

@@ -143,6 +143,21 @@ AnySocket = socket.socket | TlsSocket
 """The sockets that a SharedConnection can use."""
 
 
+def fault_of(sock: AnySocket | None) -> NotTrusted | None:
+    """Why TLS ended a failed connection, or None.
+
+    In TLS 1.3, the server checks the client's certificate after the client has finished its handshake. If the server
+    then resets the connection, the client's next call fails while the alert with the reason is still unread.
+    """
+    if not isinstance(sock, TlsSocket):
+        return None
+    if sock.fault is None:
+        with suppress(OSError):
+            sock.setblocking(False)
+            sock.recv(_PORTION_BYTES)
+    return sock.fault
+
+
 def secured(sock: socket.socket, session: TlsSession, until: float) -> TlsSocket:
     """``sock`` with TLS. Closes it if the handshake fails. Raises as TlsSocket."""
     try:

@@ -12,6 +12,7 @@ import ssl
 import weakref
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -26,7 +27,7 @@ from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Principal
 from tests.node.local_consensus import Log
 from tests.node.world import End, serving
-from tests.support.until import async_until
+from tests.support.until import async_until, until
 from tests.tls.connections import dialed, greeted
 from tests.tls.world import CLUSTER, Keys, answer_to, stranger, unseen
 
@@ -122,6 +123,32 @@ async def test_wrong_credentials_are_refused_and_both_ends_report_the_reason(
         assert logged in lines[0]
         with pytest.raises(RaftcoordError, match=told):
             await asyncio.to_thread(dialed_by_a_thread, served.node.client_port, who)
+
+
+@pytest.mark.parametrize("step", ["secured", "SharedConnection"])
+async def test_a_reset_does_not_hide_why_the_certificate_was_refused(
+    step: str, keys: Keys, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node that refuses a certificate before it has read the whole handshake resets the connection."""
+    original = getattr(blocking, step)
+
+    def is_reset(sock: Any) -> bool:
+        try:
+            os.write(sock.fileno(), b"x")
+        except ConnectionError:
+            return True
+        return False
+
+    def then_reset(sock: Any, *args: Any, **options: Any) -> Any:
+        result = original(sock, *args, **options)
+        until(lambda: is_reset(sock))
+        return result
+
+    monkeypatch.setattr(blocking, step, then_reset)
+    expired = dated(-3 * DAY)(keys, tmp_path / "other")
+    async with serving(Log("n1"), certificates=keys.directory) as (served,):
+        with pytest.raises(NotTrusted, match="certificate of this end has expired"):
+            await asyncio.to_thread(dialed_by_a_thread, served.node.client_port, expired)
 
 
 async def test_a_token_works_like_a_certificate_until_it_is_revoked(keys: Keys) -> None:
