@@ -84,6 +84,7 @@ async def test_the_body_does_not_count_towards_the_header_limit() -> None:
         pytest.param(b"GET /v1/node?", 400, id="long URL"),
         pytest.param(post("node", "no colon"), 400, id="invalid header"),
         pytest.param(post("node", "Transfer-Encoding: chunked") + b"zz\r\n", 400, id="invalid chunk"),
+        pytest.param(post("node", "Transfer-Encoding: chunked", "Expect: 100-continue") + b"zz\r\n", 400, id="expect"),
         pytest.param(post("node", f"Content-Length: {LARGE}"), 413, id="large body"),
         pytest.param(post("node", f"Content-Length: {LARGE}", "Connection: close"), 413, id="large body from urllib"),
         pytest.param(post("nod", f"Content-Length: {LARGE}", "Connection: close"), 404, id="wrong path"),

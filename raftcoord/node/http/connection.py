@@ -107,6 +107,7 @@ class BoundedProtocol(H11Protocol):
             return
         if not self.is_idle:  # the handler must stop waiting for the body, and must not respond
             self.cycle.disconnected = True
+            self.cycle.waiting_for_100_continue = False
             self.cycle.message_event.set()
         self._draining = self.loop.call_later(limits.HTTP_PATIENCE_MS / 1000, self._under.abort)
         self.flow.resume_reading()
