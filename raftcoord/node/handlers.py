@@ -122,6 +122,22 @@ class RequestHandlers:
 
         self._all.append(OperationHandler(operation, signed))
 
+    def add_local_read(self, operation: Operation[R, A], function: Callable[[R, Caller, OnAnswer], None]) -> None:
+        """As ``add``, for an operation that reads the ledger without a read barrier.
+
+        Such operations work without a quorum. A removed node refuses them, because its ledger is no longer updated.
+        """
+
+        def read(request: R, caller: Caller, answer: OnAnswer) -> None:
+            if self._replica.position().role == "removed":
+                raise self._not_a_member()
+            function(request, caller, answer)
+
+        self.add(operation, read)
+
+    def _not_a_member(self) -> Unavailable:
+        return Unavailable(f"node {self._node} is no longer a member; ask another one")
+
     def _recording(
         self, text: Callable[[Any, Any, Ledger], str], request: Any, caller: Caller, answer: OnAnswer
     ) -> OnAnswer:
@@ -343,7 +359,7 @@ class RequestHandlers:
         def changed(result: dict[str, Any] | RaftcoordError) -> None:
             if isinstance(result, dict) and self._node not in [member["name"] for member in result["members"]]:
                 # The next leader gives the same answer and records the action. This node can no longer propose.
-                result = Unavailable(f"node {self._node} is no longer a member; ask another one")
+                result = self._not_a_member()
             answer(result)
 
         change_members(self._replica, self._node, request.step, request.node, deadline, changed)

@@ -22,7 +22,7 @@ def add_routes(
     look_ups: LookUps,
 ) -> None:
     """Register a handler for every operation in ``handlers``."""
-    add = handlers.add
+    add, add_local_read = handlers.add, handlers.add_local_read
     add(operations.SUBMIT, handlers.submit)
     add(operations.SAGA, handlers.saga)
     add(operations.ALIVE, handlers.heartbeats.take)
@@ -34,16 +34,16 @@ def add_routes(
     add(operations.COMPLETE_MANY, handlers.complete_many)
     add(operations.PAUSE_COMMITS, pauses.ask)
     add(operations.NODE, handlers.describe)
-    add(operations.TRANSACTIONS, handlers.list_transactions)
+    add_local_read(operations.TRANSACTIONS, handlers.list_transactions)
     add(operations.FINISHED, handlers.list_finished)
-    add(operations.SHOW, handlers.show)
+    add_local_read(operations.SHOW, handlers.show)
     add(operations.TRACE, handlers.trace)
-    add(operations.DAMAGES, handlers.list_damages)
+    add_local_read(operations.DAMAGES, handlers.list_damages)
     add(operations.REPORT_DAMAGE, handlers.report_damage)
     add(operations.REPORT, handlers.reports.take)
     add(operations.POSTPONED, handlers.report_postponed)
     add(operations.UNDONE, handlers.report_undone)
-    add(operations.ACTS, handlers.list_audit_log)
+    add_local_read(operations.ACTS, handlers.list_audit_log)
     add(operations.ACKNOWLEDGE, handlers.acknowledge)
     add(operations.ACKNOWLEDGE_ALL, handlers.acknowledge_all)
     add(operations.CLOSE, handlers.close_branch)
@@ -51,12 +51,12 @@ def add_routes(
     add(operations.CHANGE_MEMBERS, handlers.change_members)
     add(operations.LOWER_HORIZON, handlers.lower_horizon)
     add(operations.RAISE_VERSION, handlers.raise_version)
-    add(operations.PARTICIPANTS, handlers.list_participants)
+    add_local_read(operations.PARTICIPANTS, handlers.list_participants)
     add(operations.REPLACE_PARTICIPANT, handlers.replace_participant)
     add(operations.FORGET_PARTICIPANT, handlers.forget_participant)
 
     add(operations.AWAIT, watchers.await_outcome)
-    add(operations.WATCH, watchers.watch)
+    add_local_read(operations.WATCH, watchers.watch)
     add(operations.IN_FLIGHT, watchers.in_flight)
 
     add(operations.DECIDE, decisions.decide)
@@ -72,5 +72,5 @@ def add_routes(
     add(operations.LOCK, locks.lock)
     add(operations.UNLOCK, locks.unlock)
     add(operations.RENEW, locks.renew)
-    add(operations.LOCKS, locks.list_locks)
+    add_local_read(operations.LOCKS, locks.list_locks)
     add(operations.BREAK_LOCK, locks.break_lock)
