@@ -48,8 +48,6 @@ class BoundedProtocol(H11Protocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         self._under = transport
-        # h11 refuses an incomplete head that is longer than this. The complete head has at least one more byte.
-        self.conn = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.HTTP_HEAD_BYTES_MAX - 1)
         super().connection_made(cast("asyncio.Transport", _DelegatedClose(transport, self._close_after_request)))
         self.app_state = {**self.app_state, SESSION: transport.get_extra_info("tls")}
         # asyncio does this only for sockets with an explicit protocol. Without it, every answer but the first is 40 ms

@@ -48,6 +48,8 @@ def bounded_server(app: Starlette, *, lifespan: Literal["auto", "off"], trust: T
     config = Config(
         app if trust is None else AuthenticatedApp(app, trust),
         http=BoundedProtocol if trust is None else secured,  # type: ignore[arg-type]  # it calls what it is given
+        # h11 refuses an incomplete head that is longer than this. The complete head has at least one more byte.
+        h11_max_incomplete_event_size=limits.HTTP_HEAD_BYTES_MAX - 1,
         ws="none",
         lifespan=lifespan,
         log_config=None,
