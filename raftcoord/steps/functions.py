@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import gc
 import inspect
+import math
 import re
 import sys
 import weakref
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, overload
 
 from raftcoord import limits
 from raftcoord._internal.user_code import check_signature, name_of
-from raftcoord.errors import LocalProtocolError
+from raftcoord.api.object_snapshots import DoesNotFit
+from raftcoord.errors import LocalProtocolError, Refused
 from raftcoord.steps import values
 
 _P = ParamSpec("_P")
@@ -20,9 +22,39 @@ _R = TypeVar("_R")
 _F = TypeVar("_F", bound="_Registered")
 
 _NAME: Final = re.compile(rf"[^\W\d][\w.-]{{0,{limits.FUNCTION_NAME_LENGTH_MAX - 1}}}")
+_KEY_LIFETIME_S_MAX: Final = 100 * 365 * 24 * 3600
 
-STEPS: Final[dict[str, Step[..., Any]]] = {}
-TASKS: Final[dict[str, Task[...]]] = {}
+_Names = str | Iterable[str]
+_Refusals = type[Exception] | Iterable[type[Exception]]
+
+
+class Registry(dict[str, _F]):
+    """The steps or the tasks of this process, by name."""
+
+    def find(self, name: str, source: str | None) -> _F | None:
+        """The function that a job was scheduled with, if this process has it."""
+        return self.get(name) or next((each for each in list(self.values()) if name in each._former_names), None)
+
+    def stored_names(self) -> tuple[str, ...]:
+        """The names of the jobs that this process may be able to run."""
+        return tuple(name for each in list(self.values()) for name in (each.name, *each._former_names))
+
+    def why_not(self, name: str, source: str | None, arguments: str | None, result: str | None) -> str:
+        """The reason why this process cannot run a job, and the fix; "" if it can."""
+        if (function := self.find(name, source)) is None:
+            return f"this program has no function named {name}; import its module, or add former_names=[{name!r}]"
+        try:
+            if result is not None:
+                function._load_result(result)
+            elif arguments is not None:
+                function._load_arguments(arguments)
+        except DoesNotFit as error:
+            return str(error)
+        return ""
+
+
+STEPS: Final[Registry[Step[..., Any]]] = Registry()
+TASKS: Final[Registry[Task[...]]] = Registry()
 """The functions of this process, by name."""
 
 
@@ -32,7 +64,9 @@ class _Registered:
     _KIND: str
     _USAGE: str
 
-    def __init__(self, function: Callable[..., Any], name: str | None) -> None:
+    def __init__(
+        self, function: Callable[..., Any], name: str | None, former_names: _Names = (), *, is_strict: bool = False
+    ) -> None:
         if not callable(function) or isinstance(function, _Registered):
             raise LocalProtocolError(
                 f"@{self._KIND} decorates a function, not {function!r:.60}; to set the name, write "
@@ -48,6 +82,13 @@ class _Registered:
                 f"{self.name!r:.120} is not a valid name for a {self._KIND}; pass name=... with at most "
                 f"{limits.FUNCTION_NAME_LENGTH_MAX} letters, digits, '_', '.' or '-'"
             )
+        self._former_names: tuple[str, ...] = _one_or_many(former_names)
+        for each in self._former_names:
+            if not isinstance(each, str) or not all(map(_NAME.fullmatch, each.rsplit(".", 1)[:1])):
+                raise LocalProtocolError(
+                    f"former_names must contain names such as 'notify' or 'billing.notify', got {each!r:.120}"
+                )
+        self._source = "s" if is_strict else "-"
         self._signature = inspect.signature(function)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise LocalProtocolError(f"the {self._KIND} {self.name} contains `yield`; use `return`")
@@ -69,6 +110,35 @@ class _Registered:
             ) from None
         return list(bound.args[1:]), bound.kwargs
 
+    def _by_name(self, args: list[Any], kwargs: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+        """The result of ``_bind``, with a name for each argument that can be passed by name."""
+        parameters = [each for each in self._signature.parameters.values() if each.kind < each.VAR_POSITIONAL][1:]
+        if len(args) > len(parameters):  # the function has *args
+            return args, kwargs
+        unnamed = sum(each.kind is each.POSITIONAL_ONLY for each in parameters)
+        named = {each.name: value for each, value in zip(parameters[unnamed:], args[unnamed:], strict=False)}
+        return args[:unnamed], named | kwargs
+
+    def _dump_arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
+        what = f"the arguments of {self._KIND} {self.name}"
+        return values.dump(self._by_name(*self._bind(args, kwargs)), what, limits.STEP_VALUE_BYTES_MAX)
+
+    def _load_arguments(self, text: str) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Stored arguments for the current signature, by position where possible. Raises DoesNotFit."""
+        args, kwargs = self._load_result(text)
+        try:
+            bound = self._signature.bind("key", *args, **kwargs)
+        except TypeError as error:
+            raise DoesNotFit(
+                f"the stored arguments do not fit the {self._KIND} {self.name}: {error}; keep the old parameters "
+                "until their jobs have finished, and give new parameters a default"
+            ) from None
+        return bound.args[1:], bound.kwargs
+
+    def _load_result(self, text: str) -> Any:
+        """A stored value of this function. Raises DoesNotFit."""
+        return values.load(text)
+
     def __repr__(self) -> str:
         return f"<{self._KIND} {self.name}>"
 
@@ -86,11 +156,24 @@ class Step(_Registered, Generic[_P, _R]):
 
     _KIND, _USAGE = "step", "step"
 
-    def __init__(self, function: Callable[..., Any], name: str | None, key_lifetime: float) -> None:
-        super().__init__(function, name)
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        name: str | None,
+        key_lifetime: float,
+        *,
+        refused: _Refusals = (),
+        strict_order: bool = False,
+        former_names: _Names = (),
+    ) -> None:
+        if type(strict_order) is not bool:
+            raise LocalProtocolError(f"strict_order must be True or False, got {strict_order!r:.60}")
+        super().__init__(function, name, former_names, is_strict=strict_order)
         if type(key_lifetime) not in (int, float) or not key_lifetime > 0:
             raise LocalProtocolError(f"key_lifetime is {key_lifetime!r:.60}; give a positive number of seconds")
-        self._key_lifetime_ms = key_lifetime * 1000
+        self._key_lifetime_ms = math.ceil(min(key_lifetime, _KEY_LIFETIME_S_MAX) * 1000)
+        self._is_strict = strict_order
+        self._refusals: tuple[type[Exception], ...] = (Refused, *map(_checked_refusal, _one_or_many(refused)))
         self._undo: Callable[..., Any] | None = None
         self._lookup: Callable[..., Any] | None = None
 
@@ -98,6 +181,7 @@ class Step(_Registered, Generic[_P, _R]):
         """Decorates the function that undoes this step, such as a refund. Every step needs one.
 
         It receives its own idempotency key and the step's result. It is repeated with the same key until it returns.
+        An undo that raises Refused is not repeated; it is held for an operator.
         """
         check_signature(function, ["key", "result"])
         self._undo = function
@@ -118,11 +202,45 @@ class Step(_Registered, Generic[_P, _R]):
         self._lookup = function
         return function
 
+    def _digest(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
+        """The hash by which release 0.3.0 recognizes this call."""
+        return values.fingerprints(self._bind(args, kwargs))[-1]
+
+    def _is_same_call(self, stored: str, new: str) -> bool:
+        """Whether two stored calls give each parameter the same value."""
+        try:
+            return (
+                stored == new or len({values.fingerprints(self._load_arguments(each)) for each in (stored, new)}) == 1
+            )
+        except DoesNotFit:
+            return False
+
 
 class Task(_Registered, Generic[_P]):
     """Work that follows a commit. ``@raftcoord.task`` creates it, and ``tx.after_commit`` schedules it."""
 
     _KIND, _USAGE = "task", "after_commit"
+
+
+def _one_or_many(given: Any) -> tuple[Any, ...]:
+    return tuple(given) if isinstance(given, Iterable) and not isinstance(given, str) else (given,)
+
+
+def _checked_refusal(kind: object) -> type[Exception]:
+    if not (isinstance(kind, type) and issubclass(kind, Exception)):
+        raise LocalProtocolError(f"refused must contain subclasses of Exception, got {kind!r:.60}")
+    for unknown in (TimeoutError, ConnectionError):
+        if issubclass(unknown, kind):
+            raise LocalProtocolError(
+                f"refused={kind.__name__} includes {unknown.__name__}, after which the provider may have acted; "
+                "list only the errors that mean that it did nothing"
+            )
+    return kind
+
+
+def is_strict(source: str | None) -> bool:
+    """Whether the job with this source belongs to a step with ``strict_order``."""
+    return source == "s"
 
 
 def step_arguments(step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
@@ -134,14 +252,14 @@ def step_arguments(step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[
             f"the step {step.name} has no undo; add a function with @{step.name}.undo. For work that cannot be "
             "undone, use @raftcoord.task and tx.after_commit. Nothing was called"
         )
-    return values.dump(step._bind(args, kwargs), f"the arguments of step {step.name}", limits.STEP_VALUE_BYTES_MAX)
+    return step._dump_arguments(args, kwargs)
 
 
 def task_arguments(task: Task[...], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
     """The arguments as they are stored. Raises LocalProtocolError if the task cannot run with them."""
     if not isinstance(task, Task):
         raise LocalProtocolError(f"{task!r:.80} is not a task; decorate the function with @raftcoord.task")
-    return values.dump(task._bind(args, kwargs), f"the arguments of task {task.name}", limits.STEP_VALUE_BYTES_MAX)
+    return task._dump_arguments(args, kwargs)
 
 
 class _StepDecorator(Protocol):
@@ -161,7 +279,14 @@ def step(function: Callable[Concatenate[str, _P], _R], /) -> Step[_P, _R]: ...
 
 
 @overload
-def step(*, name: str | None = None, key_lifetime: float = ...) -> _StepDecorator: ...
+def step(
+    *,
+    name: str | None = None,
+    key_lifetime: float = ...,
+    refused: type[Exception] | Iterable[type[Exception]] = (),
+    strict_order: bool = False,
+    former_names: str | Iterable[str] = (),
+) -> _StepDecorator: ...
 
 
 def step(
@@ -170,6 +295,9 @@ def step(
     *,
     name: str | None = None,
     key_lifetime: float = limits.PROVIDER_KEY_S_DEFAULT,
+    refused: type[Exception] | Iterable[type[Exception]] = (),
+    strict_order: bool = False,
+    former_names: str | Iterable[str] = (),
 ) -> Any:
     """Declare a call to an external service that is undone if the transaction does not commit.
 
@@ -184,12 +312,23 @@ def step(
     The first parameter receives an idempotency key. Pass it to the provider, because the function can be called again
     with the same key. Raise a subclass of Refused only if the provider has certainly done nothing.
 
-    ``name``: the name under which calls are stored; the default is the function's. ``key_lifetime``: the seconds for
-    which the provider remembers a key, by default 24 hours. After that, a call with an unknown result is not repeated.
+    Args:
+        name: The name under which calls are stored; the default is the function's. Programs that give the same
+            ``name`` run each other's jobs.
+        key_lifetime: The seconds for which the provider remembers a key, by default 24 hours. After that, only an
+            operator repeats the step or its undo.
+        refused: The provider's exceptions that mean that it did nothing, such as a declined card. They reach the
+            caller unchanged.
+        strict_order: If true, this step is never undone out of order. Its undo and the other undos of the request
+            wait for each other without a limit, instead of a few seconds.
+        former_names: Earlier names, such as "notify" or "billing.notify". This function runs their pending jobs.
     """
 
     def register(function: Callable[..., Any]) -> Step[..., Any]:
-        return _register(STEPS, Step(function, name, key_lifetime))
+        return _register(
+            STEPS,
+            Step(function, name, key_lifetime, refused=refused, strict_order=strict_order, former_names=former_names),
+        )
 
     return register if function is None else register(function)
 
@@ -203,10 +342,12 @@ def task(function: Callable[Concatenate[str, _P], object], /) -> Task[_P]: ...
 
 
 @overload
-def task(*, name: str | None = None) -> _TaskDecorator: ...
+def task(*, name: str | None = None, former_names: str | Iterable[str] = ()) -> _TaskDecorator: ...
 
 
-def task(function: Callable[..., Any] | None = None, /, *, name: str | None = None) -> Any:
+def task(
+    function: Callable[..., Any] | None = None, /, *, name: str | None = None, former_names: str | Iterable[str] = ()
+) -> Any:
     """Declare work that a worker does after a commit, at least once.
 
         @raftcoord.task
@@ -216,11 +357,14 @@ def task(function: Callable[..., Any] | None = None, /, *, name: str | None = No
     The first parameter receives an idempotency key, which stays the same if the task is repeated. A task that raises an
     exception is repeated with growing pauses, unless the exception is a Refused.
 
-    ``name``: the name under which calls are stored; the default is the function's.
+    Args:
+        name: The name under which calls are stored; the default is the function's. Programs that give the same
+            ``name`` run each other's jobs.
+        former_names: Earlier names, such as "notify" or "billing.notify". This function runs their pending jobs.
     """
 
     def register(function: Callable[..., Any]) -> Task[...]:
-        return _register(TASKS, Task(function, name))
+        return _register(TASKS, Task(function, name, former_names))
 
     return register if function is None else register(function)
 

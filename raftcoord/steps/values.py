@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from hashlib import sha256
 from typing import Any
 
@@ -33,6 +34,24 @@ def load(text: str) -> Any:
 def digest(text: str) -> str:
     """A hash of a stored value that does not depend on the order of dictionaries and sets."""
     return sha256(msgpack.packb(_ordered(_unpacked(text)))).hexdigest()
+
+
+def fingerprints(value: object) -> tuple[str, ...]:
+    """The digest to store for ``value``, then that of release 0.3.0 if it differs. Raises LocalProtocolError."""
+    return (digest(dump(value, "the fingerprint", 1 << 30)),)
+
+
+def copy_of(value: object, stored: str) -> Any:
+    """A new copy of ``value``, which ``dump`` has turned into ``stored``."""
+    return load(stored)
+
+
+def importable_name(function: object) -> str:
+    """The text "module.qualname", which is the same in every process."""
+    while isinstance(function, partial):
+        function = function.func
+    named: Any = function if hasattr(function, "__qualname__") else type(function)
+    return f"{named.__module__}.{named.__qualname__}"
 
 
 def _unpacked(text: str) -> Payload:
