@@ -3,8 +3,12 @@
 Calling an ``async def`` function or a generator function runs none of its body. If raftcoord dropped the returned
 object, it would record work as done that never started. So every call goes through one of these functions:
 
-    run_to_end       in a thread of raftcoord: an awaitable result is awaited
-    await_result     in an event loop: the same
+    call             in a thread that can block: an awaitable result is awaited in the caller's event loop (see
+                     ``awaiting_with``), or else in a loop that the process keeps
+    call_from_loop   in an event loop: a plain function goes to ``call`` in another thread
+    start_apart      ``call`` in a new thread, without the caller's context variables
+    run_to_end       in a thread of raftcoord: an awaitable result is awaited in a new loop in that thread
+    await_result     in an event loop: both kinds of function run in that loop
     call_blocking    in the application's thread, whose event loop raftcoord must not replace: an awaitable
                      result is an error
 
@@ -15,29 +19,112 @@ depends on it.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import inspect
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final, TypeVar
 
-from raftcoord._internal import loops
+from raftcoord import limits
+from raftcoord._internal import loops, portable
+from raftcoord._internal.loop_thread import LoopThread
 from raftcoord.errors import LocalProtocolError
 
 _T = TypeVar("_T")
 
+Runner = Callable[[Coroutine[Any, Any, Any]], Any]
+"""Runs a coroutine in an event loop, blocks until it ends, and returns its result."""
+
+_own_loop: Final = LoopThread("raftcoord steps loop")
+_runner: Final[contextvars.ContextVar[Runner]] = contextvars.ContextVar("raftcoord_runner", default=_own_loop.run)
+
+_threads: ThreadPoolExecutor
+"""Not the loop's default executor: duplicates that wait for a key would use all its threads, and block the original."""
+
+
+def _create_threads() -> None:
+    global _threads
+    _threads = ThreadPoolExecutor(limits.STEP_THREADS_MAX, "raftcoord steps")
+
+
+_create_threads()
+portable.at_fork(after_in_child=_create_threads)
+
+
+@contextmanager
+def awaiting_with(runner: Runner) -> Iterator[None]:
+    """Make ``call`` pass coroutines to ``runner`` inside the block."""
+    token = _runner.set(runner)
+    try:
+        yield
+    finally:
+        _runner.reset(token)
+
+
+def run_in(loop: asyncio.AbstractEventLoop | None, work: Coroutine[Any, Any, Any]) -> Any:
+    """Await ``work`` in ``loop`` if that runs. The caller must not be in the thread of that loop."""
+    if loop is None or not loop.is_running():
+        return _own_loop.run(work)
+    return asyncio.run_coroutine_threadsafe(work, loop).result()
+
+
+def call(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+    """Call ``function`` in this thread, and return its result. An awaitable result is awaited in an event loop."""
+    result = function(*arguments, **keywords)
+    try:
+        return _finish(_runner.get(), function, result)
+    except CancelledError as error:
+        raise RuntimeError(f"{name_of(function)} was cancelled") from error
+
+
+async def call_from_loop(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+    """Return the result of ``function`` without blocking the running event loop: a plain one runs in a thread."""
+    if inspect.iscoroutinefunction(function):
+        return await await_result(function, *arguments, **keywords)
+    loop, context = asyncio.get_running_loop(), contextvars.copy_context()
+    context.run(_runner.set, partial(run_in, loop))
+    calling = partial(_call_for_future, function, *arguments, **keywords)
+    return await loop.run_in_executor(_threads, context.run, calling)
+
+
+def start_apart(function: Callable[[], Any]) -> Future[Any]:
+    """Start ``call(function)`` in a new daemon thread. The returned future cannot be cancelled.
+
+    The thread inherits no context variable except the runner of ``awaiting_with``.
+    """
+    future: Future[Any] = Future()
+    future.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            future.set_result(_call_for_future(function))
+        except BaseException as error:
+            future.set_exception(error)
+
+    context = contextvars.Context()
+    context.run(_runner.set, _runner.get())
+    threading.Thread(target=context.run, args=(run,), name="raftcoord call", daemon=True).start()
+    return future
+
 
 def run_to_end(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
-    """Call ``function`` and return its result. An awaitable result is awaited in a new event loop.
+    """Call ``function`` and return its result. An awaitable result is awaited in a new event loop in this thread."""
+    return run_to_end_with(loops.run, function, *arguments, **keywords)
 
-    A CancelledError comes from the function's own tasks. It is raised as RuntimeError, so that it does not
+
+def run_to_end_with(runner: Runner, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+    """Call ``function`` and return its result. An awaitable result is awaited by ``runner``.
+
+    An asyncio.CancelledError comes from the function's own tasks. It is raised as RuntimeError, so that it does not
     end the caller.
     """
     try:
-        result = function(*arguments, **keywords)
-        if inspect.isawaitable(result):
-            return loops.run(_awaited(function, result))
+        return _finish(runner, function, function(*arguments, **keywords))
     except asyncio.CancelledError as error:
         raise RuntimeError(f"{name_of(function)} raised CancelledError") from error
-    return _refuse_generator(function, result)
 
 
 async def await_result(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
@@ -84,6 +171,17 @@ def check_signature(function: object, parameters: Sequence[str], keywords: Seque
 def name_of(function: object) -> str:
     """The name of ``function`` for a message."""
     return getattr(function, "__qualname__", None) or f"{function!r:.80}"
+
+
+def _call_for_future(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+    try:
+        return call(function, *arguments, **keywords)
+    except StopIteration as error:  # an asyncio future refuses this exception, and stays pending
+        raise RuntimeError(f"{name_of(function)} raised StopIteration") from error
+
+
+def _finish(runner: Runner, function: Callable[..., Any], result: Any) -> Any:
+    return runner(_awaited(function, result)) if inspect.isawaitable(result) else _refuse_generator(function, result)
 
 
 async def _awaited(function: Callable[..., Any], result: Awaitable[Any] | Any) -> Any:

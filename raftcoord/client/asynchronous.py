@@ -243,7 +243,7 @@ class AsyncClient(AsyncAdmin):
     def _with_home(
         self, resources: Sequence[ResourceConfig], name: str | None, worker: bool, undo_after: float, key_ttl: float
     ) -> Self:
-        from raftcoord.steps import bridge
+        from raftcoord._internal import user_code
         from raftcoord.steps.home import Home
         from raftcoord.steps.worker import StepWorker
 
@@ -252,9 +252,9 @@ class AsyncClient(AsyncAdmin):
             requests = weakref.ref(self._requests)
 
             def run(work: Coroutine[Any, Any, Any]) -> Any:
-                return bridge.run_in(getattr(requests(), "loop", None), work)
+                return user_code.run_in(getattr(requests(), "loop", None), work)
 
-            self._settings.worker = StepWorker(home, lambda: bridge.awaiting_with(run))
+            self._settings.worker = StepWorker(home, lambda: user_code.awaiting_with(run))
             self._settings.worker.start()
         return self
 

@@ -19,11 +19,10 @@ from django.urls import get_resolver
 
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
-from raftcoord._internal.user_code import await_result
+from raftcoord._internal.user_code import await_result, awaiting_with
 from raftcoord.client.synchronous import Client
 from raftcoord.django import conf
 from raftcoord.errors import ConfigError
-from raftcoord.steps import bridge
 from raftcoord.steps.worker import StepWorker
 
 _log: Final = logging.getLogger("raftcoord.django")
@@ -128,7 +127,7 @@ def import_views() -> None:
 
 def awaiting_like_django() -> AbstractContextManager[None]:
     """Inside, the asynchronous queries of a step, undo or task run in the calling thread, on its connections."""
-    return bridge.awaiting_with(_run)
+    return awaiting_with(_run)
 
 
 def _run(work: Coroutine[Any, Any, Any]) -> Any:

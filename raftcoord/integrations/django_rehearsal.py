@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, TypeVar
 from django.db import connections, transaction
 
 from raftcoord import limits
+from raftcoord._internal import user_code
 from raftcoord.client.txn.request import checked_id, fingerprint_digest, key_reused
 from raftcoord.errors import Aborted, LocalProtocolError
 from raftcoord.integrations.idempotency import KeyOptions
 from raftcoord.outbox.messages import PendingMessage
-from raftcoord.steps import bridge, values
+from raftcoord.steps import values
 from raftcoord.steps.functions import Step, Task, step_arguments, task_arguments
 from raftcoord.types import Payload, TxId, checked_branch
 
@@ -83,22 +84,22 @@ class Rehearsal:
                 f"participant {participant!r} cannot be called in a TestCase, which rolls everything back; use a "
                 f"TransactionTestCase, or replace it with raftcoord.django.testing.stub({participant!r}, function)"
             )
-        return bridge.call(STUBS[participant], payload)
+        return user_code.call(STUBS[participant], payload)
 
     def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         """See Transaction.step. A step that raises an exception is not undone here."""
         step_arguments(step, args, kwargs)
         key, undo = str(TxId.new()), step._undo
         assert undo is not None
-        result = bridge.call(step.function, key, *args, **kwargs)
-        self._add(undo=lambda: bridge.call(undo, f"{key}-undo", result))
+        result = user_code.call(step.function, key, *args, **kwargs)
+        self._add(undo=lambda: user_code.call(undo, f"{key}-undo", result))
         copy: _T = values.load(values.dump(result, f"the result of step {step.name}", limits.STEP_VALUE_BYTES_MAX))
         return copy
 
     def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
         """See Transaction.after_commit."""
         key, (stored_args, stored_kwargs) = str(TxId.new()), values.load(task_arguments(task, args, kwargs))
-        self._add(task=lambda: bridge.call(task.function, key, *stored_args, **stored_kwargs))
+        self._add(task=lambda: user_code.call(task.function, key, *stored_args, **stored_kwargs))
 
     def publish(self, topic: str, key: str, message: Payload) -> None:
         """See Transaction.publish. It only checks the message, which a TestCase would roll back."""

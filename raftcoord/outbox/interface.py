@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Sequence
 from concurrent.futures import CancelledError
 from typing import Any, Protocol
 
-from raftcoord._internal.user_code import check_signature
+from raftcoord._internal.loop_thread import LoopThread
+from raftcoord._internal.user_code import check_signature, run_to_end_with
 from raftcoord.errors import LocalProtocolError, RaftcoordError
-from raftcoord.outbox.event_loop import AdapterLoop
 from raftcoord.outbox.messages import OutboxMessage
 
 
@@ -71,7 +71,7 @@ class CheckedAdapter:
     """Calls an adapter from the relay's threads, and awaits what it returns. ``given``: see OutboxRelay."""
 
     def __init__(self, given: Any) -> None:
-        self._loop = AdapterLoop()
+        self._loop = LoopThread("raftcoord outbox")
         try:
             self._adapter = self._created(given)
             if not hasattr(self._adapter, "send"):
@@ -91,10 +91,10 @@ class CheckedAdapter:
 
     def _created(self, given: Any) -> Any:
         if inspect.isawaitable(given):  # first, because a coroutine also has the methods send and close
-            return self._loop.call(lambda: given)
+            return run_to_end_with(self._loop.run, lambda: given)
         if callable(given) and not hasattr(given, "send"):
             check_signature(given, [])
-            return self._loop.call(given)
+            return run_to_end_with(self._loop.run, given)
         return given
 
     def send_many(self, messages: Sequence[OutboxMessage]) -> Sequence[NotDelivered | None]:
@@ -103,7 +103,7 @@ class CheckedAdapter:
             return list(self._adapter.send_many(messages))
         (message,) = messages
         try:
-            self._loop.call(self._adapter.send, message)
+            run_to_end_with(self._loop.run, self._adapter.send, message)
         except CancelledError:
             raise NotDelivered("the call of the adapter was cancelled") from None
         return [None]
@@ -116,6 +116,6 @@ class CheckedAdapter:
         try:
             self._loop.cancel_calls()
             if hasattr(self._adapter, "close"):
-                self._loop.call(self._adapter.close)
+                run_to_end_with(self._loop.run, self._adapter.close)
         finally:
             self._loop.stop()

@@ -8,9 +8,10 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
+from raftcoord._internal import user_code
 from raftcoord._internal.env import wall_ms
 from raftcoord.errors import LocalProtocolError, RaftcoordError, Refused
-from raftcoord.steps import bridge, values
+from raftcoord.steps import values
 from raftcoord.steps.functions import STEPS, Step
 from raftcoord.steps.jobs import Job, error_text
 from raftcoord.steps.store import Store
@@ -108,7 +109,7 @@ class Undoer:
             result = values.load(job.result)
         if result is UNKNOWN and (result := self._find_result(job, step)) is UNKNOWN:
             return
-        bridge.call(step._undo, f"{job.id}-undo", result)
+        user_code.call(step._undo, f"{job.id}-undo", result)
         self._steps.finish([job.id], JobState.UNDONE)
 
     def _find_result(self, job: Job, step: Step[..., Any]) -> Any:
@@ -117,7 +118,7 @@ class Undoer:
         args, kwargs = values.load(job.arguments)
         if step._lookup is not None:
             is_final = wall_ms() >= job.settled_ms
-            result = bridge.call(step._lookup, job.id, *args, **kwargs)
+            result = user_code.call(step._lookup, job.id, *args, **kwargs)
             if result is None:
                 self._not_found(job, is_final=is_final)
                 return UNKNOWN
@@ -129,7 +130,7 @@ class Undoer:
             )
         else:
             try:
-                result = bridge.call(step.function, job.id, *args, **kwargs)
+                result = user_code.call(step.function, job.id, *args, **kwargs)
             except Refused as refusal:
                 self._steps.finish([job.id], JobState.REFUSED, last_error=error_text(refusal))
                 return UNKNOWN

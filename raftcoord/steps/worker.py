@@ -18,11 +18,12 @@ from queue import SimpleQueue
 from typing import Final
 
 from raftcoord import limits
+from raftcoord._internal import user_code
 from raftcoord._internal.env import monotonic, wall_ms
 from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.databases.steps import SqlError
 from raftcoord.errors import RaftcoordError, Refused
-from raftcoord.steps import bridge, values
+from raftcoord.steps import values
 from raftcoord.steps.functions import STEPS, TASKS
 from raftcoord.steps.home import Home
 from raftcoord.steps.jobs import Job, Jobs, error_text
@@ -234,7 +235,7 @@ class StepWorker:
         try:
             assert job.arguments is not None
             args, kwargs = values.load(job.arguments)
-            bridge.call(TASKS[job.name].function, job.id, *args, **kwargs)
+            user_code.call(TASKS[job.name].function, job.id, *args, **kwargs)
         except BaseException as error:
             self._tasks.pop(job.id, None)
             if isinstance(error, KeyboardInterrupt):

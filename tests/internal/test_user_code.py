@@ -3,13 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import functools
+import subprocess
+import sys
+import threading
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from typing import Any
 
 import pytest
 
-from raftcoord._internal.user_code import await_result, call_blocking, check_signature, run_to_end
+from raftcoord._internal.user_code import (
+    await_result,
+    awaiting_with,
+    call,
+    call_blocking,
+    call_from_loop,
+    check_signature,
+    run_in,
+    run_to_end,
+    start_apart,
+)
 from raftcoord.errors import LocalProtocolError
 
 
@@ -48,6 +62,8 @@ AWAITABLE = [asynchronous, without_await, Later, lambda number: asynchronous(num
 @pytest.mark.parametrize("function", [plain, *AWAITABLE])
 def test_awaitable_results_are_awaited(function: Callable[[int], Any]) -> None:
     assert run_to_end(function, 1) == 2
+    assert call(function, 1) == 2
+    assert asyncio.run(call_from_loop(function, 1)) == 2
     assert asyncio.run(await_result(function, 1)) == 2
 
 
@@ -60,14 +76,16 @@ def test_call_blocking_refuses_awaitable_results(function: Callable[[int], Any])
 
 @pytest.mark.parametrize("function", [generator, async_generator])
 def test_generator_functions_are_refused(function: Callable[[int], Any]) -> None:
-    for call in (
+    for calling in (
+        lambda: call(function, 1),
+        lambda: asyncio.run(call_from_loop(function, 1)),
         lambda: run_to_end(function, 1),
         lambda: asyncio.run(await_result(function, 1)),
         lambda: call_blocking(function, 1, advice=""),
         lambda: check_signature(function, ["number"]),
     ):
         with pytest.raises(LocalProtocolError, match="yield"):
-            call()
+            calling()
 
 
 def test_an_ordinary_function_may_return_a_generator() -> None:
@@ -81,3 +99,58 @@ def test_check_signature_names_the_expected_parameters() -> None:
         check_signature(plain, ["connection", "payload"])
     with pytest.raises(LocalProtocolError, match="not a function"):
         check_signature(None, ["message"])
+
+
+async def thread_and_loop() -> tuple[threading.Thread, asyncio.AbstractEventLoop]:
+    return threading.current_thread(), asyncio.get_running_loop()
+
+
+def test_call_reuses_one_loop() -> None:
+    assert call(thread_and_loop) == call(thread_and_loop)
+
+
+def test_run_to_end_uses_a_new_loop_in_the_calling_thread() -> None:
+    thread, loop = run_to_end(thread_and_loop)
+    assert thread is threading.current_thread()
+    assert loop.is_closed()
+
+
+@pytest.mark.parametrize("start", [call_from_loop, lambda function: asyncio.wrap_future(start_apart(function))])
+def test_stop_iteration_reaches_an_awaiting_caller(start: Callable[..., Any]) -> None:
+    async def main() -> None:
+        await asyncio.wait_for(start(lambda: next(iter(()))), 30)
+
+    with pytest.raises(RuntimeError, match="raised StopIteration"):
+        asyncio.run(main())
+
+
+def test_start_apart_inherits_only_the_runner() -> None:
+    variable = contextvars.ContextVar("variable", default="unset")
+
+    async def main() -> None:
+        variable.set("set")
+        with awaiting_with(functools.partial(run_in, asyncio.get_running_loop())):
+            assert start_apart(variable.get).result() == "unset"
+            assert start_apart(threading.current_thread).result().daemon
+            assert await asyncio.wrap_future(start_apart(thread_and_loop)) == await thread_and_loop()
+
+    asyncio.run(main())
+
+
+def test_calls_work_in_a_forked_child() -> None:
+    program = """
+import asyncio, os, signal
+from raftcoord._internal.user_code import call, call_from_loop
+
+def use():
+    signal.alarm(30)
+    assert call(asyncio.sleep, 0, 1) == asyncio.run(call_from_loop(abs, -1)) == 1
+
+use()
+if os.fork() == 0:
+    use()
+    os._exit(0)
+assert os.wait()[1] == 0
+use()
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)

@@ -9,11 +9,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from raftcoord._internal.user_code import call_from_loop
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.session import AsyncDriverSession, BaseSession, DriverSession
 from raftcoord.databases.steps import Result, Statement
 from raftcoord.databases.timeouts import shut_down
-from raftcoord.steps.bridge import call_from_loop
 
 
 def for_caller(session: DriverSession, services: ClientServices) -> BaseSession:

@@ -10,6 +10,7 @@ from time import sleep
 from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
+from raftcoord._internal import user_code
 from raftcoord._internal.env import monotonic, wall_ms
 from raftcoord._internal.sanitize import is_printable
 from raftcoord.api.object_snapshots import DoesNotFit
@@ -17,7 +18,7 @@ from raftcoord.client.txn.abort_reason import explained
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.steps import ConnectionLost, SqlError
 from raftcoord.errors import ConfigError, InDoubt, KeyReused, LocalProtocolError, RequestInProgress, Unavailable
-from raftcoord.steps import bridge, values
+from raftcoord.steps import values
 from raftcoord.steps.home import Home
 from raftcoord.steps.store import Store, StoredKey
 from raftcoord.steps.tables import RequestId
@@ -84,8 +85,8 @@ class Request:
         """Return the result of a plain or asynchronous function, without blocking the caller's event loop."""
         services = self._services
         if not services.in_loop:
-            return bridge.call(function, *args, **kwargs)
-        calling = bridge.call_from_loop(function, *args, **kwargs)
+            return user_code.call(function, *args, **kwargs)
+        calling = user_code.call_from_loop(function, *args, **kwargs)
         return await calling if services.wait is None else services.wait(calling)
 
     def begin_attempt(self, txid: TxId, timeout: float) -> None:

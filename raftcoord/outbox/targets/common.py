@@ -9,8 +9,8 @@ from concurrent.futures import CancelledError
 from contextlib import suppress
 from typing import Final
 
+from raftcoord._internal.loop_thread import LoopThread
 from raftcoord.errors import ConfigError
-from raftcoord.outbox.event_loop import AdapterLoop
 from raftcoord.outbox.interface import BatchAdapter, NotDelivered
 from raftcoord.outbox.messages import OutboxMessage
 
@@ -47,7 +47,7 @@ class AsyncAdapter(BatchAdapter):
     _broker: str
 
     def __init__(self) -> None:
-        self._loop = AdapterLoop()
+        self._loop = LoopThread("raftcoord outbox")
         self._connecting = asyncio.Lock()
         self._closing: set[asyncio.Task[None]] = set()
         self._trouble = ""

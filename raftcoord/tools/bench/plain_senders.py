@@ -12,7 +12,7 @@ from importlib import import_module
 from typing import Any, Final
 from urllib.parse import quote
 
-from raftcoord.outbox.event_loop import AdapterLoop
+from raftcoord._internal.loop_thread import LoopThread
 from raftcoord.outbox.targets.common import ANSWER_S
 from raftcoord.outbox.targets.urls import BrokerUrl
 
@@ -113,8 +113,8 @@ def _rabbitmq(url: str, topic: str) -> Iterator[Send]:
 
 
 @contextmanager
-def _event_loop() -> Iterator[AdapterLoop]:
-    loop = AdapterLoop()
+def _event_loop() -> Iterator[LoopThread]:
+    loop = LoopThread("raftcoord outbox")
     try:
         yield loop
     finally:

@@ -1,16 +1,15 @@
-"""The event loop of an adapter. It lives as long as the adapter, which can therefore keep its asynchronous clients."""
+"""An event loop that outlives the calls in it, so that they can share asynchronous clients."""
 
 from __future__ import annotations
 
 import asyncio
-import functools
-import inspect
 import threading
+import weakref
 from collections.abc import Callable, Coroutine
 from concurrent.futures import FIRST_COMPLETED, CancelledError, Future, wait
 from typing import Any, Final
 
-from raftcoord._internal.user_code import await_result, run_to_end
+from raftcoord._internal import portable
 
 CANCEL_S: Final = 1.0
 """How long cancelled tasks have to end (s).
@@ -19,26 +18,24 @@ Some clients ignore a cancellation, or wait for a server that reads nothing.
 """
 
 
-class AdapterLoop:
-    """An event loop in its own thread, which starts at the first use. Any other thread can call the methods."""
+class LoopThread:
+    """An event loop in its own thread, which starts at the first use. Any other thread can call the methods.
 
-    def __init__(self) -> None:
+    A forked child starts its own loop and thread.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._is_stopping = False
+        self._reset()
+        _instances.add(self)
+
+    def _reset(self) -> None:
         self._starting = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._calls: set[asyncio.Task[Any]] = set()
-        self._is_stopping = False
         self._ended: Future[None] = Future()
         """Done when the event loop has stopped. A call that began at that moment has no other way to end."""
-
-    def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Call ``function`` in this thread and return its result. An awaitable result is awaited in the loop."""
-
-        @functools.wraps(function)
-        def called() -> Any:
-            result = function(*arguments)
-            return self.run(await_result(lambda: result)) if inspect.isawaitable(result) else result
-
-        return run_to_end(called)
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
         """Return the result of ``work``.
@@ -52,7 +49,7 @@ class AdapterLoop:
                 raise CancelledError
             if self._loop is None:
                 self._loop = asyncio.new_event_loop()
-                threading.Thread(target=self._serve, args=(self._loop,), name="raftcoord outbox", daemon=True).start()
+                threading.Thread(target=self._serve, args=(self._loop,), name=self._name, daemon=True).start()
             self._loop.call_soon_threadsafe(self._begin, work, result)
         wait({result, self._ended}, return_when=FIRST_COMPLETED)
         if not result.done():
@@ -106,3 +103,14 @@ class AdapterLoop:
             for task in others:
                 task.cancel()
             await asyncio.wait(others, timeout=CANCEL_S)
+
+
+_instances: Final[weakref.WeakSet[LoopThread]] = weakref.WeakSet()
+
+
+def _reset_all() -> None:
+    for each in _instances:
+        each._reset()  # the inherited loop is not closed, because the parent shares its selector
+
+
+portable.at_fork(after_in_child=_reset_all)
