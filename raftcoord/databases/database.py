@@ -203,6 +203,21 @@ class StepSql(NamedTuple):
     denied: frozenset[str] = frozenset()
     """Error codes: the user lacks a right."""
     has_one_writer: bool = True
+    now_ms: str = "round((julianday('now') - 2440587.5) * 86400000)"
+    """An expression for the database's time (Unix time, whole ms)."""
+    upsert: str = ""
+    """Inserts a row or changes the existing one, if separate statements would conflict with unrelated transactions."""
+    for_update: str = ""
+    """Makes a query read the newest rows. Only necessary if UPDATE does not count the rows that it leaves unchanged."""
+
+
+class SchemaSql(NamedTuple):
+    """SQL for creating and migrating raftcoord's tables (schema.py). The defaults are those of a file."""
+
+    columns: str = "SELECT name FROM pragma_table_info({})"
+    """A query for the column names of a table, whose name is given as a text constant."""
+    text: str = "TEXT"
+    """The type of a text that may contain any character."""
 
 
 @dataclass(frozen=True)
@@ -224,6 +239,7 @@ class Statements:
     own: ParticipantSql = field(default_factory=ParticipantSql)
     outbox: OutboxSql = field(default_factory=OutboxSql)
     steps: StepSql = field(default_factory=StepSql)
+    schema: SchemaSql = field(default_factory=SchemaSql)
 
 
 class ServerNotInstalled(Exception):

@@ -61,6 +61,8 @@ class Dialect(abc.ABC):
     """The prefix, in SQL, of tables that raftcoord creates for programs: fences and the outbox."""
     tells_reads = False
     """``has_only_read`` works."""
+    has_local_settings = False
+    """A setting can last for one transaction. A rollback to a savepoint then undoes it too."""
     commits_alone = True
     """A commit by ``commit_one_phase`` survives a crash of the server.
 
@@ -84,6 +86,14 @@ class Dialect(abc.ABC):
     def with_lock_wait(self, steps: Steps[_T], wait_ms: int) -> Steps[_T]:
         """Limit the wait of ``StepSql.insert_new`` in ``steps``, on a server where the statement cannot do that."""
         return steps
+
+    def limit_idle_time(self, limit_ms: int) -> Steps[None]:
+        """Make the server end the branch's session if it is idle for so long. A shorter limit of the program stays."""
+        yield from ()
+
+    def restore_idle_time(self) -> Steps[None]:
+        """Undo ``limit_idle_time`` after the branch has ended."""
+        yield from ()
 
     def can_prepare(self) -> Steps[bool]:
         """Whether the server's settings allow prepared branches. Without them, a branch can read, or commit alone."""

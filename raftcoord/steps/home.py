@@ -96,6 +96,9 @@ class Home:
             self.open_early()
             self._has_tried = True
 
+    def upgrade(self) -> None:
+        """Try again to migrate tables of an earlier release. It is cheap to call this often."""
+
     def close(self) -> None:
         if self.opened is not None:
             self.opened.close()

@@ -15,7 +15,6 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from raftcoord import limits
 from raftcoord._internal.backoff import backoff
-from raftcoord._internal.env import wall_ms
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.databases.steps import Steps
 from raftcoord.steps.pool import SessionPool
@@ -71,10 +70,13 @@ class Jobs:
     ``kept_ms``: how long a finished row stays, for operators.
     """
 
-    def __init__(self, pool: SessionPool, table: Table, kept_ms: int, *, is_step: bool) -> None:
+    def __init__(
+        self, pool: SessionPool, table: Table, kept_ms: int, now_ms: Callable[[], int], *, is_step: bool
+    ) -> None:
         self._pool = pool
         self.table = table
         self._kept_ms = kept_ms
+        self._now_ms = now_ms
         self._is_step = is_step
         self._unfinished = table.where(state=UNFINISHED)
 
@@ -116,19 +118,19 @@ class Jobs:
         unchanged = " OR ".join(f"({where(id=job.id, owner=(job.owner, owner))})" for job in jobs)
         changes: dict[str, Value] = {"state": state} if state else {}
         self.update(
-            f"({unchanged}) AND {self._unfinished}", owner=owner, due_ms=wall_ms() + limits.JOB_LEASE_MS, **changes
+            f"({unchanged}) AND {self._unfinished}", owner=owner, due_ms=self._now_ms() + limits.JOB_LEASE_MS, **changes
         )
         return self.select(f"{where(id=[job.id for job in jobs], owner=owner)} AND {self._unfinished}")
 
     def renew(self, jobs: Collection[Job]) -> None:
         """Extend the leases."""
         leased = self.table.where(id=[job.id for job in jobs], owner=[job.owner for job in jobs])
-        self.update(f"{leased} AND {self._unfinished}", due_ms=wall_ms() + limits.JOB_LEASE_MS)
+        self.update(f"{leased} AND {self._unfinished}", due_ms=self._now_ms() + limits.JOB_LEASE_MS)
 
     def fail(self, job: Job, error: str) -> int:
         """Record a failure of a leased row, and end its lease. Returns the time of the next try."""
         pause_ms = backoff(job.failures, limits.JOB_RETRY_MS_MIN, limits.JOB_RETRY_MS_MAX)
-        due_ms = wall_ms() + round(pause_ms * random.uniform(0.5, 1.0))
+        due_ms = self._now_ms() + round(pause_ms * random.uniform(0.5, 1.0))
         leased = f"{self.table.where(id=job.id, owner=job.owner)} AND {self._unfinished}"
         self.update(
             leased,
@@ -136,7 +138,7 @@ class Jobs:
             due_ms=due_ms,
             failures=job.failures + 1,
             last_error=error_text(error),
-            changed_ms=wall_ms(),
+            changed_ms=self._now_ms(),
         )
         return due_ms
 
@@ -149,19 +151,20 @@ class Jobs:
             state=state,
             owner="",
             arguments=None,
-            due_ms=wall_ms() + self._kept_ms,
-            changed_ms=wall_ms(),
+            due_ms=self._now_ms() + self._kept_ms,
+            changed_ms=self._now_ms(),
             **columns,
         )
 
     def delete_expired(self) -> bool:
         """Delete a page of old finished rows. Returns whether there may be more."""
-        return any([delete_due(self._pool, self.table, self.table.where(state=state)) for state in FINISHED])  # noqa: C419
+        more = [delete_due(self._pool, self.table, self._now_ms(), self.table.where(state=state)) for state in FINISHED]
+        return any(more)
 
 
-def delete_due(pool: SessionPool, table: Table, condition: str = "1 = 1") -> bool:
+def delete_due(pool: SessionPool, table: Table, now_ms: int, condition: str = "1 = 1") -> bool:
     """Delete a page of the rows whose ``due_ms`` has passed. Returns whether there may be more."""
-    page = f"{condition} AND due_ms <= {wall_ms()} ORDER BY due_ms LIMIT {limits.JOB_PAGE_ROWS}"
+    page = f"{condition} AND due_ms <= {now_ms} ORDER BY due_ms LIMIT {limits.JOB_PAGE_ROWS}"
     rows = pool.run(lambda session: session.run(table.select("due_ms", page)))
     if rows:
         pool.run(lambda session: session.run(table.delete(f"{condition} AND due_ms <= {rows[-1][0]}")))

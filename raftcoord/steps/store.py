@@ -10,14 +10,14 @@ from urllib.parse import quote
 
 from raftcoord import limits
 from raftcoord._internal import permissions
-from raftcoord._internal.env import wall_ms
-from raftcoord.databases import drivers
+from raftcoord.databases import drivers, schema
 from raftcoord.databases.database import Database
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.databases.steps import ConnectionLost, LoginRefused, SqlError, Statement, Steps, text_of
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.steps import tables
+from raftcoord.steps.clock import DatabaseClock
 from raftcoord.steps.jobs import Jobs, delete_due, error_text
 from raftcoord.steps.pool import SessionPool
 from raftcoord.steps.tables import UNDO, JobState, RequestId, Table, Value, is_locked
@@ -39,6 +39,7 @@ class StoredKey(NamedTuple):
     result: str | None
     at_ms: int
     due_ms: int
+    operation: str | None = None
 
 
 class FailedAttempt(NamedTuple):
@@ -69,12 +70,25 @@ class Store:
         self._journal = SessionPool(self._connect_to_journal, is_file=True) if is_file else self._home
         self.branches = SessionPool(self._connect_for_branch, is_file=is_file)
         """Sessions to enlist if the program does not enlist the home."""
-        self._keys = Table(database, prefix + tables.KEYS)
-        self._claims = Table(database, prefix + tables.CLAIMS)
-        self._attempts = Table(database, prefix + tables.ATTEMPTS)
-        self.steps = Jobs(self._journal, Table(database, prefix + tables.STEPS), kept_ms, is_step=True)
-        self.tasks = Jobs(self._home, Table(database, prefix + tables.TASKS), kept_ms, is_step=False)
+        self._missing: dict[str, set[str]] = {each.table: set() for each in schema.MIGRATIONS}
+        self._clock = DatabaseClock()
+        self._keys = self._table(tables.KEYS)
+        self._claims = self._table(tables.CLAIMS)
+        self._attempts = self._table(tables.ATTEMPTS)
+        self.steps = Jobs(self._journal, self._table(tables.STEPS), kept_ms, self.now_ms, is_step=True)
+        self.tasks = Jobs(self._home, self._table(tables.TASKS), kept_ms, self.now_ms, is_step=False)
         self._identity = ""
+        with self.reporting():
+            self._home.run(self._clock.measure)
+            for each in (
+                *self._journal.run(lambda session: schema.missing_columns(session, prefix, [tables.STEPS])),
+                *self._home.run(lambda session: schema.missing_columns(session, prefix, [tables.TASKS, tables.KEYS])),
+            ):
+                self._missing[each.table].add(each.name)
+
+    def now_ms(self) -> int:
+        """The database's time (Unix time, ms). It does not block."""
+        return self._clock.now_ms()
 
     def close(self) -> None:
         for pool in (self._home, self._journal, self.branches):
@@ -82,7 +96,10 @@ class Store:
 
     def in_branch(self, table: str) -> Table:
         """One of the tables, for statements in a transaction's branch."""
-        return Table(self.database, self.prefix + table, in_branch=True)
+        return self._table(table, in_branch=True)
+
+    def _table(self, name: str, *, in_branch: bool = False) -> Table:
+        return Table(self.database, self.prefix + name, in_branch=in_branch, missing=self._missing.get(name, ()))
 
     @contextmanager
     def reporting(self) -> Iterator[None]:
@@ -147,7 +164,7 @@ class Store:
     def key(self, request: RequestId) -> StoredKey | None:
         """The committed row of the request, unless it has expired."""
         found = next(iter(self.keys(**request.columns())), None)
-        if found is None or found.due_ms > wall_ms():
+        if found is None or found.due_ms > self.now_ms():
             return found
         self._in_home(self._keys.delete, self._keys.where(**request.columns(), txid=found.txid))
         return None
@@ -175,7 +192,7 @@ class Store:
     def record_attempt(self, request: RequestId, txid: str, reason: str, at_ms: int) -> None:
         """Record why an attempt did not commit. The first record for ``txid`` stays."""
         row = FailedAttempt(*request, txid, error_text(reason), at_ms)._asdict()
-        self._in_journal(self._attempts.insert_new, row | {"due_ms": wall_ms() + self.kept_ms})
+        self._in_journal(self._attempts.insert_new, row | {"due_ms": self.now_ms() + self.kept_ms})
 
     def attempts(self, **columns: Value) -> list[FailedAttempt]:
         where = self._attempts.where(**columns)
@@ -204,7 +221,7 @@ class Store:
             return False
         is_open = self.steps.table.where(state=JobState.OPEN)
         if committed := [str(step_id) for step_id, owner in claims if owner != UNDO]:
-            self.steps.finish(committed, JobState.COMMITTED, is_open)
+            self.steps.finish(committed, JobState.COMMITTED, is_open, last_error=None)
         if undone := [str(step_id) for step_id, owner in claims if owner == UNDO]:
             self.steps.update(f"{self.steps.table.where(id=undone)} AND {is_open}", state=JobState.UNDOING)
         self._in_home(self._claims.delete, self._claims.where(id=[*committed, *undone]))
@@ -219,7 +236,8 @@ class Store:
 
     def delete_expired(self) -> bool:
         """Delete a page of old rows from each table. Returns whether there may be more."""
-        keys, attempts = delete_due(self._home, self._keys), delete_due(self._journal, self._attempts)
+        keys = delete_due(self._home, self._keys, self.now_ms())
+        attempts = delete_due(self._journal, self._attempts, self.now_ms())
         steps, tasks = self.steps.delete_expired(), self.tasks.delete_expired()
         return keys or attempts or steps or tasks
 

@@ -15,10 +15,12 @@ it. The names do not begin with raftcoord_, because a SQLite branch does not rec
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from raftcoord import limits
+from raftcoord.databases import schema
 from raftcoord.databases.database import Database
 from raftcoord.databases.steps import SqlError, Statement, Steps, text_of
 
@@ -32,6 +34,9 @@ UNDO: Final = "undo"
 """The owner of a claim that was committed in order to undo the step."""
 
 Value = str | int | None
+Conditions = Mapping[str, Value | Iterable[str]]
+
+_NO_CONDITIONS: Final[Conditions] = MappingProxyType({})
 
 
 class JobState(enum.StrEnum):
@@ -45,6 +50,8 @@ class JobState(enum.StrEnum):
     """The step's look-up found no call. It is repeated later, because the call may still arrive at the provider."""
     WAITING = "waiting"
     """The task must run."""
+    HELD = "held"
+    """Only an operator continues it."""
     COMMITTED = "committed"
     UNDONE = "undone"
     REFUSED = "refused"
@@ -56,7 +63,7 @@ class JobState(enum.StrEnum):
 
 
 UNFINISHED: Final = (JobState.OPEN, JobState.UNDOING, JobState.RECHECK, JobState.WAITING)
-FINISHED: Final = tuple(state for state in JobState if state not in UNFINISHED)
+FINISHED: Final = tuple(state for state in JobState if state not in (*UNFINISHED, JobState.HELD))
 
 
 class RequestId(NamedTuple):
@@ -78,11 +85,11 @@ def home_tables(database: Database, prefix: str) -> list[str]:
     return [
         *([] if database.statements.steps.has_one_writer else journal_tables(database, prefix)),
         sql.table(prefix + CLAIMS, f"id {sql.id} PRIMARY KEY, owner {sql.word}"),
-        sql.table(prefix + TASKS, f"{sql.job}, {sql.job_indexes}"),
+        sql.table(prefix + TASKS, f"{sql.job}, {sql.added(TASKS)}, {sql.job_indexes}"),
         sql.table(
             prefix + KEYS,
             f"{sql.request}, fingerprint {sql.word}, txid {sql.id}, result {sql.text}, at_ms BIGINT NOT NULL, "
-            "due_ms BIGINT NOT NULL, PRIMARY KEY (request_key, scope), UNIQUE (due_ms, txid)",
+            f"due_ms BIGINT NOT NULL, {sql.added(KEYS)}, PRIMARY KEY (request_key, scope), UNIQUE (due_ms, txid)",
         ),
     ]
 
@@ -99,7 +106,7 @@ def journal_tables(database: Database, prefix: str) -> list[str]:
         sql.table(
             prefix + STEPS,
             f"{sql.job}, number INTEGER NOT NULL, digest {sql.word}, result {sql.text}, settled_ms BIGINT NOT NULL, "
-            f"{sql.job_indexes}",
+            f"{sql.added(STEPS)}, {sql.job_indexes}",
         ),
     ]
 
@@ -108,6 +115,7 @@ class _Columns:
     """Column definitions. Indexes are written as UNIQUE constraints, whose syntax is the same in all databases."""
 
     def __init__(self, database: Database) -> None:
+        self._database = database
         self._suffix = database.statements.table
         exact = f"{database.statements.outbox.name} NOT NULL".format
         self.id, self.word, self.text = exact(32), exact(64), database.statements.own.text
@@ -122,17 +130,37 @@ class _Columns:
         )
         self.job_indexes = "UNIQUE (state, due_ms, id), UNIQUE (request_key, scope, id)"
 
+    def added(self, table: str) -> str:
+        """The columns that migrations add to an older table."""
+        return ", ".join(each.definition(self._database) for each in schema.MIGRATIONS if each.table == table)
+
     def table(self, name: str, columns: str) -> str:
         return f"CREATE TABLE IF NOT EXISTS {name} ({columns}){self._suffix}"
 
 
 class Table:
-    """Builds statements for one table. ``in_branch``: they run on a connection of the program."""
+    """Builds statements for one table. ``in_branch``: they run on a connection of the program.
 
-    def __init__(self, database: Database, name: str, *, in_branch: bool = False) -> None:
+    ``missing``: the columns that a migration has not added yet. They are not written, and are read as NULL.
+    """
+
+    def __init__(
+        self, database: Database, name: str, *, in_branch: bool = False, missing: Collection[str] = ()
+    ) -> None:
         self._database = database
         self._in_branch = in_branch
+        self._missing = missing
         self.name = name
+
+    def has(self, column: str) -> bool:
+        """False until a migration has added the column."""
+        return column not in self._missing
+
+    def _present(self, row: Mapping[str, Value]) -> Mapping[str, Value]:
+        return {name: value for name, value in row.items() if self.has(name)} if self._missing else row
+
+    def _assignments(self, changes: Mapping[str, Value]) -> list[str]:
+        return [f"{name} = {self.literal(value)}" for name, value in self._present(changes).items()]
 
     def literal(self, value: Value) -> str:
         """``value`` as SQL. It can contain any characters."""
@@ -146,7 +174,8 @@ class Table:
         """The condition that each column has its value, or one of several."""
         return " AND ".join(self._condition(name, value) for name, value in columns.items())
 
-    def _condition(self, name: str, value: Value | Iterable[str]) -> str:
+    def _condition(self, name: str, value: Value | Iterable[str], alias: str = "") -> str:
+        name = alias + name if self.has(name) else "NULL"
         if value is None:
             return f"{name} IS NULL"
         if isinstance(value, str | int):
@@ -158,6 +187,7 @@ class Table:
 
         ``wait_ms``: limits that wait, which then ends with an SqlError; None: the connection's limit applies.
         """
+        row = self._present(row)
         values = ", ".join(map(self.literal, row.values()))
         sql = self._database.statements.steps.insert_new(f"{self.name} ({', '.join(row)})", values, wait_ms)
         try:
@@ -167,7 +197,48 @@ class Table:
                 raise
             return False
 
+    def put(
+        self,
+        row: Mapping[str, Value],
+        key: tuple[str, ...],
+        changes: Mapping[str, Value],
+        *,
+        if_equal: Conditions = _NO_CONDITIONS,
+        unless_equal: Conditions = _NO_CONDITIONS,
+        is_expected: bool = False,
+    ) -> Steps[bool]:
+        """Insert ``row``, or apply ``changes`` to the row with the same ``key`` columns. Returns whether it did either.
+
+        The existing row must match all of ``if_equal`` and none of ``unless_equal``. ``is_expected``: it probably
+        exists. In PostgreSQL, this takes no predicate locks.
+        """
+        sql, row = self._database.statements.steps, self._present(row)
+        alias, same = "existing." if sql.upsert else "", {name: row[name] for name in key}
+        condition = " AND ".join(
+            [self._condition(*each, alias) for each in (*same.items(), *if_equal.items())]
+            + [f"({self._condition(*each, alias)}) IS NOT TRUE" for each in unless_equal.items()]
+        )
+        assignments = self._assignments(changes) or self._assignments(same)
+        if sql.upsert:
+            upsert = sql.upsert.format(
+                table=self.name,
+                columns=", ".join(row),
+                values=", ".join(map(self.literal, row.values())),
+                key=", ".join(key),
+                changes=", ".join(assignments),
+                condition=condition,
+            )
+            return (yield Statement(upsert, given=self._in_branch)).touched == 1
+        return bool(
+            (is_expected and (yield from self.update(condition, *assignments)))
+            or (yield from self.insert_new(row))
+            or (yield from self.update(condition, *assignments))
+            or (sql.for_update and (yield from self.select("1", condition + sql.for_update)))
+        )
+
     def select(self, columns: str, condition: str) -> Steps[list[tuple[Value, ...]]]:
+        if self._missing:
+            columns = ",".join(each if self.has(each.strip()) else "NULL" for each in columns.split(","))
         found = yield Statement(f"SELECT {columns} FROM {self.name} WHERE {condition}", reads=True)
         return [
             tuple(each if each is None or isinstance(each, int) else text_of(each) for each in row)
@@ -179,7 +250,9 @@ class Table:
 
         ``expressions``: assignments in SQL, which come first. MariaDB evaluates them from left to right.
         """
-        changes = ", ".join([*expressions, *(f"{name} = {self.literal(value)}" for name, value in columns.items())])
+        changes = ", ".join([*expressions, *self._assignments(columns)])
+        if not changes:
+            return len((yield from self.select("1", condition)))
         return (yield Statement(f"UPDATE {self.name} SET {changes} WHERE {condition}", given=self._in_branch)).touched
 
     def delete(self, condition: str) -> Steps[int]:

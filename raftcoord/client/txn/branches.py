@@ -33,6 +33,8 @@ class Enlisted:
         """It is prepared, or its connection was lost while it prepared."""
         self.started = False
         """A protocol was started on it and is not finished."""
+        self.has_idle_limit = False
+        """Its server ends it if it stays idle, and no rollback to a savepoint can undo that."""
         self.ended = False
         """Its connection is clean or closed."""
 

@@ -193,6 +193,7 @@ class ClientCoordinator:
         """The databases that this program could not commit after the decision."""
         self._savepoints: Savepoints | None = None
         self._fences: Fences | None = None
+        self._limits_idle_time = False
         self.home: HomeHooks | None = None
         """Set once the transaction has a key, a step, a task or a message."""
 
@@ -309,6 +310,8 @@ class ClientCoordinator:
         try:
             try:
                 branch = await self._enlist(session, self._cluster)
+                if self._limits_idle_time:
+                    await self._io.run(session, self._idle_limit(branch, is_new=True))
                 if (home := self.home) is None and self._savepoints is not None and self._savepoints.are_open:
                     await self._io.run(session, self.savepoints.catch_up())
                 self._branches.append(branch)
@@ -335,6 +338,18 @@ class ClientCoordinator:
             self._rollback_only.end(interrupted)
             raise
         self._rollback_only.end(interrupted)
+
+    async def limit_idle_time(self) -> None:
+        """Make the servers end the present and later branches if the program stays silent past the timeout."""
+        self._limits_idle_time = True
+        for branch in tuple(self._branches):
+            if not branch.has_idle_limit and branch.session.database.server is not None:
+                await self.run_in(branch, self._idle_limit(branch, is_new=False))
+
+    def _idle_limit(self, branch: Enlisted, *, is_new: bool) -> Steps[None]:
+        dialect = branch.session.dialect
+        yield from dialect.limit_idle_time(round(self._io.time_limit_s() * 1000))
+        branch.has_idle_limit = is_new or not dialect.has_local_settings
 
     def branch_named(self, name: str) -> Enlisted | None:
         """The branch of that resource, if it is enlisted."""
@@ -782,7 +797,13 @@ class ClientCoordinator:
             await self._clean(branch)
 
     async def _clean(self, branch: Enlisted) -> None:
-        await self._io.clean(branch.session)
+        try:
+            if branch.has_idle_limit:
+                await self._io.run(branch.session, branch.session.dialect.restore_idle_time())
+        except BRANCH_ERRORS:
+            await self._io.close(branch.session)
+        else:
+            await self._io.clean(branch.session)
         branch.ended = True
 
     async def _close(self, branch: Enlisted) -> None:
@@ -879,6 +900,8 @@ class ClientCoordinator:
                 f"branch {name!r} of {self._name()}: {error}. The other branches were rolled back; what the block "
                 "itself has committed stands"
             )
+        if isinstance(error, ConnectionLost) and self._limits_idle_time and self.left() <= 0:
+            return self.aborted(f"its timeout of {self.timeout:g} s had passed: {error}", name, AbortCause.TIMEOUT)
         if isinstance(error, ConnectionLost):
             return self.aborted(
                 f"{error}. Nothing was committed; try the transaction again", name, AbortCause.NOT_CONNECTED

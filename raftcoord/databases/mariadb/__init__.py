@@ -12,6 +12,7 @@ from raftcoord.databases.database import (
     NativeTpcSql,
     OutboxSql,
     ParticipantSql,
+    SchemaSql,
     ServerKind,
     Statements,
     StepSql,
@@ -74,6 +75,14 @@ DATABASE: Final = Database(
             taken=frozenset({"1062"}),
             denied=frozenset({"1044", "1142"}),
             has_one_writer=False,
+            # UNIX_TIMESTAMP(NOW(3)) is ambiguous in the hour in which daylight saving time ends.
+            now_ms="TIMESTAMPDIFF(MICROSECOND, '1970-01-01 00:00:00', UTC_TIMESTAMP(6)) DIV 1000",
+            for_update=" FOR UPDATE",
+        ),
+        schema=SchemaSql(
+            columns="SELECT column_name FROM information_schema.columns WHERE table_schema = DATABASE() "
+            "AND table_name = {}",
+            text="TEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
         ),
         outbox=OutboxSql(
             text=lambda text: f"CONVERT(X'{text.encode().hex()}' USING utf8mb4)",

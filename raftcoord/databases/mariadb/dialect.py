@@ -166,6 +166,13 @@ class MariaDb(Dialect):
             return False
         return bool(found.rows)
 
+    def limit_idle_time(self, limit_ms: int) -> Steps[None]:
+        shorter = f"CAST(LEAST(@@session.{{0}}, {math.ceil(limit_ms / 1000)}) AS UNSIGNED)"
+        yield _for_idle_timeouts("@raftcoord_{0} = @@session.{0}, @@session.{0} = " + shorter)
+
+    def restore_idle_time(self) -> Steps[None]:
+        yield _for_idle_timeouts("@@session.{0} = @raftcoord_{0}")
+
     def insert_after(self, first: str, into: str, values: str) -> tuple[str, ...]:
         return (f"BEGIN {_COMPOUND} {'; '.join(super().insert_after(first, into, values))}; END",)
 
@@ -332,6 +339,12 @@ class MySql(MariaDb):
             raise
         yield restore
         return result
+
+
+def _for_idle_timeouts(assignment: str) -> Statement:
+    """MariaDB has three more settings, which replace wait_timeout inside a transaction unless they are 0."""
+    others = ", ".join(assignment.format(f"idle_{kind}transaction_timeout") for kind in ("", "write_", "readonly_"))
+    return Statement(f"SET {assignment.format('wait_timeout')} /*M! , {others} */")
 
 
 def _releasing(sql: str, gid: Gid) -> str:

@@ -11,6 +11,7 @@ from raftcoord.databases.database import (
     NativeTpcSql,
     OutboxSql,
     ParticipantSql,
+    SchemaSql,
     ServerKind,
     Statements,
     StepSql,
@@ -113,6 +114,14 @@ DATABASE: Final = Database(
             insert_new=_insert_new,
             denied=frozenset({"42501"}),
             has_one_writer=False,
+            now_ms="floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint",
+            # Under SERIALIZABLE, an UPDATE would take predicate locks on whole index pages.
+            upsert="INSERT INTO {table} AS existing ({columns}) VALUES ({values}) ON CONFLICT ({key}) "
+            "DO UPDATE SET {changes} WHERE {condition}",
+        ),
+        schema=SchemaSql(
+            columns="SELECT attname::text FROM pg_attribute WHERE attrelid = to_regclass({}) AND attnum > 0 "
+            "AND NOT attisdropped",
         ),
         outbox=OutboxSql(
             text=_escaped,

@@ -150,6 +150,8 @@ _WAIT_FOR_STANDBY: Final = f"""DO $$ BEGIN IF current_setting('synchronous_stand
 _TAKE_ROLE: Final = """SELECT set_config('raftcoord.role', current_setting('role'), false),
     set_config('role', owner::text, false)
     FROM pg_prepared_xacts WHERE gid = '{}' AND owner <> current_user AND pg_has_role(session_user, owner, 'MEMBER')"""
+_IDLE_TIMEOUT: Final = "idle_in_transaction_session_timeout"
+_UNITS_MS: Final = {"": 1, "ms": 1, "s": 1000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
 _LATEST: Final = 0.8
 """The statement timeout before a COMMIT, as a part of the time for which the client waits."""
 
@@ -187,6 +189,7 @@ class PostgreSql(Dialect):
     seeing = (Statement("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY"),)
     is_replica = "pg_is_in_recovery()"
     tells_reads = True
+    has_local_settings = True
 
     def __init__(self, marker: str = _INSERT) -> None:
         self._marker = marker
@@ -237,6 +240,13 @@ class PostgreSql(Dialect):
                 "partitions. The rows read from it may be wrong: read everything again",
                 AbortCause.SERIALIZATION,
             )
+
+    def limit_idle_time(self, limit_ms: int) -> Steps[None]:
+        """SHOW and SET are not queries, so the program can still set the isolation level after them."""
+        shown = text_of((yield Statement(f"SHOW {_IDLE_TIMEOUT}", reads=True)).rows[0][0])
+        unit = shown.lstrip("0123456789")
+        if not 0 < int(shown.removesuffix(unit)) * _UNITS_MS[unit] <= limit_ms:
+            yield Statement(f"SET LOCAL {_IDLE_TIMEOUT} = {limit_ms}")
 
     def can_prepare(self) -> Steps[bool]:
         try:
