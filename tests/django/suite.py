@@ -114,6 +114,25 @@ def test_error_status_rolls_back_and_frees_the_key(either: None, provider: Provi
     assert post().status_code == 201
 
 
+def test_key_is_refused_if_any_part_of_the_request_differs(either: None, provider: Provider) -> None:
+    def send(user: int | None, method: str = "POST", url: str = "/1?tip=1", card: str = "visa", **headers: str) -> int:
+        body = json.dumps({"card": card})
+        request = RequestFactory().generic(method, url, body, "application/json", headers={KEY: "k", **headers})
+        request.user = SimpleNamespace(pk=user)
+        return plain(request).status_code
+
+    for user in (1, None):
+        assert send(user) == 201
+        assert send(user, method="PUT") == 422
+        assert send(user, url="/2?tip=1") == 422
+        assert send(user, url="/1?tip=2") == 422
+        assert send(user, card="other") == 422
+        assert send(user, Authorization="bob") == (201 if user else 422)
+        assert send(user, Cookie="sessionid=bob") == (201 if user else 422)
+        assert send(user, Cookie="theme=dark") == 201
+    assert provider.paid == [500, 500]
+
+
 def test_no_caller_gets_the_response_of_another(either: None) -> None:
     def send(user: int | None, token: str = "", file: bytes = b"a") -> Any:
         headers = {KEY: "k", "Authorization": token}

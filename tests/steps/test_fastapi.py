@@ -146,6 +146,29 @@ async def test_upload_is_compared_by_content_and_anonymous_callers_by_credential
     assert [each["name"] for each in app.openapi()["paths"]["/upload"]["post"]["parameters"]] == [KEY]
 
 
+@pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
+async def test_key_is_refused_if_any_part_of_the_request_differs(shop: Shop) -> None:
+    app, calls = FastAPI(), []
+
+    @app.api_route("/orders/{number}", methods=["POST", "PUT"])
+    @atomic(sessions_of(shop), key=KEY, scope=None)
+    def pay(session: Session, number: int) -> None:
+        calls.append(number)
+
+    async def send(method: str = "POST", url: str = "/orders/1?tip=1", body: str = "1", token: str = "alice") -> int:
+        return (await web.request(method, url, content=body, headers={KEY: "k", "Authorization": token})).status_code
+
+    async with web_client(app) as web:
+        assert await send() == 200
+        assert await send(method="PUT") == 422
+        assert await send(url="/orders/2?tip=1") == 422
+        assert await send(url="/orders/1?tip=2") == 422
+        assert await send(body="2") == 422
+        assert await send(token="bob") == 422
+        assert await send() == 200
+    assert calls == [1]
+
+
 def test_endpoint_without_a_session_or_scope_is_refused() -> None:
     def buy(form: Form) -> None: ...
 
