@@ -1,26 +1,41 @@
 """Converts the application's objects to plain values from which they can be restored with their types.
 
 A snapshot is a plain value, or a list whose first item names the type. An instance is restored from its attributes,
-without ``__init__`` or validators, which could compute other values. Only dataclasses, models, Structs, enums and named
-tuples are restored, and only from modules that are already imported: a row cannot make a program run other code.
+without ``__init__`` or validators, which could compute other values. Only dataclasses, models, Structs, enums and
+subclasses of built-in types are restored, and only from modules that are already imported: a row cannot make a program
+run other code.
+
+A new tag must have the form ``[tag, one item]``. Release 0.3.0 raises an error for that form, but returns any other
+unknown list as if it were the value.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import logging
 import sys
+from collections import defaultdict
 from collections.abc import Callable
-from datetime import date, datetime, time, timedelta
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
-from enum import Enum
-from functools import partial
+from enum import Enum, auto
+from functools import lru_cache, partial
 from typing import Any, Final, NoReturn
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+from raftcoord.api import modules, subclasses
 from raftcoord.api.plain import LEAVES, is_model, is_struct
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Payload
+
+EXACT_LEAVES: Final = frozenset(LEAVES) - {bytearray, memoryview}
+"""The types that MessagePack restores."""
+
+_REPEATED_ITEMS_MAX: Final = 1 << 22
+"""A list that contains one sublist many times needs little memory, but its snapshot contains every repetition."""
+_REUSED_ITEMS_MIN: Final = 64
 
 _COLLECTIONS: Final[dict[str, type]] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
 _AS_TEXT: Final[dict[str, tuple[type, Callable[[str], Any]]]] = {
@@ -31,7 +46,7 @@ _AS_TEXT: Final[dict[str, tuple[type, Callable[[str], Any]]]] = {
     "time": (time, time.fromisoformat),
 }
 _EXACT: Final = frozenset(
-    {*LEAVES, *_COLLECTIONS.values(), *(kind for kind, _ in _AS_TEXT.values()), dict, datetime, timedelta}
+    {*EXACT_LEAVES, *_COLLECTIONS.values(), *(kind for kind, _ in _AS_TEXT.values()), dict, datetime, timedelta}
 )
 _UNSTORED: Final = ["unstored"]
 """Stands for a value of any other type in a typed payload, such as a URL.
@@ -47,58 +62,204 @@ class DoesNotFit(Exception):
     """A stored value does not fit the classes of the running program."""
 
 
+class TooLarge(LocalProtocolError):
+    """A value exceeds the size limit."""
+
+
+@lru_cache(maxsize=1024)
+def warn_once(message: str) -> None:
+    logging.getLogger("raftcoord.values").warning("%s", message)
+
+
 # -- taking a snapshot
+
+
+class Detail(Enum):
+    """How much of a value a snapshot contains."""
+
+    RELEASE_0_3 = auto()
+    """The form that release 0.3.0 stored, for comparison with its hashes."""
+    DATA = auto()
+    """Also the data that release 0.3.0 left out, for hashes. An OrderedDict still equals a dict."""
+    TYPES = auto()
+    """Also the types that another process can restore. The loss of any other type is logged."""
+    COPY = auto()
+    """All types. The snapshot contains objects, so it cannot be packed."""
+
+
+@dataclasses.dataclass
+class _Copied:
+    value: Any
 
 
 class Snapshots:
     """``is_payload``: what cannot be stored is left out. In a result it is stored as its base type, or is an error."""
 
-    def __init__(self, *, is_payload: bool, purpose: str = " for the second phase") -> None:
+    def __init__(
+        self,
+        *,
+        is_payload: bool,
+        purpose: str = " for the second phase",
+        bytes_max: int = sys.maxsize,
+        detail: Detail = Detail.TYPES,
+    ) -> None:
         self._purpose = purpose
         self._is_payload = is_payload
+        self._bytes_max = bytes_max
+        self._detail = detail
         self._enclosing: set[int] = set()
+        self._reusable: dict[int, tuple[object, Payload, int, int]] = {}
+        self._items = self._text_bytes = self._repeated_items = 0
+        self.has_more_data = False
+        """With Detail.DATA: the snapshot differs from that of release 0.3.0."""
 
     def of(self, value: Any) -> Payload:
+        """Raises LocalProtocolError, or TooLarge as soon as the packed snapshot is certain to exceed the limit."""
         if id(value) in self._enclosing:  # such as a reference to the parent that __post_init__ has set
             return self._unstored(value)
+        if id(value) in self._reusable:
+            _, snapshot, items, text_bytes = self._reusable[id(value)]
+            self._repeated_items += items
+            self._count(items, text_bytes)
+            return snapshot
+        items, text_bytes = self._items, self._text_bytes
+        self._count(1, 0)
         self._enclosing.add(id(value))
         try:
-            return self._of_class(value) if type(value) not in _EXACT else self._of_builtin(value)
+            snapshot = self._of_class(value) if type(value) not in _EXACT else self._of_builtin(value)
         finally:
             self._enclosing.discard(id(value))
+        if self._items - items >= _REUSED_ITEMS_MIN:  # the reference to the value keeps its id in use
+            self._reusable[id(value)] = value, snapshot, self._items - items, self._text_bytes - text_bytes
+        return snapshot
+
+    def _count(self, items: int, text_bytes: int) -> None:
+        self._items += items
+        self._text_bytes += text_bytes
+        if self._items + self._text_bytes > self._bytes_max:
+            raise TooLarge(
+                f"the value is too large; at most {self._bytes_max} bytes can be stored, so use an id instead"
+            )
+        if self._repeated_items > _REPEATED_ITEMS_MAX:
+            raise TooLarge(f"the value repeats its parts to more than {_REPEATED_ITEMS_MAX} items; use an id instead")
 
     def _of_class(self, value: Any) -> Payload:
         kind = type(value)
         name = f"{kind.__module__}:{kind.__qualname__}"
-        if self._is_payload or _class_named(name) is kind:
+        if _has_fields(kind) and (self._is_payload or _class_named(name) is kind):
             if isinstance(value, Enum):
                 return ["enum", name, self.of(value.value)]
             if _is_named_tuple(kind):
-                return ["instance", name, self._of_each(value._asdict())]
+                snapshot = ["instance", name, self._of_each(value._asdict())]
+                if subclasses.attributes_of(value):
+                    return self._inexact(value, snapshot, "without its other attributes; use a dataclass")
+                return snapshot
             if is_model(kind):
                 private = self._of_each(value.__pydantic_private__ or {})
-                return ["instance", name, self._of_each(vars(value)), private, sorted(value.model_fields_set)]
-            if is_struct(kind) or dataclasses.is_dataclass(kind):
-                fields = {field: getattr(value, field) for field in _fields(kind) if hasattr(value, field)}
-                return ["instance", name, self._of_each(fields | getattr(value, "__dict__", {}))]
-        return _UNSTORED if self._is_payload else self._of_builtin(value)
+                snapshot = ["instance", name, self._of_each(vars(value)), private, sorted(value.model_fields_set)]
+                if value.__pydantic_extra__ and self._detail is not Detail.RELEASE_0_3:
+                    self.has_more_data = True
+                    snapshot.append(self._of_each(value.__pydantic_extra__))
+                return snapshot
+            fields = {field: getattr(value, field) for field in _fields(kind) if hasattr(value, field)}
+            snapshot = ["instance", name, self._of_each(fields | getattr(value, "__dict__", {}))]
+            if subclasses.base_of(kind) is None or self._detail is Detail.RELEASE_0_3:
+                return snapshot
+            self.has_more_data = True  # the dataclass is also a dict or another built-in type
+        if self._is_payload and kind not in LEAVES:
+            return _UNSTORED
+        if self._detail is Detail.RELEASE_0_3:
+            return self._of_builtin(value)
+        return self._data_of_subclass(value) if self._detail is Detail.DATA else self._of_subclass(value, name)
+
+    def _of_subclass(self, value: Any, name: str) -> Payload:
+        kind = type(value)
+        has_access = subclasses.has_attribute_access(value)
+        if subclasses.base_of(kind):
+            content, state = subclasses.content_of(value), subclasses.state_of(value)
+            if self._detail is Detail.COPY:
+                # Other attributes, such as an SDK's connection, are shared with the original.
+                state = state and {
+                    at: each.copy() if type(each) in (dict, list, set) else each for at, each in state.items()
+                }
+                return _Copied(subclasses.rebuilt(kind, Restorer().value(self._of_builtin(content), None), state))
+            if _class_named(name) is kind and _is_public(state):
+                with suppress(LocalProtocolError):  # after TooLarge, the next value raises it again
+                    attributes = state and {at: self._of_attribute(each) for at, each in state.items()}
+                    return ["subclass", [name, self._of_builtin(content), attributes, has_access]]
+        snapshot = self._of_builtin(value)
+        if has_access:
+            snapshot = ["subclass", ["", snapshot, {}, True]]
+        return self._inexact(value, snapshot, f"as its built-in type, without its methods and attributes; {_fix(kind)}")
+
+    def _of_attribute(self, value: Any) -> Payload:
+        is_factory = type(value) is type and value in subclasses.FACTORIES.values()
+        return ["factory", value.__name__] if is_factory else self.of(value)
+
+    def _data_of_subclass(self, value: Any) -> Payload:
+        snapshot = self._of_builtin(value)
+        if not subclasses.base_of(type(value)):
+            return snapshot
+        state = subclasses.state_of(value)
+        more = state if state and _is_public(state) else {}
+        if isinstance(value, defaultdict):
+            more.pop("default_factory", None)
+        if isinstance(value, dict):
+            content = subclasses.content_of(value)
+            more = {name: each for name, each in more.items() if name not in content or content[name] is not each}
+            if content != dict(value.items()):  # a form's dict shows one of several values for each key
+                more[""] = content
+        if more:
+            with suppress(LocalProtocolError):
+                snapshot = ["data", [snapshot, self._of_each(more)]]
+                self.has_more_data = True
+        return snapshot
+
+    def _inexact(self, value: object, snapshot: Payload, how: str) -> Payload:
+        """The ``snapshot`` of a value that it does not restore exactly."""
+        if self._detail is Detail.COPY and not isinstance(value, memoryview):
+            return _Copied(value)
+        if self._detail is Detail.TYPES:
+            warn_once(f"a {type(value).__module__}.{type(value).__qualname__} is stored {how}")
+        return snapshot
+
+    def _of_time(self, value: datetime | time) -> Payload:
+        zone = value.tzinfo
+        key = zone.key if isinstance(zone, ZoneInfo) else None
+        snapshot: Payload
+        if isinstance(value, datetime):
+            snapshot = ["datetime", value.isoformat(), key, value.fold]
+        elif (key or value.fold) and self._detail is not Detail.RELEASE_0_3:
+            self.has_more_data = True
+            snapshot = ["zoned_time", [value.isoformat(), key, value.fold]]
+        else:
+            snapshot = ["time", str(value)]
+        if zone is None or key or _is_only_an_offset(zone):
+            return snapshot
+        return self._inexact(
+            value, snapshot, "without the name and rules of its time zone; use zoneinfo.ZoneInfo or UTC"
+        )
 
     def _of_each(self, attributes: dict[str, Any]) -> dict[str, Payload]:
         return {name: self.of(each) for name, each in attributes.items()}
 
     def _of_builtin(self, value: Any) -> Payload:
         if isinstance(value, LEAVES) and (type(value) is not int or value.bit_length() < 64):
-            return value
+            if isinstance(value, int) and not -(1 << 63) <= value < 1 << 64:
+                return self._of_builtin(int(value))
+            if isinstance(value, str | bytes | bytearray | memoryview):
+                self._count(0, len(value))
+            return bytes(value) if isinstance(value, memoryview) else value
         if isinstance(value, dict):
             return ["dict", *([self.of(key), self.of(each)] for key, each in value.items())]
-        if isinstance(value, datetime):
-            zone = value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
-            return ["datetime", value.isoformat(), zone, value.fold]
+        if isinstance(value, datetime | time):
+            return self._of_time(value)
         if isinstance(value, timedelta):
             return ["timedelta", value.days, value.seconds, value.microseconds]
         for tag, (kind, _) in _AS_TEXT.items():
             if isinstance(value, kind):
-                return [tag, str(value)]
+                self._count(0, len(text := str(value)))
+                return [tag, text]
         for tag, kind in _COLLECTIONS.items():
             if isinstance(value, kind):
                 items = [self.of(each) for each in value]  # type: ignore[attr-defined]
@@ -110,40 +271,160 @@ class Snapshots:
         if self._is_payload:
             return _UNSTORED
         kind = type(value)
-        is_local = "<locals>" in kind.__qualname__
-        fix = "define its class at the top level of a module" if is_local else "use text, an id or a dataclass"
-        raise LocalProtocolError(f"a {kind.__name__} cannot be stored{self._purpose}; {fix}")
+        raise LocalProtocolError(f"a {kind.__name__} cannot be stored{self._purpose}; {_fix(kind)}")
+
+
+def _fix(kind: type) -> str:
+    is_local = "<locals>" in kind.__qualname__
+    return "define its class at the top level of a module" if is_local else "use text, an id or a dataclass"
+
+
+def _is_public(state: dict[str, Any] | None) -> bool:
+    """The attributes of an object with private state are not stored. In an SDK's object they include the API key."""
+    return not any(str(name).startswith("_") for name in state or ())
+
+
+def _is_only_an_offset(zone: tzinfo) -> bool:
+    try:
+        offset = zone.utcoffset(None)
+    except (AttributeError, TypeError):  # the class requires a date
+        return False
+    return offset is not None and (type(zone) is not timezone or zone.tzname(None) == timezone(offset).tzname(None))
 
 
 # -- restoring it
 
 
-def restored(snapshot: Payload, fallback: _Fallback | None) -> Any:
-    match snapshot:
-        case ["unstored"] if fallback:
-            return fallback()
-        case ["instance", name, *state]:
-            return restored_instance(_class_of(name, fallback), state, fallback)
-        case ["enum", name, value]:
-            try:
-                return _class_of(name, fallback)(restored(value, _part(fallback, getattr, "value")))
-            except (TypeError, ValueError) as error:
-                raise DoesNotFit(str(error)) from None
-        case ["dict", *pairs]:
-            keys = [restored(key, _part(fallback, _at, at)) for at, (key, _) in enumerate(pairs)]
-            return {
-                key: restored(each, _part(fallback, dict.get, key)) for key, (_, each) in zip(keys, pairs, strict=True)
+class Restorer:
+    """``near``: the module that is searched first for a class that has moved."""
+
+    def __init__(self, near: str = "") -> None:
+        self._near = near
+        self._moved: dict[str, type | None] = {}
+
+    def value(self, snapshot: Payload, fallback: _Fallback | None) -> Any:
+        match snapshot:
+            case ["unstored"] if fallback:
+                return fallback()
+            case ["instance", name, *state]:
+                return self.instance(self._class_of(name, fallback, state[0]), state, fallback)
+            case ["enum", name, value]:
+                kind = self._class_of(name, fallback, None)
+                try:
+                    return kind(self.value(value, _part(fallback, getattr, "value")))
+                except (TypeError, ValueError):
+                    raise DoesNotFit(f"the enum {kind.__name__} lacks the stored value; keep its old members") from None
+            case _Copied(value):
+                return value
+            case ["subclass", [name, content, state, has_access]]:
+                return self._subclass(name, self.value(content, None), state, has_access)
+            case ["factory", name]:
+                return subclasses.FACTORIES[name]
+            case ["zoned_time", [text, zone, fold]]:
+                clock = time.fromisoformat(text).replace(fold=fold)
+                return clock.replace(tzinfo=ZoneInfo(zone)) if zone else clock
+            case ["dict", *pairs]:
+                keys = [self.value(key, _part(fallback, _at, at)) for at, (key, _) in enumerate(pairs)]
+                return {
+                    key: self.value(each, _part(fallback, dict.get, key))
+                    for key, (_, each) in zip(keys, pairs, strict=True)
+                }
+            case ["datetime", text, zone, fold]:
+                moment = datetime.fromisoformat(text).replace(fold=fold)
+                return moment.replace(tzinfo=ZoneInfo(zone)) if zone else moment
+            case ["timedelta", *numbers]:
+                return timedelta(*numbers)
+            case [tag, *items] if tag in _COLLECTIONS:
+                return _COLLECTIONS[tag](self.value(each, _part(fallback, _at, at)) for at, each in enumerate(items))
+            case [tag, text]:
+                return _AS_TEXT[tag][1](text)
+        return snapshot
+
+    def instance(self, kind: Any, state: list[Any], fallback: _Fallback | None) -> Any:
+        def each_restored(snapshots: dict[str, Payload]) -> dict[str, Any]:
+            return {name: self.value(each, _part(fallback, getattr, name)) for name, each in snapshots.items()}
+
+        attributes = each_restored(state[0])
+        extra = each_restored(state[3]) if state[3:] else {}
+        for name, default in _fields(kind).items():
+            if name in extra:  # the class has declared it since
+                attributes.setdefault(name, extra.pop(name))
+            if name not in attributes:  # the field is new
+                attributes[name] = getattr(fallback(), name, None) if fallback else default()
+        if _is_named_tuple(kind):
+            return kind._make(attributes[name] for name in kind._fields)
+        if is_model(kind):
+            private, given = state[1:3] or ({}, attributes)
+            made = object.__new__(kind)
+            new = {name: each for name, each in kind.__private_attributes__.items() if name not in private}
+            defaults = {
+                name: each.default_factory() if each.default_factory else each.default for name, each in new.items()
             }
-        case ["datetime", text, zone, fold]:
-            moment = datetime.fromisoformat(text).replace(fold=fold)
-            return moment.replace(tzinfo=ZoneInfo(zone)) if zone else moment
-        case ["timedelta", *numbers]:
-            return timedelta(*numbers)
-        case [tag, *items] if tag in _COLLECTIONS:
-            return _COLLECTIONS[tag](restored(each, _part(fallback, _at, at)) for at, each in enumerate(items))
-        case [tag, text]:
-            return _AS_TEXT[tag][1](text)
-    return snapshot
+            made.__setstate__(
+                {
+                    "__dict__": attributes,
+                    "__pydantic_fields_set__": set(given),
+                    "__pydantic_extra__": extra if extra or kind.model_config.get("extra") == "allow" else None,
+                    "__pydantic_private__": defaults | each_restored(private) if kind.__private_attributes__ else None,
+                }
+            )
+            return made
+        if is_struct(kind):
+            import msgspec
+
+            # A Struct cannot be created without its __post_init__, which has accepted the payload as it was sent.
+            made = fallback() if fallback else kind(**{name: attributes[name] for name in kind.__struct_fields__})
+            put: Callable[[Any, str, Any], None] = msgspec.structs.force_setattr
+        else:
+            made, put = object.__new__(kind), object.__setattr__
+        for name, value in attributes.items():
+            try:
+                put(made, name, value)
+            except AttributeError:
+                raise DoesNotFit(f"{kind.__name__} has no field {name!r}; keep the old field") from None
+        return made
+
+    def _subclass(self, name: str, content: Any, state: dict[str, Payload] | None, has_access: bool) -> Any:
+        def fits(kind: type) -> bool:
+            return bool(subclasses.base_of(kind)) and issubclass(
+                kind, bytes | bytearray if type(content) is bytes else type(content)
+            )
+
+        if kind := self._find(name, fits) if name else None:
+            return subclasses.rebuilt(
+                kind, content, state and {at: self.value(each, None) for at, each in state.items()}
+            )
+        if name:  # an SDK may import its classes only when it needs them
+            warn_once(f"the class {name} was not found, so its value is restored as a built-in type; import its module")
+        return subclasses.AttributeDict(content) if has_access else content
+
+    def _class_of(self, name: str, fallback: _Fallback | None, attributes: dict[str, Payload] | None) -> Any:
+        """The class of an instance with these ``attributes``, or of an enum for None."""
+
+        def fits(kind: type) -> bool:
+            if attributes is None or issubclass(kind, Enum):
+                return attributes is None and issubclass(kind, Enum)
+            return _has_fields(kind) and (
+                attributes.keys() <= _fields(kind).keys() or _fields(kind).keys() <= attributes.keys()
+            )
+
+        if (found := _class_named(name)) and _has_fields(found):
+            return found
+        if fallback:
+            return type(fallback())
+        if found := self._find(name, fits):
+            return found
+        raise DoesNotFit(
+            f"the class {name} does not exist, or its module is not imported; import the module, and keep the old "
+            "name in it as an alias"
+        )
+
+    def _find(self, name: str, fits: Callable[[type], bool]) -> type | None:
+        if (found := _class_named(name)) and fits(found):
+            return found
+        if name not in self._moved:
+            self._moved[name] = _moved_class(name, self._near, fits)
+        return self._moved[name]
 
 
 def _part(fallback: _Fallback | None, get: Callable[[Any, Any], Any], key: Any) -> _Fallback | None:
@@ -152,47 +433,6 @@ def _part(fallback: _Fallback | None, get: Callable[[Any, Any], Any], key: Any) 
 
 def _at(collection: Any, position: int) -> Any:
     return list(collection)[position]
-
-
-def restored_instance(kind: Any, state: list[Any], fallback: _Fallback | None) -> Any:
-    def each_restored(snapshots: dict[str, Payload]) -> dict[str, Any]:
-        return {name: restored(each, _part(fallback, getattr, name)) for name, each in snapshots.items()}
-
-    attributes = each_restored(state[0])
-    for name, default in _fields(kind).items():
-        if name not in attributes:  # the field is new
-            attributes[name] = getattr(fallback(), name, None) if fallback else default()
-    if _is_named_tuple(kind):
-        return kind._make(attributes[name] for name in kind._fields)
-    if is_model(kind):
-        private, given = state[1:] or ({}, attributes)
-        made = object.__new__(kind)
-        new = {name: each for name, each in kind.__private_attributes__.items() if name not in private}
-        defaults = {
-            name: each.default_factory() if each.default_factory else each.default for name, each in new.items()
-        }
-        made.__setstate__(
-            {
-                "__dict__": attributes,
-                "__pydantic_fields_set__": set(given),
-                "__pydantic_private__": defaults | each_restored(private) if kind.__private_attributes__ else None,
-            }
-        )
-        return made
-    if is_struct(kind):
-        import msgspec
-
-        # A Struct cannot be created without its __post_init__, which has accepted the payload as it was sent.
-        made = fallback() if fallback else kind(**{name: attributes[name] for name in kind.__struct_fields__})
-        put: Callable[[Any, str, Any], None] = msgspec.structs.force_setattr
-    else:
-        made, put = object.__new__(kind), object.__setattr__
-    for name, value in attributes.items():
-        try:
-            put(made, name, value)
-        except AttributeError:
-            raise DoesNotFit(f"{kind.__name__} has no field {name!r}") from None
-    return made
 
 
 def _fields(kind: Any) -> dict[str, Callable[[], Any]]:
@@ -226,28 +466,42 @@ def _fields(kind: Any) -> dict[str, Callable[[], Any]]:
 
 
 def _missing(kind: type, name: str) -> NoReturn:
-    raise DoesNotFit(f"the field {name!r} of {kind.__name__} is missing")
+    raise DoesNotFit(f"the field {name!r} of {kind.__name__} is missing; give it a default")
 
 
 def _is_named_tuple(kind: type) -> bool:
     return issubclass(kind, tuple) and hasattr(kind, "_fields")
 
 
-def _class_of(name: str, fallback: _Fallback | None) -> Any:
-    if found := _class_named(name):
-        return found
-    if fallback is None:
-        raise DoesNotFit(f"the class {name} does not exist, or its module is not imported")
-    return type(fallback())
+def _has_fields(kind: type) -> bool:
+    """Whether ``kind`` is stored as an "instance" or an "enum"."""
+    return (
+        dataclasses.is_dataclass(kind)
+        or is_model(kind)
+        or is_struct(kind)
+        or _is_named_tuple(kind)
+        or issubclass(kind, Enum)
+    )
 
 
 def _class_named(name: str) -> type | None:
-    """The class ``module:name``, if its module is imported and its instances can be restored."""
+    """The class ``module:name``, if its module is imported."""
     module, _, path = name.partition(":")
-    found: Any = sys.modules.get(module)
+    is_script = module not in sys.modules and modules.is_loaded(module)
+    found: Any = sys.modules.get("__main__" if is_script else module)
     for part in path.split("."):
-        found = getattr(found, "__dict__", {}).get(part)
-    if not isinstance(found, type):
-        return None
-    has_fields = dataclasses.is_dataclass(found) or is_model(found) or is_struct(found) or _is_named_tuple(found)
-    return found if has_fields or issubclass(found, Enum) else None
+        found = modules.namespace(found).get(part)
+    return found if issubclass(type(found), type) else None
+
+
+def _moved_class(name: str, near: str, fits: Callable[[type], bool]) -> type | None:
+    """The class that was ``module:name``: the one with that name in ``near``, or the only one in the application."""
+    module, _, path = name.partition(":")
+    file = None if modules.is_loaded(module) else modules.path_of(module)
+    if file and modules.may_define(file, path.partition(".")[0]):
+        return None  # it has not moved, so any other class with its name is a different one
+    if (nearest := _class_named(f"{near}:{path}")) and fits(nearest):
+        return nearest
+    kinds = {kind for each in list(sys.modules) if (kind := _class_named(f"{each}:{path}"))}
+    found = [kind for kind in kinds if modules.is_of_application(kind.__module__, module, near) and fits(kind)]
+    return found[0] if len(found) == 1 else None

@@ -19,9 +19,8 @@ from typing import Any, Final, NamedTuple, Self
 
 import msgpack
 
-from raftcoord.api.object_snapshots import Snapshots, restored, restored_instance
+from raftcoord.api.object_snapshots import EXACT_LEAVES, Restorer, Snapshots
 from raftcoord.api.payloads import digest_of
-from raftcoord.api.plain import LEAVES
 from raftcoord.types import Payload
 
 _SEPARATOR: Final = ":"
@@ -78,12 +77,12 @@ class StoredBranch(NamedTuple):
             return validated()
         match _decode(self.typed_payload):
             case ["instance", _, *state]:
-                return restored_instance(kind, state, validated)
+                return Restorer().instance(kind, state, validated)
         return validated()
 
     def returned(self) -> Any:
         """A new copy of what the first phase returned. Raises DoesNotFit."""
-        return restored(_decode(self.typed_result), None) if self.typed_result else self.plain_result()
+        return Restorer().value(_decode(self.typed_result), None) if self.typed_result else self.plain_result()
 
 
 def _encode(value: Payload) -> str:
@@ -98,4 +97,4 @@ def _is_plain(value: Any) -> bool:
     """Whether MessagePack restores ``value`` with the same types."""
     if type(value) is dict:
         return all(type(key) is str and _is_plain(each) for key, each in value.items())
-    return all(map(_is_plain, value)) if type(value) is list else type(value) in LEAVES
+    return all(map(_is_plain, value)) if type(value) is list else type(value) in EXACT_LEAVES

@@ -1,56 +1,31 @@
-"""The decorators ``@step`` and ``@task``, and the registry in which a worker finds their functions by name."""
+"""The decorators ``@step`` and ``@task``, and the form in which their arguments are stored."""
 
 from __future__ import annotations
 
-import gc
 import inspect
 import math
 import re
-import sys
-import weakref
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar, overload
 
 from raftcoord import limits
-from raftcoord._internal.user_code import check_signature, name_of
+from raftcoord._internal.user_code import check_signature
 from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.errors import LocalProtocolError, Refused
 from raftcoord.steps import values
+from raftcoord.steps.identity import Source
+from raftcoord.steps.registry import Registry, check_schedulable
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
-_F = TypeVar("_F", bound="_Registered")
+
 
 _NAME: Final = re.compile(rf"[^\W\d][\w.-]{{0,{limits.FUNCTION_NAME_LENGTH_MAX - 1}}}")
+_FORMER_NAME: Final = re.compile(r"\w[\w.-]*")
 _KEY_LIFETIME_S_MAX: Final = 100 * 365 * 24 * 3600
 
 _Names = str | Iterable[str]
 _Refusals = type[Exception] | Iterable[type[Exception]]
-
-
-class Registry(dict[str, _F]):
-    """The steps or the tasks of this process, by name."""
-
-    def find(self, name: str, source: str | None) -> _F | None:
-        """The function that a job was scheduled with, if this process has it."""
-        return self.get(name) or next((each for each in list(self.values()) if name in each._former_names), None)
-
-    def stored_names(self) -> tuple[str, ...]:
-        """The names of the jobs that this process may be able to run."""
-        return tuple(name for each in list(self.values()) for name in (each.name, *each._former_names))
-
-    def why_not(self, name: str, source: str | None, arguments: str | None, result: str | None) -> str:
-        """The reason why this process cannot run a job, and the fix; "" if it can."""
-        if (function := self.find(name, source)) is None:
-            return f"this program has no function named {name}; import its module, or add former_names=[{name!r}]"
-        try:
-            if result is not None:
-                function._load_result(result)
-            elif arguments is not None:
-                function._load_arguments(arguments)
-        except DoesNotFit as error:
-            return str(error)
-        return ""
 
 
 STEPS: Final[Registry[Step[..., Any]]] = Registry()
@@ -84,11 +59,10 @@ class _Registered:
             )
         self._former_names: tuple[str, ...] = _one_or_many(former_names)
         for each in self._former_names:
-            if not isinstance(each, str) or not all(map(_NAME.fullmatch, each.rsplit(".", 1)[:1])):
+            if not isinstance(each, str) or not _FORMER_NAME.fullmatch(each):
                 raise LocalProtocolError(
                     f"former_names must contain names such as 'notify' or 'billing.notify', got {each!r:.120}"
                 )
-        self._source = "s" if is_strict else "-"
         self._signature = inspect.signature(function)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise LocalProtocolError(f"the {self._KIND} {self.name} contains `yield`; use `return`")
@@ -98,6 +72,16 @@ class _Registered:
             raise LocalProtocolError(
                 f"the {self._KIND} {self.name} needs a first parameter, in which it receives its idempotency key"
             ) from None
+        self._identity = Source.of(function, is_named=name is not None, is_strict=is_strict)
+        self._definitions: dict[tuple[str, str], Self] = {}
+
+    @property
+    def _source(self) -> str:
+        """The text that a job stores to identify this function."""
+        return self._identity.text
+
+    def _callables(self) -> tuple[object, ...]:
+        return (self.function,)
 
     def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
         """The arguments after the key, in one form for all ways to pass them. Raises LocalProtocolError."""
@@ -120,6 +104,7 @@ class _Registered:
         return args[:unnamed], named | kwargs
 
     def _dump_arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
+        check_schedulable(self)
         what = f"the arguments of {self._KIND} {self.name}"
         return values.dump(self._by_name(*self._bind(args, kwargs)), what, limits.STEP_VALUE_BYTES_MAX)
 
@@ -137,7 +122,7 @@ class _Registered:
 
     def _load_result(self, text: str) -> Any:
         """A stored value of this function. Raises DoesNotFit."""
-        return values.load(text)
+        return values.load(text, near=self._identity.module)
 
     def __repr__(self) -> str:
         return f"<{self._KIND} {self.name}>"
@@ -202,6 +187,9 @@ class Step(_Registered, Generic[_P, _R]):
         self._lookup = function
         return function
 
+    def _callables(self) -> tuple[object, ...]:
+        return self.function, self._undo, self._lookup
+
     def _digest(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
         """The hash by which release 0.3.0 recognizes this call."""
         return values.fingerprints(self._bind(args, kwargs))[-1]
@@ -240,7 +228,7 @@ def _checked_refusal(kind: object) -> type[Exception]:
 
 def is_strict(source: str | None) -> bool:
     """Whether the job with this source belongs to a step with ``strict_order``."""
-    return source == "s"
+    return source is not None and Source.parse(source).is_strict
 
 
 def step_arguments(step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
@@ -325,8 +313,7 @@ def step(
     """
 
     def register(function: Callable[..., Any]) -> Step[..., Any]:
-        return _register(
-            STEPS,
+        return STEPS.add(
             Step(function, name, key_lifetime, refused=refused, strict_order=strict_order, former_names=former_names),
         )
 
@@ -364,33 +351,6 @@ def task(
     """
 
     def register(function: Callable[..., Any]) -> Task[...]:
-        return _register(TASKS, Task(function, name, former_names))
+        return TASKS.add(Task(function, name, former_names))
 
     return register if function is None else register(function)
-
-
-def _register(registry: dict[str, _F], new: _F) -> _F:
-    """Raises LocalProtocolError if another function that is still in use has the same name."""
-    if new.name in registry and not _is_redefinition(registry[new.name].function, new.function):
-        reference = weakref.ref(registry.pop(new.name))
-        gc.collect()  # the earlier one may be a local function of a test that has ended
-        if (old := reference()) is not None:
-            registry[new.name] = old
-            raise LocalProtocolError(
-                f"two {new._KIND}s are named {new.name!r}: {_source(old.function)} and {_source(new.function)}. A "
-                f"worker finds them by name, so rename one, or write @{new._KIND}(name=...)"
-            )
-    registry[new.name] = new
-    return new
-
-
-def _is_redefinition(old: Callable[..., Any], new: Callable[..., Any]) -> bool:
-    """Whether the same definition ran again: in a module that was imported twice, or in an interactive session."""
-    module = sys.modules.get(getattr(new, "__module__", ""))
-    is_interactive = module is not None and not hasattr(module, "__file__") and hasattr(sys, "ps1")
-    return is_interactive or _source(old) == _source(new)
-
-
-def _source(function: Callable[..., Any]) -> str:
-    code = getattr(inspect.unwrap(function), "__code__", None)
-    return name_of(function) if code is None else f"{code.co_filename}:{code.co_firstlineno}"

@@ -4,54 +4,89 @@ from __future__ import annotations
 
 from functools import partial
 from hashlib import sha256
-from typing import Any
+from typing import Any, Final
 
 import msgpack
 
-from raftcoord.api.object_snapshots import Snapshots, restored
+from raftcoord.api import modules
+from raftcoord.api.object_snapshots import Detail, DoesNotFit, Restorer, Snapshots, TooLarge, warn_once
 from raftcoord.errors import LocalProtocolError
+from raftcoord.steps.identity import innermost
 from raftcoord.types import Payload
+
+_FINGERPRINT_BYTES_MAX: Final = 1 << 30
+"""A fingerprint is only hashed."""
 
 
 def dump(value: object, what: str, bytes_max: int) -> str:
     """``value`` as hex digits. Raises LocalProtocolError, which names ``what``, if it cannot be stored."""
     try:
-        packed = bytes(msgpack.packb(Snapshots(is_payload=False, purpose="").of(value)))
-    except (LocalProtocolError, RecursionError, ValueError) as error:
-        raise LocalProtocolError(f"{what}: {error}") from None
-    if len(packed) > bytes_max:
-        raise LocalProtocolError(
-            f"{what}: {len(packed)} bytes, but at most {bytes_max} can be stored; use an id instead"
-        )
+        return _packed(value, what, bytes_max, Detail.TYPES)[0].hex()
+    except TooLarge:  # it may fit without the names of its classes
+        packed, has_more_data = _packed(value, what, bytes_max, Detail.DATA)
+        if has_more_data:
+            raise
+    warn_once(f"{what}: subclasses are stored as their built-in types to fit into {bytes_max} bytes; use an id instead")
     return packed.hex()
 
 
-def load(text: str) -> Any:
-    """The value that ``dump`` stored. Raises DoesNotFit if one of its classes is missing or has changed."""
-    return restored(_unpacked(text), None)
+def load(text: str, *, near: str = "") -> Any:
+    """The value that ``dump`` stored. Raises DoesNotFit if one of its classes is missing or has changed.
+
+    ``near``: the module that is searched first for a class that has moved.
+    """
+    try:
+        return Restorer(near).value(_unpacked(text), None)
+    except DoesNotFit:
+        raise
+    except Exception as error:  # its message can contain the stored value
+        raise DoesNotFit(
+            f"restoring a stored value raised {type(error).__name__}; run the release that stored it"
+        ) from error
 
 
 def digest(text: str) -> str:
     """A hash of a stored value that does not depend on the order of dictionaries and sets."""
-    return sha256(msgpack.packb(_ordered(_unpacked(text)))).hexdigest()
+    return _digest(bytes.fromhex(text))
 
 
 def fingerprints(value: object) -> tuple[str, ...]:
     """The digest to store for ``value``, then that of release 0.3.0 if it differs. Raises LocalProtocolError."""
-    return (digest(dump(value, "the fingerprint", 1 << 30)),)
+    pack = partial(_packed, value, "the fingerprint", _FINGERPRINT_BYTES_MAX)
+    packed, has_more_data = pack(Detail.DATA)
+    return (_digest(packed), _digest(pack(Detail.RELEASE_0_3)[0])) if has_more_data else (_digest(packed),)
 
 
 def copy_of(value: object, stored: str) -> Any:
-    """A new copy of ``value``, which ``dump`` has turned into ``stored``."""
-    return load(stored)
+    """A new copy of ``value``, which ``dump`` has turned into ``stored``. It keeps the types that cannot be stored."""
+    try:
+        return Restorer().value(Snapshots(is_payload=False, detail=Detail.COPY).of(value), None)
+    except Exception:  # a subclass can hold items that it hides from ``dump``
+        return load(stored)
 
 
 def importable_name(function: object) -> str:
     """The text "module.qualname", which is the same in every process."""
-    while isinstance(function, partial):
-        function = function.func
-    named: Any = function if hasattr(function, "__qualname__") else type(function)
-    return f"{named.__module__}.{named.__qualname__}"
+    named = innermost(function)
+    return f"{modules.importable(str(getattr(named, '__module__', '')))}.{named.__qualname__}"
+
+
+def _packed(value: object, what: str, bytes_max: int, detail: Detail) -> tuple[bytes, bool]:
+    """The packed snapshot, and whether it has data that release 0.3.0 left out."""
+    snapshots = Snapshots(is_payload=False, purpose="", bytes_max=bytes_max, detail=detail)
+    try:
+        packed = bytes(msgpack.packb(snapshots.of(value)))
+    except TooLarge as error:
+        raise TooLarge(f"{what}: {error}") from None
+    except (LocalProtocolError, RecursionError, ValueError) as error:
+        raise LocalProtocolError(f"{what}: {error}") from None
+    if len(packed) > bytes_max:
+        raise TooLarge(f"{what}: {len(packed)} bytes, but at most {bytes_max} can be stored; use an id instead")
+    return packed, snapshots.has_more_data
+
+
+def _digest(packed: bytes) -> str:
+    return sha256(msgpack.packb(_ordered(msgpack.unpackb(packed)))).hexdigest()
 
 
 def _unpacked(text: str) -> Payload:

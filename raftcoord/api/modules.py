@@ -1,0 +1,72 @@
+"""Inspects the modules that stored rows name. It imports none, so that a row cannot make a program run other code."""
+
+from __future__ import annotations
+
+import re
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+MAIN: Final = ("__main__", "__mp_main__")
+"""The names of the main script, in a process and in its children from ``multiprocessing``."""
+
+
+def importable(module: str) -> str:
+    """The name under which another process imports ``module``. A main script without a file stays "__main__"."""
+    if module not in MAIN:
+        return module
+    main = sys.modules.get(module)
+    if spec := getattr(main, "__spec__", None):
+        return str(spec.name)
+    file = getattr(main, "__file__", None)
+    return Path(file).stem if file and not file.startswith("<") else "__main__"
+
+
+def is_loaded(module: str) -> bool:
+    """Whether this process has run the module with this importable name."""
+    return module not in MAIN and (module in sys.modules or module == importable("__main__"))
+
+
+def path_of(module: str) -> Path | None:
+    """The file of ``module``, or the directory of a namespace package. None if it is not found."""
+    top, *parts = module.split(".")
+    try:
+        spec = None if top in MAIN else find_spec(top)  # a name with a dot would import the parent
+        if spec is None:
+            return None
+        if not parts and spec.origin:
+            return Path(spec.origin)
+        places = [Path(root, *parts) for root in spec.submodule_search_locations or ()]
+        paths = [path for each in places for path in (each / "__init__.py", each.with_suffix(".py"), each)]
+        return next((path for path in paths if path.exists()), None)
+    except (ImportError, OSError, ValueError):
+        return None
+
+
+def may_define(path: Path, name: str) -> bool:
+    """False if the module at ``path`` has no function, class or assigned call named ``name``."""
+    if path.is_dir():
+        return False
+    pattern = rf"^[ \t]*(?:(?:async +def|def|class) +{re.escape(name)}\b|{re.escape(name)} *= *[\w.]+\()"
+    try:
+        return path.suffix != ".py" or bool(re.search(pattern, path.read_text("utf-8", "replace"), re.MULTILINE))
+    except OSError:
+        return True
+
+
+def is_of_application(module: str, *known: str) -> bool:
+    """Whether a loaded module shares its top package with one of ``known``, or is not part of an installed library."""
+    top = module.partition(".")[0]
+    if any(top == each.partition(".")[0] for each in known):
+        return True
+    file = namespace(sys.modules.get(module)).get("__file__")
+    return top not in sys.stdlib_module_names and not re.search(r"\b(site|dist)-packages\b", str(file))
+
+
+def namespace(owner: object) -> dict[str, object]:
+    """The ``__dict__`` of a module or class. Unlike ``vars``, this does not load a lazy module."""
+    try:
+        return object.__getattribute__(owner, "__dict__")  # type: ignore[no-any-return]
+    except AttributeError:
+        return {}

@@ -1,0 +1,104 @@
+"""Takes apart and rebuilds instances of subclasses of dict, list, str and other built-in types.
+
+It uses only the methods of the built-in type, because those of the subclass could compute other values.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable
+from contextlib import suppress
+from decimal import Decimal
+from enum import Enum
+from types import MemberDescriptorType
+from typing import Any, Final
+
+from raftcoord.api.modules import namespace
+
+_CONTENT: Final[dict[type, Callable[[Any], Any]]] = {
+    OrderedDict: lambda value: dict(OrderedDict.items(value)),
+    defaultdict: lambda value: dict(dict.items(value)),
+    dict: lambda value: dict(dict.items(value)),
+    list: list.copy,
+    set: lambda value: set(set.__iter__(value)),
+    frozenset: lambda value: frozenset(frozenset.__iter__(value)),
+    tuple: lambda value: tuple(tuple.__iter__(value)),
+    str: str.__str__,
+    int: int.__int__,
+    float: float.__float__,
+    bytes: bytes.__bytes__,
+    bytearray: lambda value: bytes(memoryview(value)),
+    Decimal: Decimal,
+}
+
+FACTORIES: Final[dict[str, type]] = {kind.__name__: kind for kind in _CONTENT}
+"""The factories of a defaultdict that can be stored."""
+
+
+class AttributeDict(dict[Any, Any]):
+    """Replaces a dict with attribute access, such as an SDK's response, whose class cannot be restored."""
+
+    def __getattr__(self, name: str) -> Any:
+        try:
+            return self[name]
+        except KeyError:
+            raise AttributeError(f"the stored dict has no item {name!r}") from None
+
+
+def base_of(kind: type) -> Any:
+    """The built-in type from which instances of ``kind`` can be rebuilt, or None."""
+    if issubclass(kind, Enum) or hasattr(kind, "__del__"):
+        return None
+    base: Any = next((each for each in _CONTENT if issubclass(kind, each)), None)
+    try:
+        if base:
+            base.__new__(kind)
+    except TypeError:  # the class is written in C, and has its own state
+        return None
+    return base
+
+
+def content_of(value: object) -> Any:
+    """The part of ``value`` that its built-in type holds."""
+    return _CONTENT[base_of(type(value))](value)
+
+
+def attributes_of(value: object) -> dict[str, Any]:
+    """The attributes in the ``__dict__`` and the slots of any object. It calls no method of the object."""
+    found = dict(namespace(value))
+    for kind in type(value).__mro__:
+        if "__slots__" in vars(kind):
+            for name, slot in list(vars(kind).items()):
+                if type(slot) is MemberDescriptorType:
+                    with suppress(AttributeError):  # the slot is empty
+                        found[name] = slot.__get__(value)
+    return found
+
+
+def state_of(value: object) -> dict[str, Any] | None:
+    """The attributes of ``value``, with the factory of a defaultdict. None stands for ``self.__dict__ = self``."""
+    if namespace(value) is value:
+        return None
+    factory = {"default_factory": value.default_factory} if isinstance(value, defaultdict) else {}
+    return attributes_of(value) | factory
+
+
+def has_attribute_access(value: object) -> bool:
+    """Whether ``value`` is a dict whose items can be read as attributes."""
+    return isinstance(value, dict) and (
+        hasattr(type(value), "__getattr__") or any(name in value for name in namespace(value))
+    )
+
+
+def rebuilt(kind: type, content: Any, state: dict[str, Any] | None) -> Any:
+    """An instance of ``kind`` from the results of ``content_of`` and ``state_of``."""
+    base = base_of(kind)
+    made = base.__new__(kind, content)
+    if issubclass(base, dict):
+        for key, each in content.items():
+            base.__setitem__(made, key, each)
+    elif base in (list, set, bytearray):
+        base.__init__(made, content)
+    for name, each in ({"__dict__": made} if state is None else state).items():
+        object.__setattr__(made, name, each)
+    return made

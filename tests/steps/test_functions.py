@@ -1,0 +1,279 @@
+"""A job finds the function that was scheduled and gets its arguments, or the reason is reported."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import raftcoord
+from raftcoord.errors import LocalProtocolError
+from raftcoord.steps import functions, registry, values
+from raftcoord.steps.functions import Step, Task, step_arguments, task_arguments
+
+NOTIFY = "@task\ndef notify(key, order): return 'billing'\n"
+OTHER = NOTIFY.replace("billing", "shipping")
+RECEIPT = "@dataclass\nclass Receipt: id: str\n"
+
+Deploy = Callable[..., Any]
+
+
+@pytest.fixture(autouse=True)
+def _empty_registries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(functions, "STEPS", registry.Registry())
+    monkeypatch.setattr(functions, "TASKS", registry.Registry())
+
+
+@pytest.fixture
+def deploy(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[Deploy]:
+    """Replaces the program by the given modules, and imports the first one. ``a__b`` is the module ``a.b``."""
+    names: set[str] = set()
+    path = list(sys.path)
+
+    def unload() -> None:
+        for name in names:
+            sys.modules.pop(name, None)
+
+    def deploy(**sources: str) -> Any:
+        unload()
+        functions.TASKS.clear()
+        root = tmp_path_factory.mktemp("release")
+        monkeypatch.setattr(sys, "path", [str(root), *path])
+        for name, source in sources.items():
+            file = Path(root, *name.split("__")).with_suffix(".py")
+            file.parent.mkdir(exist_ok=True)
+            file.write_text(f"from dataclasses import dataclass\nfrom raftcoord import task\n{source}")
+            names.update((name.replace("__", "."), name.split("__")[0]))
+        return importlib.import_module(next(iter(sources)).replace("__", "."))
+
+    yield deploy
+    unload()
+
+
+def found(task: Task[...]) -> Task[...] | None:
+    return functions.TASKS.find(task.name, task._source)
+
+
+def why_not(task: Task[...], arguments: str | None = None) -> str:
+    return functions.TASKS.why_not(task.name, task._source, arguments, None)
+
+
+class Gateway:
+    def __init__(self, account: object, started: int = 0) -> None:
+        self.account, self.started = account, started
+
+    def pay(self, key: str) -> object:
+        return self.account
+
+
+def by_closure(account: object, name: str | None = None) -> Task[...]:
+    def pay(key: str) -> object:
+        return account
+
+    return raftcoord.task(name=name)(pay)
+
+
+def by_default(account: object) -> Task[...]:
+    def pay(key: str, account: object = account) -> object:
+        return account
+
+    return raftcoord.task(pay)
+
+
+def by_method(account: object, started: int = 0) -> Task[...]:
+    return raftcoord.task(Gateway(account, started).pay)
+
+
+def by_client(account: object) -> Task[...]:
+    return by_closure(SimpleNamespace(options={"accounts": [account]}))
+
+
+@pytest.mark.parametrize("factory", [by_closure, by_default, by_method, by_client, partial(by_closure, name="pay")])
+def test_each_definition_of_a_factory_runs_only_its_own_jobs(factory: Callable[[str], Task[...]]) -> None:
+    europe, america = factory("europe"), factory("america")
+    assert (found(europe), found(america), functions.TASKS.find("pay", None)) == (europe, america, None)
+    functions.TASKS.clear()
+    restarted = factory("america")
+    assert (found(europe), found(america), functions.TASKS.find("pay", None)) == (None, restarted, restarted)
+    assert "had captured other values" in why_not(europe)
+    assert "europe" not in why_not(europe) + europe._source
+    assert factory("europe") is found(europe)
+
+
+def test_values_that_the_code_does_not_name_may_change() -> None:
+    before = by_method("europe", 1), by_method("america", 2)
+    functions.TASKS.clear()
+    assert [by_method("europe", 3), by_method("america", 4)] == list(map(found, before))
+
+
+@pytest.mark.parametrize("first_name", ["pay", None])
+def test_captured_values_may_change_under_an_explicit_name(first_name: str | None) -> None:
+    before = by_closure("old key", first_name)
+    functions.TASKS.clear()
+    after = by_closure("new key", "pay")
+    assert found(before) is (after if first_name else None)
+
+
+def test_replaced_definition_is_refused_unless_it_is_interchangeable() -> None:
+    for same in ("europe", object()):
+        first, _ = by_closure(same), by_closure(same)
+        task_arguments(first, (), {})
+    task_arguments(by_closure(object()), (), {})
+    with pytest.raises(LocalProtocolError, match="cannot distinguish the two"):
+        task_arguments(first, (), {})
+
+
+def test_step_that_was_replaced_with_another_undo_is_refused() -> None:
+    gateway = Gateway("")
+
+    def define(account: str) -> Step[..., Any]:
+        step = raftcoord.step(gateway.pay)
+        step.undo(lambda key, result: account)
+        return step
+
+    europe, _ = define("europe"), define("america")
+    with pytest.raises(LocalProtocolError, match="cannot distinguish the two"):
+        step_arguments(europe, (), {})
+
+
+def test_definitions_are_bounded_and_return_when_scheduled(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(registry, "DEFINITIONS_MAX", 2)
+    first, *_ = map(by_closure, range(3))
+    assert found(first) is None
+    task_arguments(first, (), {})
+    assert found(first) is first
+
+
+def test_registration_does_not_load_a_captured_proxy() -> None:
+    class Proxy:
+        def __getattribute__(self, name: str) -> Any:
+            raise RuntimeError("outside a request")
+
+    assert found(by_closure(Proxy()))
+
+
+def options(source: str, text: str) -> str:
+    return source.replace("@task", f"@task({text})")
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_found"),
+    [
+        ({"billing": NOTIFY}, {"billing": OTHER}, True),
+        ({"billing": NOTIFY}, {"shipping": NOTIFY, "billing": NOTIFY}, False),
+        ({"billing": NOTIFY}, {"shipping": OTHER}, False),
+        ({"billing": NOTIFY}, {"mails": NOTIFY}, True),
+        ({"billing": NOTIFY}, {"mails": OTHER, "billing": "raise SystemExit"}, True),
+        ({"billing": NOTIFY}, {"mails": f"import billing\n{OTHER}", "billing": "def notify(): ..."}, True),
+        ({"firm__billing": NOTIFY}, {"firm__mails": OTHER}, True),
+        ({"firm__billing": NOTIFY}, {"firm__shipping": OTHER, "firm__billing": NOTIFY}, False),
+        ({"billing": NOTIFY}, {"mails": options(OTHER, "former_names='billing.notify'")}, True),
+        ({"billing": NOTIFY}, {"mails": options(OTHER, "name='mail', former_names='billing.notify'")}, True),
+        ({"billing": NOTIFY}, {"mails": options(OTHER, "name='mail', former_names='other.notify'")}, False),
+        ({"billing": NOTIFY}, {"billing": options(OTHER, "name='mail', former_names=['notify']")}, True),
+        ({"billing": NOTIFY}, {"shipping": options(OTHER, "name='notify'")}, False),
+        ({"billing": options(NOTIFY, "name='notify'")}, {"shipping": options(OTHER, "name='notify'")}, True),
+    ],
+)
+def test_moved_function_is_found_but_not_that_of_another_program(
+    deploy: Deploy, before: dict[str, str], after: dict[str, str], is_found: bool
+) -> None:
+    old, new = deploy(**before).notify, deploy(**after).notify
+    assert found(old) is (new if is_found else None)
+    assert why_not(old) == "" if is_found else "another program's function" in why_not(old)
+    assert "notify" in functions.TASKS.stored_names()
+    assert functions.TASKS.find("notify", None) is new
+
+
+def test_renamed_function_and_damaged_source_are_reported(deploy: Deploy) -> None:
+    old = deploy(billing=NOTIFY).notify
+    assert [functions.TASKS.find("notify", each) for each in ("{", "1", '{"module":1}')] == [None] * 3
+    deploy(billing=NOTIFY.replace("notify", "mail"))
+    assert "former_names=['notify']" in why_not(old)
+
+
+@pytest.mark.parametrize(
+    ("parameters", "expected"),
+    [
+        ("cents, card", ((950, "secret"), {})),
+        ("card, language='en', cents=1", (("secret",), {"cents": 950})),
+        ("card, cents, currency", None),
+        ("card, amount=0", None),
+    ],
+)
+def test_arguments_keep_their_names(deploy: Deploy, parameters: str, expected: object) -> None:
+    old = deploy(billing=NOTIFY.replace("order", "card, cents=0")).notify
+    stored = task_arguments(old, ("secret", 950), {})
+    new = deploy(billing=NOTIFY.replace("order", parameters)).notify
+    reason = why_not(old, stored)
+    if expected:
+        assert (reason, new._load_arguments(stored)) == ("", expected)
+    else:
+        assert ("do not fit" in reason, "secret" in reason) == (True, False)
+
+
+@pytest.mark.parametrize(
+    "function",
+    [lambda key, a, b, *, c: (a, b, c), lambda key, a, /, b, **c: (a, b, c), lambda key, a, *b, c: (a, b, c)],
+)
+def test_calls_are_compatible_with_the_positional_form(function: Any) -> None:
+    step = Step[..., Any](function, "pay", 1)
+    step.undo(lambda key, result: None)
+    old, new = values.dump(([1, 2], {"c": 3}), "", 100), step_arguments(step, (1, 2), {"c": 3})
+    args, kwargs = values.load(new)
+    assert function("key", *args, **kwargs) == function("key", 1, 2, c=3)
+    assert step._digest((1, 2), {"c": 3}) == values.digest(old)
+    assert step._is_same_call(old, new)
+    assert not step._is_same_call(old, step_arguments(step, (2, 1), {"c": 3}))
+
+
+@pytest.mark.parametrize(
+    ("after", "module"),
+    [
+        ({"billing": f"import other\n{RECEIPT}{NOTIFY}", "other": RECEIPT}, "billing"),
+        ({"billing": f"import papers\n{NOTIFY}", "papers": RECEIPT}, "papers"),
+        ({"billing": f"import papers, other\n{NOTIFY}", "papers": RECEIPT, "other": RECEIPT}, None),
+        ({"billing": RECEIPT + NOTIFY, "receipts": RECEIPT}, None),
+        ({"billing": RECEIPT.replace("id: str", "total: int = 0") + NOTIFY}, None),
+    ],
+)
+def test_moved_class_is_found_unless_it_could_be_another(
+    deploy: Deploy, after: dict[str, str], module: str | None
+) -> None:
+    old = deploy(billing=f"from receipts import Receipt\n{NOTIFY}", receipts=RECEIPT)
+    stored = task_arguments(old.notify, (old.Receipt("ch_1"),), {})
+    new = deploy(**after).notify
+    if module:
+        assert new._load_arguments(stored) == ((sys.modules[module].Receipt("ch_1"),), {})
+    else:
+        assert "receipts:Receipt does not exist" in why_not(old.notify, stored)
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        *({"refused": each} for each in (Exception, (KeyError, OSError), ConnectionError, "KeyError", SystemExit)),
+        *({"former_names": each} for each in (None, [1], "a b", "")),
+        {"strict_order": "no"},
+    ],
+)
+def test_invalid_option_is_refused(given: dict[str, Any]) -> None:
+    with pytest.raises(LocalProtocolError, match=next(iter(given))):
+        raftcoord.step(**given)(Gateway("").pay)
+
+
+def test_options_of_a_step() -> None:
+    step = raftcoord.step(refused=KeyError, strict_order=True, key_lifetime=float("inf"))(Gateway("").pay)
+    assert (step._refusals, step._key_lifetime_ms) == ((raftcoord.Refused, KeyError), 3_153_600_000_000)
+    assert list(map(functions.is_strict, (step._source, by_closure("")._source, None))) == [True, False, False]
+
+
+def test_importable_name_contains_no_address() -> None:
+    assert values.importable_name(partial(Gateway("").pay, "key")) == f"{__name__}.Gateway.pay"
+    assert values.importable_name(Gateway("")) == f"{__name__}.Gateway"
