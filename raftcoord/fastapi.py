@@ -24,9 +24,10 @@ from pydantic import TypeAdapter
 from raftcoord._internal.user_code import await_result, call_blocking, name_of
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
+from raftcoord.client.txn.request import KeyOptions, id_text
 from raftcoord.errors import LocalProtocolError, Refused
 from raftcoord.integrations import idempotency, sqlalchemy
-from raftcoord.integrations.idempotency import ErrorResponse, KeyOptions, StoredResponse
+from raftcoord.integrations.idempotency import ErrorResponse, StoredResponse
 from raftcoord.integrations.sqlalchemy import Session, attach
 from raftcoord.steps.functions import step, task
 
@@ -83,7 +84,7 @@ def atomic(
                     return call.returned(session, result)
 
                 try:
-                    return call.response(session._run(work, attempts, call.options(), is_http=True))
+                    return call.response(session._run(work, attempts, call.options(), None))
                 except _FAILURES as error:
                     return call.failure(error)
 
@@ -96,7 +97,7 @@ def atomic(
                     return await session.run_sync(call.returned, await await_result(endpoint, session, **arguments))
 
                 try:
-                    return call.response(await session._run(work, attempts, call.options(), is_http=True))
+                    return call.response(await session._run(work, attempts, call.options(), None))
                 except _FAILURES as error:
                     return call.failure(error)
 
@@ -204,7 +205,7 @@ class _Call:
         """Raises InvalidKey."""
         if (sent := self._sent) is None:
             return KeyOptions()
-        scope = "" if sent.user is None else idempotency.id_text(sent.user, "scope")
+        scope = "" if sent.user is None else id_text(sent.user, "scope")
         return KeyOptions(idempotency.header_key(sent.header, sent.value), scope, sent.fingerprint)
 
     def forget_attempt(self) -> None:

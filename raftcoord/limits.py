@@ -711,6 +711,9 @@ PROVIDER_KEY_S_DEFAULT: Final = 24 * 3600.0
 CLAIM_WAIT_MS: Final = 2_000
 """How long an undo waits for a transaction that holds the step's claim, and pauses before it tries again (ms)."""
 
+UNDO_ORDER_WAIT_MS: Final = 3_000
+"""How long an undo waits for a later step whose undo has failed, or whose call is still running (ms)."""
+
 JOB_LEASE_MS: Final = 15_000
 """How long an undo or task stays with a worker that has died (ms). A running worker renews its leases."""
 

@@ -20,7 +20,8 @@ _STATES: Final = {
     "open": "called; it is undone unless its transaction or a retry commits",
     "undoing": "must be undone",
     "recheck": "not found at the provider; the look-up is repeated",
-    "not-called": "did not reach the provider",
+    "not-called": "not sent, or not found at the provider during the lifetime of its key",
+    "held": "held for an operator",
     "given-up": "given up",
 }
 _LEDGER_S: Final = 2.0
@@ -38,7 +39,7 @@ def job() -> None:
 )
 @with_cluster
 def ls(every: bool, limit: int, config: Config, output: Output) -> None:
-    """List the undos and tasks that are failing or overdue."""
+    """List the undos and tasks that are failing, waiting, held or overdue."""
     with _homes(config) as homes:
         rows = homes.unfinished(limit + 1, only_problems=not every)
     lines = [
@@ -53,14 +54,25 @@ def ls(every: bool, limit: int, config: Config, output: Output) -> None:
 
 @job.command()
 @click.argument("ids", metavar="[ID]...", nargs=-1)
-@click.option("--all", "every", is_flag=True, help="Retry all failing jobs.")
+@click.option("--all", "every", is_flag=True, help="Retry all failing jobs, except held ones.")
+@click.option("--by-name", is_flag=True, help="Let any function with the job's name run it, even from another module.")
+@with_yes
 @with_cluster
-def retry(ids: tuple[str, ...], every: bool, config: Config, output: Output) -> None:
-    """Have a worker retry failing undos or tasks now, instead of after their pause."""
+def retry(ids: tuple[str, ...], every: bool, by_name: bool, yes: bool, config: Config, output: Output) -> None:
+    """Have a worker retry failing undos or tasks now, instead of after their pause.
+
+    A held undo gets one more try. If its key has expired, the provider treats that try as a new call, so check the
+    provider's records first.
+    """
     if every == bool(ids):
         raise click.UsageError("give either ID or --all")
+    if every and by_name:
+        raise click.UsageError("--by-name needs the ID of each job")
     with _homes(config) as homes:
-        count = homes.retry(ids or None)
+        for row in map(homes.find, ids):
+            if row.state == "held":
+                confirm(f"repeat the held undo of step {safe(row.name)}, although it may take effect twice?", yes)
+        count = homes.retry(ids or None, by_name=by_name)
     text = f"{counted(count, 'job is', 'jobs are')} due now" if count else "no such job is pausing after a failure"
     output.result({"retried": count}, text)
 

@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 
 from raftcoord import limits
-from raftcoord._internal.env import wall_ms
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.steps.history import KEPT_MS, JobRow, RequestHistory, histories, row_of
 from raftcoord.steps.home import homes_among
-from raftcoord.steps.jobs import Job, Jobs, error_text
+from raftcoord.steps.jobs import BY_OPERATOR, IN_LINE, Job, Jobs, error_text
 from raftcoord.steps.store import Store
-from raftcoord.steps.tables import UNDO, UNFINISHED, JobState, RequestId, Value
+from raftcoord.steps.tables import FINISHED, UNDO, UNFINISHED, JobState, RequestId, Value
 
 
 class Homes:
@@ -28,27 +28,39 @@ class Homes:
         self.unreachable = unreachable
 
     def unfinished(self, limit: int, *, only_problems: bool) -> list[JobRow]:
-        """The oldest unfinished rows. A problem is a row that has failed, is not taken in time, or may hang."""
-        late = f"due_ms < {wall_ms() - limits.JOB_UNSERVED_MS} OR at_ms < {wall_ms() - limits.JOB_RUNNING_MS_MAX}"
-        problem = f" AND (last_error IS NOT NULL OR {late})" * only_problems
+        """The oldest unfinished rows. A problem has failed, waits for a failure, is not taken in time, or may hang."""
         found: list[JobRow] = []
         for store in self._stores:
+            now_ms = store.now_ms()
+            hangs = f"at_ms < {now_ms - limits.JOB_RUNNING_MS_MAX} AND (state <> '{JobState.RECHECK}' OR owner <> '')"
+            problem = f"last_error IS NOT NULL OR due_ms < {now_ms - limits.JOB_UNSERVED_MS} OR ({hangs})"
             with store.reporting():
                 _settle(store)
                 for jobs in (store.steps, store.tasks):
-                    rows = jobs.select(f"{jobs.table.where(state=UNFINISHED)}{problem} ORDER BY at_ms LIMIT {limit}")
+                    wanted = jobs.table.where(state=(*UNFINISHED, JobState.HELD)) + f" AND ({problem})" * only_problems
+                    rows = jobs.select(f"{wanted} ORDER BY at_ms LIMIT {limit}")
                     found += [row_of(store, jobs, job) for job in rows]
         return sorted(found, key=lambda row: row.at_ms)[:limit]
 
-    def retry(self, ids: Collection[str] | None) -> int:
-        """End the pause of these failed rows, or of all. Returns their number."""
-        chosen = None if ids is None else [self._find(each)[2].id for each in ids]
+    def retry(self, ids: Collection[str] | None, *, by_name: bool = False) -> int:
+        """End the pause of these failed rows, or of all. Returns their number.
+
+        A held row gets one try, but only if ``ids`` names it. ``by_name``: any function with the job's name may run it.
+        """
         count = 0
-        for store in self._stores:
+        for store, jobs, job in [self._find(each) for each in ids or ()]:
             with store.reporting():
-                for jobs in (store.steps, store.tasks):
-                    paused = jobs.table.where(state=UNFINISHED, owner="", **({} if chosen is None else {"id": chosen}))
-                    count += jobs.update(f"{paused} AND failures > 0", due_ms=wall_ms())
+                where, now_ms = partial(jobs.table.where, id=job.id), store.now_ms()
+                is_changed = by_name and job.source is not None and jobs.update(where(), source=None)
+                if job.state is JobState.HELD:
+                    count += jobs.update(
+                        where(state=job.state), state=JobState.UNDOING, owner=BY_OPERATOR, due_ms=now_ms
+                    )
+                else:
+                    count += jobs.update(f"{where()} AND {_paused(jobs)}", due_ms=now_ms) or is_changed
+        for store in self._stores if ids is None else ():
+            with store.reporting():
+                count += sum(jobs.update(_paused(jobs), due_ms=store.now_ms()) for jobs in (store.steps, store.tasks))
         return count
 
     def find(self, job_id: str) -> JobRow:
@@ -59,13 +71,15 @@ class Homes:
         """Finish a row without running it. Raises LocalProtocolError if its transaction can still commit."""
         store, jobs, job = self._find(job_id)
         with store.reporting():
-            if job.state is JobState.OPEN and (job.due_ms > wall_ms() or store.claim_for_undo(job.id) != UNDO):
+            has_grace = job.due_ms > store.now_ms() and job.owner != IN_LINE
+            if job.state is JobState.OPEN and (has_grace or store.claim_for_undo(job.id) != UNDO):
                 raise LocalProtocolError(
                     f"step {job.id} needs no undo yet: its transaction or a retry can still commit it. Nothing was "
                     "changed"
                 )
             note = f"given up by {who}: {why}" + (f" (last error: {job.last_error})" if job.last_error else "")
-            jobs.finish([job.id], JobState.GIVEN_UP, last_error=error_text(note))
+            pending = jobs.table.where(state=(*UNFINISHED, JobState.HELD))
+            jobs.finish([job.id], JobState.GIVEN_UP, pending, last_error=error_text(note))
             return row_of(store, jobs, jobs.get(job.id) or job)
 
     def _find(self, job_id: str) -> tuple[Store, Jobs, Job]:
@@ -75,7 +89,7 @@ class Homes:
                 for jobs in (store.steps, store.tasks):
                     if (job := jobs.get(job_id.strip().lower().removesuffix("-undo"))) is None:
                         continue
-                    if job.state not in UNFINISHED:
+                    if job.state in FINISHED:
                         raise LocalProtocolError(f"{job.name} {job.id} is finished ({job.state}). Nothing was changed")
                     return store, jobs, job
         raise LocalProtocolError(f"there is no undo or task with the id {job_id!r:.60}; `raftcoord job ls` lists them")
@@ -104,6 +118,10 @@ def homes_of(config: Config) -> Iterator[Homes]:
     with ExitStack() as stack:
         stores = [stack.enter_context(closing(Store(each, prefix, KEPT_MS))) for each, prefix in found.items()]
         yield Homes(stores, {each.name: str(error) for each, error in errors.items()})
+
+
+def _paused(jobs: Jobs) -> str:
+    return f"{jobs.table.where(state=UNFINISHED, owner='')} AND failures > 0"
 
 
 def _settle(store: Store) -> None:

@@ -17,11 +17,12 @@ _STATES: Final = {
     "committed": "is committed",
     "undone": "was undone",
     "refused": "was refused",
-    "not-called": "did not reach the provider",
+    "not-called": "was not sent, or not found at the provider during the lifetime of its key",
+    "held": "needs an operator",
     "done": "has finished",
     "given-up": "was given up",
 }
-_FAILING: Final = ("undoing", "waiting", "recheck")
+_FAILING: Final = ("undoing", "waiting", "recheck", "held")
 
 
 def with_steps(why: Why, found: HomeRows) -> Why:

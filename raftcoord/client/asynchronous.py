@@ -545,7 +545,7 @@ class AsyncClient(AsyncAdmin):
             await client.run(buy, timeout=10)
 
         It retries after an abort whose ``cause`` is retryable, after Unavailable and Overloaded, and after a deadlock,
-        serialization failure or lock timeout of a database. If the outcome is in doubt, it asks for it first. Other
+        serialization failure or lock timeout of a database. An in-doubt transaction is resolved first. Other
         errors propagate, as does the error of the last attempt.
 
         Work on enlisted connections and calls of participants are undone before the next attempt; other work is not.
@@ -555,14 +555,14 @@ class AsyncClient(AsyncAdmin):
         ``key``: an idempotency key of 1 to 255 characters. The work is committed once, and every repeat returns the
         stored result, even a concurrent one or one after InDoubt. The result must be storable, as for ``tx.step``.
         ``scope``: separates the keys of different users. ``fingerprint``: any storable value that describes the
-        request; a repeat with another one raises KeyReused.
+        request; a repeat with another one raises KeyReused. A repeat with another function logs a warning.
         """
         warn_inside(self, "run")
         self._requests.bind()
         from raftcoord.client.txn import retry
         from raftcoord.client.txn.request import Request
 
-        request = Request(self._services(), key, scope=scope, fingerprint=fingerprint)
+        request = Request(self._services(), key, scope, fingerprint, function=work)
         return await retry.run_async(self, work, attempts, timeout, wait, request)
 
     async def admit(self, txid: TxId, timeout: float) -> str:

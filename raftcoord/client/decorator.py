@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
+from uuid import UUID
 
 from raftcoord._internal.user_code import name_of
 from raftcoord.api.fields import DECIDED
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.deadlines import ATTEMPTS, TIMEOUT_S
+from raftcoord.client.txn.request import function_key
 from raftcoord.client.txn.retry import AsyncAttempt, Attempt
 from raftcoord.errors import LocalProtocolError
 
@@ -48,7 +50,7 @@ def transactional(
     attempts: int = ATTEMPTS,
     timeout: float = TIMEOUT_S,
     wait: str = DECIDED,
-    key: Callable[..., str | None] | None = None,
+    key: Callable[..., str | int | UUID | None] | None = None,
 ) -> Transactional: ...
 
 
@@ -59,7 +61,7 @@ def transactional(
     attempts: int = ATTEMPTS,
     timeout: float = TIMEOUT_S,
     wait: str = DECIDED,
-    key: Callable[..., str | None] | None = None,
+    key: Callable[..., str | int | UUID | None] | None = None,
 ) -> Any:
     """Run a function in a transaction, and again if nothing was committed and another attempt can succeed.
 
@@ -71,7 +73,8 @@ def transactional(
 
     The caller passes a Client, and the function receives the transaction in its place. A coroutine function takes an
     AsyncClient and is awaited. With options: ``@transactional(attempts=3)``; they are those of AsyncClient.run.
-    ``key``: a function that computes the key from the caller's arguments, such as ``lambda order: order.id``.
+    ``key``: a function that computes the key from the caller's arguments, such as ``lambda order: order.id``. If
+    another function has used the same key, the call raises KeyReused.
     """
     if key is not None and not callable(key):
         raise LocalProtocolError("key must be a function of the arguments, because each request needs its own key")
@@ -83,13 +86,8 @@ def transactional(
                 return work(tx, *args, **kwargs)
 
             attempt.__qualname__ = name_of(work)  # for error messages
-            return client.run(
-                attempt,
-                attempts=attempts,
-                timeout=timeout,
-                wait=wait,
-                key=None if key is None else key(*args, **kwargs),
-            )
+            options = function_key(work, None if key is None else key(*args, **kwargs))
+            return client.run(attempt, attempts=attempts, timeout=timeout, wait=wait, **options._asdict())
 
         return begin
 

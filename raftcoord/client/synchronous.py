@@ -422,7 +422,7 @@ class Client(Admin):
             client.run(buy, timeout=10)
 
         It retries after an abort whose ``cause`` is retryable, after Unavailable and Overloaded, and after a deadlock,
-        serialization failure or lock timeout of a database. If the outcome is in doubt, it asks for it first. Other
+        serialization failure or lock timeout of a database. An in-doubt transaction is resolved first. Other
         errors propagate, as does the error of the last attempt.
 
         Work on enlisted connections and calls of participants are undone before the next attempt; other work is not.
@@ -432,13 +432,13 @@ class Client(Admin):
         ``key``: an idempotency key of 1 to 255 characters. The work is committed once, and every repeat returns the
         stored result, even a concurrent one or one after InDoubt. The result must be storable, as for ``tx.step``.
         ``scope``: separates the keys of different users. ``fingerprint``: any storable value that describes the
-        request; a repeat with another one raises KeyReused.
+        request; a repeat with another one raises KeyReused. A repeat with another function logs a warning.
         """
         warn_inside(self, "run")
         from raftcoord.client.txn import retry
         from raftcoord.client.txn.request import Request
 
-        request = Request(self._services(), key, scope=scope, fingerprint=fingerprint)
+        request = Request(self._services(), key, scope, fingerprint, function=work)
         return retry.run(self, work, attempts, timeout, wait, request)
 
     def cluster_id(self, *, timeout: float = TIMEOUT_S) -> str:

@@ -26,6 +26,7 @@ class RaftcoordConfig(AppConfig):  # type: ignore[misc]
         """The names of the databases before a test run replaces them."""
         django_checks.register(checks.check_settings, "raftcoord")
         django_checks.register(checks.check_servers, django_checks.Tags.database)
+        django_checks.register(checks.check_pending_jobs, django_checks.Tags.database)
         django_checks.register(checks.check_deployment, "raftcoord", deploy=True)
         post_migrate.connect(create_tables, sender=self)
         request_started.connect(runtime.start_worker_soon)

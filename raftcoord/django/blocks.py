@@ -18,14 +18,13 @@ from django.db import DatabaseError, connections
 
 from raftcoord._internal.user_code import await_result, call_blocking, name_of
 from raftcoord.api import fields
-from raftcoord.client.txn.request import Request
+from raftcoord.client.txn.request import KeyOptions, Request, function_key
 from raftcoord.django import conf, runtime, views
-from raftcoord.django.current import CurrentTransaction, checking_awaits, tx
+from raftcoord.django.current import CurrentTransaction, tx
 from raftcoord.errors import ConfigError, LocalProtocolError, Unavailable
 from raftcoord.integrations import django as integration
 from raftcoord.integrations import django_rehearsal
 from raftcoord.integrations.common import run_in_blocks
-from raftcoord.integrations.idempotency import DUPLICATE_WAIT_S, KeyOptions, id_text
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -102,7 +101,6 @@ class atomic:
         with ExitStack() as stack:
             stack.enter_context(runtime.awaiting_like_django())
             stack.enter_context(self._block())
-            stack.enter_context(checking_awaits())
             self._entered = stack.pop_all()
         return tx
 
@@ -115,7 +113,6 @@ class atomic:
         async with AsyncExitStack() as stack:
             stack.enter_context(runtime.awaiting_like_django())
             await stack.enter_async_context(self._block())
-            stack.enter_context(checking_awaits())
             self._entered = stack.pop_all()
         return tx
 
@@ -132,18 +129,22 @@ class atomic:
         def plain(*args: Any, **kwargs: Any) -> Any:
             calling = functools.wraps(function)(lambda: function(*args, **kwargs))
             work = functools.partial(call_blocking, calling, advice="decorate the `async def` function itself")
-            return self._call(name, work, args, kwargs)
+            return self._call(function, work, args, kwargs)
 
         async def asynchronous(*args: Any, **kwargs: Any) -> Any:
-            is_left = False
+            is_left, outer = False, integration.entered.get()
 
             async def work() -> Any:
                 if is_left:  # it was cancelled while the transaction began, which does not stop the thread
                     raise asyncio.CancelledError
-                return await self._in_time(name, await_result(function, *args, **kwargs))
+                try:
+                    return await self._in_time(name, await_result(function, *args, **kwargs))
+                finally:  # now, because the thread first runs what other tasks have queued
+                    if (own := integration.entered.get()) is not None and own is not outer:
+                        own._operations.close()
 
             try:
-                return await sync_to_async(self._call)(name, lambda: async_to_sync(work)(), args, kwargs)
+                return await sync_to_async(self._call)(function, lambda: async_to_sync(work)(), args, kwargs)
             finally:
                 is_left = True
 
@@ -167,19 +168,22 @@ class atomic:
             "task from outside, that task's queries were waiting for this transaction"
         )
 
-    def _call(self, name: str, function: Callable[[], Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def _call(
+        self, function: Callable[..., Any], calling: Callable[[], Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
         attempts = itertools.count()
 
         def work() -> Any:
             if next(attempts):
                 views.rewind_uploads(views.request_among(args))
-            with checking_awaits():
-                return function()
+            return calling()
 
         with runtime.awaiting_like_django():
-            return self._run(work, KeyOptions()) if self._key is None else self._with_key(name, work, args, kwargs)
+            return self._run(work, KeyOptions()) if self._key is None else self._with_key(function, work, args, kwargs)
 
-    def _with_key(self, name: str, work: Callable[[], Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def _with_key(
+        self, function: Callable[..., Any], work: Callable[[], Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
         assert self._key is not None
         key = self._key if isinstance(self._key, str) else functools.partial(self._key, *args, **kwargs)
         scope = self._scope and functools.partial(self._scope, *args, **kwargs)
@@ -187,13 +191,10 @@ class atomic:
             return views.respond(request, work, key, scope, functools.partial(self._run, is_http=True))
         if isinstance(key, str):
             raise LocalProtocolError(
-                f"key={key!r} names a header, but {name} is not a view; pass a function, such as key=lambda order: "
-                "order.id"
+                f"key={key!r} names a header, but {name_of(function)} is not a view; pass a function, such as "
+                "key=lambda order: order.id"
             )
-        if (value := key()) is None:
-            return self._run(work, KeyOptions())
-        # With the name as the fingerprint, cancel(order) cannot return the stored result of pay(order).
-        return self._run(work, KeyOptions(id_text(value, "key"), id_text(scope(), "scope") if scope else "", name))
+        return self._run(work, function_key(function, key(), scope))
 
     def _run(self, work: Callable[[], Any], options: KeyOptions, *, is_http: bool = False) -> Any:
         is_nested, branches = self._check_nesting(), conf.load().branches(self._aliases)
@@ -208,6 +209,6 @@ class atomic:
             with self._block():
                 return work()
         services = runtime.client()._services()
-        request = Request(services, **options._asdict(), wait_s=DUPLICATE_WAIT_S if is_http else None)
+        request = Request(services, *options, is_http=is_http)
         block: Callable[[], Any] = functools.partial(self._block, request)
-        return run_in_blocks(request, block, work, self._attempts, DatabaseError, caller_retries=is_http)
+        return run_in_blocks(request, block, work, self._attempts, DatabaseError)

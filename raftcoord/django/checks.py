@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from typing import Any
 
 from django.core import checks
@@ -14,7 +15,9 @@ from raftcoord.databases.postgresql.dialect import MAX_PREPARED
 from raftcoord.django import blocks, conf, runtime
 from raftcoord.errors import RaftcoordError, Unavailable
 from raftcoord.steps.functions import STEPS
-from raftcoord.steps.home import Home
+from raftcoord.steps.home import Home, homes_among
+from raftcoord.steps.pending import unrunnable
+from raftcoord.steps.store import Store
 
 
 def check_settings(**_: Any) -> list[Any]:
@@ -78,6 +81,22 @@ def check_servers(databases: Sequence[str] | None = None, **_: Any) -> list[Any]
         for alias in databases or ()
         if alias in aliases and len(aliases) > 1 and _cannot_prepare(connections[alias])
     ]
+
+
+def check_pending_jobs(databases: Sequence[str] | None = None, **_: Any) -> list[Any]:
+    """The pending undos and tasks that this version of the project cannot run."""
+    try:
+        options = conf.load()
+        if options.home not in (databases or ()) or conf.is_in_memory(options.home):
+            return []
+        runtime.import_views()
+        for resource, prefix in homes_among([options.resource(options.home)])[0].items():
+            with closing(Store(resource, prefix, 0)) as store, store.reporting():
+                hint = "Ignore this if another program runs the job."
+                return [checks.Warning(text, hint=hint, id="raftcoord.W003") for text in unrunnable(store)]
+    except RaftcoordError:  # check_settings or Django reports it
+        pass
+    return []
 
 
 def _cannot_prepare(wrapper: Any) -> bool:

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
 
+from raftcoord.client.txn.operations import ENDED, Operations, Turn, current_task, tracked
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.django.runtime import awaiting_like_django
 from raftcoord.errors import LocalProtocolError
-from raftcoord.integrations.common import check_awaited, must_await
-from raftcoord.integrations.django import in_thread, open_transactions
+from raftcoord.integrations.django import entered, in_thread, open_transactions
 from raftcoord.integrations.django_rehearsal import Rehearsal
 from raftcoord.steps.functions import Step, Task
 from raftcoord.types import Payload
@@ -23,11 +21,14 @@ if TYPE_CHECKING:
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
-_unawaited: Final[ContextVar[list[str] | None]] = ContextVar("raftcoord_unawaited", default=None)
-
 
 class CurrentTransaction:
-    """The class of ``tx``. Its methods are those of Transaction. Asynchronous code awaits those that begin with "a"."""
+    """The class of ``tx``. Transaction describes these methods. Asynchronous code awaits those that begin with "a"."""
+
+    @property
+    def _operations(self) -> Operations:
+        found = entered.get()
+        return Operations(Turn(False, None)) if found is None else found._operations
 
     def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         """Call a step, which is undone if the transaction does not commit. Returns its result."""
@@ -50,22 +51,33 @@ class CurrentTransaction:
         """Refuse the transaction if a later holder of ``lock`` has written to the resource ``branch``."""
         _current("fence").fence(branch, lock)
 
-    def astep(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> Awaitable[_T]:
-        """The awaitable form of ``step``, for asynchronous code."""
-        return _required("astep", lambda: self.step(step, *args, **kwargs))
+    @tracked("tx")
+    async def astep(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        """The awaitable form of ``step``. Like Django's queries, the steps of one request run one at a time."""
+        return await _unless_cancelled(lambda: self.step(step, *args, **kwargs))
 
-    def aafter_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> Awaitable[None]:
+    @tracked("tx")
+    async def aafter_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
         """The awaitable form of ``after_commit``, for asynchronous code."""
-        return _required("aafter_commit", lambda: self.after_commit(task, *args, **kwargs))
+        await _unless_cancelled(lambda: self.after_commit(task, *args, **kwargs))
 
-    def apublish(self, topic: str, key: str, message: Payload) -> Awaitable[None]:
+    @tracked("tx")
+    async def apublish(self, topic: str, key: str, message: Payload) -> None:
         """The awaitable form of ``publish``, for asynchronous code."""
-        return _required("apublish", lambda: self.publish(topic, key, message))
+        await _unless_cancelled(lambda: self.publish(topic, key, message))
 
+    @tracked("tx")
     async def acall(self, participant: str, payload: Payload, timeout: float | None = None) -> Payload:
         """The awaitable form of ``call``, for asynchronous code."""
-        return await in_thread(self.call, participant, payload, timeout)
+        try:
+            return await in_thread(self.call, participant, payload, timeout)
+        except asyncio.CancelledError:
+            if isinstance(found := entered.get(), Transaction):
+                reason = "its call was cancelled, and it may have prepared"
+                found._coordinator.set_rollback_only(found.aborted(reason, participant))
+            raise
 
+    @tracked("tx")
     async def afence(self, branch: str, lock: Lock) -> None:
         """The awaitable form of ``fence``, for asynchronous code."""
         await in_thread(self.fence, branch, lock)
@@ -84,21 +96,20 @@ def _current(method: str) -> Transaction | Rehearsal:
             f"tx.{method} works only inside one transaction of raftcoord.django.atomic, in its thread; Django's own "
             "transaction.atomic is not enough. Nothing was called"
         )
+    if (own := entered.get()) is not None and own._operations.is_closed:  # a task of an earlier block
+        raise LocalProtocolError(ENDED)
     return found[0]
 
 
-def _required(method: str, work: Callable[[], _T]) -> Awaitable[_T]:
-    unawaited = _unawaited.get()
-    return must_await([] if unawaited is None else unawaited, f"tx.{method}", lambda: in_thread(work))
+async def _unless_cancelled(work: Callable[[], _T]) -> _T:
+    """Run ``work`` in the request's thread, unless the caller is cancelled while it waits for that thread."""
+    task = current_task()
+    assert task is not None
+    before = task.cancelling()
 
+    def run() -> _T:
+        if task.cancelling() > before:
+            raise LocalProtocolError("this operation was cancelled. Nothing was called")
+        return work()
 
-@contextmanager
-def checking_awaits() -> Iterator[None]:
-    """Raise LocalProtocolError at the end if a method of ``tx`` was not awaited."""
-    unawaited: list[str] = []
-    token = _unawaited.set(unawaited)
-    try:
-        yield
-    finally:
-        _unawaited.reset(token)
-    check_awaited(unawaited)
+    return await in_thread(run)

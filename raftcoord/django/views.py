@@ -10,9 +10,10 @@ from django.conf import settings
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.http.response import HttpResponseBase
 
+from raftcoord.client.txn.request import KeyOptions, id_text
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations import idempotency
-from raftcoord.integrations.idempotency import ErrorResponse, KeyOptions, StoredResponse
+from raftcoord.integrations.idempotency import ErrorResponse, StoredResponse
 
 _FORMS: Final = ("multipart/form-data", "application/x-www-form-urlencoded")
 _COOKIE: Final = "Set-Cookie"
@@ -64,11 +65,11 @@ def _options(request: Any, key: str | Callable[[], object], scope: Callable[[], 
     elif (value := key()) is None:
         return KeyOptions()
     else:
-        text = idempotency.checked_key(idempotency.id_text(value, "key"))
+        text = idempotency.checked_key(id_text(value, "key"))
     user = scope() if scope else getattr(getattr(request, "user", None), "pk", None)
     fingerprint = [request.method, request.get_full_path(), _content(request)]
     if user is not None:
-        return KeyOptions(text, idempotency.id_text(user, "scope"), fingerprint)
+        return KeyOptions(text, id_text(user, "scope"), fingerprint)
     # Anonymous callers share a scope, and the view may authenticate them itself.
     credentials = [request.headers.get("Authorization"), request.COOKIES.get(settings.SESSION_COOKIE_NAME)]
     return KeyOptions(text, "", fingerprint + credentials)

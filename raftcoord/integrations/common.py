@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final, TypeVar
 
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
-from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.request import Request
-from raftcoord.client.txn.retry import RetryPolicy, resolve_doubt, run_request, work_done
+from raftcoord.client.txn.retry import RetryPolicy, run_request, work_done
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.failures import transient_cause, unavailable
-from raftcoord.errors import InDoubt, LocalProtocolError
+from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.http import after_commit
 
 _T = TypeVar("_T")
@@ -70,26 +69,19 @@ def run_in_blocks(
     work: Callable[[], _T],
     attempts: int,
     wrapped: type[Exception],
-    *,
-    caller_retries: bool = False,
 ) -> _T:
     """``Client.run`` for a framework, whose ``block`` begins a transaction for ``request`` and ends it.
 
-    ``wrapped``: the framework's class for errors of drivers. ``caller_retries``: see ``run_request``.
+    ``wrapped``: the framework's class for errors of drivers.
     """
     last: Transaction | None = None
 
     def once() -> _T:
         nonlocal last
-        has_returned = False
+        last = None
         try:
             with block() as last:
                 result = work_done(last, work())
-                has_returned = True
-        except InDoubt as doubt:
-            if not has_returned or last is None:
-                raise
-            run_now(resolve_doubt(last, doubt))
         except Exception as error:
             if last is not None and last._coordinator.has_committed:  # it must not be retried or answered as a refusal
                 raise after_commit(error) from error
@@ -98,21 +90,4 @@ def run_in_blocks(
             raise unavailable(error) from error
         return result
 
-    return run_request(request, once, RetryPolicy(attempts, _JITTER), lambda: last, caller_retries=caller_retries)
-
-
-def must_await(unawaited: list[str], name: str, work: Callable[[], Awaitable[_T]]) -> Awaitable[_T]:
-    """``work``, whose ``name`` is in ``unawaited`` until it starts. This detects a forgotten ``await``."""
-    unawaited.append(name)
-
-    async def awaiting() -> _T:
-        unawaited.remove(name)
-        return await work()
-
-    return awaiting()
-
-
-def check_awaited(unawaited: list[str]) -> None:
-    """Raise LocalProtocolError if a result of ``must_await`` was not awaited."""
-    if unawaited:
-        raise LocalProtocolError(f"`await` is missing before {unawaited[0]}(...). Nothing was committed")
+    return run_request(request, once, RetryPolicy(attempts, _JITTER), lambda: last)

@@ -36,12 +36,14 @@ from django.db import DatabaseError, InterfaceError, connections, transaction
 from raftcoord._internal.user_code import await_result, call_blocking
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
+from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.operations import Scope
 from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.failures import unavailable
 from raftcoord.errors import Aborted, LocalProtocolError
 from raftcoord.integrations.common import CallLog, roll_back, synchronous_client
-from raftcoord.integrations.django_connections import BlockConnection
+from raftcoord.integrations.django_connections import NEEDS_ROLLBACK, BlockConnection
 from raftcoord.integrations.django_rehearsal import Rehearsal, RolledBackError
 from raftcoord.integrations.http import NOT_COMMITTED, after_commit
 from raftcoord.types import Payload
@@ -53,6 +55,9 @@ _T = TypeVar("_T")
 
 _of_task: Final[ContextVar[tuple[atomic, ...]]] = ContextVar("raftcoord_django_blocks", default=())
 """The asynchronous blocks in which the current task is, or was started."""
+
+entered: Final[ContextVar[Transaction | Rehearsal | None]] = ContextVar("raftcoord_django_transaction", default=None)
+"""The transaction in which the current code runs, or in which its task was started."""
 
 _OUTERMOST: Final = "_raftcoord_block"
 """The attribute of Django's connection that holds the outermost block while it is open."""
@@ -105,6 +110,9 @@ class atomic:
         """The open blocks of the transaction, outermost first. They share this list."""
         self._savepoint: AbstractContextManager[None] | None = None
         """The savepoint of an inner block."""
+        self._scope: Scope | None = None
+        """That of an inner asynchronous block."""
+        self._entered_before: Transaction | Rehearsal | None = None
         self._is_cut_off = False
         """An inner block of another task that was rolled back because the block around it ended."""
 
@@ -145,12 +153,21 @@ class atomic:
                 await in_thread(self.__exit__, type(error), error)
             raise
         _of_task.set((*_of_task.get(), self))
+        entered.set(tx)
+        if self._scope is not None:
+            self._scope.enter()
         for held in self._held:
             held.wrapper.execute_wrappers.append(self._execute)
         return tx
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None = None, *_: object) -> None:
         _of_task.set(tuple(block for block in _of_task.get() if block is not self))
+        entered.set(self._entered_before)
+        if self._scope is not None:
+            self._scope.leave()
+            self._scope.is_rolled_back |= kind is not None
+        elif self._transaction is not None:  # now, because the thread first runs what other tasks have queued
+            self._transaction._operations.close()
         for held in self._held:
             held.wrapper.execute_wrappers.remove(self._execute)
         await in_thread(self.__exit__, kind, error)
@@ -179,14 +196,35 @@ class atomic:
     def __enter__(self) -> Transaction | Rehearsal:
         if self._transaction is not None:
             raise LocalProtocolError("a block is entered once; write atomic(...) again")
+        self._entered_before = entered.get()
         for alias in self._branches:
             if (outermost := getattr(connections[alias], _OUTERMOST, None)) is not None:
                 return self._enter_inside(outermost)
         tx = self._transaction = Rehearsal(self._branches) if Rehearsal.is_on(self._branches) else self._begin()
         self._open.append(self)
+        self._depths = {alias: len(connections[alias].atomic_blocks) for alias in self._branches}
+        entered.set(tx)
+        tx._operations.around_thread = _closing_connections
+        tx.step = functools.partial(self._step, tx, tx.step)  # type: ignore[method-assign]
         for alias in self._branches:
             setattr(connections[alias], _OUTERMOST, self)
         return tx
+
+    def _step(self, tx: Transaction | Rehearsal, run: Callable[..., _T], /, *args: Any, **kwargs: Any) -> _T:
+        """Transaction.step, which also respects ``needs_rollback``, and detects the step's own queries."""
+
+        def watch(execute: Callable[..., Any], *statement: Any) -> Any:
+            tx._operations.warn_in_step()
+            return execute(*statement)
+
+        with contextlib.ExitStack() as stack:
+            for alias, branch in self._branches.items():
+                wrapper = connections[alias]
+                if wrapper.needs_rollback and len(wrapper.atomic_blocks) == self._depths[alias]:
+                    raise tx.aborted(f"{NEEDS_ROLLBACK}. The step was not called", branch)
+                wrapper.execute_wrappers.append(watch)
+                stack.callback(wrapper.execute_wrappers.remove, watch)
+            return run(*args, **kwargs)
 
     def _chosen_client(self) -> Client:
         if isinstance(self._client, Client):
@@ -204,7 +242,7 @@ class atomic:
         else:
             tx = Transaction(client, self._timeout, wait=self._wait, request=self._request)
         self._transaction = tx = tx.__enter__()
-        calls = CallLog()
+        tx._defers_undo, calls = True, CallLog()
         tx.before_work = functools.partial(calls.before_call, tx)
         tx.savepoint = functools.partial(self._in_savepoint, tx.savepoint)  # type: ignore[method-assign]
         tx.call = functools.partial(_call, tx, tx.call, calls)  # type: ignore[method-assign]
@@ -248,6 +286,7 @@ class atomic:
                 )
         self._savepoint = tx.savepoint()
         self._savepoint.__enter__()
+        self._scope = tx._operations.savepoint_set() if self._is_async else None
         self._transaction, self._held, self._open = tx, outermost._held, outermost._open
         self._open.append(self)
         return tx
@@ -293,6 +332,7 @@ class atomic:
             return
         for alias in self._branches:
             vars(connections[alias]).pop(_OUTERMOST, None)
+        entered.set(self._entered_before)
         if isinstance(tx, Rehearsal):
             tx.end(kind)
             return
@@ -317,17 +357,23 @@ class atomic:
     def _leave_savepoint(self, savepoint: AbstractContextManager[None], kind: type[BaseException] | None) -> None:
         """End an inner block. As in Django, ``set_rollback(True)`` undoes it without an exception."""
         self._open.remove(self)
-        if kind is None and not any(connections[alias].needs_rollback for alias in self._open[0]._branches):
+        is_kept = kind is None and not any(connections[alias].needs_rollback for alias in self._open[0]._branches)
+        if self._scope is not None and self._transaction is not None:
+            self._scope.is_rolled_back = not is_kept
+            self._transaction._operations.savepoint_ended(self._scope, is_rolled_back=not is_kept)
+        if is_kept:
             savepoint.__exit__(None, None, None)
         else:
             savepoint.__exit__(RolledBackError, RolledBackError(), None)
 
     def _end(self, tx: Transaction, kind: type[BaseException] | None, error: BaseException | None) -> None:
-        """End the transaction, release the connections, and run the on_commit hooks if it is committed."""
+        """End the transaction, release the connections, and then run the on_commit hooks and the undos."""
         failed: BaseException | None = None
         try:
             if kind is None:
                 tx.__exit__(None)
+                if any(held.wrapper.run_on_commit for held in self._held):
+                    run_now(tx._coordinator.wait_for_databases())
             else:
                 roll_back(tx, error)
         except BaseException as raised:
@@ -351,6 +397,7 @@ class atomic:
         except NOT_COMMITTED as raised:
             raise after_commit(raised) from raised
         finally:
+            run_now(tx._undo())
             if failed is not None:
                 raise failed
 
@@ -359,6 +406,14 @@ def open_transactions() -> list[Transaction | Rehearsal]:
     """The transactions of the blocks that the current thread is in. Blocks without a common alias are separate."""
     blocks = {getattr(each, _OUTERMOST, None) for each in connections.all(initialized_only=True)}
     return [block._transaction for block in blocks if block is not None]
+
+
+@contextlib.contextmanager
+def _closing_connections() -> Iterator[None]:
+    try:
+        yield
+    finally:
+        connections.close_all()
 
 
 def _call(

@@ -25,6 +25,10 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.common import CallLog
 from raftcoord.types import checked_branch
 
+NEEDS_ROLLBACK: Final = (
+    "a statement failed and its error was swallowed, or set_rollback(True) was called; let the error leave the block, "
+    "or put the statement into an inner transaction.atomic(), which is a savepoint"
+)
 _REPLACED: Final = ("close", "savepoint", "savepoint_commit", "savepoint_rollback")
 """The methods of Django's connection that are replaced during a block."""
 
@@ -136,10 +140,7 @@ class BlockConnection:
     def why_not(self) -> str:
         """The reason why the block cannot be committed, or ""."""
         if self.wrapper.needs_rollback:
-            return (
-                "a statement failed and its error was swallowed, or set_rollback(True) was called; let the error leave "
-                "the block, or put the statement into an inner transaction.atomic(), which is a savepoint"
-            )
+            return NEEDS_ROLLBACK
         if self.wrapper.atomic_blocks != [self._atomic]:
             return "an inner atomic() block is still open"
         return ""

@@ -1,6 +1,7 @@
 """Transactions inside a Django TestCase, which rolls everything back. They need no cluster and no tables.
 
-A block is a savepoint in each database. A step is called directly, and undone at the end unless the block succeeds.
+A block is a savepoint in each database. A step is called directly, and undone at the end unless the block keeps it.
+Each undo gets one try, and a failure is logged.
 A task becomes an ``on_commit`` hook, so ``captureOnCommitCallbacks`` can run it. Keys last until the end of the test.
 """
 
@@ -8,18 +9,21 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, TypeVar
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 
 from django.db import connections, transaction
 
 from raftcoord import limits
 from raftcoord._internal import user_code
-from raftcoord.client.txn.request import checked_id, fingerprint_digest, key_reused
+from raftcoord.client.txn.operations import Operation, Operations, Turn
+from raftcoord.client.txn.request import KeyOptions, checked_id, fingerprint_digests, key_reused
 from raftcoord.errors import Aborted, LocalProtocolError
-from raftcoord.integrations.idempotency import KeyOptions
+from raftcoord.integrations.django_connections import NEEDS_ROLLBACK
 from raftcoord.outbox.messages import PendingMessage
 from raftcoord.steps import values
 from raftcoord.steps.functions import Step, Task, step_arguments, task_arguments
+from raftcoord.steps.undo import UNKNOWN, ask_provider, log
 from raftcoord.types import Payload, TxId, checked_branch
 
 if TYPE_CHECKING:
@@ -36,12 +40,35 @@ class RolledBackError(Exception):
     """Makes Django's Atomic and a savepoint roll back if there is no other exception."""
 
 
-class _Work(NamedTuple):
-    """A step or task. ``marker``: an ``on_commit`` hook, which Django drops at a rollback to an earlier savepoint."""
+@dataclass(eq=False)
+class _Work:
+    """A step or task. It is also an ``on_commit`` hook, which Django drops at a rollback to an earlier savepoint."""
 
-    marker: Callable[[], None]
-    undo: Callable[[], object] | None
-    task: Callable[[], object] | None
+    function: Step[..., Any] | Task[...]
+    key: str
+    arguments: str
+    operation: Operation
+    result: Any = UNKNOWN
+    has_failed: bool = False
+
+    def __call__(self) -> None:
+        """Do nothing."""
+
+    def run(self) -> None:
+        args, kwargs = self.function._load_arguments(self.arguments)
+        user_code.call(self.function.function, self.key, *args, **kwargs)
+
+    def undo(self, step: Step[..., Any]) -> bool:
+        """Returns whether nothing is left at the provider."""
+        assert step._undo is not None
+        try:
+            result = ask_provider(step, self.key, self.arguments) if self.result is UNKNOWN else self.result
+            if result is not UNKNOWN:
+                user_code.call(step._undo, f"{self.key}-undo", result)
+        except Exception:
+            log.warning("the undo of step %s failed; outside of a TestCase, it is repeated", step.name, exc_info=True)
+            return False
+        return True
 
 
 class Rehearsal:
@@ -53,6 +80,7 @@ class Rehearsal:
         self.txid = TxId.new()
         self._branches = {alias: checked_branch(name) for alias, name in branches.items()}
         self._work: list[_Work] = []
+        self._operations = Operations(Turn(False, None))
         self._savepoints = contextlib.ExitStack()
         self._savepoints.enter_context(self.savepoint())
 
@@ -87,56 +115,96 @@ class Rehearsal:
         return user_code.call(STUBS[participant], payload)
 
     def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        """See Transaction.step. A step that raises an exception is not undone here."""
-        step_arguments(step, args, kwargs)
-        key, undo = str(TxId.new()), step._undo
-        assert undo is not None
-        result = user_code.call(step.function, key, *args, **kwargs)
-        self._add(undo=lambda: user_code.call(undo, f"{key}-undo", result))
-        copy: _T = values.load(values.dump(result, f"the result of step {step.name}", limits.STEP_VALUE_BYTES_MAX))
+        """See Transaction.step."""
+        arguments = step_arguments(step, args, kwargs)
+        self._operations.check()
+        earlier = self._earlier_call(step, arguments)
+        work = self._add(step, arguments, earlier)
+        work.has_failed = True
+        try:
+            if work.result is UNKNOWN:
+                with self._operations.in_step(step.name):
+                    work.result = user_code.call(step.function, work.key, *args, **kwargs)
+        except step._refusals:
+            if earlier is None:
+                self._work.remove(work)
+            raise
+        stored = values.dump(work.result, f"the result of step {step.name}", limits.STEP_VALUE_BYTES_MAX)
+        self._operations.check()
+        work.has_failed = False
+        copy: _T = values.copy_of(work.result, stored)
         return copy
+
+    def _earlier_call(self, step: Step[..., Any], arguments: str) -> _Work | None:
+        """The same call, if it was taken back. Otherwise the other calls of ``step`` that were are undone first."""
+        taken_back = [work for work in self._work if isinstance(work.function, Step) and not self._is_kept(work)]
+        calls = [work for work in taken_back if work.function is step]
+        for work in calls:
+            is_last = not any(map(self._is_kept, self._work[self._work.index(work) :]))
+            if step._is_same_call(work.arguments, arguments) and (work.has_failed or is_last):
+                self._work.remove(work)
+                return work
+        self._undo(taken_back[taken_back.index(calls[0]) :] if calls else [])
+        return None
+
+    def _undo(self, steps: list[_Work]) -> None:
+        failed: list[Step[..., Any]] = []
+        for work in reversed(steps):
+            if isinstance(step := work.function, Step):
+                self._work.remove(work)
+                if any(step._is_strict or each._is_strict for each in failed) or not work.undo(step):
+                    failed.append(step)
+
+    def aborted(self, reason: str, branch: str | None = None) -> Aborted:
+        """See Transaction.aborted."""
+        return Aborted(self.txid, reason, branch)
 
     def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
         """See Transaction.after_commit."""
-        key, (stored_args, stored_kwargs) = str(TxId.new()), values.load(task_arguments(task, args, kwargs))
-        self._add(task=lambda: user_code.call(task.function, key, *stored_args, **stored_kwargs))
+        self._operations.check()
+        self._add(task, task_arguments(task, args, kwargs))
 
     def publish(self, topic: str, key: str, message: Payload) -> None:
         """See Transaction.publish. It only checks the message, which a TestCase would roll back."""
         PendingMessage(topic, key, message)
 
-    def _add(self, undo: Callable[[], object] | None = None, task: Callable[[], object] | None = None) -> None:
-        self._work.append(work := _Work(lambda: None, undo, task))
+    def _add(self, function: Step[..., Any] | Task[...], arguments: str, earlier: _Work | None = None) -> _Work:
+        work = _Work(function, str(TxId.new()), arguments, self._operations.current())
+        if earlier is not None:
+            work.key, work.result = earlier.key, earlier.result
+        self._work.append(work)
         for alias in self._branches:
-            transaction.on_commit(work.marker, using=alias)
+            transaction.on_commit(work, using=alias)
+        return work
+
+    def _is_kept(self, work: _Work) -> bool:
+        is_hook = all(any(hook is work for _, hook, _ in connections[alias].run_on_commit) for alias in self._branches)
+        return is_hook and not work.has_failed and not work.operation.has_failed
 
     def end(self, kind: type[BaseException] | None) -> None:
-        """Leave the savepoints. Raises Aborted where a real block would because of failed statements."""
-        refused = next((name for alias, name in self._branches.items() if connections[alias].needs_rollback), None)
-        error: Exception | None = None
-        if kind is not None:
-            error = RolledBackError()
-        elif refused is not None:
-            reason = "a statement failed and its error was swallowed, or set_rollback(True) was called"
-            error = Aborted(self.txid, reason, refused)
-        self._savepoints.__exit__(None if error is None else type(error), error, None)
-        self._finish_work()
-        if isinstance(error, Aborted):
-            raise error
+        """Leave the savepoints. Raises Aborted or LocalProtocolError where a real block would."""
+        self._operations.close()
+        try:
+            with contextlib.suppress(RolledBackError), self._savepoints:
+                if kind is not None:
+                    raise RolledBackError
+                for alias, name in self._branches.items():
+                    if connections[alias].needs_rollback:
+                        raise self.aborted(NEEDS_ROLLBACK, name)
+                self._operations.check_finished(self.aborted)
+        finally:
+            self._finish_work()
 
     def _finish_work(self) -> None:
-        markers = kept = [work.marker for work in self._work]
+        kept = [work for work in self._work if self._is_kept(work)]
         for alias in self._branches:
             hooks = connections[alias].run_on_commit
-            kept = [hook for _, hook, _ in hooks if hook in kept]
-            hooks[:] = [each for each in hooks if each[1] not in markers]
-        for work in reversed(self._work):
-            if work.undo is not None and work.marker not in kept:
-                work.undo()
+            hooks[:] = [each for each in hooks if not isinstance(each[1], _Work)]
+        self._undo([work for work in self._work if work not in kept])
         alias = "default" if "default" in self._branches else next(iter(self._branches))
-        for work in self._work:
-            if work.task is not None and work.marker in kept:
-                transaction.on_commit(work.task, using=alias)
+        for work in kept:
+            if isinstance(work.function, Task):
+                transaction.on_commit(work.run, using=alias)
 
 
 def run_once(
@@ -144,7 +212,7 @@ def run_once(
 ) -> Any:
     """Call ``work`` in ``block``, unless this test has a result for the key already."""
     results = vars(connections[alias].atomic_blocks[-1]).setdefault("_raftcoord_results", {})
-    request, fingerprint = checked_id(options.key, options.scope), fingerprint_digest(options.fingerprint)
+    request, fingerprint = checked_id(options.key, options.scope), fingerprint_digests(options.fingerprint)[0]
     if request not in results:
         with block:
             result = values.dump(work(), "the result of a function with a key", limits.REQUEST_RESULT_BYTES_MAX)

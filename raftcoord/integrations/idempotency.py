@@ -11,17 +11,14 @@ import logging
 import re
 from collections.abc import Iterable
 from hashlib import sha256
-from typing import IO, Any, Final, NamedTuple
-from uuid import UUID
+from typing import IO, Any, Final
 
 from raftcoord import limits
-from raftcoord.client.txn.request import checked_id
+from raftcoord.client.txn.request import KeyOptions, checked_id
 from raftcoord.databases.steps import ConnectionLost
 from raftcoord.errors import InDoubt, KeyReused, LocalProtocolError, Refused
 from raftcoord.integrations import http
 
-DUPLICATE_WAIT_S: Final = 2.0
-"""How long a duplicate waits for the response of the first request, before it gets 409 (s)."""
 REPLAYED: Final = "Idempotent-Replayed"
 """The header that marks a stored response."""
 SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -49,14 +46,6 @@ class ErrorResponse(Exception):
         self.response = response
 
 
-class KeyOptions(NamedTuple):
-    """The arguments of ``Client.run`` that identify a request."""
-
-    key: str | None = None
-    scope: str = ""
-    fingerprint: object = None
-
-
 def header_key(name: str, value: str | None) -> str:
     """The key in the header ``name``. The draft puts it in quotes, and most clients do not. Raises InvalidKey."""
     if not value:
@@ -73,13 +62,6 @@ def checked_key(key: object) -> str:
         raise InvalidKey(
             f"the idempotency key must have 1 to {limits.REQUEST_KEY_LENGTH_MAX} printable characters"
         ) from None
-
-
-def id_text(value: object, what: str) -> str:
-    """A key or scope from the application as text. The ``str`` of other objects can change between two requests."""
-    if isinstance(value, bool) or not isinstance(value, str | int | UUID):
-        raise LocalProtocolError(f"the {what} is a {type(value).__name__}; return a str, an int or a UUID")
-    return str(value)
 
 
 def body_fingerprint(body: bytes) -> object:

@@ -24,13 +24,13 @@ import sys
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, Self, TypeVar
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, Final, NoReturn, ParamSpec, Self, TypeVar
 
 from sqlalchemy import event, orm
 from sqlalchemy.engine import Connection, Engine, ExceptionContext, RootTransaction
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm.session import SessionTransaction, SessionTransactionState
+from sqlalchemy.orm.session import SessionTransaction, SessionTransactionOrigin, SessionTransactionState
 
 from raftcoord import limits
 from raftcoord._internal.user_code import call_blocking, check_signature
@@ -38,7 +38,8 @@ from raftcoord.api import fields
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.deadlines import ATTEMPTS, TIMEOUT_S
-from raftcoord.client.txn.request import Request
+from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.request import KeyOptions, Request
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases import registry
 from raftcoord.databases.failures import cannot_connect, unavailable
@@ -46,7 +47,6 @@ from raftcoord.errors import Aborted, ConfigError, LocalProtocolError, Unavailab
 from raftcoord.integrations import sqlalchemy_branches
 from raftcoord.integrations.common import run_in_blocks
 from raftcoord.integrations.http import NOT_COMMITTED, after_commit
-from raftcoord.integrations.idempotency import DUPLICATE_WAIT_S, KeyOptions
 from raftcoord.integrations.sqlalchemy_atomic import Atomic, Attached, replace_steps
 from raftcoord.steps.functions import Step, Task
 from raftcoord.types import Outcome, Payload, TxId, checked_branch
@@ -151,21 +151,25 @@ class Session(orm.Session):
         self.connection(bind_arguments={"bind": found[name]})
         transaction = self.get_transaction()
         assert transaction is not None
-        self._atomic.fence(transaction, name, lock)
+        with self._atomic.in_turn():
+            self._atomic.fence(transaction, name, lock)
 
     def call(self, participant: str, payload: Payload, timeout: float | None = None) -> Payload:
         """Let ``participant`` process ``payload`` as part of this session's transaction; returns its result.
 
         See Transaction.call. A rollback of ``begin_nested`` cancels the calls made inside it.
         """
-        if not self.in_transaction():
-            self.begin()
+        with self._atomic.in_turn():
+            if not self.in_transaction():
+                self.begin()
         return self._atomic.call(participant, payload, timeout)
 
     def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         """Flush, and then run a step in this session's transaction. See Transaction.step."""
-        self._autoflush()  # a violated constraint should fail before the card is charged
-        return self._for_home("step").step(step, *args, **kwargs)
+        with self._atomic.in_turn():
+            self._autoflush()  # a violated constraint should fail before the card is charged
+            tx = self._for_home("step")
+        return tx.step(step, *args, **kwargs)
 
     def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
         """Schedule a task for after the commit. See Transaction.after_commit."""
@@ -176,7 +180,8 @@ class Session(orm.Session):
         self._for_home("publish").publish(topic, key, message)
 
     def _for_home(self, method: str) -> Transaction:
-        return self._atomic.for_home(self.get_transaction() or self.begin(), method)
+        with self._atomic.in_turn():
+            return self._atomic.for_home(self.get_transaction() or self.begin(), method)
 
     def run(
         self,
@@ -196,16 +201,19 @@ class Session(orm.Session):
         """
         check_signature(work, ["session"])
         calling = partial(call_blocking, work, self, advice="use AsyncSession")
-        return self._run(calling, attempts, KeyOptions(key, scope, fingerprint))
+        return self._run(calling, attempts, KeyOptions(key, scope, fingerprint), work)
 
-    def _run(self, work: Callable[[], _T], attempts: int, options: KeyOptions, *, is_http: bool = False) -> _T:
+    def _run(
+        self, work: Callable[[], _T], attempts: int, options: KeyOptions, function: Callable[..., Any] | None
+    ) -> _T:
+        """``function``: the application's, which ``work`` calls; None for an HTTP request."""
         if self.in_transaction():
             raise LocalProtocolError("run() begins its own transaction; use a new session. Nothing was done")
         self._atomic.check_can_wait("run")
         services = self._atomic.blocking_client._services()
-        request = Request(services, **options._asdict(), wait_s=DUPLICATE_WAIT_S if is_http else None)
+        request = Request(services, *options, function=function, is_http=function is None)
         block = partial(self._attempt, request)
-        return run_in_blocks(request, block, work, attempts, DBAPIError, caller_retries=is_http)
+        return run_in_blocks(request, block, work, attempts, DBAPIError)
 
     @contextmanager
     def _attempt(self, request: Request) -> Iterator[Transaction]:
@@ -228,6 +236,41 @@ class Session(orm.Session):
     def _attached(self) -> dict[str, Any]:
         """The attached engines of this session, by resource."""
         return {found.branch: each for each in self._engines.values() if (found := Attached.of(each.dialect))}
+
+
+def _in_turn(name: str) -> None:
+    """Make a method of Session wait for the statements of steps in other tasks."""
+
+    @wraps(getattr(orm.Session, name))
+    def method(self: Session, /, *args: Any, **options: Any) -> Any:
+        inherited = getattr(super(Session, self), name)
+        if name in _ENDS:
+            return _ending(self, inherited, *args, **options)
+        with self._atomic.in_turn():
+            return inherited(*args, **options)
+
+    setattr(Session, name, method)
+
+
+_ENDS: Final = ("commit", "rollback", "close")
+for _name in ("execute", "scalar", "scalars", "get", "flush", "connection", "begin_nested", *_ENDS):
+    _in_turn(_name)
+
+
+def _ending(session: Session, end: Callable[..., None], /, *args: Any, **options: Any) -> None:
+    """Call ``end`` in the caller's turn. If the session has then left its transaction, undo the remaining steps."""
+    atomic = session._atomic
+    try:
+        with atomic.operations.turn:
+            end(*args, **options)
+    finally:
+        if (tx := atomic.to_undo) is not None and tx.is_over and not atomic.operations.turn.is_own:
+            # An undo may use this session, for example through scoped_session, before `with session.begin()` has ended.
+            block, session._trans_context_manager, atomic.to_undo = session._trans_context_manager, None, None
+            try:
+                run_now(tx._undo())
+            finally:
+                session._trans_context_manager = block
 
 
 def __getattr__(name: str) -> Any:
@@ -295,9 +338,13 @@ def _after_transaction_create(session: Session, transaction: SessionTransaction)
 
     Savepoints are only watched.
     """
+    if transaction.origin in (SessionTransactionOrigin.BEGIN, SessionTransactionOrigin.BEGIN_NESTED):
+        session._atomic.block_entered(transaction)
     if transaction.parent is None:
         commit = _commit(session, transaction, transaction.commit)
         transaction.commit = commit  # type: ignore[method-assign]
+        for name in _ENDS:
+            setattr(transaction, name, partial(_ending, session, getattr(transaction, name)))
         setattr(transaction, "_connection_for_bind", _connecting(transaction._connection_for_bind))  # noqa: B010
         setattr(transaction, "__exit__", _noting_failure(session, transaction.__exit__))  # noqa: B010
         return
@@ -312,10 +359,12 @@ def _after_transaction_create(session: Session, transaction: SessionTransaction)
 @event.listens_for(Session, "after_commit", insert=True)
 def _after_savepoint_released(session: Session) -> None:
     session._atomic.savepoint_released(session.get_nested_transaction())
+    session._atomic.block_left(session.get_nested_transaction() or session.get_transaction(), is_rolled_back=False)
 
 
 @event.listens_for(Session, "after_transaction_end", insert=True)
 def _after_transaction_end(session: Session, transaction: SessionTransaction) -> None:
+    session._atomic.block_left(transaction, is_rolled_back=True)
     if transaction.parent is None:
         session._atomic.end()
     else:
@@ -404,7 +453,8 @@ def _watched(session: Session, transaction: SessionTransaction, name: str) -> Ca
 
     def ending(*args: Any, **options: Any) -> None:
         try:
-            end(*args, **options)
+            with session._atomic.operations.turn:
+                end(*args, **options)
         except BaseException:
             if name != "commit" or transaction._state is SessionTransactionState.PREPARED:  # flushed
                 session._atomic.savepoint_failed()

@@ -12,10 +12,10 @@ from sqlalchemy.util import await_only
 from raftcoord._internal.user_code import await_result, check_signature
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.transport.deadlines import ATTEMPTS
+from raftcoord.client.txn.operations import Operations, Scope, tracked
+from raftcoord.client.txn.request import KeyOptions
 from raftcoord.client.txn.retry import started
 from raftcoord.errors import LocalProtocolError
-from raftcoord.integrations.common import must_await
-from raftcoord.integrations.idempotency import KeyOptions
 from raftcoord.integrations.sqlalchemy import Session
 from raftcoord.steps.functions import Step, Task
 from raftcoord.types import Outcome, Payload, TxId
@@ -32,6 +32,11 @@ class AsyncSession(sa_asyncio.AsyncSession):
 
     sync_session_class = Session
     sync_session: Session
+    _scope: Scope | None = None
+
+    @property
+    def _operations(self) -> Operations:
+        return self.sync_session._atomic.operations
 
     @property
     def txid(self) -> TxId | None:
@@ -43,28 +48,30 @@ class AsyncSession(sa_asyncio.AsyncSession):
         """See Session.outcome."""
         return self.sync_session.outcome
 
+    @tracked("session")
     async def fence(self, name: str, lock: AsyncLock) -> None:
         """See Session.fence."""
         await self.run_sync(lambda _: self.sync_session.fence(name, lock))
 
+    @tracked("session")
     async def call(self, participant: str, payload: Payload, timeout: float | None = None) -> Payload:
         """See Session.call."""
         return await self._in_greenlet(self.sync_session.call, participant, payload, timeout)
 
-    def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> Awaitable[_T]:
-        """See Session.step. A plain function runs in a thread."""
-        return self._required("step", lambda: self.sync_session.step(step, *args, **kwargs))
+    @tracked("session")
+    async def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        """See Session.step. A plain function runs in a thread. Several steps can run concurrently."""
+        return await self._in_greenlet(lambda: self.sync_session.step(step, *args, **kwargs))
 
-    def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> Awaitable[None]:
+    @tracked("session")
+    async def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
         """See Session.after_commit. Await the result, or the commit is refused."""
-        return self._required("after_commit", lambda: self.sync_session.after_commit(task, *args, **kwargs))
+        await self._in_greenlet(lambda: self.sync_session.after_commit(task, *args, **kwargs))
 
-    def publish(self, topic: str, key: str, message: Payload) -> Awaitable[None]:
+    @tracked("session")
+    async def publish(self, topic: str, key: str, message: Payload) -> None:
         """See Session.publish. Await the result, or the commit is refused."""
-        return self._required("publish", lambda: self.sync_session.publish(topic, key, message))
-
-    def _required(self, method: str, work: Callable[[], _T]) -> Awaitable[_T]:
-        return must_await(self.sync_session._atomic.unawaited, f"session.{method}", lambda: self._in_greenlet(work))
+        await self._in_greenlet(self.sync_session.publish, topic, key, message)
 
     async def run(
         self,
@@ -77,16 +84,16 @@ class AsyncSession(sa_asyncio.AsyncSession):
     ) -> _T:
         """See Session.run."""
         check_signature(work, ["session"])
-        return await self._run(lambda: started(work, self), attempts, KeyOptions(key, scope, fingerprint))
+        return await self._run(lambda: started(work, self), attempts, KeyOptions(key, scope, fingerprint), work)
 
     async def _run(
-        self, work: Callable[[], Awaitable[_T]], attempts: int, options: KeyOptions, *, is_http: bool = False
+        self, work: Callable[[], Awaitable[_T]], attempts: int, options: KeyOptions, function: Callable[..., Any] | None
     ) -> _T:
         def waiting() -> _T:
             result: _T = await_only(await_result(work))
             return result
 
-        return await self._in_greenlet(self.sync_session._run, waiting, attempts, options, is_http=is_http)
+        return await self._in_greenlet(self.sync_session._run, waiting, attempts, options, function)
 
     async def _in_greenlet(self, method: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         if not isinstance(self.sync_session._atomic.client, AsyncClient):
@@ -101,6 +108,14 @@ class AsyncSession(sa_asyncio.AsyncSession):
         with self.sync_session._atomic.failing(sys.exception()):
             await super().rollback()
 
+    async def __aenter__(self) -> Self:
+        self._scope = self._scope or Scope(self._operations.owner)
+        self._scope.enter()
+        return await super().__aenter__()
+
     async def __aexit__(self, type_: Any, value: Any, traceback: Any) -> None:
+        if (scope := self._scope) is not None:  # tasks that outlive a failed block must not begin a new transaction
+            scope.leave()
+            scope.is_rolled_back, self._scope = value is not None, None
         with self.sync_session._atomic.failing(value):
             await super().__aexit__(type_, value, traceback)

@@ -29,12 +29,13 @@ from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.cluster_requests import ClusterRequests, Request
 from raftcoord.client.txn import request as txn_request
+from raftcoord.client.txn.operations import ENDED, Operations, Scope, Turn, current_task
 from raftcoord.client.txn.services import BlockClient, ClientServices
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations import sqlalchemy_branches
-from raftcoord.integrations.common import CallLog, check_awaited, roll_back
+from raftcoord.integrations.common import CallLog, roll_back
 from raftcoord.types import Branch, Outcome, Payload, TxId
 
 _T = TypeVar("_T")
@@ -165,8 +166,12 @@ class Atomic:
         self._last: Transaction | None = None
         self._xids: list[_Xid] = []
         self._uses_home = False
-        self.unawaited: list[str] = []
-        """The methods of AsyncSession whose results were not awaited yet."""
+        self.operations = Operations(Turn(isinstance(client, AsyncClient), await_only))
+        """Those of the present transaction, or of the next one."""
+        self._scopes: dict[SessionTransaction, tuple[Scope, object]] = {}
+        """The open blocks and savepoints of an AsyncSession, each with the task that has entered it."""
+        self.to_undo: Transaction | None = None
+        """A transaction whose steps are undone when the session has left it."""
         self.request: txn_request.Request | None = None
         """Set while the function of ``Session.run`` runs."""
 
@@ -216,8 +221,9 @@ class Atomic:
 
     def call(self, participant: str, payload: Payload, timeout: float | None) -> Payload:
         """Let a participant prepare. The nodes then decide the commit, even with one engine or none."""
-        joint = self._joint("call", "call a participant")
-        self._calls.before_call(joint)
+        with self.in_turn():
+            joint = self._joint("call", "call a participant")
+            self._calls.before_call(joint)
         return joint.call(participant, payload, timeout)
 
     def for_home(self, transaction: SessionTransaction, method: str) -> Transaction:
@@ -256,6 +262,36 @@ class Atomic:
         """The client for a synchronous Transaction."""
         return _InGreenlet(self.client) if isinstance(self.client, AsyncClient) else self.client
 
+    @contextlib.contextmanager
+    def in_turn(self) -> Iterator[None]:
+        """Wait until no other task uses the session. Raises LocalProtocolError if the transaction has ended."""
+        operations = self.operations
+        if operations.turn.is_own:
+            yield
+            return
+        with operations.turn:
+            if operations is not self.operations:
+                raise LocalProtocolError(ENDED)
+            operations.check_scopes()
+            operations.warn_in_step()
+            yield
+
+    def block_entered(self, transaction: SessionTransaction) -> None:
+        """The caller has begun a transaction or a savepoint."""
+        if isinstance(self.client, AsyncClient):
+            scope = self.operations.savepoint_set() if transaction.nested else Scope(self.operations.owner)
+            scope.enter()
+            self._scopes[transaction] = scope, current_task()
+
+    def block_left(self, transaction: SessionTransaction | None, *, is_rolled_back: bool) -> None:
+        if transaction is not None and transaction in self._scopes:
+            scope, task = self._scopes.pop(transaction)
+            scope.leave()
+            # If another task ends it, the scope stays in the context of the first one, which must remain usable.
+            scope.is_rolled_back = is_rolled_back and task is current_task()
+            if transaction.nested:
+                self.operations.savepoint_ended(scope, is_rolled_back=is_rolled_back)
+
     def savepoint_set(self, savepoint: object) -> None:
         """Note the calls that were made before ``savepoint``."""
         self._savepoints[savepoint] = self._calls.position
@@ -274,8 +310,8 @@ class Atomic:
         SQLAlchemy "prepare".
         """
         self._check_whole()
-        check_awaited(self.unawaited)
         if self._transaction is None:
+            self.operations.check_finished(LocalProtocolError)
             return
         self._enlist(transaction)
         for taken in self._taken:
@@ -322,6 +358,8 @@ class Atomic:
 
         Without a connection, nothing has rolled back the calls of participants yet.
         """
+        self.operations.close()
+        self.operations = Operations(self.operations.turn, self.operations.owner)
         if self._transaction is None:
             self.forget()
         else:
@@ -340,7 +378,6 @@ class Atomic:
             taken.users.discard(self)
         self._transaction, self._xids, self._taken, self._must_end = None, [], [], False
         self._calls, self._savepoints, self._handled, self._uses_home = CallLog(), {}, None, False
-        self.unawaited = []
 
     def _check_whole(self) -> None:
         if self._must_end:
@@ -386,8 +423,10 @@ class Atomic:
 
     def _begin(self) -> Transaction:
         # Not client.transaction(), which warns inside another block: a program may use several sessions at a time.
-        transaction = Transaction(self.blocking_client, self._timeout, wait=self._wait, request=self.request)
-        self._handled = sys.exception()
+        transaction = Transaction(
+            self.blocking_client, self._timeout, wait=self._wait, request=self.request, _operations=self.operations
+        )
+        self._handled, self.to_undo, transaction._defers_undo = sys.exception(), transaction, True
         self._transaction = self._last = transaction.__enter__()
         return transaction
 

@@ -116,14 +116,14 @@ def _by_function(kind: WorkKind, store: Store, jobs: Jobs) -> Iterator[OverdueWo
     by_name: dict[str, list[Job]] = {}
     committed: list[Job] = []
     for job in history.overdue(store, jobs, COUNT_MAX):
-        (by_name.setdefault(job.name, []) if job.state in tables.UNFINISHED else committed).append(job)
-    now_ms = wall_ms()
+        (by_name.setdefault(job.name, []) if job.state not in tables.FINISHED else committed).append(job)
+    now_ms = store.now_ms()
     if len(committed) >= COUNT_MAX:
         yield OverdueWork(WorkKind.UNKNOWN, kind, len(committed), max(0, now_ms - committed[0].at_ms), False)
     for name, its in by_name.items():
         oldest = min(its, key=lambda job: job.at_ms)
         error = max(its, key=lambda job: job.changed_ms).last_error or ""
-        is_served = all(job.due_ms >= now_ms - limits.OVERDUE_MS for job in its)
+        is_served = all(job.due_ms >= now_ms - limits.OVERDUE_MS for job in its if job.state in tables.UNFINISHED)
         yield OverdueWork(
             kind, name, len(its), max(0, now_ms - oldest.at_ms), is_served, error_for_observers(error), oldest.txid
         )

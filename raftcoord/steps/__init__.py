@@ -11,7 +11,7 @@ survives an abort or a crash. Its *claim* is inserted inside the transaction, so
 
 1. A new step inserts its claim, then commits its intent, calls the provider, and stores the result in the intent.
 2. A retry takes over an open intent with the same arguments: it inserts the claim, and then checks that the intent is
-   still open.
+   still open. It holds the claims of the other intents in the same way while it marks them for their undo.
 3. To undo a step, a worker commits the same claim, and then checks that the intent is unfinished. The unique index
    decides between transaction, retry and worker at every isolation level. A SELECT could not, because it does not
    see a prepared branch.

@@ -10,7 +10,6 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord._internal.env import wall_ms
 from raftcoord._internal.sanitize import error_for_observers, is_printable
 from raftcoord.api.lookups import ROWS_MAX, HomeRow, RowKind
 from raftcoord.api.overdue import NAMES_MAX
@@ -20,7 +19,14 @@ from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNFINISHED, JobState, Value
 from raftcoord.types import TxId
 
-_NOT_COMMITTED: Final = (JobState.UNDOING, JobState.UNDONE, JobState.GIVEN_UP, JobState.RECHECK, JobState.NOT_CALLED)
+_NOT_COMMITTED: Final = (
+    JobState.UNDOING,
+    JobState.UNDONE,
+    JobState.GIVEN_UP,
+    JobState.RECHECK,
+    JobState.NOT_CALLED,
+    JobState.HELD,
+)
 
 KEPT_MS: Final = round(limits.REQUEST_KEY_S_DEFAULT * 1000)
 """For a Store of an operator, who does not have the application's options."""
@@ -81,16 +87,16 @@ class RequestHistory(NamedTuple):
 
 
 def overdue(store: Store, jobs: Jobs, limit: int) -> list[Job]:
-    """Rows that keep failing, that no worker has taken in time, or that may hang.
+    """Rows that keep failing or waiting, that are held, that no worker has taken in time, or that may hang.
 
     Each query reads up to ``limit`` rows. The result includes committed steps that no worker has recorded as such.
     """
-    now_ms, found = wall_ms(), []
+    now_ms, found = store.now_ms(), []
     late_ms = now_ms - limits.OVERDUE_MS
-    for state in UNFINISHED:
+    for state in (*UNFINISHED, JobState.HELD):
         if (state is JobState.WAITING) is not (jobs is store.tasks):
             continue
-        late = f"due_ms < {late_ms} OR (failures > 0 AND at_ms < {late_ms})"
+        late = f"due_ms < {late_ms} OR (last_error IS NOT NULL AND at_ms < {late_ms})"
         if state in (JobState.UNDOING, JobState.WAITING):
             late += f" OR at_ms < {now_ms - limits.JOB_RUNNING_MS_MAX}"
         names = {""}
@@ -137,6 +143,7 @@ def histories(store: Store, columns: dict[str, Value]) -> Iterator[RequestHistor
         row_of(store, jobs, job)
         for jobs in tables
         for job in _settled(store, jobs.select(jobs.table.where(**columns), has_values=False))
+        if jobs is store.steps or job.state is not JobState.NOT_CALLED  # a task that was taken back
     ]
     states = {(row.scope, row.txid): ("unknown", "") for row in rows}
     states |= {(each.scope, each.txid): ("failed", each.reason) for each in store.attempts(**columns)}

@@ -22,18 +22,27 @@ from raftcoord.steps.tables import FINISHED, UNFINISHED, JobState, RequestId, Ta
 
 _T = TypeVar("_T")
 
-_COLUMNS: Final = (
-    "id, request_key, scope, name, arguments, state, owner, txid, at_ms, due_ms, failures, last_error, changed_ms"
+_COMMON: Final = (
+    "id, request_key, scope, name, arguments, state, owner, txid, at_ms, due_ms, failures, last_error, changed_ms, "
+    "source"
 )
-_WITHOUT_VALUES: Final = _COLUMNS.replace("arguments", "NULL")
-_STEP_COLUMNS: Final = f"{_COLUMNS}, number, digest, result, settled_ms"
+_WITHOUT_VALUES: Final = _COMMON.replace("arguments", "NULL")
+_TASK_COLUMNS: Final = f"{_COMMON}, branches"
+_STEP_COLUMNS: Final = f"{_COMMON}, NULL, number, digest, result, settled_ms, follows, undo_ms"
+
+IN_LINE: Final = "in-line"
+"""The owner of a step whose undo has its first try as soon as the later steps allow it."""
+BY_OPERATOR: Final = "operator"
+"""The owner of a held step that an operator has released for one try."""
+
+Function = tuple[str, str | None]
+"""The name and source of a job."""
 
 
 class Job(NamedTuple):
     """A step or a task. ``id`` is also its idempotency key, and ``txid`` the last attempt that ran or scheduled it.
 
-    ``arguments`` and ``result`` are erased when it is finished. Only steps have the last four fields. ``number``: the
-    order within the request. ``digest``: of the arguments. ``settled_ms``: when no call can arrive any more.
+    ``arguments`` and ``result`` are erased when it is finished. Only steps have the fields from ``number`` on.
     """
 
     id: str
@@ -49,19 +58,48 @@ class Job(NamedTuple):
     failures: int
     last_error: str | None
     changed_ms: int = 0
-    """When it last failed or was finished."""
+    """When it last failed or was finished, or when the first try of its undo began."""
+    source: str | None = None
+    """Identifies its function among those with the same name."""
+    branches: str | None = None
+    """The other databases of a task's transaction, separated by spaces."""
     number: int = 0
+    """The order within the request."""
     digest: str = ""
+    """A hash of the arguments, by which release 0.3.0 compares them."""
     result: str | None = None
     settled_ms: int = 0
+    """When an empty lookup is final."""
+    follows: int | None = None
+    """The highest number among the steps that had ended when this one began, or 0."""
+    undo_ms: int | None = None
+    """When the key of its undo was first used."""
 
     @property
     def request(self) -> RequestId:
         return RequestId(self.request_key, self.scope)
 
+    @property
+    def was_tried(self) -> bool:
+        """Whether the undo of this step was ever leased."""
+        return self.owner not in (self.txid, IN_LINE)
+
+    @property
+    def has_only_failed(self) -> bool:
+        """Whether neither the step nor its repeats have returned a result."""
+        return self.result is None and self.undo_ms is None and self.failures > 0
+
+    def is_leased(self, now_ms: int) -> bool:
+        return self.was_tried and self.owner not in ("", BY_OPERATOR) and self.due_ms > now_ms
+
+    def came_after(self, other: Job) -> bool:
+        """Whether this step may depend on ``other``."""
+        return other.number < self.number if self.follows is None else other.number <= self.follows
+
     def row(self, *, is_step: bool) -> dict[str, Value]:
         """The columns for an INSERT."""
-        return dict(zip((_STEP_COLUMNS if is_step else _COLUMNS).split(", "), self, strict=False))
+        names = (_STEP_COLUMNS if is_step else _TASK_COLUMNS).split(", ")
+        return {name: getattr(self, name) for name in names if name != "NULL"}
 
 
 class Jobs:
@@ -85,7 +123,7 @@ class Jobs:
 
     def select(self, condition: str, *, has_values: bool = True) -> list[Job]:
         """``has_values``: False omits the arguments and the fields that only steps have."""
-        columns = _STEP_COLUMNS if self._is_step else _COLUMNS
+        columns = _STEP_COLUMNS if self._is_step else _TASK_COLUMNS
         rows: list[Any] = self._run(self.table.select, columns if has_values else _WITHOUT_VALUES, condition)
         return [Job(*row)._replace(state=JobState(row[5])) for row in rows]
 
@@ -99,24 +137,41 @@ class Jobs:
         return next(iter(self.select(self.table.where(id=job_id))), None)
 
     def unfinished_of(self, request: RequestId) -> list[Job]:
-        """The unfinished rows of a request, oldest first."""
-        rows = self.select(f"{self.table.where(**request.columns())} AND {self._unfinished}")
+        """The unfinished and held rows of a request, oldest first."""
+        rows = self.select(self.table.where(**request.columns(), state=(*UNFINISHED, JobState.HELD)))
         return sorted(rows, key=lambda job: (job.number, job.id))
 
-    def due(self, names: Collection[str], until_ms: int, limit: int, *, known: bool = True) -> list[Job]:
-        """The unfinished rows that are due by ``until_ms``, of the functions ``names``, or else of all others."""
-        if known and not names:
-            return []
-        which = f" AND {'' if known else 'NOT '}{self.table.where(name=names)}" if names else ""
-        return self.select(f"{self._unfinished} AND due_ms <= {until_ms}{which} ORDER BY due_ms LIMIT {limit}")
+    def unchanged(self, job: Job) -> str:
+        """The condition that the row was not leased, taken over or finished since it was read."""
+        return f"{self.table.where(id=job.id, owner=job.owner)} AND {self._unfinished}"
 
-    def lease(self, jobs: Collection[Job], state: JobState | None = None) -> list[Job]:
+    def of_function(self, name: str, *sources: str | None) -> str:
+        """The condition that a row has this name and one of these sources."""
+        listed = ", ".join(self.table.literal(each or "-") for each in sources)
+        return self.table.where(name=name) + f" AND COALESCE(source, '-') IN ({listed})" * self.table.has("source")
+
+    def functions(self, condition: str) -> list[Function]:
+        """The functions of the rows that meet ``condition``."""
+        found: list[Any] = self._run(self.table.select, "DISTINCT name, source", condition)
+        return found
+
+    def due(self, names: Collection[str], skipped: Collection[Function], limit: int) -> list[Job]:
+        """The unfinished rows of the functions ``names`` that are due, except those of ``skipped``."""
+        if not names:
+            return []
+        which = self.table.where(name=names)
+        for name in {name for name, _ in skipped}:
+            which += f" AND NOT ({self.of_function(name, *(source for its, source in skipped if its == name))})"
+        return self.select(
+            f"{self._unfinished} AND due_ms <= {self._now_ms()} AND {which} ORDER BY due_ms LIMIT {limit}"
+        )
+
+    def lease(self, jobs: Collection[Job], **changes: Value) -> list[Job]:
         """Lease those of ``jobs`` that were not leased or taken over since they were read. Returns the new rows."""
         if not jobs:
             return []
         owner, where = secrets.token_hex(8), self.table.where
         unchanged = " OR ".join(f"({where(id=job.id, owner=(job.owner, owner))})" for job in jobs)
-        changes: dict[str, Value] = {"state": state} if state else {}
         self.update(
             f"({unchanged}) AND {self._unfinished}", owner=owner, due_ms=self._now_ms() + limits.JOB_LEASE_MS, **changes
         )
@@ -127,20 +182,18 @@ class Jobs:
         leased = self.table.where(id=[job.id for job in jobs], owner=[job.owner for job in jobs])
         self.update(f"{leased} AND {self._unfinished}", due_ms=self._now_ms() + limits.JOB_LEASE_MS)
 
-    def fail(self, job: Job, error: str) -> int:
-        """Record a failure of a leased row, and end its lease. Returns the time of the next try."""
+    def fail(self, job: Job, error: str, **columns: Value) -> None:
+        """Record a failure of a leased row, and end its lease."""
         pause_ms = backoff(job.failures, limits.JOB_RETRY_MS_MIN, limits.JOB_RETRY_MS_MAX)
-        due_ms = self._now_ms() + round(pause_ms * random.uniform(0.5, 1.0))
-        leased = f"{self.table.where(id=job.id, owner=job.owner)} AND {self._unfinished}"
         self.update(
-            leased,
+            self.unchanged(job),
             owner="",
-            due_ms=due_ms,
+            due_ms=self._now_ms() + round(pause_ms * random.uniform(0.5, 1.0)),
             failures=job.failures + 1,
             last_error=error_text(error),
             changed_ms=self._now_ms(),
+            **columns,
         )
-        return due_ms
 
     def finish(self, ids: Collection[str], state: JobState, only: str = "", **columns: Value) -> int:
         """Finish the rows that are unfinished and meet the condition ``only``, and erase their values."""

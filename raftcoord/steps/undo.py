@@ -1,33 +1,65 @@
-"""Undoes the steps of a request that were not committed, newest first. The program and the worker both use it."""
+"""Undoes the steps of a request that were not committed. The program and the worker both use it.
+
+The first tries go from the newest step to the oldest. A step waits a few seconds for a later one whose undo fails or
+hangs, and without limit if one of the two has ``strict_order``.
+
+An undo needs the step's result. If that is unknown, the provider is asked:
+
+    the lookup finds nothing         it is repeated until the key's lifetime ends, because searches lag
+    the repeat fails or is refused   it is repeated and listed: a 429 shows nothing about the first call
+    the key's lifetime has ended     the step is held, because the provider would treat a repeat as a new call
+
+The undo's own key has the same lifetime, from its first use.
+"""
 
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Any, Final, NamedTuple
+from dataclasses import dataclass, field
+from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord._internal import user_code
-from raftcoord._internal.env import wall_ms
-from raftcoord.errors import LocalProtocolError, RaftcoordError, Refused
+from raftcoord.errors import LocalProtocolError, Refused
 from raftcoord.steps import values
-from raftcoord.steps.functions import STEPS, Step
-from raftcoord.steps.jobs import Job, error_text
+from raftcoord.steps.functions import STEPS, Step, is_strict
+from raftcoord.steps.jobs import BY_OPERATOR, IN_LINE, Job, error_text
 from raftcoord.steps.store import Store
-from raftcoord.steps.tables import UNDO, UNFINISHED, JobState, RequestId
+from raftcoord.steps.tables import UNDO, UNFINISHED, JobState, RequestId, Value
 
 log: Final = logging.getLogger("raftcoord.steps")
 
 UNKNOWN: Final = object()
 """Stands for the result of a call whose response was not received."""
 
+_ORDER_TRIES: Final = 3
+"""After so many failures, an undo no longer holds up earlier steps."""
+_LOOKUP_PAUSE_MS_MAX: Final = 3_600_000
+_MARGIN_MS_MAX: Final = 600_000
+"""Repeats stop before the end of the key's lifetime, because a call takes time to arrive."""
 
-class KnownStep(NamedTuple):
-    """A step that the program has called itself, with its result or UNKNOWN."""
+
+@dataclass
+class KnownStep:
+    """A step that the program has run itself, with its result or UNKNOWN."""
 
     step: Step[..., Any]
-    result: Any
+    result: Any = UNKNOWN
+    unsent_by: str = ""
+    """The txid that has stored the intent, as long as the function was not called."""
+    calls: list[threading.Event] = field(default_factory=list)
+    """One for each call, which is set at its end. A call can outlast a caller that was cancelled."""
+
+    @property
+    def is_running(self) -> bool:
+        return not all(each.is_set() for each in self.calls)
+
+
+class _NeedsOperator(Exception):
+    """No automatic action is safe."""
 
 
 class Undoer:
@@ -45,121 +77,197 @@ class Undoer:
         self._leasing = leasing
 
     def undo_due(self, request: RequestId, until_ms: int) -> None:
-        """Undo the request's steps that are due by ``until_ms``. They wait for later steps that are not undone yet."""
+        """Undo the request's steps that are due by ``until_ms``."""
         jobs = self._steps.unfinished_of(request)
-        blocked_until = None
-        for job in reversed(jobs):
-            if job.state is JobState.RECHECK:  # probably nothing was done, so earlier steps need not wait
-                if job.due_ms <= until_ms:
-                    self._undo(job)
-            elif blocked_until is not None:
-                self._postpone(job, blocked_until)
-            elif job.due_ms > until_ms:
-                blocked_until = job.due_ms
-            else:
-                blocked_until = self._undo(job)
+        for job in self._in_order(jobs, lambda job: job.due_ms <= until_ms or job.owner == IN_LINE, until_ms):
+            if job.state is JobState.OPEN and self._step_of(job) is not None:  # a transaction may hold its claim
+                now_ms, unchanged = self._store.now_ms(), self._steps.unchanged(job)
+                self._steps.update(f"{unchanged} AND due_ms <= {now_ms}", due_ms=now_ms + limits.CLAIM_WAIT_MS)
 
     def undo_now(self, request: RequestId, ids: Collection[str], attempts: Collection[str]) -> None:
-        """Undo the open steps ``ids``. A worker repeats the undos that fail.
+        """Give each of the steps ``ids`` its first try. A worker repeats the undos that fail.
 
         The steps of the txids ``attempts`` lose their grace period. Those that a duplicate has taken over keep it.
         """
-        jobs = [job for job in self._steps.unfinished_of(request) if job.id in ids and job.state is JobState.OPEN]
-        while jobs and self._undo(jobs[-1], postpones=False) is None:
-            jobs.pop()
-        if left := [job.id for job in jobs]:
-            self._steps.update(self._steps.table.where(id=left, owner=attempts, state=JobState.OPEN), due_ms=wall_ms())
+        jobs = [job for job in self._steps.unfinished_of(request) if job.id in ids]
+        if left := [job.id for job in self._in_order(jobs, lambda job: not job.was_tried) if not self._is_running(job)]:
+            ours = self._steps.table.where(id=left, owner=attempts, state=UNFINISHED)
+            self._steps.update(ours, due_ms=self._store.now_ms())
 
-    def _postpone(self, job: Job, until_ms: int) -> None:
-        unchanged = self._steps.table.where(id=job.id, owner=job.owner, state=UNFINISHED)
-        self._steps.update(f"{unchanged} AND due_ms < {until_ms}", due_ms=until_ms)
+    def undo_before_call(self, request: RequestId, ids: Collection[str]) -> None:
+        """Try the undos of ``ids`` without their pauses. Their steps must not be open."""
+        jobs, now_ms = [job for job in self._steps.unfinished_of(request) if job.id in ids], self._store.now_ms()
+        self._in_order(jobs, lambda job: not job.is_leased(now_ms), is_urgent=True)
 
-    def _undo(self, job: Job, *, postpones: bool = True) -> int | None:
-        """Returns None if the step needs no more work now, and otherwise the time of the next try."""
-        soon_ms = wall_ms() + limits.JOB_RETRY_MS_MIN
-        step = self._known[job.id].step if job.id in self._known else STEPS.get(job.name)
-        if step is None:  # it stays due for a worker that has the function
-            return wall_ms() + limits.JOB_LEASE_MS
-        if job.state is JobState.OPEN:
-            owner = self._store.claim_for_undo(job.id)
-            if owner is None:
-                if postpones:
-                    self._postpone(job, soon_ms := wall_ms() + limits.CLAIM_WAIT_MS)
-                return soon_ms
-            if owner != UNDO:
-                self._steps.finish([job.id], JobState.COMMITTED, self._steps.table.where(state=JobState.OPEN))
-                return None
-        leased = self._steps.lease([job], JobState.UNDOING if job.state is JobState.OPEN else None)
-        if not leased:
-            current = self._steps.get(job.id)
-            return soon_ms if current is not None and current.state in UNFINISHED else None
-        with self._leasing(job := leased[0]):
-            try:
-                self._call_undo(job, step)
-            except Exception as error:
-                log.warning("the undo of step %s (%s) failed, and is repeated: %s", job.name, job.id, error_text(error))
-                return self._steps.fail(job, error_text(error))
-        return None
+    # -- the order ----------------------------------------------------------------------------------------------------
 
-    def _call_undo(self, job: Job, step: Step[..., Any]) -> None:
+    def _in_order(
+        self, jobs: list[Job], is_chosen: Callable[[Job], bool], until_ms: int = 0, *, is_urgent: bool = False
+    ) -> list[Job]:
+        """Undo the chosen ones of ``jobs``, newest first. Returns those that are still to be undone."""
+        later: list[Job] = []
+        for listed in reversed(jobs):
+            job = listed if listed is jobs[-1] else self._steps.get(listed.id)  # the last undo took time
+            if job and job.state in UNFINISHED and is_chosen(job) and not self._is_running(job):
+                now_ms = max(self._store.now_ms(), until_ms)
+                blockers = [each for each in later if self._holds_up(each, job, now_ms, is_urgent=is_urgent)]
+                if blockers:
+                    self._wait(job, blockers)
+                elif (step := self._step_of(job)) is not None:  # otherwise it stays due for another worker
+                    self._undo(job, step)
+                job = self._steps.get(job.id)
+            if job and job.state in (JobState.OPEN, JobState.UNDOING, JobState.HELD):
+                later.append(job)
+        return later
+
+    def _holds_up(self, later: Job, job: Job, now_ms: int, *, is_urgent: bool) -> bool:
+        if job.was_tried:
+            return False
+        if self._is_strict(later) or self._is_strict(job):
+            return True
+        if later.state is JobState.HELD or self._is_running(later) or (is_urgent and later.has_only_failed):
+            return False
+        if later.failures:
+            return later.failures < _ORDER_TRIES and now_ms < later.changed_ms + limits.UNDO_ORDER_WAIT_MS
+        if later.was_tried:  # its first try is running
+            return now_ms < later.changed_ms + limits.JOB_LEASE_MS
+        if later.owner != IN_LINE and later.due_ms > now_ms:  # it is in its grace period
+            return job.owner != IN_LINE
+        return self._step_of(later) is not None or now_ms < later.due_ms + limits.JOB_UNSERVED_MS
+
+    def _wait(self, job: Job, blockers: list[Job]) -> None:
+        """Postpone ``job``. It is listed for operators if it waits for a step that has a problem."""
+        failing = next((each for each in blockers if each.last_error), None)
+        if failing is None and job.owner != IN_LINE and not any(each.was_tried for each in blockers):
+            return  # a transaction may still commit them all
+        now_ms, pause_ms = self._store.now_ms(), limits.JOB_RETRY_MS_MIN
+        if failing is not None and any(map(self._is_strict, (job, *blockers))):
+            pause_ms = min(max(pause_ms, (now_ms - job.at_ms) // 10), limits.JOB_LEASE_MS)
+        reason = None if failing is None else f"waits for the undo of step {failing.name} ({failing.id})"
+        self._steps.update(self._steps.unchanged(job), owner=IN_LINE, due_ms=now_ms + pause_ms, last_error=reason)
+
+    def _step_of(self, job: Job) -> Step[..., Any] | None:
+        return self._known[job.id].step if job.id in self._known else STEPS.find(job.name, job.source)
+
+    def _is_strict(self, job: Job) -> bool:
+        step = self._step_of(job)
+        return is_strict(job.source) if step is None else step._is_strict
+
+    def _is_running(self, job: Job) -> bool:
+        return job.id in self._known and self._known[job.id].is_running
+
+    # -- one step -----------------------------------------------------------------------------------------------------
+
+    def _undo(self, job: Job, step: Step[..., Any]) -> None:
+        if job.state is JobState.OPEN and (owner := self._store.claim_for_undo(job.id)) != UNDO:
+            if owner is not None:
+                is_open = self._steps.table.where(state=JobState.OPEN)
+                self._steps.finish([job.id], JobState.COMMITTED, is_open, last_error=None)
+            return
+        first: dict[str, Value] = {"state": JobState.UNDOING, "changed_ms": self._store.now_ms(), "last_error": None}
+        for leased in self._steps.lease([job], **({} if job.was_tried else first)):
+            with self._leasing(leased):
+                try:
+                    self._call_undo(leased, step, was_tried=job.was_tried, is_forced=job.owner == BY_OPERATOR)
+                except _NeedsOperator as reason:
+                    log.error("the undo of step %s (%s) needs an operator: %s", job.name, job.id, reason)
+                    self._steps.fail(leased, str(reason), state=JobState.HELD)
+                except Exception as error:
+                    text = error_text(error)
+                    log.warning("the undo of step %s (%s) failed, and is repeated: %s", job.name, job.id, text)
+                    self._steps.fail(leased, text)
+
+    def _call_undo(self, job: Job, step: Step[..., Any], *, was_tried: bool, is_forced: bool) -> None:
+        """``is_forced``: an operator has allowed this try, whatever the age of the keys."""
         if step._undo is None:
             raise LocalProtocolError(f"the step has no undo function; add one with @{step.name}.undo")
-        result = self._known[job.id].result if job.id in self._known else UNKNOWN
-        if result is UNKNOWN and job.result is not None:
-            result = values.load(job.result)
-        if result is UNKNOWN and (result := self._find_result(job, step)) is UNKNOWN:
+        known = self._known.get(job.id) or KnownStep(step)
+        if known.unsent_by == job.txid and not was_tried:
+            self._steps.finish([job.id], JobState.NOT_CALLED)
             return
-        user_code.call(step._undo, f"{job.id}-undo", result)
+        result = known.result
+        if result is UNKNOWN and job.result is not None:
+            result = step._load_result(job.result)
+        if result is UNKNOWN and (result := self._find_result(job, step, is_forced=is_forced)) is UNKNOWN:
+            return
+        first_ms, key = self._note_first_use(job, result, was_tried=was_tried), f"{job.id}-undo"
+        if first_ms is not None and not is_forced and not may_repeat(step, self._store.now_ms() - first_ms):
+            raise _NeedsOperator(
+                f"the undo may have taken effect, and its key has expired. Look for the key {key} at the provider, "
+                "then use `raftcoord job give-up` or `raftcoord job retry`"
+            )
+        try:
+            user_code.call(step._undo, key, result)
+        except Refused as refusal:
+            raise _NeedsOperator(f"the undo was refused: {error_text(refusal)}") from None
         self._steps.finish([job.id], JobState.UNDONE)
 
-    def _find_result(self, job: Job, step: Step[..., Any]) -> Any:
-        """Ask the provider for the result. UNKNOWN: it has done nothing, and the row was updated."""
-        assert job.arguments is not None
-        args, kwargs = values.load(job.arguments)
-        if step._lookup is not None:
-            is_final = wall_ms() >= job.settled_ms
-            result = user_code.call(step._lookup, job.id, *args, **kwargs)
-            if result is None:
-                self._not_found(job, is_final=is_final)
-                return UNKNOWN
-        elif not may_repeat(job, step):
-            raise RaftcoordError(
-                "the result of the call is unknown, and the provider may have forgotten its key, so it is not "
-                f"repeated. Look for the key {job.id} at the provider, undo the call by hand, and use "
-                "`raftcoord job give-up`"
-            )
-        else:
-            try:
-                result = user_code.call(step.function, job.id, *args, **kwargs)
-            except Refused as refusal:
-                self._steps.finish([job.id], JobState.REFUSED, last_error=error_text(refusal))
-                return UNKNOWN
+    def _note_first_use(self, job: Job, result: Any, *, was_tried: bool) -> int | None:
+        """Store the result and the time before the undo is sent. Returns when it may have been sent before, or None."""
+        if job.undo_ms is not None:
+            return job.undo_ms
+        stored = job.result
         with suppress(LocalProtocolError):  # a result that cannot be stored can still be undone
-            store_result(self._store, job.id, values.dump(result, "the result", limits.STEP_VALUE_BYTES_MAX))
+            stored = stored or values.dump(result, "the result", limits.STEP_VALUE_BYTES_MAX)
+        # Version 1 of the tables has no undo_ms. But no undo is sent before its result is stored, if it can be stored.
+        earlier_ms = job.at_ms if was_tried and stored == job.result else None
+        unfinished = self._steps.table.where(id=job.id, state=UNFINISHED)
+        self._steps.update(
+            unfinished, state=JobState.UNDOING, result=stored, undo_ms=earlier_ms or self._store.now_ms()
+        )
+        return earlier_ms
+
+    def _find_result(self, job: Job, step: Step[..., Any], *, is_forced: bool) -> Any:
+        """Ask the provider for the result. UNKNOWN: the lookup has found nothing, and the row was updated."""
+        assert job.arguments is not None
+        now_ms = self._store.now_ms()
+        if step._lookup is None and not is_forced and not may_repeat(step, now_ms - job.at_ms):
+            raise _NeedsOperator(
+                f"the result of the call is unknown, and its key has expired. Look for the key {job.id} at the "
+                "provider, undo the call by hand, and use `raftcoord job give-up`"
+            )
+        result = ask_provider(step, job.id, job.arguments)
+        if result is UNKNOWN:
+            self._not_found(job, now_ms, max(job.settled_ms, job.at_ms + step._key_lifetime_ms))
         return result
 
-    def _not_found(self, job: Job, *, is_final: bool) -> None:
+    def _not_found(self, job: Job, asked_ms: int, last_ms: int) -> None:
         """A program that was only paused can store a result at any moment. Then the row must stay."""
         still_unknown = self._steps.table.where(state=UNFINISHED, result=None)
-        if is_final:
+        if asked_ms >= last_ms:
             self._steps.finish([job.id], JobState.NOT_CALLED, still_unknown)
-        else:
-            condition = f"{self._steps.table.where(id=job.id)} AND {still_unknown}"
-            self._steps.update(condition, state=JobState.RECHECK, owner="", due_ms=job.settled_ms)
+            return
+        pause_ms = min(max((asked_ms - job.at_ms) // 2, limits.JOB_RETRY_MS_MIN), _LOOKUP_PAUSE_MS_MAX)
+        self._steps.update(
+            f"{self._steps.table.where(id=job.id)} AND {still_unknown}",
+            state=JobState.RECHECK,
+            owner="",
+            due_ms=min(asked_ms + pause_ms, last_ms),
+            failures=0,
+            last_error=None,
+        )
 
 
-def may_repeat(job: Job, step: Step[..., Any]) -> bool:
-    """Whether the provider still remembers the key of the call."""
-    return wall_ms() - job.at_ms < step._key_lifetime_ms
+def ask_provider(step: Step[..., Any], key: str, arguments: str) -> Any:
+    """Return the result of an earlier call, from the lookup or else from a repeat. UNKNOWN: the lookup found none."""
+    args, kwargs = step._load_arguments(arguments)
+    result = user_code.call(step._lookup or step.function, key, *args, **kwargs)
+    return UNKNOWN if result is None and step._lookup is not None else result
+
+
+def may_repeat(step: Step[..., Any], age_ms: int) -> bool:
+    """Whether the provider still has a key that was first used ``age_ms`` ago."""
+    return age_ms < step._key_lifetime_ms - min(step._key_lifetime_ms // 10, _MARGIN_MS_MAX)
 
 
 def store_result(store: Store, step_id: str, result: str) -> None:
-    """Store the result of a call. If a look-up has overtaken that call, the step must be undone after all."""
+    """Store the result of a call. If a worker has stopped waiting for it, the step must be undone after all."""
     where = store.steps.table.where
-    overtaken = where(state=(JobState.RECHECK, JobState.NOT_CALLED))
+    stopped = (JobState.RECHECK, JobState.NOT_CALLED, JobState.HELD)
     store.steps.update(
-        where(id=step_id, state=(*UNFINISHED, JobState.NOT_CALLED)),
-        f"due_ms = CASE WHEN {overtaken} THEN {wall_ms()} ELSE due_ms END",
-        f"state = CASE WHEN {overtaken} THEN '{JobState.UNDOING}' ELSE state END",
+        where(id=step_id, state=(*UNFINISHED, *stopped), result=None),
+        f"due_ms = CASE WHEN {where(state=stopped)} THEN {store.now_ms()} ELSE due_ms END",
+        f"owner = CASE WHEN {where(state=stopped)} THEN '{IN_LINE}' ELSE owner END",
+        f"state = CASE WHEN {where(state=stopped)} THEN '{JobState.UNDOING}' ELSE state END",
         result=result,
     )

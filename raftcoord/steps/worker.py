@@ -12,21 +12,22 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from functools import partial
 from queue import SimpleQueue
-from typing import Final
+from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord._internal import user_code
-from raftcoord._internal.env import monotonic, wall_ms
+from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.databases.steps import SqlError
 from raftcoord.errors import RaftcoordError, Refused
-from raftcoord.steps import values
 from raftcoord.steps.functions import STEPS, TASKS
 from raftcoord.steps.home import Home
-from raftcoord.steps.jobs import Job, Jobs, error_text
+from raftcoord.steps.jobs import Function, Job, Jobs, error_text
+from raftcoord.steps.pending import unrunnable
+from raftcoord.steps.siblings import Siblings
 from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNFINISHED, JobState, RequestId, is_locked
 from raftcoord.steps.undo import Undoer
@@ -42,9 +43,7 @@ _RENEW_S: Final = limits.JOB_LEASE_MS / 3000
 _CLEAN_S: Final = 10.0
 """How often old rows are deleted, and missing functions reported (s)."""
 _ALWAYS_MS: Final = 1 << 62
-_NO_FUNCTION: Final = (
-    "no worker has a function with this name; start one that imports it, or use `raftcoord job give-up`"
-)
+_REGISTRIES: Final[dict[str, Any]] = {"step": STEPS, "task": TASKS}
 
 
 class StepWorker:
@@ -60,6 +59,7 @@ class StepWorker:
         self._home = home
         self._around = around
         self._threads = threads
+        self._siblings = Siblings(home.resources)
         self._pid = 0
         self._starting = threading.Lock()
         self._log = RateLimitedLogger(log, monotonic)
@@ -76,7 +76,11 @@ class StepWorker:
         self._undos: dict[str, Job] = {}
         """The leased steps."""
         self._requests: set[RequestId] = set()
-        """The requests whose steps are being undone."""
+        """The requests that wait for a thread. One whose undo is running can get another thread for its other steps."""
+        self._undoing: list[RequestId] = []
+        self._foreign: dict[str, set[Function]] = {"step": set(), "task": set()}
+        """The functions of due rows that have the name of one of ours, but another source."""
+        self._has_checked = False
         self._done: deque[str] = deque()
         """The tasks that have returned, to be recorded."""
         self._is_behind = False
@@ -112,6 +116,7 @@ class StepWorker:
         poller.join(seconds)
         for _ in range(self._threads):
             self._queue.put(None)
+        self._siblings.close()
 
     def run_pending(self) -> list[Job]:
         """For tests: run all undos and tasks once in this thread, without their pauses and grace periods.
@@ -119,31 +124,32 @@ class StepWorker:
         Returns those that remain unfinished. Raises ConfigError or Unavailable.
         """
         store, tried = self._home.open(), set[str]()
-        with store.reporting():
+        with store.reporting(), closing(self._siblings):
             while store.settle_claims():
                 pass
             while jobs := [job for job in self._unfinished(store) if job.id not in tried]:
                 tried.update(job.id for job in jobs)
                 for request in dict.fromkeys(job.request for job in jobs if job.state is not JobState.WAITING):
                     Undoer(store).undo_due(request, _ALWAYS_MS)
-                idle = [
-                    job for job in jobs if job.state is JobState.WAITING and job.name in TASKS and not _is_leased(job)
-                ]
-                for job in idle:
+                for job in jobs:
+                    is_idle = job.state is JobState.WAITING and not job.is_leased(store.now_ms())
+                    if not is_idle or TASKS.find(job.name, job.source) is None:
+                        continue
                     for leased in store.tasks.lease([job]):
                         self._run_task(store, leased)
                     self._record_done(store)
-            return [job for job in self._unfinished(store) if job.state is not JobState.RECHECK]
+            return [job for job in self._unfinished(store) if job.state is not JobState.RECHECK or job.failures]
 
     def _unfinished(self, store: Store) -> list[Job]:
-        return [job for jobs in (store.steps, store.tasks) for job in jobs.select(jobs.table.where(state=UNFINISHED))]
+        states = (*UNFINISHED, JobState.HELD)
+        return [job for jobs in (store.steps, store.tasks) for job in jobs.select(jobs.table.where(state=states))]
 
     def _poll(self) -> None:
         while True:
             self._woken.clear()
             is_stopping = self._stopping.is_set()
             has_more = self._try_round()
-            is_busy = has_more or self._tasks or self._requests
+            is_busy = has_more or self._tasks or self._undoing
             if is_stopping and (not is_busy or monotonic() >= self._stop_at):
                 return
             threading.Event().wait(_HURRY_S)
@@ -166,15 +172,19 @@ class StepWorker:
 
     def _round(self, store: Store) -> bool:
         """Hand out the work that is due. Returns whether more may be due at once."""
+        if not self._has_checked and (STEPS or TASKS):  # a program may define its functions after its client
+            for message in unrunnable(store):
+                log.warning("%s", message)
+            self._has_checked = True
         self._record_done(store)
-        now, now_ms, has_more = monotonic(), wall_ms(), False
+        now, has_more = monotonic(), False
         if now >= self._renew_at:
             for table, leased in ((store.tasks, self._tasks), (store.steps, self._undos)):
                 if jobs := list(leased.copy().values()):
                     table.renew(jobs)
             self._renew_at = now + _RENEW_S
         if (room := 2 * self._threads - len(self._tasks)) > 0:
-            due = [job for job in store.tasks.due(tuple(TASKS), now_ms, room) if job.id not in self._tasks]
+            due = [job for job in self._due(store.tasks, "task", room) if job.id not in self._tasks]
             self._is_behind = len(due) == room
             for job in store.tasks.lease(due):
                 self._tasks[job.id] = job
@@ -182,13 +192,15 @@ class StepWorker:
         if now >= self._settle_at or self._stopping.is_set():
             has_more = store.settle_claims()
             self._settle_at = now if has_more else now + _POLL_S
-            for job in store.steps.due(tuple(STEPS), now_ms, limits.JOB_PAGE_ROWS):
+            for job in self._due(store.steps, "step", limits.JOB_PAGE_ROWS):
                 if job.request not in self._requests and len(self._requests) < limits.JOB_PAGE_ROWS:
                     self._requests.add(job.request)
+                    self._undoing.append(job.request)
                     self._queue.put(partial(self._undo, store, job.request))
         if now >= self._clean_at and not self._stopping.is_set():
-            self._report_missing(store.steps, "step", tuple(STEPS))
-            self._report_missing(store.tasks, "task", tuple(TASKS))
+            self._home.upgrade()
+            self._report_unserved(store.steps, "step", store.now_ms())
+            self._report_unserved(store.tasks, "task", store.now_ms())
             has_more |= (has_old := store.delete_expired())
             self._clean_at = now if has_old else now + _CLEAN_S
         return has_more
@@ -199,13 +211,28 @@ class StepWorker:
             for _ in ids:
                 self._tasks.pop(self._done.popleft(), None)
 
-    def _report_missing(self, jobs: Jobs, kind: str, names: tuple[str, ...]) -> None:
+    def _due(self, jobs: Jobs, kind: str, limit: int) -> list[Job]:
+        """The due rows that this process can run."""
+        registry, foreign = _REGISTRIES[kind], self._foreign[kind]
+        foreign -= {each for each in foreign if registry.find(*each)}
+        due = jobs.due(registry.stored_names(), foreign, limit)
+        if all(registry.find(job.name, job.source) for job in due):
+            return due
+        stored = jobs.functions(jobs.table.where(state=UNFINISHED, name=registry.stored_names()))
+        foreign = self._foreign[kind] = {each for each in stored if not registry.find(*each)}
+        return [job for job in jobs.due(registry.stored_names(), foreign, limit) if registry.find(job.name, job.source)]
+
+    def _report_unserved(self, jobs: Jobs, kind: str, now_ms: int) -> None:
         """Report the rows that this worker cannot run, and that no other worker has taken for a while."""
-        overdue = jobs.due(names, wall_ms() - limits.JOB_UNSERVED_MS, limits.JOB_PAGE_ROWS, known=False)
-        if new := [job.id for job in overdue if job.last_error != _NO_FUNCTION]:
-            jobs.update(jobs.table.where(id=new, state=UNFINISHED), last_error=_NO_FUNCTION)
-            for name in sorted({job.name for job in overdue if job.id in new}):
-                self._log.warning("the %s %s is stored and kept, but %s", kind, name, _NO_FUNCTION)
+        overdue = f"{jobs.table.where(state=UNFINISHED)} AND due_ms <= {now_ms - limits.JOB_UNSERVED_MS}"
+        for function in jobs.functions(overdue):
+            if _REGISTRIES[kind].find(*function) is None:
+                reason = _REGISTRIES[kind].why_not(*function, None, None)
+                is_new = f"(last_error IS NULL OR NOT {jobs.table.where(last_error=error_text(reason))})"
+                page = f"{overdue} AND {jobs.of_function(*function)} AND {is_new} LIMIT {limits.JOB_PAGE_ROWS}"
+                if ids := [job.id for job in jobs.select(page, has_values=False)]:
+                    jobs.update(jobs.table.where(id=ids, state=UNFINISHED), last_error=error_text(reason))
+                    self._log.warning("the %s %s is stored and kept, but %s", kind, function[0], reason)
 
     def _serve(self, queue: SimpleQueue[Callable[[], None] | None]) -> None:
         while (work := queue.get()) is not None:
@@ -219,23 +246,30 @@ class StepWorker:
 
     def _undo(self, store: Store, request: RequestId) -> None:
         try:
-            Undoer(store, leasing=self._leasing).undo_due(request, wall_ms())
+            Undoer(store, leasing=self._leasing).undo_due(request, store.now_ms())
         finally:
             self._requests.discard(request)
+            self._undoing.remove(request)
 
     @contextmanager
     def _leasing(self, job: Job) -> Iterator[None]:
         self._undos[job.id] = job
+        self._requests.discard(job.request)
         try:
             yield
         finally:
-            del self._undos[job.id]
+            self._undos.pop(job.id, None)
 
     def _run_task(self, store: Store, job: Job) -> None:
         try:
+            if reason := self._siblings.why_not_yet(job):
+                self._postpone(store, job, reason)
+                return
+            if (task := TASKS.find(job.name, job.source)) is None:
+                raise RaftcoordError(TASKS.why_not(job.name, job.source, None, None))
             assert job.arguments is not None
-            args, kwargs = values.load(job.arguments)
-            user_code.call(TASKS[job.name].function, job.id, *args, **kwargs)
+            args, kwargs = task._load_arguments(job.arguments)
+            user_code.call(task.function, job.id, *args, **kwargs)
         except BaseException as error:
             self._tasks.pop(job.id, None)
             if isinstance(error, KeyboardInterrupt):
@@ -251,6 +285,10 @@ class StepWorker:
         finally:
             self._woken.set()
 
-
-def _is_leased(job: Job) -> bool:
-    return bool(job.owner) and job.due_ms > wall_ms()
+    def _postpone(self, store: Store, job: Job, reason: str) -> None:
+        """End the lease of a task whose transaction is incomplete. It is listed if that lasts."""
+        self._tasks.pop(job.id, None)
+        now_ms = store.now_ms()
+        due_ms = now_ms + min(max((now_ms - job.at_ms) // 4, round(_GATHER_S * 1000)), limits.JOB_LEASE_MS)
+        listed = error_text(reason) if now_ms - job.at_ms >= limits.OVERDUE_MS else job.last_error
+        store.tasks.update(store.tasks.unchanged(job), owner="", due_ms=due_ms, last_error=listed)

@@ -204,7 +204,7 @@ class OneNodeCluster:
         if os.getpid() == self._pid:
             self._do(self._finish_participants())
         for resource in homes_among(self.config.resources)[0]:
-            with closing(Home([resource])) as home:
+            with closing(Home(self.config.resources, resource.name)) as home:
                 if left := StepWorker(home).run_pending():
                     reasons = "; ".join(f"{job.name}: {job.last_error or 'it has not run'}" for job in left)
                     raise Unavailable(f"undos or tasks are unfinished ({reasons})")

@@ -26,7 +26,7 @@ from rest_framework.response import Response
 from shop.models import Item, Order
 
 from raftcoord import ConfigError, KeyReused, LocalProtocolError, Refused, Unavailable
-from raftcoord.django import atomic, blocks, conf, runtime, task, tx
+from raftcoord.django import atomic, conf, runtime, task, tx
 from raftcoord.django.testing import cluster, stub
 from raftcoord.integrations.django_requests import AtomicRequests
 from raftcoord.participants.steps import RemoteStep
@@ -180,7 +180,7 @@ def test_retry_after_503_takes_over_the_charge(raftcoord_django: Any, provider: 
 
 @COMMITS
 def test_concurrent_duplicate_gets_409(raftcoord_django: Any, provider: Provider, monkeypatch: Any) -> None:
-    monkeypatch.setattr(blocks, "DUPLICATE_WAIT_S", 0.05)
+    monkeypatch.setattr("raftcoord.client.txn.request.DUPLICATE_WAIT_S", 0.05)
     release = threading.Event()
     provider.hooks["charge"] = release.wait
     with ThreadPoolExecutor(1) as pool:

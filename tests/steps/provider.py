@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NoReturn
 
 import raftcoord
 
@@ -39,6 +39,7 @@ class Provider:
         self.hooks.get("refund", list)()
         assert charge_id in dict(self.charges.values())
         self.refunds.setdefault(key, charge_id)
+        self.after.get("refund", list)()
 
     def mail(self, key: str, order: Any) -> None:
         self.hooks.get("mail", list)()
@@ -100,6 +101,11 @@ def confirm(key: str, order: Any) -> None:
 @raftcoord.task(name="test-async-confirm")
 async def async_confirm(key: str, order: Any) -> None:
     current.mail(key, order)
+
+
+def throw(error: BaseException | type[BaseException]) -> NoReturn:
+    """``raise`` as an expression."""
+    raise error
 
 
 def fail_once(hooks: dict[str, Callable[[], object]], name: str, error: BaseException) -> None:

@@ -74,7 +74,7 @@ def _close(connection: Any) -> None:
         connection.close()
 
 
-def buy(shop: Shop, error: type[BaseException] | None = None) -> None:
+def buy(shop: Shop, error: type[BaseException] | None = None, key: str = "o'rder 4711") -> None:
     def work(tx: Attempt) -> None:
         shop.spend(tx)
         tx.after_commit(confirm, tx.step(charge, "secret-card", 500))
@@ -82,4 +82,4 @@ def buy(shop: Shop, error: type[BaseException] | None = None) -> None:
             raise error
 
     with suppress(KeyError, Crash):
-        shop.client.run(work, key="o'rder 4711", scope="alice")
+        shop.client.run(work, key=key, scope="alice")

@@ -101,5 +101,6 @@ async def test_block_with_a_running_step_is_aborted(shop: Shop, provider: Provid
                 forgotten = asyncio.create_task(tx.step(slow_charge))
                 await called.wait()
                 asyncio.get_running_loop().call_later(0.2, respond.set)
-        await forgotten
+        with pytest.raises(raftcoord.LocalProtocolError, match="is over"):
+            await forgotten
     assert (shop.run_worker(), provider.paid) == ([], [])

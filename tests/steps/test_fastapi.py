@@ -15,7 +15,6 @@ from pydantic import BaseModel
 
 from raftcoord import Config, LocalProtocolError, Unavailable
 from raftcoord.fastapi import AsyncSession, Session, atomic
-from raftcoord.integrations import sqlalchemy
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.connections import nightly
@@ -103,7 +102,7 @@ def web_client(app: FastAPI) -> httpx.AsyncClient:
 async def test_endpoint_follows_the_draft(
     shop: Shop, provider: Provider, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sqlalchemy, "DUPLICATE_WAIT_S", 0.05)
+    monkeypatch.setattr("raftcoord.client.txn.request.DUPLICATE_WAIT_S", 0.05)
     background: list[str] = []
     async with (
         shop.async_client() as client,

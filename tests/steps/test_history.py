@@ -32,7 +32,7 @@ def overdue(owed: OwedWork) -> list[tuple[str, int, bool]]:
 @EACH
 def test_only_late_work_is_overdue(shop: Shop, provider: Provider, owed: OwedWork) -> None:
     fail_once(provider.hooks, "refund", OSError("a long page\n" * 500))
-    buy(shop, KeyError)
+    buy(shop, KeyError, key="failed")
     buy(shop)
     assert overdue(owed) == []
     shop.store.steps.update("1 = 1", "at_ms = at_ms - 60000")
@@ -68,7 +68,7 @@ def test_a_request_is_found_by_its_key_and_by_each_txid(shop: Shop, provider: Pr
     buy(shop)
     shop.client.run(lambda tx: bool(shop.spend(tx)), key="only a key")
     rows = history.look_up(shop.store, "o'rder 4711")
-    assert sorted(row.state for row in rows) == ["committed", "committed", "failed", "undoing", "waiting"]
+    assert sorted(row.state for row in rows) == ["committed", "committed", "failed", "undone", "waiting"]
     assert len(operations.LOOK_UP_RESULT.given("orders", "", rows).rows) == 5
     for txid in {row.txid for row in rows}:
         assert sorted(history.look_up(shop.store, str(txid))) == sorted(rows)

@@ -15,7 +15,16 @@ import raftcoord
 from raftcoord import Aborted, Attempt, ConfigError, LocalProtocolError, Unavailable, testing
 from raftcoord.steps.tables import JobState
 from tests.databases.connections import sync_drivers
-from tests.steps.provider import CardDeclined, Provider, async_charge, charge, charge_with_lookup, confirm, fail_once
+from tests.steps.provider import (
+    CardDeclined,
+    Provider,
+    async_charge,
+    charge,
+    charge_with_lookup,
+    confirm,
+    fail_once,
+    throw,
+)
 from tests.steps.shop import EACH, Crash, Shop
 from tests.support.until import until
 
@@ -96,8 +105,9 @@ def test_retry_after_the_undo_gets_a_new_charge(shop: Shop, provider: Provider) 
 @SERVERS
 @pytest.mark.parametrize("is_cleaned", [False, True])
 def test_undo_between_reading_and_claiming_wins(shop: Shop, provider: Provider, is_cleaned: bool) -> None:
-    crash_after_charge(shop)
-    (dead,) = shop.steps()
+    with pytest.raises(Crash):
+        shop.client.run(lambda tx: (tx.step(charge, "visa", 1), tx.step(charge, "visa", 500), throw(Crash)), key="k")
+    _, dead = shop.steps()
 
     def buy(tx: Attempt) -> str:
         tx.step(charge, "visa", 1)  # it reads the request's intents
@@ -107,7 +117,7 @@ def test_undo_between_reading_and_claiming_wins(shop: Shop, provider: Provider, 
         return tx.step(charge, "visa", 500)
 
     assert shop.client.run(buy, key="k") == "charge-3"
-    assert (shop.run_worker(), provider.refunded) == ([], ["charge-1"])
+    assert (shop.run_worker(), provider.refunded) == ([], ["charge-2"])
 
 
 @EACH
@@ -191,7 +201,8 @@ def test_failing_undo_holds_back_earlier_ones_until_the_worker_repeats_it(shop: 
     fail_once(provider.hooks, "refund", OSError("503"))
     with pytest.raises(KeyError):
         shop.client.run(lambda tx: (tx.step(charge, "visa", 1), tx.step(charge, "visa", 2), {}[0]))
-    assert (provider.refunded, [job.last_error for job in shop.steps()]) == ([], [None, "OSError: 503"])
+    errors = [f"waits for the undo of step test-charge ({provider.calls[1]})", "OSError: 503"]
+    assert (provider.refunded, [job.last_error for job in shop.steps()]) == ([], errors)
     shop.new_client(worker=True)
     until(lambda: provider.refunded == ["charge-2", "charge-1"], "both refunds")
 

@@ -5,21 +5,24 @@ belong to it.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from contextvars import ContextVar, Token
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import ref
 
 from raftcoord.client.txn.services import ClientServices
-from raftcoord.errors import LocalProtocolError
+from raftcoord.errors import InDoubt, LocalProtocolError
 from raftcoord.types import Branch, Outcome, TxId
 
 if TYPE_CHECKING:
     from raftcoord.client.txn.coordinator import ClientCoordinator
     from raftcoord.client.txn.home_branch import HomeBranch
+    from raftcoord.client.txn.locks import HeldLocks
     from raftcoord.client.txn.request import Request
+    from raftcoord.client.txn.step_calls import StepCalls
     from raftcoord.databases.session import BaseSession
+    from raftcoord.steps.functions import Step
 
 _T = TypeVar("_T")
 
@@ -39,7 +42,13 @@ class TransactionBlock:
         self._coordinator = coordinator
         self._services = services
         self._request = request
+        self._operations = coordinator.operations
         self._home: HomeBranch | None = None
+        self._steps: StepCalls | None = None
+        self._resolves_doubt = False
+        self._defers_undo = False
+        """An integration calls ``_undo`` itself, after its framework has left the transaction."""
+        self._must_undo = False
         self.before_work: Callable[[], None] | None = None
         """For integrations with their own savepoints: called before each step, task and message."""
         if request is not None and request.has_key:
@@ -87,9 +96,18 @@ class TransactionBlock:
 
     def _home_for_work(self) -> HomeBranch:
         self._check_open()
+        self._operations.warn_in_step()
         if self.before_work is not None:
             self.before_work()
         return self._home_branch()
+
+    def _step(self, step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Coroutine[Any, Any, Any]:
+        home = self._home_for_work()
+        if self._steps is None:
+            from raftcoord.client.txn.step_calls import StepCalls
+
+            self._steps = StepCalls(self._coordinator, home)
+        return self._steps.run(step, args, kwargs)
 
     def store_result(self, result: _T) -> _T:
         """For integrations: set the result that is stored with the key.
@@ -100,19 +118,35 @@ class TransactionBlock:
         return self._home_branch().store_result(result) if has_key else result
 
     async def _enlist(self, session: BaseSession) -> None:
-        if self._home is not None:
-            await self._home.before_enlist(session.branch)
-        if session.freezes and (home := self._services.settings.home) is not None and home.wants_tables:
-            # The tables cannot be created once this transaction has locked the file.
-            await self._home_branch().request.call(home.try_open)
-        await self._coordinator.enlist(session)
+        async with self._operations.turn:
+            if self.is_over:
+                raise LocalProtocolError("this transaction is over; begin a new one")
+            if self._home is not None:
+                await self._home.before_enlist(session.branch)
+            if session.freezes and (home := self._services.settings.home) is not None and home.wants_tables:
+                # The tables cannot be created once this transaction has locked the file.
+                await self._home_branch().request.call(home.try_open)
+            await self._coordinator.enlist(session)
+
+    async def _fence(self, branch: str, lock: HeldLocks | None) -> None:
+        async with self._operations.turn:
+            await self._coordinator.fence(branch, lock)
+
+    async def _commit(self) -> None:
+        """A doubt is resolved here, so that a framework ends its own transaction with the real outcome."""
+        try:
+            await self._coordinator.commit()
+        except InDoubt as doubt:
+            if not self._resolves_doubt:
+                raise
+            await self._coordinator.resolve(doubt)
 
     async def _end(self, is_ok: bool, error: BaseException | None) -> None:
         """Commit or roll back a transaction that uses the home. A block without a Request also undoes its steps."""
         home = self._home_branch()
         request, failure = home.request, error
         try:
-            await (self._coordinator.commit() if is_ok else self._coordinator.abandon(error))
+            await (self._commit() if is_ok else self._coordinator.abandon(error))
             if is_ok:
                 request.committed()
         except BaseException as raised:
@@ -120,15 +154,21 @@ class TransactionBlock:
             raise
         finally:
             home.release()
-            must_undo = self._request is None and request.must_undo(failure)
+            self._must_undo = self._request is None and request.must_undo(failure)
             del failure  # its traceback has this frame
-            if must_undo:
-                await request.call(request.undo)
+            if not self._defers_undo:
+                await self._undo()
+
+    async def _undo(self) -> None:
+        """Undo the steps that the end of the block has left, once."""
+        if self._must_undo:
+            self._must_undo, request = False, self._home_branch().request
+            await request.call(request.undo)
 
     def _ending(self, is_ok: bool, error: BaseException | None) -> Coroutine[Any, Any, None]:
         if self._home is not None:
             return self._end(is_ok, error)
-        return self._coordinator.commit() if is_ok else self._coordinator.abandon(error)
+        return self._commit() if is_ok else self._coordinator.abandon(error)
 
     def _enter(self) -> None:
         if self._entered:
@@ -149,6 +189,7 @@ class TransactionBlock:
         """Raise LocalProtocolError outside of the block."""
         if not self._entered or self._coordinator.is_over:
             raise LocalProtocolError("this is only possible inside the block: with client.transaction() as tx: ...")
+        self._operations.check()
 
     def _check_enlistment(self, connection: Any, branch: object) -> Branch:
         """The checked name of the branch."""

@@ -35,7 +35,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final, Protocol, TypeVar
 
 from raftcoord import limits
@@ -58,6 +58,7 @@ from raftcoord.client.txn.calls import BACKGROUND_S, Calls
 from raftcoord.client.txn.fences import Fences
 from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
 from raftcoord.client.txn.locks import HeldLocks, TransactionLocks, names_of
+from raftcoord.client.txn.operations import ENDED, Operations, Turn
 from raftcoord.client.txn.rollback_only import RollbackOnly
 from raftcoord.client.txn.savepoints import Savepoints
 from raftcoord.client.txn.services import ClientServices
@@ -126,12 +127,20 @@ class CommitStage(enum.Enum):
     COMMITTED = "it is committed, and the resolver finishes the other branches"
 
 
+class TookTooLong(Aborted):
+    """The function or one of its steps returned after the timeout of the transaction."""
+
+
 class HomeHooks(Protocol):
     """The rows of a transaction in the home database (home_branch.py)."""
 
     @property
     def position(self) -> int:
         """The number of steps, tasks and messages so far."""
+
+    @property
+    def commits_last(self) -> Enlisted | None:
+        """The branch whose commit makes tasks visible to workers, if there are tasks."""
 
     def take_back(self, position: int) -> None:
         """Undo those from ``position`` on, at the end of the transaction."""
@@ -146,7 +155,8 @@ class HomeHooks(Protocol):
 class ClientCoordinator:
     """Coordinates one transaction. ``timeout``: seconds from now.
 
-    ``locks``: held until the transaction is complete. ``wait``: see Client.transaction.
+    ``locks``: held until the transaction is complete. ``wait``: see Client.transaction. ``shared``: the operations of
+    an integration, which can begin before the transaction does.
     """
 
     def __init__(
@@ -156,6 +166,7 @@ class ClientCoordinator:
         timeout: float,
         locks: TransactionLocks | None = None,
         wait: str = fields.DECIDED,
+        shared: Operations | None = None,
     ) -> None:
         self._waits_for_all = fields.WAIT.give(wait) == fields.COMPLETED
         self.outcome: Outcome | None = None
@@ -166,6 +177,8 @@ class ClientCoordinator:
         self.locks = locks
         self._io = io
         self._services = services
+        self.operations = shared or Operations(Turn(services.in_loop, services.wait))
+        self._has_closed = False
         self._requests = services.requests
         self._side_channel = services.side_channel
         self._events = services.events
@@ -314,6 +327,8 @@ class ClientCoordinator:
                     await self._io.run(session, self._idle_limit(branch, is_new=True))
                 if (home := self.home) is None and self._savepoints is not None and self._savepoints.are_open:
                     await self._io.run(session, self.savepoints.catch_up())
+                if self._has_closed:  # the end of the block was interrupted while it waited for this task
+                    raise ConnectionLost(ENDED)
                 self._branches.append(branch)
             except BRANCH_ERRORS as error:
                 await (self._io.close if isinstance(error, ConnectionLost) else self._io.clean)(session)
@@ -355,8 +370,20 @@ class ClientCoordinator:
         """The branch of that resource, if it is enlisted."""
         return next((each for each in self._branches if each.gid.branch == name), None)
 
+    @property
+    def branch_names(self) -> list[str]:
+        """The enlisted resources."""
+        return [each.gid.branch for each in self._branches]
+
+    def has_connection(self, objects: Iterable[object]) -> bool:
+        """Whether one of ``objects`` is an enlisted connection."""
+        sessions = [each.session for each in self._branches]
+        return any(each is session.connection or each is session.given for each in objects for session in sessions)
+
     async def run_in(self, branch: Enlisted, steps: Steps[_T]) -> _T:
         """Run a protocol in a branch. If it fails or is interrupted, the transaction can only be rolled back."""
+        if self._has_closed or branch.ended:  # the statement would run in autocommit
+            raise LocalProtocolError(ENDED)
         interrupted = CannotPrepare("a statement of raftcoord was interrupted", AbortCause.OTHER)
         self._rollback_only.begin(interrupted)
         branch.session.taken_back()
@@ -375,11 +402,22 @@ class ClientCoordinator:
         self._rollback_only.set(Aborted(self._txid, reason.reason, reason.branch, reason.cause, reason.code))
 
     def check_can_commit(self) -> None:
-        """Raise Aborted if the transaction is rollback-only, or its timeout has passed."""
-        if (failure := self._rollback_only.failure()) is not None:
+        """Raise Aborted if the transaction is rollback-only, one of its branches has failed, or its time is over."""
+        if (failure := self._rollback_only.failure(is_final=not self.operations.turn.is_foreign)) is not None:
             raise self._reason(failure.error, failure.branch)
         if self.left() <= 0:
             raise self.aborted(f"its timeout of {self.timeout:g} s had passed", cause=AbortCause.TIMEOUT)
+        for branch in () if self.operations.turn.is_foreign else self._branches:
+            if not branch.session.freezes and branch.session.is_closed():
+                raise self.aborted("its connection is closed", branch.gid.branch, AbortCause.NOT_CONNECTED)
+            if branch.session.is_failed():
+                raise self.aborted("one of its statements has failed", branch.gid.branch)
+
+    def check_in_time(self) -> None:
+        """Raise TookTooLong if the application has used up the time of the transaction."""
+        if (late_s := -self.left()) >= 0:
+            took = f"the function took {self.timeout + late_s:.3g} s, and the timeout is {self.timeout:.3g} s"
+            raise TookTooLong(self._txid, f"{took}; give it more with timeout=...", cause=AbortCause.TIMEOUT)
 
     async def discard(self, branch: Enlisted) -> None:
         """Roll one branch back, and continue without it."""
@@ -492,11 +530,28 @@ class ClientCoordinator:
         """The block ended without an exception. Raises Aborted, InDoubt, or LocalProtocolError for a broken rule."""
         await self._end(self._commit(), commits=True)
 
-    async def resolved_as_committed(self) -> None:
-        """After InDoubt. With ``wait="completed"``, wait until the resolver has committed the branches."""
+    async def resolve(self, doubt: InDoubt) -> None:
+        """After ``commit`` has raised ``doubt``: return if the transaction is committed, or raise Aborted.
+
+        If no node answers, raise ``doubt``: Unavailable would mean that nothing has happened.
+        """
+        try:
+            answer = await self._requests.resolve(doubt.txid, self.timeout)
+        except RaftcoordError:
+            raise doubt from None
+        if answer.state is State.ABORTED:
+            cause = answer.cause or AbortCause.OTHER
+            raise Aborted(doubt.txid, answer.reason, answer.branch, cause, answer.code) from None
+        if answer.state is not State.COMMITTED:
+            raise doubt
+        self.has_committed = True
+        self._left_to_resolver = tuple(each.gid.branch for each in self._writers())
         if self._waits_for_all:
-            self._left_to_resolver = tuple(each.gid.branch for each in self._writers())
             await self._wait_until_complete()
+
+    async def wait_for_databases(self) -> None:
+        """After the commit: wait until the resolver has committed the branches that were left to it."""
+        await self._wait_for(set(self._left_to_resolver), self._io.time() + self.timeout)
 
     async def abandon(self, because: BaseException | None = None) -> None:
         """The block ended with an exception: roll back."""
@@ -535,6 +590,7 @@ class ClientCoordinator:
 
     async def _close_branches(self) -> None:
         """Close the connections that are still open, and release the locks unless the transaction may be committed."""
+        self._has_closed = True
         try:
             if left := [branch.session for branch in self._branches if not branch.ended]:
                 await self._io.close_all(left)
@@ -554,6 +610,7 @@ class ClientCoordinator:
             await self._free_locks(self.locks)
 
     async def _commit(self) -> None:
+        await self.operations.finish()
         if self.home is None:
             self._choose_local(self._branches)
         for branch in self._branches:
@@ -567,13 +624,15 @@ class ClientCoordinator:
             await self._fences.verify()
         if failure := self._rollback_only.failure():
             await self._give_up(*failure)
-        if self.home is not None:
-            try:
+        try:
+            self.operations.check_finished(self.aborted)
+            if self.home is not None:
                 await self.home.before_prepare()
-            except RaftcoordError as error:
-                self._why = explained(error)
-                await self._abandon(error)
-                raise
+        except RaftcoordError as error:
+            self._why = explained(error)
+            await self._abandon(error)
+            raise
+        if self.home is not None:
             self._choose_local(self._branches)
         await self._find_readers()
         if not self._is_local:
@@ -589,6 +648,7 @@ class ClientCoordinator:
         The abort is recorded if a participant waits for it, if the program has read the txid and may resolve it, or
         for Refused.
         """
+        await self.operations.finish()
         await self._roll_back_all()
         must_record = self._must_record or isinstance(because, Refused)
         if self._calls.unfinished() or (must_record and not _is_outage(because)):
@@ -729,8 +789,10 @@ class ClientCoordinator:
             await self._roll_back_all()
             outcome.raise_if_aborted()
         writers = self._writers()
-        await start_all(self._io, writers, self._commit_prepared)
-        done = tuple([branch.gid.branch for branch in files_first(writers) if await self._commit_one(branch)])
+        last = [each for each in writers if each is self.home.commits_last] if self.home is not None else []
+        first = [each for each in writers if each not in last] if last else writers
+        await start_all(self._io, first, self._commit_prepared)
+        done = tuple([branch.gid.branch for branch in files_first(first) + last if await self._commit_one(branch)])
         if len(done) < len(writers):
             self._left_to_resolver = tuple(each.gid.branch for each in writers if each.gid.branch not in done)
         if done:
@@ -829,10 +891,12 @@ class ClientCoordinator:
                 await self._calls.finish(names, max(self.left(), _RELEASE_S))
         # The ledger shows the rest: databases that the resolver finishes, and all branches at a node of an
         # earlier release.
-        waiting = {*self._left_to_resolver, *self._calls.unfinished()}
-        while waiting and self.left() > 0:
+        await self._wait_for({*self._left_to_resolver, *self._calls.unfinished()}, self._deadline)
+
+    async def _wait_for(self, waiting: set[str], until: float) -> None:
+        while waiting and (left_s := until - self._io.time()) > 0:
             with contextlib.suppress(RaftcoordError):
-                row = await self._requests.ask(operations.SHOW, self._txid, seconds=self.left())
+                row = await self._requests.ask(operations.SHOW, self._txid, seconds=left_s)
                 if row is not None:
                     waiting.intersection_update(row["outstanding"])
             await self._io.sleep(_POLL_S_MAX if waiting else 0)

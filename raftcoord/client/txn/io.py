@@ -134,15 +134,20 @@ class ThreadIO(BlockIO):
     def __init__(self) -> None:
         super().__init__()
         self._watchdog = StatementWatchdog()
+        self._driven: list[Any] = []
+        """Several coroutines can be running, in the greenlets of SQLAlchemy."""
 
     def drive(self, work: Coroutine[Any, Any, _T]) -> _T:
         """Run a coroutine over this I/O, and return its result."""
         try:
             self.check_process()
+            self._driven.append(work)
             return run_now(work)
         finally:
             work.close()
-            self._watchdog.let_go()
+            self._driven = [each for each in self._driven if each.cr_running]
+            if not self._driven:
+                self._watchdog.let_go()
 
     async def check_fit(self, session: Any) -> None:
         self._call(session, session.check_fit)

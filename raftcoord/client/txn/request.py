@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 import os
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from time import sleep
 from typing import Any, Final, NamedTuple
+from uuid import UUID
 
 from raftcoord import limits
 from raftcoord._internal import user_code
-from raftcoord._internal.env import monotonic, wall_ms
+from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import is_printable
 from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.client.txn.abort_reason import explained
@@ -29,6 +30,9 @@ _log: Final = logging.getLogger("raftcoord.steps")
 
 _POLL_S: Final = 0.02
 
+DUPLICATE_WAIT_S: Final = 2.0
+"""How long a duplicate HTTP request waits for the response of the first one, before it gets 409 (s)."""
+
 
 class StoredResult(NamedTuple):
     """The result of the transaction that has committed a request."""
@@ -36,20 +40,52 @@ class StoredResult(NamedTuple):
     value: Any
 
 
+class KeyOptions(NamedTuple):
+    """The arguments of ``Client.run`` that identify a request."""
+
+    key: str | None = None
+    scope: str = ""
+    fingerprint: object = None
+
+
+class _OneFunction(NamedTuple):
+    """A fingerprint that reserves a key for one function. Both are its name; they differ in a main script."""
+
+    importable: str
+    here: str
+
+
+def function_key(function: Callable[..., Any], key: object, scope: Callable[[], object] | None = None) -> KeyOptions:
+    """The options for a decorated function. cancel(order) must not return the stored result of pay(order)."""
+    if key is None:
+        return KeyOptions()
+    here = f"{getattr(function, '__module__', '')}.{user_code.name_of(function)}"
+    fingerprint = _OneFunction(values.importable_name(function), here)
+    return KeyOptions(id_text(key, "key"), id_text(scope(), "scope") if scope else "", fingerprint)
+
+
+def id_text(value: object, what: str) -> str:
+    """A key or scope from the application as text. The ``str`` of other objects can change between two requests."""
+    if isinstance(value, bool) or not isinstance(value, str | int | UUID):
+        raise LocalProtocolError(f"the {what} is a {type(value).__name__}; return a str, an int or a UUID")
+    return str(value)
+
+
 class Request:
     """``key``, ``scope`` and ``fingerprint``: see Client.run. The methods block; ``call`` runs them for a coroutine.
 
-    ``wait_s``: how long an attempt waits for another one with the same key; None: half of its timeout.
+    ``function``: the application's function. ``is_http``: a web client waits, and repeats the request after a 503.
     """
 
     def __init__(
         self,
         services: ClientServices,
         key: str | None = None,
-        *,
         scope: str = "",
         fingerprint: object = None,
-        wait_s: float | None = None,
+        *,
+        function: Callable[..., Any] | None = None,
+        is_http: bool = False,
     ) -> None:
         if key is None and (scope or fingerprint is not None):
             raise LocalProtocolError("a scope or fingerprint belongs to a key; also pass key=...")
@@ -57,8 +93,14 @@ class Request:
         self._pid = os.getpid()
         self.has_key = key is not None
         self.id = RequestId("", secrets.token_hex(16)) if key is None else checked_id(key, scope)
-        self._fingerprint = fingerprint_digest(fingerprint)
-        self._wait_s = wait_s
+        self._fingerprints = fingerprint_digests(fingerprint)
+        self.is_http = is_http
+        self._is_decorated = is_http or isinstance(fingerprint, _OneFunction)
+        self._operation = "an HTTP request"
+        if isinstance(fingerprint, _OneFunction):
+            self._operation = fingerprint.importable
+        elif function is not None and self.has_key:
+            self._operation = values.importable_name(function)
         self._attempts: list[str] = []
         self.wait_ms = 0
         self.known: dict[str, KnownStep] = {}
@@ -67,6 +109,10 @@ class Request:
         """The steps to undo at the end. These include the steps of dead attempts that it has seen."""
         self.kept_steps: set[str] = set()
         """The steps that are kept if the last attempt commits."""
+        self.blocking_steps: set[str] = set()
+        """The earlier steps that the last attempt could not undo while its transaction was open."""
+        self.repeated_steps: set[str] = set()
+        """The steps from an earlier request whose repeat has failed too. The provider may have stored the error."""
         self.has_tasks = False
         self.txid: TxId | None = None
         """The last attempt, if it has begun."""
@@ -93,12 +139,12 @@ class Request:
         self.txid, self.has_met_key, self.is_duplicate, self.has_tasks = txid, False, False, False
         self.kept_steps = set()
         self._attempts.append(str(txid))
-        self.wait_ms = max(1, round(1000 * (timeout / 2 if self._wait_s is None else min(self._wait_s, timeout / 2))))
+        self.wait_ms = max(1, round(1000 * (min(DUPLICATE_WAIT_S, timeout / 2) if self.is_http else timeout / 2)))
 
     def key_row(self, store: Store, result: str | None = None) -> StoredKey:
         """The row that the last attempt inserts."""
-        now_ms = wall_ms()
-        return StoredKey(*self.id, self._fingerprint, str(self.txid), result, now_ms, now_ms + store.kept_ms)
+        now_ms, fingerprint = store.now_ms(), self._fingerprints[0]
+        return StoredKey(*self.id, fingerprint, str(self.txid), result, now_ms, now_ms + store.kept_ms, self._operation)
 
     def in_progress(self) -> RequestInProgress:
         return RequestInProgress(
@@ -113,8 +159,7 @@ class Request:
             row = store.key(self.id)
         if row is None:
             return None
-        if row.fingerprint != self._fingerprint and row.fingerprint and self._fingerprint:
-            raise key_reused(self.id)
+        self._check_same_request(row)
         if row.result is None:
             raise LocalProtocolError(
                 f"the key {self.id.key!r} has no result, because the function committed {store.resource.name!r} "
@@ -126,6 +171,19 @@ class Request:
             raise LocalProtocolError(
                 f"the request with the key {self.id.key!r} is committed, but its result cannot be restored: {error}"
             ) from None
+
+    def _check_same_request(self, row: StoredKey) -> None:
+        other = None if row.operation == self._operation else row.operation
+        are_comparable = bool(row.fingerprint and self._fingerprints[0])
+        if row.fingerprint not in self._fingerprints if are_comparable else other and self._is_decorated:
+            raise key_reused(self.id, None if self.is_http else other)
+        if other and not self._is_decorated:
+            _log.warning(
+                "%s did not run, and returns the result that %s stored under the same key. If these are different "
+                'operations, give each its own keys, such as "pay-4711" and "cancel-4711"',
+                self._operation,
+                other,
+            )
 
     def stored_after(self, error: Exception) -> StoredResult | None:
         """The result, if the last attempt failed with ``error`` although the request is committed.
@@ -177,29 +235,37 @@ class Request:
     def is_forked(self) -> bool:
         return os.getpid() != self._pid
 
-    def undo(self) -> None:
-        """Undo the steps that were not committed. A worker repeats the undos that fail."""
-        ids, self.open_steps = self.open_steps, set()
+    def wait_for_calls(self, ids: Iterable[str], until: float) -> None:
+        """Wait until the functions of these steps have returned, or until that time of ``monotonic``."""
+        for ended in [each for step_id in ids if step_id in self.known for each in self.known[step_id].calls]:
+            ended.wait(max(0.0, until - monotonic()))
+
+    def undo(self, only: set[str] | None = None) -> None:
+        """Undo the steps that were not committed, or those in ``only``. A worker repeats the undos that fail."""
+        ids, blocking = self.open_steps & (self.open_steps if only is None else only), self.blocking_steps
+        self.open_steps, self.blocking_steps = self.open_steps - ids, set()
+        self.wait_for_calls(ids, monotonic() + limits.UNDO_ORDER_WAIT_MS / 1000)
         store = self.home.open()
+        undoer = Undoer(store, self.known)
         try:
-            Undoer(store, self.known).undo_now(self.id, ids, self._attempts)
+            if blocking:
+                undoer.undo_before_call(self.id, blocking)
+            if ids:
+                undoer.undo_now(self.id, ids, self._attempts)
         except (SqlError, ConnectionLost) as error:
             _log.warning("steps are left to a worker to undo: %s", store.resource.scrub(str(error)))
 
 
-_FINGERPRINT_BYTES_MAX: Final = 1 << 30
-"""A fingerprint is only hashed."""
+def fingerprint_digests(fingerprint: object) -> tuple[str, ...]:
+    """The hash that is stored with a key, "" for None, and then the hashes that earlier releases may have stored."""
+    if isinstance(fingerprint, _OneFunction):
+        return tuple(values.fingerprints(name)[0] for name in dict.fromkeys(fingerprint))
+    return ("",) if fingerprint is None else values.fingerprints(fingerprint)
 
 
-def fingerprint_digest(fingerprint: object) -> str:
-    """The hash that is stored with a key; "" for None."""
-    if fingerprint is None:
-        return ""
-    return values.digest(values.dump(fingerprint, "the fingerprint", _FINGERPRINT_BYTES_MAX))
-
-
-def key_reused(request: RequestId) -> KeyReused:
-    return KeyReused(f"the key {request.key!r} was used for another request; use a new key. Nothing was done")
+def key_reused(request: RequestId, operation: str | None = None) -> KeyReused:
+    other = f"another request ({operation})" if operation else "another request"
+    return KeyReused(f"the key {request.key!r} was used for {other}; use a new key. Nothing was done")
 
 
 def checked_id(key: object, scope: object) -> RequestId:

@@ -1,4 +1,4 @@
-"""``client.run(work)``: runs a function in a transaction, and again if nothing was committed.
+"""The request runner of every entry point: calls a function in a transaction, and again if nothing was committed.
 
 The end of the transaction decides whether the function is repeated:
 
@@ -33,14 +33,13 @@ from raftcoord._internal.user_code import await_result, call_blocking, check_sig
 from raftcoord.api.fields import DECIDED
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.context import TransactionBlock
-from raftcoord.client.txn.coordinator import ClientCoordinator
+from raftcoord.client.txn.coordinator import TookTooLong
 from raftcoord.client.txn.request import Request, StoredResult
 from raftcoord.client.txn.services import BlockClient
 from raftcoord.client.txn.transaction import AsyncTransaction, Transaction
 from raftcoord.databases.failures import transient_cause
 from raftcoord.databases.steps import ConnectionLost
 from raftcoord.errors import (
-    AbortCause,
     Aborted,
     Declined,
     InDoubt,
@@ -52,7 +51,6 @@ from raftcoord.errors import (
     RequestInProgress,
     Unavailable,
 )
-from raftcoord.types import Answer, State
 
 log: Final = logging.getLogger("raftcoord.client")
 
@@ -84,19 +82,6 @@ class RetryPolicy:
         return backoff(self._failures - 1, PAUSE_S_MIN, PAUSE_S_MAX) * jitter
 
 
-class TookTooLong(Aborted):
-    """The function returned after the timeout of its transaction."""
-
-
-def check_in_time(coordinator: ClientCoordinator) -> None:
-    """Raise TookTooLong if the function has used up the time of its transaction."""
-    late_s = -coordinator.left()
-    if late_s >= 0:
-        took_s, timeout_s = coordinator.timeout + late_s, coordinator.timeout
-        why = f"the function took {took_s:.3g} s, and the timeout is {timeout_s:.3g} s; give it more with timeout=..."
-        raise TookTooLong(coordinator.minted, why, cause=AbortCause.TIMEOUT)
-
-
 def is_retryable(error: Exception, *, has_key: bool = False) -> bool:
     """Whether another attempt is safe and can succeed. With a key, it is also safe if a commit may have happened."""
     if isinstance(error, TookTooLong | Refused):
@@ -108,14 +93,6 @@ def is_retryable(error: Exception, *, has_key: bool = False) -> bool:
     if isinstance(error, RaftcoordError):
         return isinstance(error, (Unavailable, Overloaded)) and not isinstance(error, NotYet)
     return transient_cause(error) is not None
-
-
-def check_committed(doubt: InDoubt, answer: Answer) -> None:
-    """Return if the transaction is committed. Raises Aborted, or ``doubt`` if the outcome is still unknown."""
-    if answer.state is State.ABORTED:
-        raise Aborted(doubt.txid, answer.reason, answer.branch, answer.cause or AbortCause.OTHER, answer.code) from None
-    if answer.state is not State.COMMITTED:
-        raise doubt
 
 
 @contextmanager
@@ -158,38 +135,16 @@ class Attempt(Transaction):
 
     def carry_out(self, work: Callable[[Attempt], _T]) -> _T:
         """Call ``work`` in the transaction, and return its result once the transaction is committed."""
-        has_returned = False
-        try:
-            with self._borrowed, self:
-                result = work_done(self, call_blocking(work, self, advice="use AsyncClient"))
-                has_returned = True
-        except InDoubt as doubt:
-            if not has_returned:
-                raise
-            self._io.drive(resolve_doubt(self, doubt))
-        return result
+        with self._borrowed, self:
+            return work_done(self, call_blocking(work, self, advice="use AsyncClient"))
 
 
 def work_done(tx: TransactionBlock, result: _T) -> _T:
-    """Store the function's result for the commit, and return it as a repeat gets it. Raises TookTooLong."""
+    """Prepare the commit after the function has returned. Returns ``result`` as a repeat gets it."""
     stored = tx.store_result(_carried_out(result))
-    check_in_time(tx._coordinator)
+    tx._coordinator.check_in_time()
+    tx._resolves_doubt = True
     return stored
-
-
-async def resolve_doubt(tx: TransactionBlock, doubt: InDoubt) -> None:
-    """Return if ``tx`` is committed, or raise Aborted.
-
-    If no node answers, raise ``doubt``: Unavailable would mean that nothing has happened.
-    """
-    try:
-        answer = await tx._services.requests.resolve(doubt.txid, tx._coordinator.timeout)
-    except RaftcoordError:
-        raise doubt from None
-    check_committed(doubt, answer)
-    await tx._coordinator.resolved_as_committed()
-    if tx._request is not None:
-        tx._request.committed()
 
 
 def _carried_out(result: _T) -> _T:
@@ -218,41 +173,60 @@ def run(client: BlockClient, work: Work[_T], attempts: int, timeout: float, wait
 
 
 def run_request(
+    request: Request, once: Callable[[], _T], policy: RetryPolicy, last: Callable[[], TransactionBlock | None]
+) -> _T:
+    """``_run_request`` for a caller that blocks."""
+
+    async def attempt() -> _T:
+        try:
+            return once()
+        except StopIteration as stop:
+            raise _Stopped(stop) from None
+
+    try:
+        return run_now(_run_request(request, attempt, policy, last, sleep))
+    except _Stopped as stopped:
+        raise stopped.args[0] from None
+
+
+class _Stopped(Exception):
+    """Carries the application's StopIteration through a coroutine, which would turn it into a RuntimeError."""
+
+
+async def _run_request(
     request: Request,
-    once: Callable[[], _T],
+    once: Callable[[], Awaitable[_T]],
     policy: RetryPolicy,
     last: Callable[[], TransactionBlock | None],
-    *,
-    caller_retries: bool = False,
+    pause: Callable[[float], object],
 ) -> _T:
     """Return the stored result of ``request``, or else call ``once`` until it commits. Then undo the other steps.
 
     ``once``: runs one transaction for the request. ``last``: returns that transaction, whose participants are released
-    before the next attempt. ``caller_retries``: after a retryable error the caller is told to repeat the request, so
-    the steps wait for their grace period.
-
-    This is no coroutine, because that would turn a StopIteration of the application into a RuntimeError.
+    before the next attempt.
     """
     try:
         while True:
             try:
-                stored = run_now(request.call(request.stored)) if request.has_key else None
-                result: _T = once() if stored is None else stored.value
+                stored = await request.call(request.stored) if request.has_key else None
+                result: _T = await once() if stored is None else stored.value
                 break
             except Exception as raised:
-                following = None if request.is_forked() else run_now(_what_follows(request, raised, policy, last()))
+                following = None if request.is_forked() else await _what_follows(request, raised, policy, last())
                 if following is None:
                     raise
             if isinstance(following, StoredResult):
                 result = following.value
                 break
-            run_now(request.call(sleep, following))
+            if request.blocking_steps:
+                await request.call(request.undo, set())
+            await request.call(pause, following)
     except Exception as failure:
-        if _must_undo(request, failure, caller_retries):
-            run_now(request.call(request.undo))
+        if request.must_undo(failure):
+            await request.call(request.undo, request.repeated_steps if _is_repeated(request, failure) else None)
         raise
     if request.must_undo(None):
-        run_now(request.call(request.undo))
+        await request.call(request.undo)
     return result
 
 
@@ -296,11 +270,11 @@ async def _after_failure(request: Request, error: Exception) -> tuple[Exception,
     return request.doubt or error, stored
 
 
-def _must_undo(request: Request, error: Exception, caller_retries: bool) -> bool:
-    # After a slow step, the caller's retry gets its stored result at once.
+def _is_repeated(request: Request, error: Exception) -> bool:
+    """Whether a web client is told to repeat the request. The steps then wait for their grace period."""
+    # After a slow step, the retry gets its stored result at once.
     can_pass = isinstance(error, TookTooLong) or is_retryable(error, has_key=True)
-    will_be_repeated = caller_retries and request.has_key and can_pass
-    return request.must_undo(error) and not will_be_repeated
+    return request.is_http and request.has_key and can_pass
 
 
 # -- the asynchronous client ------------------------------------------------------------------------------------------
@@ -335,15 +309,8 @@ class AsyncAttempt(AsyncTransaction):
 
     async def carry_out(self, work: Callable[[AsyncAttempt], Awaitable[_T]]) -> _T:
         """See Attempt.carry_out."""
-        has_returned = False
-        try:
-            async with self._borrowed, self:
-                result: _T = work_done(self, await await_result(started, work, self))
-                has_returned = True
-        except InDoubt as doubt:
-            if not has_returned:
-                raise
-            await resolve_doubt(self, doubt)
+        async with self._borrowed, self:
+            result: _T = work_done(self, await await_result(started, work, self))
         return result
 
 
@@ -367,28 +334,11 @@ async def run_async(
     """See AsyncClient.run."""
     check_signature(work, ["tx"])
     attempt: AsyncAttempt | None = None
+
+    def once() -> Awaitable[_T]:
+        nonlocal attempt
+        attempt = AsyncAttempt(client, timeout, wait, request=request)
+        return attempt.carry_out(work)
+
     policy = RetryPolicy(attempts, client._services().settings.env.rng)
-    try:
-        while True:
-            try:
-                stored = await request.call(request.stored) if request.has_key else None
-                if stored is not None:
-                    result: _T = stored.value
-                    break
-                attempt = AsyncAttempt(client, timeout, wait, request=request)
-                result = await attempt.carry_out(work)
-                break
-            except Exception as raised:
-                if (following := await _what_follows(request, raised, policy, attempt)) is None:
-                    raise
-            if isinstance(following, StoredResult):
-                result = following.value
-                break
-            await asyncio.sleep(following)
-    except Exception as failure:
-        if request.must_undo(failure):
-            await request.call(request.undo)
-        raise
-    if request.must_undo(None):
-        await request.call(request.undo)
-    return result
+    return await _run_request(request, once, policy, lambda: attempt, asyncio.sleep)

@@ -34,6 +34,6 @@ class RollbackOnly:
         """The work of ``begin(error)`` is finished."""
         self._unfinished.remove(error)
 
-    def failure(self) -> Failure | None:
-        """Why the transaction cannot be committed; None if it can."""
-        return Failure(None, self._unfinished[0]) if self._unfinished else self._first
+    def failure(self, *, is_final: bool = True) -> Failure | None:
+        """Why the transaction cannot be committed; None if it can. ``is_final``: no other task continues its work."""
+        return Failure(None, self._unfinished[0]) if self._unfinished and is_final else self._first

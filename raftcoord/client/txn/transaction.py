@@ -21,6 +21,7 @@ from raftcoord.client.txn.context import TransactionBlock
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.io import LoopIO, ThreadIO
 from raftcoord.client.txn.locks import TransactionLocks
+from raftcoord.client.txn.operations import Operations, tracked
 from raftcoord.client.txn.services import BlockClient
 from raftcoord.databases import drivers
 from raftcoord.databases.session import AsyncDriverSession, DriverSession
@@ -61,12 +62,13 @@ class Transaction(TransactionBlock):
         wait: str = fields.DECIDED,
         *,
         request: Request | None = None,
+        _operations: Operations | None = None,
     ) -> None:
         self._io = ThreadIO()
         services = client._services()
         if complete_later is not None:
             services = services._replace(complete_later=complete_later)
-        coordinator = ClientCoordinator(self._io, services, fields.seconds(timeout), locks, wait)
+        coordinator = ClientCoordinator(self._io, services, fields.seconds(timeout), locks, wait, _operations)
         super().__init__(client, services, coordinator, request)
 
     def __enter__(self) -> Self:
@@ -109,12 +111,13 @@ class Transaction(TransactionBlock):
         """Call a function that is decorated with ``@raftcoord.step``, and return its result.
 
         It is undone if the transaction does not commit, if a savepoint around it is rolled back, or if it raises an
-        exception other than Refused. A retry of the request with the same arguments takes over the earlier call.
+        exception other than a refusal. A retry of the request reuses the earlier call if the arguments and the steps
+        before it are the same. Raises Aborted, before or after the call, if the transaction can no longer commit.
 
         The arguments and the result are stored in the home database until then. They can be plain values, Decimal,
         UUID, dates and times, enums, dataclasses, named tuples and pydantic models, up to 64 KiB.
         """
-        result: _T = self._io.drive(self._home_for_work().step(step, args, kwargs))
+        result: _T = self._io.drive(self._step(step, args, kwargs))
         return result
 
     def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
@@ -123,9 +126,8 @@ class Transaction(TransactionBlock):
         It runs at least once, even if this program dies. The arguments are stored as for ``step``.
         """
         home = self._home_for_work()
-        position = home.position
-        home.add_task(task, args, kwargs)
-        self._io.drive(home.write_if_enlisted(position))
+        row = home.add_task(task, args, kwargs)
+        self._io.drive(home.write_now(row))
 
     def publish(self, topic: str, key: str, message: Payload) -> None:
         """Write ``message`` to the outbox of the home database. A relay sends it if this transaction commits.
@@ -133,9 +135,8 @@ class Transaction(TransactionBlock):
         Messages with the same ``topic`` and ``key`` are sent in the order of their commits. See raftcoord.outbox.put.
         """
         home = self._home_for_work()
-        position = home.position
-        home.add_message(topic, key, message)
-        self._io.drive(home.write_if_enlisted(position))
+        row = home.add_message(topic, key, message)
+        self._io.drive(home.write_now(row))
 
     @contextmanager
     def savepoint(self) -> Iterator[None]:
@@ -166,7 +167,7 @@ class Transaction(TransactionBlock):
         before you read what you will change, and outside of savepoints. ``raftcoord lock init`` creates the table that
         it needs. Transactions with the same fence run one after another.
         """
-        self._io.drive(self._coordinator.fence(branch, lock))
+        self._io.drive(self._fence(branch, lock))
 
     def enlist_session(self, session: DriverSession) -> None:
         """For integrations: let a session over a connection of your own kind take part. See ``enlist``."""
@@ -196,7 +197,7 @@ class Transaction(TransactionBlock):
 
 class AsyncTransaction(TransactionBlock):
     """One transaction over asynchronous connections. ``AsyncClient.transaction()`` makes it; use it with
-    ``async with``, in one task.
+    ``async with``. Tasks inside the block can run steps concurrently, and must end before the block does.
 
     It works as Transaction does, with ``await tx.enlist(...)``. A connection of sqlite3 may take part too; it blocks
     the event loop while it works.
@@ -223,6 +224,7 @@ class AsyncTransaction(TransactionBlock):
         self._open()
         return self
 
+    @tracked("tx")
     async def enlist(self, connection: _T, branch: str) -> _T:
         """See Transaction.enlist."""
         name = self._check_enlistment(connection, branch)
@@ -231,47 +233,63 @@ class AsyncTransaction(TransactionBlock):
         enlisted: _T = session.given
         return enlisted
 
+    @tracked("tx")
     async def call(self, participant: str, payload: Payload, timeout: float | None = None) -> Payload:
         """See Transaction.call."""
         self._check_open()
         return await self._io.drive(self._coordinator.call(participant, payload, timeout))
 
+    @tracked("tx")
     async def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         """See Transaction.step. A plain function runs in a thread."""
-        result: _T = await self._io.drive(self._home_for_work().step(step, args, kwargs))
+        result: _T = await self._io.drive(self._step(step, args, kwargs))
         return result
 
     def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> Awaitable[None]:
         """See Transaction.after_commit. Await the result."""
         home = self._home_for_work()
-        position = home.position
-        home.add_task(task, args, kwargs)
-        return _Write(lambda: self._io.drive(home.write_if_enlisted(position)))
+        row = home.add_task(task, args, kwargs)
+        return _Write(lambda: self._io.drive(home.write_now(row)))
 
     def publish(self, topic: str, key: str, message: Payload) -> Awaitable[None]:
         """See Transaction.publish. Await the result."""
         home = self._home_for_work()
-        position = home.position
-        home.add_message(topic, key, message)
-        return _Write(lambda: self._io.drive(home.write_if_enlisted(position)))
+        row = home.add_message(topic, key, message)
+        return _Write(lambda: self._io.drive(home.write_now(row)))
 
     @asynccontextmanager
     async def savepoint(self) -> AsyncIterator[None]:
-        """See Transaction.savepoint."""
-        self._check_open()
-        savepoints = self._coordinator.savepoints
-        name = await self._io.drive(savepoints.set())
+        """See Transaction.savepoint.
+
+        If it is rolled back after a task from outside has used the transaction, the commit raises LocalProtocolError.
+        """
+        savepoints, operations = self._coordinator.savepoints, self._operations
+        async with operations.turn:
+            self._check_open()
+            if self._home is not None:  # tasks that were not awaited
+                await self._io.drive(self._home.flush())
+            name = await self._io.drive(savepoints.set())
+            scope = operations.savepoint_set()
         try:
+            scope.enter()
             yield
         except BaseException:
-            if not self._io.is_child():
-                await self._io.drive(savepoints.rollback_to(name))
+            scope.is_rolled_back = True
             raise
-        await self._io.drive(savepoints.release(name))
+        finally:
+            scope.leave()
+            async with operations.turn:
+                operations.savepoint_ended(scope, is_rolled_back=scope.is_rolled_back)
+                if not scope.is_rolled_back:
+                    self._check_open()
+                    await self._io.drive(savepoints.release(name))
+                elif not self._io.is_child() and not self.is_over:
+                    await self._io.drive(savepoints.rollback_to(name))
 
+    @tracked("tx")
     async def fence(self, branch: str, lock: AsyncLock | None = None) -> None:
         """See Transaction.fence."""
-        await self._io.drive(self._coordinator.fence(branch, lock))
+        await self._io.drive(self._fence(branch, lock))
 
     async def enlist_session(self, session: AsyncDriverSession) -> None:
         """See Transaction.enlist_session."""

@@ -1,0 +1,266 @@
+"""Keeps the operations of a transaction inside it, even if several tasks share the transaction.
+
+An operation is a step, task, message, call, fence or enlistment. Every entry point follows these rules:
+
+- One task at a time uses the connections. The end of the transaction waits for that task, and nothing starts later.
+- An operation that was not awaited, or is still running, prevents the commit.
+- An operation whose caller got an exception is taken back, even if it has finished in a thread.
+- A rollback to a savepoint undoes the statements of all tasks. If a task from outside has worked while the savepoint
+  was open, the transaction cannot commit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import threading
+import warnings
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar, cast
+
+from raftcoord.client.transport.runtime import run_now
+from raftcoord.errors import LocalProtocolError, RaftcoordError
+
+_T = TypeVar("_T")
+_Method = TypeVar("_Method", bound=Callable[..., Coroutine[Any, Any, Any]])
+
+ENDED: Final = (
+    "this is only possible inside the block, and its transaction or savepoint is over; await each task before the "
+    "block ends, for example with asyncio.TaskGroup"
+)
+_SHARED_SAVEPOINT: Final = (
+    "a savepoint was rolled back while another task was working in the same transaction, which would also undo that "
+    "task's work; run the savepoint before or after the other tasks. Nothing was committed"
+)
+
+
+@dataclass(eq=False)
+class Operation:
+    """One awaited call of a transaction's method."""
+
+    owner: object
+    follows: int
+    """``Operations.last_step`` at its start."""
+    is_whole_task: bool = False
+    """Its task runs no other code, as for an argument of ``asyncio.gather``."""
+    has_failed: bool = False
+
+
+@dataclass(eq=False)
+class Scope:
+    """A block or savepoint. The task that enters it is inside, and so are the tasks that it starts there."""
+
+    owner: object
+    is_rolled_back: bool = False
+    has_foreign_work: bool = False
+
+    def enter(self) -> None:
+        _scopes.set((*_scopes.get(), self))
+
+    def leave(self) -> None:
+        _scopes.set(tuple(each for each in _scopes.get() if each is not self))
+
+
+_scopes: Final[ContextVar[tuple[Scope, ...]]] = ContextVar("raftcoord_scopes", default=())
+_operation: Final[ContextVar[Operation | None]] = ContextVar("raftcoord_operation", default=None)
+_step: Final[ContextVar[tuple[object, str] | None]] = ContextVar("raftcoord_step", default=None)
+"""While the function of a step runs: the owner of its operations, and its name."""
+
+
+class Turn:
+    """A reentrant lock on the connections, for threads or for tasks. ``in_loop`` and ``wait``: see ClientServices."""
+
+    def __init__(self, in_loop: bool, wait: Callable[[Coroutine[Any, Any, Any]], Any] | None) -> None:
+        self._lock: Any = asyncio.Lock() if in_loop else threading.RLock()
+        self._in_loop = in_loop
+        self._wait = wait
+        self._holder: object = None
+        self._depth = 0
+        self._waiting = 0
+
+    @property
+    def is_foreign(self) -> bool:
+        """Whether another task or thread has it."""
+        return bool(self._depth) and self._holder != self._caller()
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the caller has it."""
+        return bool(self._depth) and self._holder == self._caller()
+
+    def _caller(self) -> object:
+        return current_task() if self._in_loop else threading.get_ident()
+
+    async def __aenter__(self) -> None:
+        if not self._in_loop:
+            self._lock.acquire()
+        elif not self.is_own:
+            is_free = not self._depth and not self._waiting
+            self._waiting += 1
+            try:
+                await self._lock.acquire() if is_free or self._wait is None else self._wait(self._lock.acquire())
+            finally:
+                self._waiting -= 1
+        self._holder, self._depth = self._caller(), self._depth + 1
+
+    async def __aexit__(self, *_: object) -> None:
+        self.__exit__()
+
+    def __enter__(self) -> None:
+        run_now(self.__aenter__())
+
+    def __exit__(self, *_: object) -> None:
+        self._depth -= 1
+        if not self._depth:
+            self._holder = None
+        if not self._depth or not self._in_loop:
+            self._lock.release()
+
+
+class Operations:
+    """The operations of one transaction. ``owner``: a token that successive transactions of one session share."""
+
+    def __init__(self, turn: Turn, owner: object = None) -> None:
+        self.turn = turn
+        self.owner = owner or object()
+        self.is_closed = False
+        self.last_step = 0
+        """The highest number among the steps that have returned or raised."""
+        self.around_thread: Callable[[], AbstractContextManager[None]] = nullcontext
+        """Surrounds the application's code in a temporary thread, so that a framework can close its connections."""
+        self._unfinished: dict[Coroutine[Any, Any, Any], str] = {}
+        self._savepoints: list[Scope] = []
+        self._mistake = ""
+        self._still_running = ""
+
+    def track(self, name: str, work: Callable[[], Awaitable[_T]]) -> Coroutine[Any, Any, _T]:
+        """Return a coroutine for ``work``, which must end before the commit. ``name``: such as "tx.step"."""
+
+        async def running() -> _T:
+            task = current_task()
+            operation = Operation(self.owner, self.last_step, task is not None and task.get_coro() is made)
+            token = _operation.set(operation)
+            try:
+                if self.is_closed:  # a session may be in its next transaction by now
+                    raise LocalProtocolError(ENDED)
+                return await work()
+            except BaseException:
+                operation.has_failed = True
+                raise
+            finally:
+                self._unfinished.pop(made, None)
+                if _operation.get() is operation:  # the garbage collector closes a coroutine in any context
+                    _operation.reset(token)
+
+        running.__qualname__ = name  # for Python's warning about a missing await
+        made = running()
+        self._unfinished[made] = name
+        return made
+
+    def current(self) -> Operation:
+        """The operation that the caller runs in. A synchronous caller gets a new one."""
+        found = _operation.get()
+        return found if found is not None and found.owner is self.owner else Operation(self.owner, self.last_step)
+
+    def check(self, *, is_work: bool = True) -> None:
+        """Raise LocalProtocolError if the caller cannot continue. ``is_work``: it may use the connections next."""
+        if self.is_closed or self._mistake:
+            raise LocalProtocolError(ENDED if self.is_closed else self._mistake)
+        self.check_scopes(is_work=is_work)
+
+    def check_scopes(self, *, is_work: bool = True) -> None:
+        """The part of ``check`` that also applies to the application's own statements."""
+        scopes = _scopes.get()
+        if scopes and any(each.is_rolled_back and each.owner is self.owner for each in scopes):
+            raise LocalProtocolError(ENDED)
+        for savepoint in self._savepoints if is_work else ():
+            savepoint.has_foreign_work |= savepoint not in scopes
+
+    def savepoint_set(self) -> Scope:
+        """Return the scope of a new savepoint, which its task must enter."""
+        self._savepoints.append(scope := Scope(self.owner))
+        return scope
+
+    def savepoint_ended(self, scope: Scope, *, is_rolled_back: bool) -> None:
+        self._savepoints.remove(scope)
+        if is_rolled_back and scope.has_foreign_work:
+            self._mistake = _SHARED_SAVEPOINT
+
+    def close(self) -> None:
+        """The application's code has ended. No operation starts from now on."""
+        if self.is_closed:
+            return
+        self.is_closed, unfinished, self._unfinished = True, self._unfinished, {}
+        for coroutine, name in list(unfinished.items()):
+            state = inspect.getcoroutinestate(coroutine)
+            if state == inspect.CORO_CREATED:
+                self._mistake = f"`await` is missing before {name}(...). Nothing was committed"
+            elif state != inspect.CORO_CLOSED:
+                self._still_running = f"{name}(...)"
+        if self._savepoints and any(each.is_rolled_back for each in self._savepoints):
+            self._still_running = "the rollback of a savepoint"
+
+    async def finish(self) -> None:
+        """``close``, and wait until no other task uses the connections."""
+        self.close()
+        if self.turn.is_foreign:
+            async with self.turn:
+                pass
+
+    def check_finished(self, aborted: Callable[[str], RaftcoordError]) -> None:
+        """``close``, and raise an error if the transaction must not commit. ``aborted``: creates it from a reason."""
+        self.close()
+        if self._mistake:
+            raise LocalProtocolError(self._mistake)
+        if self._still_running:
+            raise aborted(f"{self._still_running} was still running at the end of the block; await it inside the block")
+
+    @contextmanager
+    def in_step(self, name: str) -> Iterator[None]:
+        """Surrounds the function of a step."""
+        token = _step.set((self.owner, name))
+        try:
+            yield
+        finally:
+            _step.reset(token)
+
+    def warn_in_step(self) -> None:
+        """The caller uses the transaction. Warn if it is the function of a step."""
+        if (found := _step.get()) is not None and found[0] is self.owner:
+            warnings.warn(
+                f"the step {found[1]} uses the database connection of its own transaction. If the provider's response "
+                "is lost, raftcoord repeats the step after the rollback in order to undo it. The transaction's rows "
+                "are gone by then, so the repeat fails and nothing is refunded. A retry that reuses the step's result "
+                "also skips its writes. Pass values to the step instead of ids, and store its result after it returns",
+                RuntimeWarning,
+                stacklevel=1,  # one place, so that Python shows it once for each step
+            )
+
+
+def tracked(subject: str) -> Callable[[_Method], _Method]:
+    """Decorate an asynchronous method of an object with ``_operations``. ``subject``: that object in messages."""
+
+    def decorate(method: _Method) -> _Method:
+        name = f"{subject}.{method.__name__}"
+
+        @functools.wraps(method)
+        def start(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+            return self._operations.track(name, functools.partial(method, self, *args, **kwargs))
+
+        # unittest.mock then creates an AsyncMock for it. Python 3.11 has only the private marker.
+        if hasattr(inspect, "markcoroutinefunction"):
+            inspect.markcoroutinefunction(start)
+        else:
+            vars(start)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+        return cast("_Method", start)
+
+    return decorate
+
+
+def current_task() -> asyncio.Task[Any] | None:
+    """The running task, or None outside of an event loop."""
+    return None if asyncio._get_running_loop() is None else asyncio.current_task()

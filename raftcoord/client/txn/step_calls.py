@@ -1,0 +1,350 @@
+"""Runs the steps of one transaction: reuses an earlier call, or undoes the leftovers and calls the provider.
+
+An earlier attempt's step is reused if it has the same function and arguments, and this attempt has reused the steps
+that it followed. Before the first new call, all other steps of earlier attempts are undone. Otherwise an old "revoke"
+could arrive after the new "grant". For the same reason, a step that this transaction has taken back is undone before
+its function is called again.
+
+These undos run in another thread, so that they do not use the connections of the open transaction.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import threading
+import weakref
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from raftcoord import limits
+from raftcoord._internal import user_code
+from raftcoord._internal.env import monotonic
+from raftcoord.api.object_snapshots import DoesNotFit
+from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.coordinator import ClientCoordinator
+from raftcoord.client.txn.home_branch import Claim, HomeBranch
+from raftcoord.client.txn.operations import ENDED
+from raftcoord.databases.steps import ConnectionLost, SqlError
+from raftcoord.errors import LocalProtocolError, Unavailable
+from raftcoord.steps import values
+from raftcoord.steps.functions import STEPS, Step, step_arguments
+from raftcoord.steps.jobs import IN_LINE, Job, error_text
+from raftcoord.steps.store import Store
+from raftcoord.steps.tables import UNFINISHED, JobState
+from raftcoord.steps.undo import KnownStep, Undoer, may_repeat, store_result
+from raftcoord.types import TxId
+
+_log: Final = logging.getLogger("raftcoord.steps")
+
+_POLL_S: Final = 0.05
+
+
+class _Call(NamedTuple):
+    """The arguments of ``tx.step``. ``stored``: as they are stored."""
+
+    step: Step[..., Any]
+    args: tuple[Any, ...]
+    kwargs: Mapping[str, Any]
+    stored: str
+
+
+class StepCalls:
+    """The steps of the transaction that has the rows ``home``."""
+
+    def __init__(self, coordinator: ClientCoordinator, home: HomeBranch) -> None:
+        self._coordinator = weakref.proxy(coordinator)  # a call in a thread must not keep the connections open
+        self._operations = coordinator.operations
+        self._home = home
+        self._request = home.request
+        self._txid = str(coordinator.minted)
+        self._has_read = False
+        self._count = 0
+        self._last_number = 0
+        self._earlier: dict[str, Job] = {}
+        """The unfinished steps of earlier attempts that were neither reused nor undone, oldest first."""
+        self._own: dict[str, Job] = {}
+        """The steps that this transaction has called or reused, and has not undone."""
+
+    async def run(self, step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        """See Transaction.step."""
+        call, operations = _Call(step, args, kwargs, step_arguments(step, args, kwargs)), self._operations
+        operation = operations.current()
+        async with operations.turn:
+            self._check_can_commit()
+            store = await self._prepare()
+            claim, intent = await self._reuse(store, call) or await self._begin(store, call, operation.follows)
+        try:
+            result = await self._result(store, call, claim, intent)
+            operations.check(is_work=not operation.is_whole_task)
+            if claim.is_taken_back:
+                raise LocalProtocolError(ENDED)
+            self._coordinator.check_in_time()
+            self._coordinator.check_can_commit()
+            claim.is_received = True
+            return result
+        except BaseException:
+            claim.take_back()  # the program may catch the exception and commit
+            raise
+        finally:
+            operations.last_step = max(operations.last_step, intent.number)
+
+    def _check_can_commit(self) -> None:
+        self._operations.check()
+        self._coordinator.check_can_commit()
+
+    async def _prepare(self) -> Store:
+        """Write the key, and then read the steps of earlier attempts."""
+        if self._count >= limits.STEPS_MAX:
+            raise LocalProtocolError(f"a transaction can run at most {limits.STEPS_MAX} steps. Nothing was called")
+        self._count += 1
+        store, request = await self._home.join(), self._request
+        await self._coordinator.limit_idle_time()
+        if not self._has_read and (request.has_key or request.open_steps):
+            found: list[Job] = await self._home.outside(store.steps.unfinished_of, request.id)
+            self._last_number = max((each.number for each in found), default=0)
+            self._earlier = {each.id: each for each in found if each.state in UNFINISHED}
+            request.open_steps.update(self._earlier)
+        self._has_read = True
+        self._check_can_commit()  # the wait for the key may have used up the time
+        return store
+
+    # -- choosing the intent ------------------------------------------------------------------------------------------
+
+    async def _reuse(self, store: Store, call: _Call) -> tuple[Claim, Job] | None:
+        """Claim an open intent for the same call, if there is one."""
+        for found in (*self._own.values(), *self._earlier.values()):
+            if not (self._is_same(found, call) and self._is_next(found)):
+                continue
+            if (claim := await self._home.claim(found.id)) is None:
+                continue
+            known = self._request.known.get(found.id)
+            with claim.taken_back_on_error():
+                if known is not None and known.is_running:  # its caller was cancelled, and its thread continues
+                    until = monotonic() + self._coordinator.left()
+                    await self._request.call(self._request.wait_for_calls, [found.id], until)
+                intent: Job | None = await self._home.outside(self._take_over, store, found, call.step)
+                if intent is None:
+                    claim.take_back()
+                    continue
+                if intent.result is None:  # the repeat may be the first call that has an effect
+                    await self._undo(store, [each for each in self._earlier.values() if each.came_after(intent)])
+            if known is None:
+                self._request.known[intent.id] = KnownStep(call.step)
+                if intent.result is None:
+                    self._request.repeated_steps.add(intent.id)
+            self._earlier.pop(intent.id, None)
+            self._own[intent.id] = intent
+            return claim, intent
+        return None
+
+    def _is_same(self, intent: Job, call: _Call) -> bool:
+        if intent.state is not JobState.OPEN or intent.arguments is None:
+            return False
+        is_same_function = (intent.name, intent.source) == (call.step.name, call.step._source)
+        is_same_function = is_same_function or STEPS.find(intent.name, intent.source) is call.step
+        return is_same_function and call.step._is_same_call(intent.arguments, call.stored)
+
+    def _is_next(self, intent: Job) -> bool:
+        """Whether the steps before ``intent`` are the same as at its call."""
+        claims, own = self._home.claims, self._own.values()
+        if intent.id in self._own:
+            later = (each for each in own if each.number > intent.number and not claims[each.id].is_taken_back)
+            return not claims[intent.id].is_received or not any(later)
+        if any(each.state is JobState.OPEN and intent.came_after(each) for each in self._earlier.values()):
+            return False
+        return not intent.follows or any(each.number == intent.follows for each in own)
+
+    def _take_over(self, store: Store, found: Job, step: Step[..., Any]) -> Job | None:
+        """Restart the grace period of the request's steps. Returns the intent, unless it cannot be used any more."""
+        where, due_ms = store.steps.table.where, self._due_ms(store)
+        is_open = where(**self._request.id.columns(), state=JobState.OPEN)
+        store.steps.update(is_open, "owner = txid", due_ms=due_ms, last_error=None)
+        last_ms = due_ms + step._key_lifetime_ms
+        store.steps.update(f"{is_open} AND {where(id=found.id)}", owner=self._txid, txid=self._txid, settled_ms=last_ms)
+        intent = store.steps.get(found.id)
+        if intent is None or intent.state is not JobState.OPEN:
+            return None
+        if found.txid != self._txid and self._request.has_key:
+            reason = "it ended without a commit, and a retry took over its steps"
+            store.record_attempt(found.request, found.txid, reason, TxId.parse(found.txid).ms)
+        return intent if intent.result is not None or may_repeat(step, store.now_ms() - intent.at_ms) else None
+
+    async def _begin(self, store: Store, call: _Call, follows: int) -> tuple[Claim, Job]:
+        """Claim and store a new intent."""
+        step, request = call.step, self._request
+        await self._undo(store, [*self._earlier.values(), *await self._superseded_by(step)], step)
+        self._check_can_commit()
+        self._last_number += 1
+        due_ms = self._due_ms(store)
+        intent = self._home.new_job(step, call.stored, JobState.OPEN)._replace(
+            owner=self._txid,
+            number=self._last_number,
+            follows=follows,
+            digest=step._digest(call.args, call.kwargs),
+            at_ms=store.now_ms(),
+            due_ms=due_ms,
+            settled_ms=due_ms + step._key_lifetime_ms,
+        )
+        claim = await self._home.claim(intent.id)
+        assert claim is not None  # the id is new
+        with claim.taken_back_on_error():
+            request.open_steps.add(intent.id)
+            request.known[intent.id] = KnownStep(step, unsent_by=self._txid)
+            await self._home.outside(store.steps.insert, intent)
+        self._own[intent.id] = intent
+        return claim, intent
+
+    def _due_ms(self, store: Store) -> int:
+        """When a worker may undo a step: a grace period after the timeout of this transaction."""
+        left_ms: int = round(max(0.0, self._coordinator.left()) * 1000)
+        return store.now_ms() + left_ms + self._request.home.undo_after_ms
+
+    # -- undoing before a new call ------------------------------------------------------------------------------------
+
+    async def _superseded_by(self, step: Step[..., Any]) -> list[Job]:
+        """This transaction's calls of ``step`` that were taken back, and the later steps that were."""
+        own, known = list(self._own.values()), self._request.known
+        related = [each.number for each in own if each.name == step.name or known[each.id].step._is_strict]
+        if not related and not step._is_strict:
+            return []
+        await self._home.find_removed_claims()
+        claims, open_steps = self._home.claims, self._request.open_steps
+        taken_back = [each for each in own if claims[each.id].is_taken_back and each.id in open_steps]
+        numbers = [each.number for each in taken_back if step._is_strict or each.number in related]
+        return [each for each in taken_back if numbers and each.number >= min(numbers)]
+
+    async def _undo(self, store: Store, jobs: list[Job], step: Step[..., Any] | None = None) -> None:
+        """Undo ``jobs`` before a call of ``step``. Raises Unavailable if one of them prevents that call."""
+        if not jobs:
+            return
+        known, is_strict = self._request.known, step is not None and step._is_strict
+        required = {job.id for job in jobs if job.id in self._earlier or is_strict or known[job.id].step._is_strict}
+        for job in jobs:
+            if job.state is JobState.OPEN:
+                await self._home.claim_for_undo(job.id)
+            self._own.pop(job.id, None)
+            self._earlier[job.id] = job._replace(state=JobState.UNDOING)
+        wait_s = self._coordinator.left() / 2
+        if not any(job.id in required and _may_have_effect(job) for job in jobs):
+            wait_s = min(wait_s / 2, limits.UNDO_ORDER_WAIT_MS / 1000)
+        left: list[Job] = await self._home.outside(self._undo_apart, store, [job.id for job in jobs], wait_s)
+        blocking = {job.id: job for job in left if job.id in required}
+        for job in jobs:
+            if job.id not in blocking:
+                del self._earlier[job.id]
+        self._request.blocking_steps = set(blocking)
+        for job in blocking.values():
+            raise Unavailable(
+                f"an earlier call of step {job.name} ({job.id}) must be undone before the next step, and its undo has "
+                "not finished. Nothing was called; try again, or see `raftcoord job ls`"
+            )
+        for job in left:
+            _log.warning(
+                "step %s (%s) was taken back, and its undo may follow the next call; if both address the same object, "
+                "write @step(strict_order=True)",
+                job.name,
+                job.id,
+            )
+
+    def _undo_apart(self, store: Store, ids: list[str], wait_s: float) -> list[Job]:
+        """Returns the steps that may still have an effect after ``wait_s``. The undos continue in the background."""
+        request, around, until = self._request, self._operations.around_thread, monotonic() + wait_s
+        # A key can expire before a worker has noted the commit of its steps.
+        chosen = set(ids) - store.committed_steps(ids)
+        running = {each for each in chosen if each in request.known and request.known[each].is_running}
+        where, soon_ms = store.steps.table.where, store.now_ms() + limits.JOB_RETRY_MS_MIN
+        is_idle = where(id=chosen - running, state=JobState.OPEN)
+        store.steps.update(is_idle, state=JobState.UNDOING, owner=IN_LINE, due_ms=soon_ms)
+        if running:  # they keep their grace period, because a repeat would meet the first call
+            store.steps.update(where(id=running, state=JobState.OPEN), state=JobState.UNDOING)
+
+        def undo() -> None:
+            request.wait_for_calls(running, until)
+            with around():
+                Undoer(store, request.known).undo_before_call(request.id, chosen)
+
+        with suppress(TimeoutError):
+            user_code.start_apart(undo).result(max(0.0, until - monotonic()))
+        while True:
+            left = [job for job in store.steps.unfinished_of(request.id) if job.id in chosen and _may_have_effect(job)]
+            if monotonic() >= until or not any(job.is_leased(store.now_ms()) for job in left):
+                return left
+            threading.Event().wait(_POLL_S)  # a worker has it
+
+    # -- calling ------------------------------------------------------------------------------------------------------
+
+    async def _result(self, store: Store, call: _Call, claim: Claim, intent: Job) -> Any:
+        request, step = self._request, call.step
+        if intent.result is not None:
+            try:
+                return step._load_result(intent.result)
+            except DoesNotFit as error:
+                raise LocalProtocolError(f"the result of step {step.name} cannot be restored: {error}") from None
+        self._coordinator.check_can_commit()
+        sending = partial(self._send, store, call, claim, intent)
+        if inspect.iscoroutinefunction(step.function):
+            return await sending(request.call)
+        # All in one thread, which stores the result even if the caller is cancelled.
+        return await request.call(lambda: run_now(sending(_call_here)))
+
+    async def _send(
+        self, store: Store, call: _Call, claim: Claim, intent: Job, run: Callable[..., Awaitable[Any]]
+    ) -> Any:
+        """Call the provider, and record its response."""
+        step, known, ended = call.step, self._request.known[intent.id], threading.Event()
+        try:
+            known.calls.append(ended)  # before the check, so that either this call or its undo notices the other
+            self._operations.check(is_work=False)
+            if claim.is_taken_back:
+                raise LocalProtocolError(ENDED)
+            is_first, known.unsent_by = known.unsent_by == self._txid, ""
+            try:
+                with self._operations.in_step(step.name):
+                    if self._coordinator.has_connection(_named_objects(step.function)):
+                        self._operations.warn_in_step()
+                    result = await run(step.function, intent.id, *call.args, **call.kwargs)
+            except step._refusals as refusal:
+                if is_first:  # a refused repeat shows nothing about the first call
+                    await run(self._record_refusal, store, intent, refusal)
+                raise
+            known.result = result
+            stored = values.dump(result, f"the result of step {step.name}", limits.STEP_VALUE_BYTES_MAX)
+            known.result = values.copy_of(result, stored)  # the program may change its own copy
+            self._request.repeated_steps.discard(intent.id)
+            with suppress(SqlError, ConnectionLost):  # a commit does not need it, and a worker can ask the provider
+                await run(store_result, store, intent.id, stored)
+            return values.copy_of(result, stored)
+        finally:
+            ended.set()
+
+    def _record_refusal(self, store: Store, intent: Job, refusal: BaseException) -> None:
+        """If this fails, or a retry or a worker has the step by now, its result stays unknown."""
+        untouched = store.steps.table.where(state=UNFINISHED, owner=self._txid, result=None)
+        with suppress(SqlError, ConnectionLost):
+            if store.steps.finish([intent.id], JobState.REFUSED, untouched, last_error=error_text(refusal)):
+                self._request.open_steps.discard(intent.id)
+
+
+def _may_have_effect(job: Job) -> bool:
+    """Whether a new call should wait for the undo of ``job``."""
+    return job.state in (JobState.OPEN, JobState.UNDOING) and not job.has_only_failed
+
+
+async def _call_here(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    return user_code.call(function, *args, **kwargs)
+
+
+def _named_objects(function: Callable[..., Any]) -> list[object]:
+    """The objects that the code of ``function`` names. A driver's connection has no hook that shows its use."""
+    inner = inspect.unwrap(function)
+    if (code := getattr(inner, "__code__", None)) is None or not inspect.iscode(code):
+        return []
+    places = inner.__globals__, getattr(getattr(function, "__self__", None), "__dict__", {})
+    found = [place[name] for place in places for name in code.co_names if name in place]
+    for cell in inner.__closure__ or ():
+        with suppress(ValueError):  # the variable has no value yet
+            found.append(cell.cell_contents)
+    return found

@@ -1,0 +1,27 @@
+"""Finds the pending undos and tasks that this process cannot run, for example after a function was renamed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from raftcoord.steps.functions import STEPS, TASKS
+from raftcoord.steps.store import Store
+from raftcoord.steps.tables import UNFINISHED, JobState
+
+_SAMPLE_ROWS: Final = 200
+"""How many of the oldest jobs of each function are tried against the code."""
+
+
+def unrunnable(store: Store) -> Iterator[str]:
+    """Yield one message for each function and cause. It changes no row. Raises SqlError or ConnectionLost."""
+    for jobs, registry, kind in ((store.steps, STEPS, "undo of step"), (store.tasks, TASKS, "task")):
+        pending, seen = jobs.table.where(state=(*UNFINISHED, JobState.HELD)), set()
+        for function in jobs.functions(pending):
+            rows = jobs.select(f"{pending} AND {jobs.of_function(*function)} ORDER BY at_ms LIMIT {_SAMPLE_ROWS}")
+            committed = store.committed_steps([job.id for job in rows if job.state is JobState.OPEN])
+            for job in rows:
+                reason = "" if job.id in committed else registry.why_not(*function, job.arguments, job.result)
+                if reason and (job.name, reason) not in seen:
+                    seen.add((job.name, reason))
+                    yield f"this program cannot run the pending {kind} {job.name} ({job.id}): {reason}"
