@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections import Counter, OrderedDict, defaultdict, namedtuple
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta, timezone, tzinfo
@@ -22,28 +21,13 @@ from raftcoord.api.object_snapshots import DoesNotFit, warn_once
 from raftcoord.errors import LocalProtocolError
 from raftcoord.participants.stored import StoredBranch
 from raftcoord.steps import values
+from tests.steps.stored_values import Payment, Payout, Response, payout
 
 BERLIN = ZoneInfo("Europe/Berlin")
 
 
-class Payout(pydantic.BaseModel, extra="allow"):
-    cents: int
-
-
 class Order(pydantic.BaseModel):
     cents: int
-
-
-class Payment(dict[str, Any]):
-    __getattr__ = dict.__getitem__
-
-
-class Response(Payment):
-    """Has private state, like the objects of Stripe's SDK."""
-
-    def __init__(self, **items: Any) -> None:
-        super().__init__(items)
-        self.api_key, self._lock = "sk_secret", threading.Lock()
 
 
 class Bunch(dict[str, Any]):
@@ -83,10 +67,6 @@ def money(cents: int, currency: str) -> Money:
     made = Money(cents)
     made.currency = currency
     return made
-
-
-def payout(currency: str) -> Payout:
-    return Payout.model_validate({"cents": 950, "currency": currency})
 
 
 def dump(value: object) -> str:
@@ -173,7 +153,11 @@ def test_typed_payload_keeps_its_extra_fields() -> None:
 @pytest.mark.parametrize(
     ("one", "other", "released"),
     [
-        (payout("JPY"), payout("EUR"), ["instance", f"{__name__}:Payout", {"cents": 950}, {}, ["cents", "currency"]]),
+        (
+            payout("JPY"),
+            payout("EUR"),
+            ["instance", f"{Payout.__module__}:Payout", {"cents": 950}, {}, ["cents", "currency"]],
+        ),
         (money(5, "JPY"), money(5, "EUR"), 5),
         (MultiValueDict({"a": [1, 3]}), MultiValueDict({"a": [2, 3]}), ["dict", ["a", 3]]),
         (time(9, tzinfo=BERLIN), time(9, tzinfo=ZoneInfo("Asia/Tokyo")), ["time", "09:00:00"]),
