@@ -25,13 +25,13 @@ from rest_framework.decorators import api_view
 from rest_framework.response import Response
 from shop.models import Item, Order
 
-from raftcoord import ConfigError, KeyReused, LocalProtocolError, Refused, Unavailable
+from raftcoord import Aborted, ConfigError, KeyReused, LocalProtocolError, Refused, Unavailable
 from raftcoord.django import atomic, conf, runtime, task, tx
 from raftcoord.django.testing import cluster, stub
 from raftcoord.integrations.django_requests import AtomicRequests
 from raftcoord.participants.steps import RemoteStep
 from tests.steps import provider as providers
-from tests.steps.provider import Provider, async_charge, charge, confirm
+from tests.steps.provider import Provider, async_charge, charge, confirm, fail_once
 from tests.support.until import until
 
 KEY = "Idempotency-Key"
@@ -402,3 +402,74 @@ def test_one_database_charges_once_through_a_slow_provider_and_faults(
     assert [send(1), send(60), send(60)] == [503, 503, 200]
     raftcoord_django.settle()
     assert (len(provider.charges), provider.refunded) == (1, [])
+
+
+def test_step_that_raises_after_its_effect_is_undone(either: None, provider: Provider) -> None:
+    fail_once(provider.after, "charge", TimeoutError())
+    with atomic(), suppress(TimeoutError):
+        tx.step(charge, "visa", 500)
+    assert provider.refunded == ["charge-1"]
+
+
+def test_step_whose_caller_was_cancelled_is_undone(either: None, provider: Provider) -> None:
+    @atomic(timeout=60)
+    async def buy() -> None:
+        loop, cancelled = asyncio.get_running_loop(), threading.Event()
+        tasks = [asyncio.create_task(tx.astep(charge, "visa", cents)) for cents in (1, 2)]
+
+        def cancel() -> None:
+            loop.call_soon_threadsafe(lambda: ([each.cancel() for each in tasks], cancelled.set()))
+            cancelled.wait(60)
+
+        provider.hooks["charge"] = cancel
+        await asyncio.wait(tasks)
+        await tx.astep(async_charge, "visa", 3)
+
+    async_to_sync(buy)()
+    assert (provider.paid, len(provider.calls)) == ([3], 2)
+
+
+def test_undo_runs_after_django_has_left_the_block(either: None, provider: Provider) -> None:
+    provider.after["refund"] = lambda: Order.objects.create(item="store credit")
+    with suppress(KeyError), atomic():
+        order("visa")
+        raise KeyError
+    assert [each.item for each in Order.objects.all()] == ["store credit"]
+
+
+def test_step_that_queries_its_connection_gets_a_warning(either: None, provider: Provider) -> None:
+    provider.hooks["charge"] = Order.objects.count
+    with pytest.warns(RuntimeWarning, match="the repeat fails"), atomic():
+        tx.step(charge, "visa", 500)
+
+
+def test_step_is_not_called_in_a_block_that_must_roll_back(either: None, provider: Provider) -> None:
+    with pytest.raises(Aborted, match="The step was not called"):
+        atomic()(lambda: (transaction.set_rollback(True), tx.step(charge, "visa", 500)))()
+    assert not provider.calls
+
+
+@COMMITS
+def test_hooks_run_and_see_all_rows_after_a_lost_decision(raftcoord_django: Any) -> None:
+    seen = []
+
+    @atomic(timeout=60)
+    def buy() -> None:
+        order("visa")
+        transaction.on_commit(lambda: seen.append((Order.objects.count(), Item.objects.using("stock").count())))
+
+    raftcoord_django.fail_next("after-decision")
+    buy()
+    assert seen == [(1, 1)]
+
+
+@COMMITS
+def test_check_reports_a_pending_refund_of_a_renamed_step(raftcoord_django: Any, provider: Provider) -> None:
+    def found() -> list[str]:
+        return [each.msg for each in checks.run_checks(databases=["default"]) if each.id == "raftcoord.W003"]
+
+    fail_once(provider.hooks, "refund", OSError("503"))
+    assert [post(card="visa", status=400).status_code, post(key="committed").status_code, found()] == [400, 201, []]
+    runtime.client()._settings.home.open().steps.update("1 = 1", name="former")
+    (message,) = found()
+    assert f"undo of step former ({provider.calls[0]})" in message

@@ -8,9 +8,11 @@ from typing import Any
 import pytest
 
 from raftcoord import AsyncClient, Attempt, Client, Transaction
+from raftcoord.admin.jobs import Homes
 from raftcoord.config import Config
 from raftcoord.steps.jobs import Job
 from raftcoord.steps.store import Store
+from raftcoord.steps.undo import Undoer
 from raftcoord.steps.worker import StepWorker
 from tests.databases.banks import Bank
 from tests.databases.connections import Made, sync_drivers
@@ -64,6 +66,17 @@ class Shop(ExitStack):
         """Run all undos and tasks now. Returns those that remain."""
         assert self.client._settings.home is not None
         return StepWorker(self.client._settings.home).run_pending()
+
+    def pass_time(self, seconds: float) -> None:
+        """Make all steps older, and run the undos that are then due."""
+        columns = ("at_ms", "due_ms", "changed_ms", "settled_ms", "undo_ms")
+        self.store.steps.update("1 = 1", *(f"{name} = {name} - {round(seconds * 1000)}" for name in columns))
+        for request in {job.request for job in self.steps()}:
+            Undoer(self.store).undo_due(request, self.store.now_ms())
+
+    def problems(self) -> list[tuple[str, str]]:
+        """The name and state of each job in `raftcoord job ls`."""
+        return sorted((row.name, row.state) for row in Homes([self.store], {}).unfinished(100, only_problems=True))
 
     def steps(self) -> list[Job]:
         return self.store.steps.select("1 = 1 ORDER BY id")

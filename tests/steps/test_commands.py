@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from raftcoord import testing
+from raftcoord import Refused, testing
 from raftcoord._internal.env import wall_ms
 from raftcoord.config import Config
 from raftcoord.databases.resource_config import ResourceConfig
@@ -74,6 +74,16 @@ def test_step_in_its_grace_period_is_shown_and_kept(shop: Shop, provider: Provid
     assert "check that a worker runs" in cli("job", "ls")
     shop.run_worker()
     assert "failed: its program ended" in cli("txn", "why", "--key", "o'rder 4711")
+
+
+@SQLITE
+def test_held_undo_is_repeated_after_a_confirmation(shop: Shop, provider: Provider, cli: Cli) -> None:
+    fail_once(provider.hooks, "refund", Refused("disputed"))
+    buy(shop, KeyError)
+    assert "held for an operator" in cli("job", "ls")
+    assert "add -y" in cli("job", "retry", provider.calls[0], code=2)
+    assert cli("job", "retry", provider.calls[0], "-y") == "1 job is due now\n"
+    assert (shop.run_worker(), provider.paid) == ([], [])
 
 
 @SQLITE

@@ -181,3 +181,20 @@ def test_transactional_computes_the_key_from_the_arguments(shop: Shop) -> None:
     for order in (1, 2, 1):
         buy(shop.client, order)
     assert shop.spent == (2, 0)
+
+
+@pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
+def test_key_belongs_to_one_function(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+    def pay(tx: Any, order: int = 0) -> str:
+        return "paid"
+
+    def cancel(tx: Any, order: int = 0) -> str:
+        return "cancelled"
+
+    paying, cancelling = map(raftcoord.transactional(key=lambda order: order), (pay, cancel))
+    assert [paying(shop.client, 7), paying(shop.client, 7)] == [shop.client.run(pay, key="8") for _ in range(2)]
+    for order in (7, 8):
+        with pytest.raises(raftcoord.KeyReused, match=r"\.pay\)"):
+            cancelling(shop.client, order)
+    assert (paying(shop.client, 8), "did not run" in caplog.text) == ("paid", False)
+    assert (shop.client.run(cancel, key="8"), "cancel did not run" in caplog.text) == ("paid", True)

@@ -83,3 +83,22 @@ async def test_async_session_has_keys_steps_and_tasks(shop: Shop, provider: Prov
             async with session.begin():
                 session.after_commit(confirm, await session.step(charge, "visa", 1))
     assert (provider.paid, shop.run_worker(), shop.spent, len(provider.mails)) == ([500], [], (1, 0), 1)
+
+
+@KINDS
+def test_undo_can_use_the_session_of_the_failed_block(shop: Shop, provider: Provider) -> None:
+    with sessions_of(shop)() as session:
+        provider.after["refund"] = lambda: (session.execute(text(SPEND)), session.commit())
+        with suppress(KeyError), session.begin():
+            session.execute(text(SPEND))
+            session.step(charge, "visa", 500)
+            raise KeyError
+    assert (shop.spent, [job.state for job in shop.steps()]) == ((1, 0), ["undone"])
+
+
+@pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
+def test_step_that_queries_its_session_gets_a_warning(shop: Shop, provider: Provider) -> None:
+    with sessions_of(shop).begin() as session:
+        provider.hooks["charge"] = lambda: session.get(Account, "alice")
+        with pytest.warns(RuntimeWarning, match="the step test-charge uses the database connection"):
+            session.step(charge, "visa", 500)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import pytest
@@ -335,3 +336,62 @@ async def buy(plain: raftcoord.Transaction, one: Session, other: AsyncSession) -
         command = [sys.executable, "-m", "mypy", "--config-file=", "--follow-imports=silent", "--cache-dir=/dev/null"]
         done = subprocess.run([*command, "-c", program.replace("X", argument)], capture_output=True, text=True)
         assert done.stdout.count("error:") == done.stdout.count("[arg-type]") == errors, done.stdout
+
+
+@SQLITE
+def test_step_that_returns_after_the_timeout_raises(shop: Shop, provider: Provider) -> None:
+    def buy(tx: Attempt) -> None:
+        provider.after["charge"] = lambda: setattr(tx._coordinator, "_deadline", 0)
+        tx.step(charge, "visa", 500)
+        provider.mail("k", "thank you")
+
+    with pytest.raises(Aborted, match="the timeout is 60 s"):
+        shop.client.run(buy, timeout=60)
+    assert (provider.mails, provider.paid, len(provider.calls)) == ({}, [], 1)
+
+
+@pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
+def test_step_is_not_called_after_another_branch_has_failed(shop: Shop, provider: Provider) -> None:
+    def buy(tx: Attempt) -> None:
+        orders = shop.spend(tx)
+        with suppress(Exception):
+            orders.execute("SELECT 1 / 0")
+        tx.step(charge, "visa", 500)
+
+    with pytest.raises(Aborted, match="statements has failed"):
+        shop.new_client(home="stock").run(buy, attempts=1)
+    assert not provider.calls
+
+
+@SQLITE
+def test_step_that_uses_an_enlisted_connection_gets_a_warning(shop: Shop) -> None:
+    with shop.client.transaction() as tx:
+        orders = shop.spend(tx)
+        reading = raftcoord.step(name="reading")(lambda key: orders.execute("SELECT 1").fetchone())
+        reading.undo(lambda key, result: None)
+        with pytest.warns(RuntimeWarning, match="the step reading uses the database connection"):
+            tx.step(reading)
+
+
+@pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
+def test_independent_serializable_requests_do_not_conflict(shop: Shop, provider: Provider) -> None:
+    shop.client.run(lambda tx: (tx.step(charge, "visa", 1), tx.after_commit(confirm, 1)), key="first")
+    shop.orders.sql("ANALYZE")  # the planner then scans the small tables
+    together = threading.Barrier(4, timeout=60)
+    shop.client._settings.around_home_commit = lambda: (together.wait(), nullcontext())[1]
+
+    def order(key: str) -> None:
+        def buy(tx: Attempt) -> None:
+            tx.enlist(connection, "orders")
+            with suppress(CardDeclined), tx.savepoint():
+                tx.after_commit(confirm, "taken back")
+                tx.step(charge, "declined", 1)
+            tx.after_commit(confirm, tx.step(charge, "visa", 1))
+
+        with shop.orders.connect() as connection:
+            connection.isolation_level = 4  # SERIALIZABLE
+            shop.client.run(buy, key=key, attempts=1, timeout=60)
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(order, "abcd"))
+    assert (shop.run_worker(), provider.paid, len(provider.mails)) == ([], [1] * 5, 5)

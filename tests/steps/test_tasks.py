@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import Any
 
 import pytest
 
 import raftcoord
 from raftcoord import limits
+from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.outbox.messages import waiting_in
 from raftcoord.steps import setup
 from raftcoord.steps.functions import TASKS
@@ -89,3 +91,35 @@ def test_task_without_a_function_is_reported_and_kept(
         until(lambda: "the task gone is stored and kept" in caplog.text, "the report")
     assert (list(provider.mails.values()), "secret" in caplog.text) == ([2], False)
     assert [job.name for job in shop.run_worker()] == ["gone"]
+
+
+@pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
+@pytest.mark.parametrize("is_enlisted_late", [False, True])
+def test_task_waits_for_the_commit_in_the_other_database(
+    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch, is_enlisted_late: bool
+) -> None:
+    commit, order = ClientCoordinator._commit_one, []
+
+    async def lose_orders(self: ClientCoordinator, branch: Any) -> bool:
+        order.append(branch.gid)
+        return branch.gid.branch != "orders" and await commit(self, branch)
+
+    monkeypatch.setattr(ClientCoordinator, "_commit_one", lose_orders)
+    shop.client = shop.new_client(home="stock")
+    with shop.client.transaction(timeout=60) as tx:
+        for part in ("stock", "task", "orders") if is_enlisted_late else ("stock", "orders", "task"):
+            tx.after_commit(confirm, 1) if part == "task" else shop.spend(tx, part)
+    shop.store.tasks.update("1 = 1", f"at_ms = at_ms - {limits.OVERDUE_MS}")
+    (job,) = shop.run_worker()
+    assert ([gid.branch for gid in order], provider.mails, job.failures) == (["orders", "stock"], {}, 0)
+    assert "committed in orders" in str(job.last_error)
+    shop.orders.sql(f"COMMIT PREPARED '{order[0]}'")
+    assert (shop.run_worker(), len(provider.mails)) == ([], 1)
+
+
+@SQLITE
+def test_worker_reports_a_renamed_function_at_its_start(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+    shop.client.run(lambda tx: tx.after_commit(confirm, 1))
+    shop.store.tasks.update("1 = 1", "due_ms = due_ms + 3600000", name="renamed")
+    shop.new_client(worker=True)
+    until(lambda: "cannot run the pending task renamed" in caplog.text, "the report")

@@ -1,0 +1,155 @@
+"""A retry reuses a matching prefix of the earlier steps, and undoes the rest before its first new call."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+import raftcoord
+from raftcoord import Attempt, Unavailable
+from raftcoord.client.txn.request import KeyOptions
+from tests.steps.engines import sessions_of
+from tests.steps.provider import Provider, charge, fail_once, throw
+from tests.steps.shop import EACH, SQLITE, Crash, Shop
+
+events: list[str] = []
+
+
+@raftcoord.step
+def grant_access(key: str, what: str) -> str:
+    events.append(f"+{what}")
+    return what
+
+
+grant_access.undo(lambda key, what: events.append(f"-{what}"))
+
+
+@pytest.fixture(autouse=True)
+def no_events() -> None:
+    events.clear()
+
+
+def crash_after(shop: Shop, work: Any) -> None:
+    with pytest.raises(Crash):
+        shop.client.run(lambda tx: (work(tx), throw(Crash)), key="k", timeout=60)
+
+
+@EACH
+def test_retry_reuses_only_a_matching_prefix(shop: Shop) -> None:
+    expected = {"abc": "", "ab": "-c", "abcd": "+d", "axc": "-c -b +x +c", "bc": "-c -b -a +b +c", "ac": "-c -b +c"}
+    for retry, calls in expected.items():
+        shop.store.delete_all()
+        crash_after(shop, lambda tx: [tx.step(grant_access, each) for each in "abc"])
+        events.clear()
+        shop.client.run(lambda tx, retry=retry: [tx.step(grant_access, each) for each in retry], key="k", timeout=60)
+        assert (shop.run_worker(), " ".join(events)) == ([], calls), retry
+
+
+@pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
+async def test_concurrent_steps_are_reused_in_another_order(shop: Shop) -> None:
+    orders = ["cba", "abc"]
+
+    async def work(tx: Any) -> None:
+        await asyncio.gather(*(tx.step(grant_access, each) for each in orders.pop()))
+        await tx.step(grant_access, "d")
+        if orders:
+            raise Unavailable("try again")
+
+    async with shop.async_client() as client:
+        await client.run(work, timeout=60)
+    assert (shop.run_worker(), sorted(events)) == ([], ["+a", "+b", "+c", "+d"])
+
+
+@SQLITE
+def test_later_steps_are_undone_before_a_failed_call_is_repeated(shop: Shop, provider: Provider) -> None:
+    def work(tx: Attempt) -> None:
+        with suppress(TimeoutError):
+            tx.step(charge, "visa", 500)
+        tx.step(grant_access, "a")
+
+    fail_once(provider.hooks, "charge", TimeoutError())
+    crash_after(shop, work)
+    provider.hooks["charge"] = lambda: events.append("charge")
+    shop.client.run(work, key="k", timeout=60)
+    assert (events, len(set(provider.calls))) == (["+a", "-a", "charge", "+a"], 1)
+
+
+@EACH
+def test_new_call_waits_until_the_old_one_is_undone(shop: Shop, provider: Provider) -> None:
+    crash_after(shop, lambda tx: tx.step(charge, "visa", 1))
+    provider.hooks["refund"] = lambda: throw(OSError("503"))
+    with pytest.raises(Unavailable, match="must be undone before the next step"):
+        shop.client.run(lambda tx: tx.step(charge, "visa", 2), key="k", attempts=1, timeout=60)
+    assert provider.paid == [1]
+    provider.hooks.clear()
+    shop.client.run(lambda tx: tx.step(charge, "visa", 2), key="k", attempts=1, timeout=60)
+    assert provider.paid == [2]
+
+
+@SQLITE
+def test_undo_that_needs_the_callers_thread_runs_between_attempts(shop: Shop, provider: Provider) -> None:
+    crash_after(shop, lambda tx: tx.step(charge, "visa", 1))
+    caller = threading.current_thread()
+    provider.hooks["refund"] = lambda: threading.current_thread() is caller or throw(OSError("wrong thread"))
+    shop.client.run(lambda tx: tx.step(charge, "visa", 2), key="k", attempts=2, timeout=60)
+    assert provider.paid == [2]
+
+
+@SQLITE
+def test_step_that_only_ever_failed_does_not_block_the_retry(shop: Shop, provider: Provider) -> None:
+    def work(tx: Attempt, what: str) -> None:
+        tx.step(grant_access, what)
+        tx.step(charge, "visa", 500)
+
+    provider.hooks["charge"] = lambda: provider.calls[-1] != provider.calls[0] or throw(OSError("a stored 500"))
+    with pytest.raises(OSError, match="500"):
+        shop.client.run(lambda tx: work(tx, "a"), key="k")
+    shop.client.run(lambda tx: work(tx, "b"), key="k", attempts=1, timeout=60)
+    assert (events, provider.paid, shop.problems()) == (["+a", "-a", "+b"], [500], [("test-charge", "undoing")])
+
+
+@SQLITE
+def test_web_client_gets_a_new_provider_key_after_a_failed_repeat(shop: Shop, provider: Provider) -> None:
+    provider.hooks["charge"] = lambda: provider.calls[-1] != provider.calls[0] or throw(Unavailable("a stored 500"))
+    with sessions_of(shop)() as session:
+        for _ in range(3):
+            with suppress(Unavailable):
+                session._run(
+                    lambda: (session.step(grant_access, "a"), session.step(charge, "visa", 5)), 1, KeyOptions("k"), None
+                )
+    assert (events, provider.paid) == (["+a"], [5])
+
+
+@SQLITE
+def test_retry_does_not_repeat_a_call_whose_key_has_expired(shop: Shop, provider: Provider) -> None:
+    fail_once(provider.after, "charge", Crash())
+    crash_after(shop, lambda tx: tx.step(charge, "visa", 500))
+    shop.store.steps.update("1 = 1", at_ms=0)
+    shop.client.run(lambda tx: tx.step(charge, "visa", 500), key="k", timeout=60)
+    assert (len(provider.calls), len(set(provider.calls)), shop.problems()) == (2, 2, [("test-charge", "held")])
+
+
+@EACH
+def test_request_under_an_expired_key_leaves_the_committed_steps_alone(shop: Shop) -> None:
+    client = shop.new_client(key_ttl=0.001)
+    while len(events) < 2:
+        client.run(lambda tx: tx.step(grant_access, "a"), key="k", timeout=60)
+    assert (shop.run_worker(), events) == ([], ["+a", "+a"])
+
+
+@EACH
+def test_step_that_was_taken_back_is_undone_before_its_next_call(shop: Shop) -> None:
+    with shop.client.transaction(timeout=60) as tx:
+        cursor = shop.spend(tx).cursor()
+        with suppress(KeyError), tx.savepoint():
+            tx.step(grant_access, "a")
+            raise KeyError
+        cursor.execute("SAVEPOINT mine")
+        tx.step(grant_access, "b")
+        cursor.execute("ROLLBACK TO SAVEPOINT mine")
+        tx.step(grant_access, "c")
+    assert (shop.run_worker(), events) == ([], ["+a", "-a", "+b", "-b", "+c"])

@@ -1,0 +1,182 @@
+"""Undos against a provider that fails, lags and expires its keys."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+import raftcoord
+from raftcoord import Refused, limits
+from raftcoord._internal import env
+from raftcoord.admin.jobs import Homes
+from tests.steps.provider import CardDeclined, Provider, charge, charge_with_lookup, fail_once, throw
+from tests.steps.shop import EACH, SQLITE, Crash, Shop
+from tests.support.until import until
+
+HOUR_S = 3600
+
+
+class CardError(Exception):
+    """An error of the provider's SDK."""
+
+
+def failing_step(name: str, error: type[Exception], **options: Any) -> Any:
+    made = raftcoord.step(name=name, **options)(lambda key: throw(error))
+    made.undo(lambda key, result: None)
+    return made
+
+
+ship = failing_step("undo-ship", KeyError)
+ship_strictly = failing_step("undo-ship-strictly", KeyError, strict_order=True)
+decline = failing_step("undo-decline", CardError, refused=(CardError,))
+
+
+def fail_after_charge(shop: Shop, step: Any = charge) -> None:
+    with suppress(KeyError, TimeoutError):
+        shop.client.run(lambda tx: (tx.step(step, "visa", 500), throw(KeyError)), key="k", timeout=30)
+
+
+@EACH
+def test_failing_step_delays_the_refund_for_seconds_and_both_are_listed(shop: Shop, provider: Provider) -> None:
+    with pytest.raises(KeyError):
+        shop.client.run(lambda tx: (tx.step(charge, "visa", 500), tx.step(ship)), timeout=600)
+    assert (provider.paid, shop.problems()) == ([500], [("test-charge", "open"), ("undo-ship", "undoing")])
+    for _ in range(2):
+        shop.pass_time(2)
+    assert (provider.paid, shop.problems()) == ([], [("undo-ship", "undoing")])
+
+
+@SQLITE
+def test_strict_order_waits_for_the_operator(shop: Shop, provider: Provider) -> None:
+    with pytest.raises(KeyError):
+        shop.client.run(lambda tx: (tx.step(charge, "visa", 500), tx.step(ship_strictly)))
+    for seconds in (5, 5, 5, 25 * HOUR_S, 60):
+        shop.pass_time(seconds)
+    assert (provider.paid, shop.problems()) == ([500], [("test-charge", "open"), ("undo-ship-strictly", "held")])
+    Homes([shop.store], {}).give_up(shop.steps()[1].id, "ops", "never shipped")
+    shop.pass_time(20)
+    assert (provider.paid, shop.problems()) == ([], [])
+
+
+@SQLITE
+def test_hanging_undo_does_not_stop_the_earlier_refund(shop: Shop, provider: Provider) -> None:
+    began, release = threading.Event(), threading.Event()
+    hang = raftcoord.step(name="undo-hang")(lambda key: None)
+    hang.undo(lambda key, result: (began.set(), release.wait(60)))
+    with pytest.raises(Crash):
+        shop.client.run(lambda tx: (tx.step(charge, "visa", 500), tx.step(hang), throw(Crash)))
+    shop.store.steps.update("1 = 1", due_ms=shop.store.now_ms())
+    shop.new_client(worker=True)
+    shop.callback(release.set)
+    until(lambda: began.is_set() and shop.steps()[0].owner == "in-line", "the wait of the refund")
+    assert (provider.paid, shop.problems()) == ([500], [])
+    shop.store.steps.update("1 = 1", f"changed_ms = changed_ms - {limits.JOB_LEASE_MS}")
+    until(lambda: not provider.paid, "the refund")
+
+
+@SQLITE
+def test_declared_refusal_reaches_the_caller_and_needs_no_undo(shop: Shop, provider: Provider) -> None:
+    with pytest.raises(CardError):
+        shop.client.run(lambda tx: (tx.step(charge, "visa", 500), tx.step(decline)))
+    assert (provider.paid, [job.state for job in shop.steps()]) == ([], ["undone", "refused"])
+
+
+@SQLITE
+def test_refused_undo_stays_listed_and_holds_up_nothing(shop: Shop, provider: Provider) -> None:
+    fail_once(provider.hooks, "refund", Refused("already cancelled"))
+    with pytest.raises(KeyError):
+        shop.client.run(lambda tx: (tx.step(charge, "visa", 1), tx.step(charge, "visa", 2), throw(KeyError)))
+    assert provider.paid == [2]
+    shop.pass_time(30 * 24 * HOUR_S)
+    shop.store.delete_expired()
+    assert (provider.paid, shop.problems()) == ([2], [("test-charge", "held")])
+    assert "already cancelled" in str(shop.run_worker()[0].last_error)
+
+
+@EACH
+def test_undo_that_fails_after_its_effect_is_repeated_with_the_same_key(shop: Shop, provider: Provider) -> None:
+    fail_once(provider.after, "refund", TimeoutError())
+    fail_after_charge(shop)
+    assert (shop.run_worker(), provider.refunds) == ([], {f"{provider.calls[0]}-undo": "charge-1"})
+
+
+@SQLITE
+@pytest.mark.parametrize("has_time", [True, False])
+def test_only_an_operator_repeats_an_undo_after_its_key_has_expired(
+    shop: Shop, provider: Provider, has_time: bool
+) -> None:
+    tries: list[None] = []
+    provider.after["refund"] = lambda: (tries.append(None), throw(OSError("500")))
+    fail_after_charge(shop)
+    if not has_time:  # as release 0.3.0 leaves the row
+        shop.store.steps.update("1 = 1", undo_ms=None)
+    shop.pass_time(23 * HOUR_S)
+    shop.pass_time(HOUR_S - 300)
+    homes = Homes([shop.store], {})
+    assert (len(tries), shop.problems(), homes.retry(None)) == (2, [("test-charge", "held")], 0)
+    assert homes.retry(provider.calls) == 1
+    for _ in range(2):
+        shop.pass_time(HOUR_S)
+    assert (len(tries), shop.problems()) == (3, [("test-charge", "held")])
+
+
+@SQLITE
+def test_lifetime_of_the_undo_key_counts_from_its_first_use(shop: Shop, provider: Provider) -> None:
+    with pytest.raises(Crash):
+        shop.client.run(lambda tx: (tx.step(charge, "visa", 500), throw(Crash)))
+    fail_once(provider.hooks, "refund", OSError("503"))
+    shop.pass_time(48 * HOUR_S)
+    shop.pass_time(60)
+    assert (provider.paid, shop.problems()) == ([], [])
+
+
+@SQLITE
+def test_refused_repeat_is_listed_and_tried_again(shop: Shop, provider: Provider) -> None:
+    def lose_response() -> None:
+        provider.after.clear()
+        fail_once(provider.hooks, "charge", CardDeclined("429"))
+        raise TimeoutError
+
+    provider.after["charge"] = lose_response
+    fail_after_charge(shop)
+    assert (provider.paid, shop.problems()) == ([500], [("test-charge", "undoing")])
+    shop.pass_time(2)
+    assert (provider.paid, shop.problems()) == ([], [])
+
+
+@SQLITE
+def test_refused_retry_does_not_write_off_the_first_charge(shop: Shop, provider: Provider) -> None:
+    for hooks, error in ((provider.after, Crash()), (provider.hooks, CardDeclined("429"))):
+        fail_once(hooks, "charge", error)
+        with pytest.raises(type(error)):
+            shop.client.run(lambda tx: tx.step(charge, "visa", 500), key="k")
+    assert provider.refunded == ["charge-1"]
+
+
+@SQLITE
+@pytest.mark.parametrize("appears", [True, False])
+def test_empty_lookup_is_repeated_for_the_lifetime_of_the_key(shop: Shop, provider: Provider, appears: bool) -> None:
+    fail_once(provider.hooks, "charge", TimeoutError())
+    fail_after_charge(shop, charge_with_lookup)
+    for seconds, pause_s in ((200, 100), (23 * HOUR_S - 1000, HOUR_S)):
+        shop.pass_time(seconds)
+        (job,) = shop.steps()
+        assert (job.state, shop.problems()) == ("recheck", [])
+        assert (job.due_ms - shop.store.now_ms()) / 1000 == pytest.approx(pause_s, abs=30)
+    if appears:
+        provider.charge(job.id, "visa", 500)
+    shop.pass_time(2 * HOUR_S)
+    assert (provider.paid, shop.steps()[0].state) == ([], "undone" if appears else "not-called")
+
+
+@EACH
+def test_times_come_from_the_database(shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch) -> None:
+    real_ms, real_ns = env.wall_ms(), env._time_ns
+    monkeypatch.setattr(env, "_time_ns", lambda: real_ns() - 90 * 10**9)
+    with pytest.raises(Crash):
+        shop.client.run(lambda tx: (tx.step(charge, "visa", 500), throw(Crash)))
+    (job,) = shop.steps()
+    assert min(job.at_ms, job.due_ms - 60_000) >= real_ms - 5000
