@@ -146,12 +146,13 @@ def _choose(name: str, job: Source | None, functions: list[_F]) -> _F | str:
         return (
             f"this program defines {name} {len(definitions)} times with different captured values, and the job "
             f"identifies none of them; give each definition its own name=..., add former_names=[{name!r}] to the "
-            "right one, and use `raftcoord job retry`"
+            "right one, and use `raftcoord job retry ID --by-name`"
         )
     changed = ", ".join(job.changed_in(functions[0]._identity))
     return (
         f"the job was scheduled with a definition of {name} that had captured other values"
-        f"{changed and f' ({changed})'}; run a worker that has that definition, or use `raftcoord job retry` to run "
+        f"{changed and f' ({changed})'}; run a worker that has that definition, or use "
+        "`raftcoord job retry ID --by-name` to run "
         "the job with this one"
     )
 
