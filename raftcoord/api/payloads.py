@@ -212,13 +212,15 @@ def _check_payload(payload: Any, where: str) -> None:
         for item in level:
             if isinstance(item, (list, tuple, dict)):
                 inner += _items(item, where)
+                if len(inner) > limits.PAYLOAD_BYTES_MAX:
+                    raise LocalProtocolError(
+                        f"{where} has more than {limits.PAYLOAD_BYTES_MAX} items; send less at a time"
+                    )
             else:
                 _check_leaf(item, where)
         if not inner:
             return
         level = inner
-        if len(level) > limits.PAYLOAD_BYTES_MAX:
-            raise LocalProtocolError(f"{where} has more than {limits.PAYLOAD_BYTES_MAX} items; send less at a time")
     raise LocalProtocolError(f"{where} is nested deeper than {limits.PAYLOAD_NESTING_MAX} levels; make it flatter")
 
 

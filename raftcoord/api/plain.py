@@ -11,6 +11,8 @@ A participant in any language can read the result, and a typed payload (particip
 from __future__ import annotations
 
 import dataclasses
+import itertools
+from collections.abc import Iterator
 from datetime import date, time
 from decimal import Decimal
 from enum import Enum
@@ -35,18 +37,26 @@ def is_struct(kind: type) -> bool:
     return hasattr(kind, "__struct_config__")
 
 
-def plain(value: Any, where: str, depth: int = 0, in_model: bool = False) -> Payload:
+def plain(value: Any, where: str) -> Payload:
     """A copy of ``value`` that consists of plain values. Unknown types stay as they are, for the caller to refuse."""
+    return _plain(value, where, itertools.count(), 0, False)
+
+
+def _plain(value: Any, where: str, items: Iterator[int], depth: int, in_model: bool) -> Payload:
+    if next(items) > limits.PAYLOAD_BYTES_MAX:  # a small list can repeat its sublists millions of times
+        raise LocalProtocolError(f"{where} has more than {limits.PAYLOAD_BYTES_MAX} items; send less at a time")
     if depth > limits.PAYLOAD_NESTING_MAX:
         raise LocalProtocolError(f"{where} is nested deeper than {limits.PAYLOAD_NESTING_MAX} levels; make it flatter")
     if isinstance(value, Enum):
-        return plain(value.value, where, depth, in_model)
+        return _plain(value.value, where, items, depth, in_model)
     if isinstance(value, LEAVES):
         return value
     if isinstance(value, dict):
-        return {_key(key, where, in_model): plain(each, where, depth + 1, in_model) for key, each in value.items()}
+        return {
+            _key(key, where, in_model): _plain(each, where, items, depth + 1, in_model) for key, each in value.items()
+        }
     if isinstance(value, list | tuple):
-        return [plain(each, where, depth + 1, in_model) for each in value]
+        return [_plain(each, where, items, depth + 1, in_model) for each in value]
     if isinstance(value, Decimal | UUID):
         return str(value)
     if isinstance(value, date | time):  # a datetime is a date
@@ -54,14 +64,14 @@ def plain(value: Any, where: str, depth: int = 0, in_model: bool = False) -> Pay
     kind = type(value)
     if dataclasses.is_dataclass(kind):
         fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(kind) if field.init}
-        return plain(fields, where, depth, in_model)
+        return _plain(fields, where, items, depth, in_model)
     if not (is_model(kind) or is_struct(kind) or in_model) or hasattr(value, "get_secret_value"):
         return value  # pydantic would replace a secret by asterisks
     try:
         dumped = _dumped(value)
     except (TypeError, ValueError) as error:
         raise LocalProtocolError(f"{where} contains a {kind.__name__} that cannot be sent: {error}") from None
-    return plain(dumped, where, depth, in_model or is_model(kind))
+    return _plain(dumped, where, items, depth, in_model or is_model(kind))
 
 
 def _dumped(value: Any) -> Any:

@@ -277,8 +277,19 @@ def _checked_key(key: object) -> str:
     )
 
 
+def _check_items(body: Payload) -> None:
+    """A small list can repeat its sublists millions of times, and ``json.dumps`` would expand them all."""
+    items: list[Any] = [body]
+    for item in items:
+        if isinstance(item, dict | list | tuple):
+            items += item.values() if isinstance(item, dict) else item
+            if len(items) > BODY_BYTES_MAX:
+                raise ValueError(f"it contains itself, or has more than {BODY_BYTES_MAX} items")
+
+
 def _as_json(body: Payload) -> str:
     try:
+        _check_items(body)
         made = json.dumps(body, allow_nan=False)
     except (TypeError, ValueError, RecursionError) as error:
         raise LocalProtocolError(f"JSON cannot represent the message: {error}. Nothing was written") from None

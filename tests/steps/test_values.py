@@ -18,7 +18,9 @@ from django.utils.datastructures import MultiValueDict
 from django.utils.safestring import SafeString
 
 from raftcoord.api.object_snapshots import DoesNotFit, warn_once
+from raftcoord.api.payloads import checked_payload
 from raftcoord.errors import LocalProtocolError
+from raftcoord.outbox.messages import PendingMessage
 from raftcoord.participants.stored import StoredBranch
 from raftcoord.steps import values
 from tests.steps.stored_values import Payment, Payout, Response, payout
@@ -195,3 +197,12 @@ def test_value_that_fits_only_without_class_names_is_stored(caplog: pytest.LogCa
 def test_row_cannot_create_other_objects(snapshot: object) -> None:
     with pytest.raises(DoesNotFit):
         values.load(msgpack.packb(snapshot).hex())
+
+
+def test_payloads_and_messages_stop_at_their_limits() -> None:
+    huge = [[[[0] * 1000] * 1000] * 1000] * 1000
+    for payload in (huge, [Decimal(1), huge]):
+        with pytest.raises(LocalProtocolError, match="more than 1048576 items"):
+            checked_payload(payload)
+    with pytest.raises(LocalProtocolError, match="more than 1048576 items"):
+        PendingMessage("orders", "alice", huge)
