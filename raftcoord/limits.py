@@ -737,6 +737,16 @@ WORKER_STOP_MS: Final = 8_000
 STEP_THREADS_MAX: Final = 1_024
 """Threads in which asynchronous transactions wait for plain functions and for the home database."""
 
+HOME_REFRESH_MS: Final = 10_000
+"""How often a busy client reads the home database's clock, and checks for a switchover or a migration (ms)."""
+
+MIGRATION_WAIT_MS: Final = 250
+"""How long a migration waits for the lock on a table (ms). Other statements queue behind it. MariaDB rounds it up."""
+
+MIGRATION_RETRY_MS_MIN: Final = 2_000
+MIGRATION_RETRY_MS_MAX: Final = 900_000
+"""The pause after the first failure of a migration, and the longest one (ms)."""
+
 HOME_IDLE_CONNECTIONS_MAX: Final = 8
 """Unused connections to the home database that a client keeps open."""
 

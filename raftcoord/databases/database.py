@@ -207,6 +207,8 @@ class StepSql(NamedTuple):
     """An expression for the database's time (Unix time, whole ms)."""
     upsert: str = ""
     """Inserts a row or changes the existing one, if separate statements would conflict with unrelated transactions."""
+    by_primary_key: str = ""
+    """Joins a table to a list of keys, if an UPDATE or DELETE would wait for all uncommitted rows that it scans."""
     for_update: str = ""
     """Makes a query read the newest rows. Only necessary if UPDATE does not count the rows that it leaves unchanged."""
 
@@ -214,8 +216,14 @@ class StepSql(NamedTuple):
 class SchemaSql(NamedTuple):
     """SQL for creating and migrating raftcoord's tables (schema.py). The defaults are those of a file."""
 
-    columns: str = "SELECT name FROM pragma_table_info({})"
-    """A query for the column names of a table, whose name is given as a text constant."""
+    columns: str = "SELECT name FROM pragma_table_info('{table}')"
+    """A query for the column names of a table. ``{prefix}`` is a text constant."""
+    begin: tuple[str, ...] = ("PRAGMA busy_timeout = {ms}", "BEGIN IMMEDIATE")
+    """Begins a migration that waits ``{ms}`` or ``{s}`` for its locks."""
+    add_column: str = "ALTER TABLE {table} ADD COLUMN {column}"
+    """It must not rewrite the table."""
+    user: str = ""
+    """A query for the session's user, as it is written in GRANT."""
     text: str = "TEXT"
     """The type of a text that may contain any character."""
 

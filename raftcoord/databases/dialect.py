@@ -342,6 +342,19 @@ class Dialect(abc.ABC):
         """The fewest statements that run the INSERT ``first``, and then insert a row. ``into``: a table and columns."""
         return first, f"INSERT INTO {into} VALUES ({values})"
 
+    def publications(self, prefix: str, table: str = "") -> Steps[list[str]]:
+        """The publications that replicate the rows of ``table``, but not its definition. "": of any new table."""
+        yield from ()
+        return []
+
+    def configure(self, lock_wait_ms: int | None) -> Steps[str]:
+        """Set up one of raftcoord's own connections to a home: READ COMMITTED, and durable commits.
+
+        Returns its ``DriverSession.preamble``. ``lock_wait_ms``: None for a connection that runs branches.
+        """
+        yield from ()
+        return ""
+
     def make_home(self) -> Steps[str]:
         """Create the schema for such tables if necessary, and return the prefix to create them with."""
         yield from ()

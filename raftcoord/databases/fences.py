@@ -21,6 +21,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from raftcoord import limits
+from raftcoord.databases import schema
 from raftcoord.databases.database import Database
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import CannotPrepare, Result, SqlError, Statement, Steps
@@ -90,8 +91,8 @@ def make_table(session: DriverSession) -> None:
     try:
         session.run(_one(f"SELECT token FROM {TABLE} LIMIT 1"))
     except SqlError:
-        table = f"{session.run(session.dialect.make_home())}{TABLE}"
-        session.run(_one(f"CREATE TABLE IF NOT EXISTS {table} ({columns}){session.database.statements.table}"))
+        prefix, suffix = session.run(session.dialect.make_home()), session.database.statements.table
+        schema.create(session, prefix, [f"CREATE TABLE IF NOT EXISTS {prefix}{TABLE} ({columns}){suffix}"])
 
 
 def _one(sql: str) -> Steps[None]:

@@ -7,12 +7,21 @@ with the columns after a crash.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+import math
+import textwrap
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from typing import Final, NamedTuple
 
+from raftcoord import limits
 from raftcoord.databases.database import Database
 from raftcoord.databases.session import DriverSession, execute
-from raftcoord.databases.steps import text_of
+from raftcoord.databases.steps import Occupied, Result, SqlError, Statement, run, text_of
+from raftcoord.errors import ConfigError
+
+
+class Published(ConfigError):
+    """Tables were not created or changed, because that would stop the subscribers of a publication."""
 
 
 class Column(NamedTuple):
@@ -44,14 +53,128 @@ def version(missing: Iterable[Column]) -> int:
     return min((column.version - 1 for column in missing), default=VERSION)
 
 
-def columns_of(session: DriverSession, table: str) -> list[str]:
-    """The column names of ``table``, or [] if it does not exist. The query does not wait for locks on the table."""
+def columns_of(session: DriverSession, prefix: str, table: str) -> list[str]:
+    """The column names of ``table``, or [] if it does not exist. ``prefix``: its schema with a dot, or ""."""
     statements = session.database.statements
-    found = execute(session, statements.schema.columns.format(statements.outbox.text(table)), reads=True)
-    return [text_of(name) for (name,) in found.rows]
+    sql = statements.schema.columns.format(prefix=statements.outbox.text(prefix), table=table)
+    return [text_of(name) for (name,) in execute(session, sql, reads=True).rows]
 
 
 def missing_columns(session: DriverSession, prefix: str, tables: Collection[str]) -> list[Column]:
-    """The columns that ``tables`` lack. ``prefix``: their schema with a dot, or ""."""
-    present = {table: columns_of(session, prefix + table) for table in tables}
-    return [each for each in MIGRATIONS if each.table in present and each.name not in present[each.table]]
+    """The columns that ``tables`` lack."""
+    wanted = [each for each in MIGRATIONS if each.table in tables]
+    present = {table: columns_of(session, prefix, table) for table in {each.table for each in wanted}}
+    return [each for each in wanted if each.name not in present[each.table]]
+
+
+def create(session: DriverSession, prefix: str, statements: Iterable[str]) -> None:
+    """Run ``statements``, which create missing tables in the schema ``prefix``. Raises Published or SqlError."""
+    statements = list(statements)
+    check_unpublished(session, prefix, statements)
+    for sql in statements:
+        execute(session, sql)
+
+
+def create_marks(session: DriverSession, related: Iterable[str] = ()) -> None:
+    """Create the marker table if it is missing. ``related``: more statements for the text of Published."""
+    dialect = session.dialect
+    if dialect.home and not columns_of(session, dialect.home, dialect.marks.removeprefix(dialect.home)):
+        # A row that a subscriber has inserted itself would conflict with the replicated one.
+        definitions = [sql for sql in marks_sql(session.database) if not sql.startswith("INSERT")]
+        check_unpublished(session, dialect.home, [*definitions, *related])
+    session.run(dialect.create_marks())
+
+
+def marks_sql(database: Database) -> list[str]:
+    """The statements that create the marker table in a new database on a server."""
+    statements: list[str] = []
+
+    def record(statement: Statement) -> Result:
+        if not statement.reads and statement.sql not in statements:
+            statements.append(statement.sql)
+        return Result([(True,)], None, -1)
+
+    run(database.dialect.create_marks(), record)
+    return statements
+
+
+def check_unpublished(session: DriverSession, prefix: str, statements: Iterable[str]) -> None:
+    """Raise Published if a publication would include the tables that ``statements`` create."""
+    if names := session.run(session.dialect.publications(prefix)):
+        first = [f"CREATE SCHEMA IF NOT EXISTS {prefix[:-1]}"] if prefix else []
+        sql = script(dict.fromkeys([*first, *statements]))
+        raise Published(
+            f"raftcoord has not created its tables, because publication {', '.join(names)} would include them, and a "
+            "subscriber that lacks them stops replicating. Limit the publication to your own tables. Or run this SQL "
+            f"on each subscriber, and then here as your program's user:\n\n{sql}"
+        )
+
+
+def migration_sql(database: Database, prefix: str, missing: Collection[Column]) -> list[str]:
+    """The statements that add these columns."""
+    add = database.statements.schema.add_column
+    return [add.format(table=prefix + each.table, column=each.definition(database)) for each in missing]
+
+
+def migrate(session: DriverSession, prefix: str, table: str) -> None:
+    """Add the missing columns to ``table``. It changes the session's settings, so close the session afterwards.
+
+    Raises Published, SqlError, or Occupied if a transaction is in the way.
+    """
+    database, wait_ms = session.database, limits.MIGRATION_WAIT_MS
+    begin = [sql.format(ms=wait_ms, s=math.ceil(wait_ms / 1000)) for sql in database.statements.schema.begin]
+    missing = missing_columns(session, prefix, [table])
+    if missing and (names := session.run(session.dialect.publications(prefix, table))):
+        raise Published(f"publication {', '.join(names)} includes them, so each subscriber needs the columns first")
+    while missing:
+        changes = [*migration_sql(database, prefix, missing), "COMMIT"]
+        try:
+            if not session.freezes:  # in one round trip, so that a program cannot stall while it has the lock
+                execute(session, *begin, *changes)
+                return
+            execute(session, *begin)
+            if session.run(session.dialect.list_prepared(None)):  # its stored rows would no longer fit the table
+                execute(session, "ROLLBACK")
+                raise Occupied("a transaction is prepared in the file")
+            execute(session, *changes)
+            return
+        except SqlError as error:
+            with suppress(SqlError):
+                execute(session, "ROLLBACK")
+            if error.code in database.transient:
+                raise Occupied(f"a transaction is using {table}") from None
+            before, missing = missing, missing_columns(session, prefix, [table])
+            if missing == before:  # otherwise another process has added a column at the same time
+                raise
+
+
+def is_denied(session: DriverSession, prefix: str, table: str) -> bool:
+    """Whether the user lacks one of the rights in ``grants``. EXPLAIN checks them without running the statement."""
+    name, column = prefix + table, next(iter(columns_of(session, prefix, table)), "id")
+    for sql in (
+        f"INSERT INTO {name} ({column}) SELECT {column} FROM {name}",
+        f"UPDATE {name} SET {column} = {column}",
+        f"DELETE FROM {name}",
+    ):
+        try:
+            execute(session, f"EXPLAIN {sql} WHERE 1 = 0", reads=True)
+        except SqlError as error:
+            if error.code in session.database.statements.steps.denied:
+                return True
+    return False
+
+
+def grants(session: DriverSession, tables: Mapping[str, str]) -> list[str]:
+    """The statements that let the session's user work with ``tables``, which maps their names to their prefixes."""
+    if not (query := session.database.statements.schema.user):
+        return []
+    user = text_of(execute(session, query, reads=True).rows[0][0])
+    return [
+        *(f"GRANT USAGE ON SCHEMA {prefix[:-1]} TO {user}" for prefix in sorted(set(tables.values())) if prefix),
+        *(f"GRANT SELECT, INSERT, UPDATE, DELETE ON {prefix}{table} TO {user}" for table, prefix in tables.items()),
+    ]
+
+
+def script(statements: Iterable[str]) -> str:
+    """The statements as an indented block for a message."""
+    return textwrap.indent("".join(f"{each};\n" for each in statements), "    ")

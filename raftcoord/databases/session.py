@@ -15,7 +15,7 @@ from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.hosts import DatabaseHost
 from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement, Steps, run, run_async
 from raftcoord.databases.timeouts import within
-from raftcoord.errors import LocalProtocolError, Unavailable
+from raftcoord.errors import AbortCause, LocalProtocolError, Unavailable
 from raftcoord.types import Branch
 
 if TYPE_CHECKING:
@@ -129,6 +129,10 @@ class DriverSession(BaseSession):
     """The host that raftcoord has connected to."""
     warnings: tuple[str, ...] = ()
     """One for each option of the URL that has no effect."""
+    preamble = ""
+    """SQL that is sent in front of a single statement if no transaction is open (Dialect.configure)."""
+    is_read_only = False
+    """The server has refused a write, as a former primary does."""
 
     @classmethod
     def takes_option(cls, name: str, value: str) -> bool:
@@ -180,11 +184,17 @@ class DriverSession(BaseSession):
             raise
 
     def _execute_all(self, statement: Statement) -> Result:
-        if self.at_once or not statement.ahead:
-            return self.execute(statement)
-        for sql in statement.ahead:
-            self.execute(Statement(sql))
-        return self.execute(statement._replace(ahead=()))
+        if self.preamble and not (statement.outside or statement.ahead or self.is_closed() or self.is_in_transaction()):
+            statement = statement._replace(sql=self.preamble + statement.sql)
+        try:
+            if self.at_once or not statement.ahead:
+                return self.execute(statement)
+            for sql in statement.ahead:
+                self.execute(Statement(sql))
+            return self.execute(statement._replace(ahead=()))
+        except SqlError as error:
+            self.is_read_only |= self.dialect.cause_of(error) is AbortCause.UNAVAILABLE
+            raise
 
 
 class OverlappingSession(DriverSession):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import Any
 
 from django.apps import AppConfig
@@ -14,6 +15,7 @@ from django.db.models.signals import post_migrate
 from raftcoord.django import checks, conf, runtime
 from raftcoord.errors import RaftcoordError
 from raftcoord.steps import setup
+from raftcoord.steps.home import Home
 
 
 class RaftcoordConfig(AppConfig):  # type: ignore[misc]
@@ -33,7 +35,7 @@ class RaftcoordConfig(AppConfig):  # type: ignore[misc]
 
 
 def create_tables(using: str, **_: Any) -> None:
-    """Create the missing tables in the database that was migrated.
+    """Create or migrate the tables in the database that was migrated.
 
     It is not a migration: the tables depend on the settings, and routers would skip it for other databases.
     """
@@ -44,7 +46,7 @@ def create_tables(using: str, **_: Any) -> None:
         resource = options.resource(using)
         setup.create_missing_marks([resource])
         if using == options.home:
-            with setup.connected(resource) as session:
-                setup.create_tables(session, resource)
+            with closing(Home([resource])) as home:
+                home.open()
     except RaftcoordError as error:
         raise CommandError(str(error)) from None

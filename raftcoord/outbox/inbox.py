@@ -14,9 +14,10 @@ import time
 from typing import Any, Final
 
 from raftcoord._internal.sanitize import is_printable
+from raftcoord.databases import schema
 from raftcoord.databases.database import Database
 from raftcoord.databases.dialect import Dialect
-from raftcoord.databases.session import DriverSession, execute
+from raftcoord.databases.session import DriverSession
 from raftcoord.errors import LocalProtocolError
 from raftcoord.outbox import connections
 from raftcoord.outbox.messages import KEY_LENGTH_MAX, literal
@@ -45,11 +46,10 @@ def ensure_inbox(session: DriverSession) -> None:
     """Create the table if it is missing."""
     database = session.database
     name, key = (database.statements.outbox.name.format(size) for size in (63, KEY_LENGTH_MAX))
-    execute(
-        session,
-        f"CREATE TABLE IF NOT EXISTS {session.run(session.dialect.make_home())}{TABLE} (consumer {name} NOT NULL, "
-        f"id {key} NOT NULL, at_ms BIGINT NOT NULL, PRIMARY KEY (consumer, id)){database.statements.table}",
-    )
+    columns = f"consumer {name} NOT NULL, id {key} NOT NULL, at_ms BIGINT NOT NULL, PRIMARY KEY (consumer, id)"
+    prefix, suffix = session.run(session.dialect.make_home()), database.statements.table
+    if not schema.columns_of(session, prefix, TABLE):
+        schema.create(session, prefix, [f"CREATE TABLE IF NOT EXISTS {prefix}{TABLE} ({columns}){suffix}"])
 
 
 def _row(consumer: str, message_id: str) -> connections.Row:

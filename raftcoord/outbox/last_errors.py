@@ -9,9 +9,10 @@ from typing import Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord._internal.sanitize import error_for_observers, sanitize
+from raftcoord.databases import schema
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.databases.steps import SqlError, text_of
-from raftcoord.outbox.messages import NO_TABLE, error_table_statement, literal, table_in
+from raftcoord.outbox.messages import NO_TABLE, TABLE, error_table_statement, literal, table_in
 
 log: Final = logging.getLogger("raftcoord.outbox")
 
@@ -42,7 +43,7 @@ def ensure_table(session: DriverSession) -> None:
     except SqlError as error:
         if error.code not in NO_TABLE:
             raise
-        execute(session, error_table_statement(session.database, outbox))
+        schema.create(session, outbox.removesuffix(TABLE), [error_table_statement(session.database, outbox)])
 
 
 class ErrorWriter:
@@ -72,9 +73,9 @@ class ErrorWriter:
             if self._write(session, text):
                 self._written_at = now
             self._stored = text
-        except SqlError as error:
+        except (SqlError, schema.Published) as error:
             self._stored, self._written_at = None, now
-            if error.code in session.database.statements.locked:
+            if isinstance(error, SqlError) and error.code in session.database.statements.locked:
                 return
             if self._has_warned:  # the server logs each refused statement
                 self._written_at += self._bounds.report_ms / 1000

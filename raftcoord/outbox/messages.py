@@ -21,6 +21,7 @@ from raftcoord import limits
 from raftcoord._internal.sanitize import is_printable
 from raftcoord.databases.database import Database
 from raftcoord.databases.dialect import Dialect
+from raftcoord.databases.schema import create
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.databases.steps import SqlError, Statement, Steps, text_of
 from raftcoord.errors import LocalProtocolError
@@ -29,6 +30,7 @@ from raftcoord.types import Payload, TxId, checked_name
 
 TABLE: Final = "rc_outbox"
 """The table of messages. The one of keys is called rc_outbox_keys."""
+TABLES: Final = (TABLE, f"{TABLE}_keys", f"{TABLE}_errors")
 KEY_LENGTH_MAX: Final = 200
 """The longest key (characters). It is part of an index."""
 BODY_BYTES_MAX: Final = 1 << 20
@@ -120,8 +122,8 @@ def ensure_tables(session: DriverSession) -> None:
     try:
         execute(session, f"SELECT number FROM {session.dialect.home}{TABLE} LIMIT 1", reads=True)
     except SqlError:
-        for sql in table_statements(session.database, session.run(session.dialect.make_home())):
-            execute(session, sql)
+        prefix = session.run(session.dialect.make_home())
+        create(session, prefix, table_statements(session.database, prefix))
 
 
 def table_statements(database: Database, schema: str) -> Iterator[str]:

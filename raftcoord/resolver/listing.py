@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
+from raftcoord.databases import schema
 from raftcoord.databases.drivers import connect
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner, claim
@@ -124,7 +125,7 @@ def make_marks(config: Config, resource: ResourceConfig, cluster: str) -> SetupR
     if the database cannot be reached, and ConfigError if it refuses or belongs to another resource.
     """
     with _session(resource, "; run this with a url whose user may create tables there, once") as session:
-        session.run(session.dialect.create_marks())
+        schema.create_marks(session)
         if cluster:
             claim(session, Owner(cluster, resource.name), resource.elsewhere(config.resources))
         return SetupResult(bool(cluster), session.run(session.database.checks.check()))

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
+import random
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
 from raftcoord import limits
+from raftcoord._internal.backoff import backoff
+from raftcoord._internal.env import monotonic
+from raftcoord.databases import schema
 from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.databases.steps import ConnectionLost, Occupied, SqlError
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable, did_you_mean
-from raftcoord.steps import setup
+from raftcoord.steps import journal, setup, tables
 from raftcoord.steps.functions import STEPS, TASKS
 from raftcoord.steps.store import Store
 
@@ -48,6 +54,9 @@ class Home:
         """The result of ``open``, once it has succeeded."""
         self._locks: dict[int, threading.Lock] = {}
         self._has_tried = False
+        self._upgrade_at = -math.inf
+        self._upgrade_tries = 0
+        self._has_logged_sql = False
         self.is_eager = False
         """Create the tables even if the program has defined no step or task."""
 
@@ -65,7 +74,7 @@ class Home:
             )
 
     def open(self) -> Store:
-        """The store, after creating its tables if they are missing. Raises ConfigError or Unavailable."""
+        """The store, after creating or migrating its tables. Raises ConfigError or Unavailable."""
         if self.opened is None:
             self.check_resources()
             with self._opening:
@@ -74,7 +83,9 @@ class Home:
                     with setup.connected(resource) as session:
                         if self._name is not None and setup.find_tables(session) is None:
                             self._warn_of_other_homes()
-                        self.opened = Store(resource, setup.create_tables(session, resource), self._kept_ms)
+                        store = Store(resource, setup.create_tables(session, resource), self._kept_ms)
+                    self._migrate(store)
+                    self.opened = store
         return self.opened
 
     @property
@@ -83,6 +94,17 @@ class Home:
         return (
             self.opened is None and not self._has_tried and bool(self.resources and (self.is_eager or STEPS or TASKS))
         )
+
+    @property
+    def has_steps(self) -> bool:
+        """Whether a transaction of this program can run a step."""
+        return bool(self.resources and STEPS)
+
+    def is_named(self, name: str) -> bool:
+        """Whether the resource ``name`` is known to be the home."""
+        if self.opened is not None:
+            return self.opened.resource.name == name
+        return self._name == name or [each.name for each in self.resources] == [name]
 
     def open_early(self) -> None:
         """``open`` if that is possible now. The program may not need a home, or may not have created its file yet."""
@@ -98,6 +120,22 @@ class Home:
 
     def upgrade(self) -> None:
         """Try again to migrate tables of an earlier release. It is cheap to call this often."""
+        if self.opened is not None and monotonic() >= self._upgrade_at:
+            self._migrate(self.opened)
+
+    def _migrate(self, store: Store) -> None:
+        """The pauses grow, because each try can hold up the transactions of all processes for a moment."""
+        if not store.missing_columns:
+            return
+        pause_ms = backoff(self._upgrade_tries, limits.MIGRATION_RETRY_MS_MIN, limits.MIGRATION_RETRY_MS_MAX)
+        self._upgrade_at = monotonic() + pause_ms * random.uniform(0.5, 1.0) / 1000
+        self._upgrade_tries += 1
+        try:
+            store.migrate()
+        except (schema.Published, Occupied, SqlError, ConnectionLost) as error:
+            if not self._has_logged_sql:
+                self._has_logged_sql = True
+                _log_sql(store, error)
 
     def close(self) -> None:
         if self.opened is not None:
@@ -126,6 +164,20 @@ class Home:
             error = next(iter(errors.values()))
             raise type(error)(f"cannot find out which resource is the home; to choose one, pass home=NAME. {error}")
         return next(iter(found), self.resources[0])
+
+
+def _log_sql(store: Store, error: RaftcoordError) -> None:
+    missing = store.missing_columns
+    _log.warning(
+        "the tables in %r were not migrated from version %d to %d: %s. Keys, steps and tasks keep working, without the "
+        "checks that need the new columns. A worker tries again, or you can run this SQL as the tables' owner%s:\n\n%s",
+        str(store.resource.name),
+        schema.version(missing),
+        schema.VERSION,
+        store.resource.scrub(str(error)),
+        "" if store.file is None else f" ({tables.STEPS} is in {journal.path_of(store.file)})",
+        schema.script(schema.migration_sql(store.database, store.prefix, missing)),
+    )
 
 
 def homes_among(

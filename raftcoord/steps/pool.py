@@ -11,6 +11,7 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, TypeVar
 
 from raftcoord import limits
@@ -25,12 +26,20 @@ _FORK_WAIT_S: Final = 10.0
 _inherited: Final[list[deque[DriverSession]]] = []
 """The sessions of a parent process. A finalizer of the driver could end them for the parent."""
 
+_sockets: Final[weakref.WeakKeyDictionary[DriverSession, int]] = weakref.WeakKeyDictionary()
+"""The sessions of all pools, including those in use, with the inodes of their sockets."""
+
 
 class SessionPool:
     """Sessions from ``connect``, for any thread. ``is_file``: they are connections to a SQLite file."""
 
     def __init__(self, connect: Callable[[], DriverSession], *, is_file: bool) -> None:
+        self.before_run: Callable[[], None] = lambda: None
+        self.on_read_only: Callable[[], None] = lambda: None
+        """Called when a server has refused a write. Its address may lead to a new primary by now."""
         self._connect = connect
+        self._current: weakref.WeakSet[DriverSession] = weakref.WeakSet()
+        """The sessions that were opened since the last ``reconnect``."""
         self._is_file = is_file
         self._idle: deque[DriverSession] = deque()
         self._is_closed = False
@@ -48,19 +57,38 @@ class SessionPool:
         try:
             return self._idle.pop(), True
         except IndexError:
-            return self._connect(), False
+            return self._open(), False
+
+    def _open(self) -> DriverSession:
+        current, session = self._current, self._connect()
+        current.add(session)
+        with suppress(OSError):  # it has no socket
+            _sockets[session] = os.fstat(session.fileno()).st_ino
+        return session
+
+    def reconnect(self) -> None:
+        """Use new sessions from now on. Those in use are closed when they are given back."""
+        self._current = weakref.WeakSet()
+        self.close_idle()
 
     def give_back(self, session: DriverSession) -> None:
         """Keep a session that is in no transaction."""
         if os.getpid() != self._pid:
             _inherited.append(deque([session]))
+        elif session not in self._current:
+            session.close()
+        elif session.is_read_only:
+            session.close()
+            self.reconnect()
+            self.on_read_only()
         elif self._is_closed or len(self._idle) >= limits.HOME_IDLE_CONNECTIONS_MAX or session.is_closed():
             session.close()
         else:
             self._idle.append(session)
 
     def run(self, work: Callable[[DriverSession], _T]) -> _T:
-        """Call ``work`` with a session. If an idle one turns out to be lost, ``work`` is repeated on a new one."""
+        """Call ``work`` with a session. If an idle one is lost or read-only, ``work`` is repeated on a new one."""
+        self.before_run()
         if not self._is_file:
             return self._run(work)
         _files.enter()
@@ -76,8 +104,11 @@ class SessionPool:
         except ConnectionLost:
             if not was_idle:
                 raise
+        except SqlError:
+            if not (was_idle and session.is_read_only):
+                raise
         self.close_idle()
-        return self._use(self._connect(), work)
+        return self._use(self._open(), work)
 
     def _use(self, session: DriverSession, work: Callable[[DriverSession], _T]) -> _T:
         try:
@@ -143,6 +174,20 @@ class _Files:
     def after_fork_in_child(self) -> None:
         self.pools, self._changed, self._users, self._forks = weakref.WeakSet(), threading.Condition(), 0, 0
 
+
+def _release_sockets() -> None:
+    """Close a child's copies of the sockets, or the server would keep a dead parent's transactions open.
+
+    The numbers stay in use, because the drivers still have them.
+    """
+    for session, inode in list(_sockets.items()):
+        with suppress(Exception), open(os.devnull, "r+b", buffering=0) as null:  # noqa: PTH123
+            if os.fstat(number := session.fileno()).st_ino == inode:  # it raises if the session is closed
+                os.dup2(null.fileno(), number, inheritable=False)
+    _sockets.clear()
+
+
+portable.at_fork(after_in_child=_release_sockets)
 
 _files: Final = _Files()
 portable.at_fork(

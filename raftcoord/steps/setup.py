@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 
-from raftcoord.databases import drivers
+from raftcoord.databases import drivers, schema
 from raftcoord.databases.database import Database
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession, execute
-from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement, run
+from raftcoord.databases.steps import ConnectionLost, SqlError
 from raftcoord.errors import ConfigError
 from raftcoord.outbox import messages
 from raftcoord.steps import tables
@@ -57,12 +56,15 @@ def create_tables(session: DriverSession, resource: ResourceConfig) -> str:
             return prefix
         try:
             prefix = session.run(session.dialect.make_home())
+            statements = tables.home_tables(database, prefix)
+            outbox = [] if prefix_of(session, messages.TABLE) else messages.table_statements(database, prefix)
+            schema.check_unpublished(session, prefix, [*outbox, *statements])  # one error with all of the SQL
             messages.ensure_tables(session)
-            for sql in tables.home_tables(database, prefix):
-                execute(session, sql)
+            schema.create(session, prefix, statements)
+            execute(session, f"SELECT 1 FROM {prefix}{tables.KEYS} WHERE 1 = 0", reads=True)  # may be denied
         except SqlError as error:
             if error.code in database.statements.steps.denied:
-                raise _denied(resource, error, home_sql(database)) from None
+                raise _denied(session, resource, error, home_sql(database)) from None
             if is_last or tables.is_locked(database, error):
                 raise
     prefix = find_tables(session)
@@ -87,11 +89,11 @@ def _create_marks(session: DriverSession, resource: ResourceConfig) -> None:
             execute(session, f"SELECT 1 FROM {dialect.marks} WHERE 1 = 0", reads=True)
             return
         try:
-            session.run(dialect.create_marks())
+            schema.create_marks(session, home_sql(session.database))
         except SqlError as error:
             if error.code in session.database.statements.steps.denied:
                 database = session.database
-                raise _denied(resource, error, [*marks_sql(database), *home_sql(database)]) from None
+                raise _denied(session, resource, error, [*schema.marks_sql(database), *home_sql(database)]) from None
             if is_last:  # such as a read-only server; the first transaction reports the missing table
                 return
 
@@ -102,23 +104,11 @@ def home_sql(database: Database) -> list[str]:
     return [*messages.table_statements(database, prefix), *tables.home_tables(database, prefix)]
 
 
-def marks_sql(database: Database) -> list[str]:
-    """The statements that create the marker table in a new database on a server."""
-    statements: list[str] = []
-
-    def record(statement: Statement) -> Result:
-        if not statement.reads and statement.sql not in statements:
-            statements.append(statement.sql)
-        return Result([(True,)], None, -1)
-
-    run(database.dialect.create_marks(), record)
-    return statements
-
-
-def _denied(resource: ResourceConfig, error: SqlError, statements: Iterable[str]) -> ConfigError:
-    sql = textwrap.indent("".join(f"{each};\n" for each in statements), "    ")
+def _denied(session: DriverSession, resource: ResourceConfig, error: SqlError, statements: list[str]) -> ConfigError:
+    dialect = session.dialect
+    names = (*tables.NAMES, *messages.TABLES, dialect.marks.removeprefix(dialect.home))
+    sql = schema.script([*statements, *schema.grants(session, dict.fromkeys(names, dialect.home))])
     return ConfigError(
         f"raftcoord cannot create its tables in {resource.name!r} ({resource.shown()}): {resource.scrub(str(error))}. "
-        "Run this SQL as a user who may create tables, and grant your program's user SELECT, INSERT, UPDATE and DELETE "
-        f"on them:\n\n{sql}"
+        f"Run this SQL as a user who may create tables:\n\n{sql}"
     )

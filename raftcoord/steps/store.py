@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
-from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
-from urllib.parse import quote
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
 from raftcoord import limits
-from raftcoord._internal import permissions
+from raftcoord._internal.env import monotonic
 from raftcoord.databases import drivers, schema
 from raftcoord.databases.database import Database
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.session import DriverSession, execute
+from raftcoord.databases.session import DriverSession
 from raftcoord.databases.steps import ConnectionLost, LoginRefused, SqlError, Statement, Steps, text_of
 from raftcoord.errors import ConfigError, Unavailable
-from raftcoord.steps import tables
+from raftcoord.steps import journal, tables
 from raftcoord.steps.clock import DatabaseClock
 from raftcoord.steps.jobs import Jobs, delete_due, error_text
 from raftcoord.steps.pool import SessionPool
@@ -24,9 +23,6 @@ from raftcoord.steps.tables import UNDO, JobState, RequestId, Table, Value, is_l
 from raftcoord.types import TxId
 
 _T = TypeVar("_T")
-
-JOURNAL_SUFFIX: Final = ".steps"
-"""Added to the name of a SQLite file, for the second file."""
 
 
 class StoredKey(NamedTuple):
@@ -64,27 +60,77 @@ class Store:
         self.prefix = prefix
         self.kept_ms = kept_ms
         self._url = resource.url()
-        self._file = database.place.file(self._url) if database.statements.steps.has_one_writer else None
-        is_file = self._file is not None
-        self._home = SessionPool(lambda: connect_with_lock_limit(self._url, database), is_file=is_file)
-        self._journal = SessionPool(self._connect_to_journal, is_file=True) if is_file else self._home
+        self.file = file = database.place.file(self._url) if database.statements.steps.has_one_writer else None
+        is_file = file is not None
+        self._home = self._journal = SessionPool(lambda: connect_with_lock_limit(self._url, database), is_file=is_file)
+        if file is not None:
+            self._journal = SessionPool(partial(journal.connect, database, file), is_file=True)
         self.branches = SessionPool(self._connect_for_branch, is_file=is_file)
         """Sessions to enlist if the program does not enlist the home."""
-        self._missing: dict[str, set[str]] = {each.table: set() for each in schema.MIGRATIONS}
+        self._missing: dict[str, set[str]] = {}
+        for each in schema.MIGRATIONS:
+            self._missing.setdefault(each.table, set()).add(each.name)
         self._clock = DatabaseClock()
+        self._refreshed_at = monotonic()
+        self._identity = ""
+        try:
+            with self.reporting():
+                self.refresh()
+                names = dict.fromkeys(tables.NAMES, prefix)
+                self._grant = "; ".join(self._home.run(lambda session: schema.grants(session, names)))
+        except BaseException:
+            self.close()
+            raise
+        for pool in (self._home, self._journal, self.branches):
+            pool.before_run, pool.on_read_only = self._refresh_if_due, self._reconnect
         self._keys = self._table(tables.KEYS)
         self._claims = self._table(tables.CLAIMS)
         self._attempts = self._table(tables.ATTEMPTS)
         self.steps = Jobs(self._journal, self._table(tables.STEPS), kept_ms, self.now_ms, is_step=True)
         self.tasks = Jobs(self._home, self._table(tables.TASKS), kept_ms, self.now_ms, is_step=False)
+
+    def refresh(self) -> None:
+        """Read the database's clock, and look for a switchover and for columns that were added."""
+        if self._journal.run(lambda session: session.run(session.dialect.may_be_behind())):
+            self._reconnect()  # a worker that only reads would never get an error from a former primary
+        self._journal.run(self._clock.measure)
+        for table, missing in self._missing.items():
+            if missing:
+                missing.difference_update(
+                    self._pool_of(table).run(partial(schema.columns_of, prefix=self.prefix, table=table))
+                )
+
+    def _refresh_if_due(self) -> None:
+        if monotonic() >= self._refreshed_at + limits.HOME_REFRESH_MS / 1000:
+            self._refreshed_at = monotonic() + limits.RESOURCE_ANSWER_MS / 1000  # its own statements start no other
+            with suppress(SqlError, ConnectionLost):  # the caller's own statement reports it
+                self.refresh()
+            self._refreshed_at = monotonic()
+
+    def _reconnect(self) -> None:
         self._identity = ""
-        with self.reporting():
-            self._home.run(self._clock.measure)
-            for each in (
-                *self._journal.run(lambda session: schema.missing_columns(session, prefix, [tables.STEPS])),
-                *self._home.run(lambda session: schema.missing_columns(session, prefix, [tables.TASKS, tables.KEYS])),
-            ):
-                self._missing[each.table].add(each.name)
+        for pool in (self._home, self.branches):
+            pool.reconnect()
+
+    def _pool_of(self, table: str) -> SessionPool:
+        return self._journal if table == tables.STEPS else self._home
+
+    @property
+    def missing_columns(self) -> list[schema.Column]:
+        """The columns that were missing at the last ``refresh``."""
+        return [each for each in schema.MIGRATIONS if each.name in self._missing[each.table]]
+
+    def migrate(self) -> None:
+        """Add the missing columns. Also raises the errors of ``schema.migrate``."""
+
+        def add_columns(table: str, session: DriverSession) -> None:
+            with closing(session):
+                schema.migrate(session, self.prefix, table)
+
+        for table, missing in self._missing.items():
+            if missing:
+                self._pool_of(table).run(partial(add_columns, table))
+                missing.clear()
 
     def now_ms(self) -> int:
         """The database's time (Unix time, ms). It does not block."""
@@ -99,7 +145,13 @@ class Store:
         return self._table(table, in_branch=True)
 
     def _table(self, name: str, *, in_branch: bool = False) -> Table:
-        return Table(self.database, self.prefix + name, in_branch=in_branch, missing=self._missing.get(name, ()))
+        return Table(
+            self.database,
+            self.prefix + name,
+            in_branch=in_branch,
+            missing=self._missing.get(name, ()),
+            grant=self._grant,
+        )
 
     @contextmanager
     def reporting(self) -> Iterator[None]:
@@ -109,18 +161,8 @@ class Store:
         except (SqlError, ConnectionLost) as error:
             raise reported(self.resource, error) from None
 
-    def _connect_to_journal(self) -> DriverSession:
-        path = Path(f"{self._file}{JOURNAL_SUFFIX}")
-        try:
-            if not path.exists():
-                permissions.make_file(path)
-        except OSError as error:
-            raise ConnectionLost(f"the file {path} cannot be created: {error.strerror}") from None
-        session = drivers.connect(f"{self.database.name}:///{quote(str(path))}")
-        return _with_settings(session, *tables.journal_tables(self.database, ""))
-
     def _connect_for_branch(self) -> DriverSession:
-        session = drivers.connect(self._url)
+        session = _configured(self._url, None)
         session.branch, session.answer_s = self.resource.name, None
         return session
 
@@ -134,7 +176,11 @@ class Store:
         """Whether ``identity``, from ``identity_of``, is that of this database. It changes when the server restarts."""
         if identity != self._identity:
             self._identity = self._in_home(identity_of, self)
-        return identity == self._identity
+        if identity == self._identity:
+            return True
+        self._reconnect()  # the address may lead to another server by now
+        found = self._identity = self._in_home(identity_of, self)
+        return identity == found
 
     def keys(self, **columns: Value) -> list[StoredKey]:
         rows: list[Any] = self._in_home(self._keys.select, ", ".join(StoredKey._fields), self._keys.where(**columns))
@@ -216,16 +262,30 @@ class Store:
 
     def settle_claims(self) -> bool:
         """Copy a page of committed claims into their intents, and then delete them. Returns whether there are more."""
-        claims = self._in_home(self._claims.select, "id, owner", f"1 = 1 ORDER BY id LIMIT {limits.JOB_PAGE_ROWS}")
-        if not claims:
-            return False
-        is_open = self.steps.table.where(state=JobState.OPEN)
-        if committed := [str(step_id) for step_id, owner in claims if owner != UNDO]:
-            self.steps.finish(committed, JobState.COMMITTED, is_open, last_error=None)
+        after: Value = ""
+        while True:
+            page = f"id > {self._claims.literal(after)} ORDER BY id LIMIT {limits.JOB_PAGE_ROWS}"
+            claims = self._in_home(self._claims.select, "id, owner", page)
+            is_full = len(claims) == limits.JOB_PAGE_ROWS
+            if self._settle(claims) or not is_full:
+                return is_full
+            after = claims[-1][0]
+
+    def _settle(self, claims: list[tuple[Value, ...]]) -> bool:
+        """Returns whether a claim was deleted. The proof of a commit stays while its intent may be in another file."""
+        where = self.steps.table.where
+        committed = [str(step_id) for step_id, owner in claims if owner != UNDO]
+        if committed and self.file is not None:
+            committed = [str(each) for (each,) in self._in_journal(self.steps.table.select, "id", where(id=committed))]
+        if committed:
+            self.steps.finish(
+                committed, JobState.COMMITTED, where(state=(JobState.OPEN, JobState.HELD)), last_error=None
+            )
         if undone := [str(step_id) for step_id, owner in claims if owner == UNDO]:
-            self.steps.update(f"{self.steps.table.where(id=undone)} AND {is_open}", state=JobState.UNDOING)
-        self._in_home(self._claims.delete, self._claims.where(id=[*committed, *undone]))
-        return len(claims) == limits.JOB_PAGE_ROWS
+            self.steps.update(where(id=undone, state=JobState.OPEN), state=JobState.UNDOING)
+        if settled := [*committed, *undone]:
+            self._in_home(self._claims.delete, self._claims.where(id=settled))
+        return bool(settled)
 
     def delete_all(self) -> None:
         """Empty the tables, for tests. An intent goes before its claim, or a worker would undo it."""
@@ -249,15 +309,13 @@ def identity_of(store: Store) -> Steps[str]:
 
 def connect_with_lock_limit(url: str, database: Database) -> DriverSession:
     """A session whose statements wait only briefly for locks."""
-    session, statements = drivers.connect(url), database.statements
-    if statements.steps.has_one_writer:  # the journal mode of the program's file is not ours to change
-        return session
-    return _with_settings(session, *statements.own.settings, statements.lock_wait(limits.CLAIM_WAIT_MS))
+    return _configured(url, limits.CLAIM_WAIT_MS)
 
 
-def _with_settings(session: DriverSession, *statements: str) -> DriverSession:
+def _configured(url: str, lock_wait_ms: int | None) -> DriverSession:
+    session = drivers.connect(url)
     try:
-        execute(session, *statements)
+        session.preamble = session.run(session.dialect.configure(lock_wait_ms))
     except BaseException:
         session.close()
         raise
@@ -271,5 +329,6 @@ def reported(resource: ResourceConfig, error: SqlError | ConnectionLost) -> Unav
         return ConfigError(f"{text}; correct the URL of that resource")
     database = resource.database()
     if isinstance(error, SqlError) and not (database.dialect.cause_of(error).retryable or is_locked(database, error)):
-        return ConfigError(f"{text}; the tables rc_* must exist, and its user needs all rights on them")
+        advice = None if error.code in database.statements.steps.denied else database.advice.get(error.code)
+        return ConfigError(f"{text}; {advice or 'the tables rc_* must exist, and its user needs all rights on them'}")
     return Unavailable(f"{text}; try again")

@@ -22,13 +22,17 @@ from typing import Final, NamedTuple
 from raftcoord import limits
 from raftcoord.databases import schema
 from raftcoord.databases.database import Database
-from raftcoord.databases.steps import SqlError, Statement, Steps, text_of
+from raftcoord.databases.steps import Result, SqlError, Statement, Steps, text_of
 
 KEYS: Final = "rc_keys"
 CLAIMS: Final = "rc_claims"
 TASKS: Final = "rc_tasks"
 STEPS: Final = "rc_steps"
 ATTEMPTS: Final = "rc_attempts"
+NAMES: Final = (KEYS, CLAIMS, TASKS, STEPS, ATTEMPTS)
+
+_BRANCH_KEYS: Final = {KEYS: ("request_key", "scope"), CLAIMS: ("id",), TASKS: ("id",)}
+"""The primary keys of the tables that branches write."""
 
 UNDO: Final = "undo"
 """The owner of a claim that was committed in order to undo the step."""
@@ -142,15 +146,26 @@ class Table:
     """Builds statements for one table. ``in_branch``: they run on a connection of the program.
 
     ``missing``: the columns that a migration has not added yet. They are not written, and are read as NULL.
+    ``grant``: the SQL to show if a right is missing.
     """
 
     def __init__(
-        self, database: Database, name: str, *, in_branch: bool = False, missing: Collection[str] = ()
+        self, database: Database, name: str, *, in_branch: bool = False, missing: Collection[str] = (), grant: str = ""
     ) -> None:
         self._database = database
         self._in_branch = in_branch
         self._missing = missing
+        self._grant = grant
+        self._join = database.statements.steps.by_primary_key if name in _BRANCH_KEYS and not in_branch else ""
         self.name = name
+
+    def _run(self, sql: str, *, reads: bool = False) -> Steps[Result]:
+        try:
+            return (yield Statement(sql, reads=reads, given=self._in_branch and not reads))
+        except SqlError as error:
+            if self._grant and error.code in self._database.statements.steps.denied:
+                raise SqlError(error.code, f"{error.text}; run: {self._grant}") from error.__cause__
+            raise
 
     def has(self, column: str) -> bool:
         """False until a migration has added the column."""
@@ -191,7 +206,7 @@ class Table:
         values = ", ".join(map(self.literal, row.values()))
         sql = self._database.statements.steps.insert_new(f"{self.name} ({', '.join(row)})", values, wait_ms)
         try:
-            return (yield Statement(sql, given=self._in_branch)).touched == 1
+            return (yield from self._run(sql)).touched == 1
         except SqlError as error:
             if error.code not in self._database.statements.steps.taken:
                 raise
@@ -228,7 +243,7 @@ class Table:
                 changes=", ".join(assignments),
                 condition=condition,
             )
-            return (yield Statement(upsert, given=self._in_branch)).touched == 1
+            return (yield from self._run(upsert)).touched == 1
         return bool(
             (is_expected and (yield from self.update(condition, *assignments)))
             or (yield from self.insert_new(row))
@@ -239,7 +254,7 @@ class Table:
     def select(self, columns: str, condition: str) -> Steps[list[tuple[Value, ...]]]:
         if self._missing:
             columns = ",".join(each if self.has(each.strip()) else "NULL" for each in columns.split(","))
-        found = yield Statement(f"SELECT {columns} FROM {self.name} WHERE {condition}", reads=True)
+        found = yield from self._run(f"SELECT {columns} FROM {self.name} WHERE {condition}", reads=True)
         return [
             tuple(each if each is None or isinstance(each, int) else text_of(each) for each in row)
             for row in found.rows
@@ -248,15 +263,33 @@ class Table:
     def update(self, condition: str, *expressions: str, **columns: Value) -> Steps[int]:
         """Returns the number of rows. MariaDB counts only those that it has changed.
 
-        ``expressions``: assignments in SQL, which come first. MariaDB evaluates them from left to right.
+        ``expressions``: assignments in SQL, which come first. In rc_steps, MariaDB evaluates them from left to right.
         """
         changes = ", ".join([*expressions, *self._assignments(columns)])
         if not changes:
             return len((yield from self.select("1", condition)))
-        return (yield Statement(f"UPDATE {self.name} SET {changes} WHERE {condition}", given=self._in_branch)).touched
+        return (yield from self._change("UPDATE", f"SET {changes} WHERE", condition))
 
     def delete(self, condition: str) -> Steps[int]:
-        return (yield Statement(f"DELETE FROM {self.name} WHERE {condition}", given=self._in_branch)).touched
+        return (
+            yield from self._change(f"DELETE {self.name} FROM" if self._join else "DELETE FROM", "WHERE", condition)
+        )
+
+    def _change(self, before: str, after: str, condition: str) -> Steps[int]:
+        """Run an UPDATE or DELETE. Outside of a branch, it does not wait for the new rows of branches."""
+        if not self._join:
+            return (yield from self._run(f"{before} {self.name} {after} {condition}")).touched
+        key = _BRANCH_KEYS[self.name]
+        same = " AND ".join(f"{name} = key{number}" for number, name in enumerate(key))
+        touched, rows = 0, sorted((yield from self.select(", ".join(key), condition)))  # one order of locks
+        for first in range(0, len(rows), limits.JOB_PAGE_ROWS):
+            keys = " UNION ALL ".join(
+                "SELECT " + ", ".join(f"{self.literal(value)} AS key{number}" for number, value in enumerate(row))
+                for row in rows[first : first + limits.JOB_PAGE_ROWS]
+            )
+            joined = self._join.format(keys=keys, table=self.name, same=same)
+            touched += (yield from self._run(f"{before} {joined} {after} {condition}")).touched
+        return touched
 
 
 def is_locked(database: Database, error: SqlError) -> bool:

@@ -16,7 +16,7 @@ class Proxy:
     """Listens on ``port`` and forwards to ``upstream``, until ``silence``."""
 
     def __init__(self, upstream: int) -> None:
-        self._upstream = upstream
+        self.upstream = upstream
         self._sockets: list[socket.socket] = []
         self._silenced: frozenset[socket.socket] = frozenset()
         self._silent = threading.Event()
@@ -42,7 +42,7 @@ class Proxy:
         with contextlib.suppress(OSError):
             while True:
                 near, _ = self._listening.accept()
-                far = socket.create_connection(("127.0.0.1", self._upstream))
+                far = socket.create_connection(("127.0.0.1", self.upstream))
                 self._sockets += [near, far]
                 for source, sink in ((near, far), (far, near)):
                     threading.Thread(target=self._forward, args=(source, sink), daemon=True).start()

@@ -6,7 +6,13 @@ from typing import Any
 
 import pytest
 
-from raftcoord.steps import setup, tables
+from raftcoord import Attempt, limits
+from raftcoord._internal.env import wall_ms
+from raftcoord.steps import clock, setup, tables
+from raftcoord.steps.jobs import Job
+from raftcoord.steps.tables import JobState
+from tests.databases.connections import sync_drivers
+from tests.steps.provider import Provider, charge, confirm
 from tests.steps.shop import EACH, Shop
 
 
@@ -28,3 +34,70 @@ def test_put_inserts_or_changes_a_row_that_meets_the_conditions(shop: Shop, is_e
         assert put("x", if_equal={"owner": "new"}, unless_equal={"owner": "undo"}) == (True, "x")
         assert put("x") == (True, "x")
         assert session.run(claims.select("owner", claims.where(id="b"))) == [("new",)]
+
+
+@EACH
+def test_step_is_not_undone_while_its_transaction_holds_the_claim(
+    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "CLAIM_WAIT_MS", 50)
+    option = "?timeout=0.05" if shop.orders.kind == "sqlite" else ""
+    shop.client = shop.new_client(resources={"orders": shop.orders.url + option})
+    with shop.client.transaction(timeout=60) as tx:
+        tx.step(charge, "visa", 500)
+        assert shop.store.claim_for_undo(shop.steps()[0].id) is None
+    assert (shop.run_worker(), provider.paid) == ([], [500])
+
+
+@EACH
+def test_deleting_an_expired_key_spares_its_successor(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = shop.store
+    shop.client.run(lambda tx: "first", key="k")
+    shop.orders.sql(f"UPDATE {store.prefix}rc_keys SET due_ms = 1")
+    expired = store.keys(request_key="k")
+    assert shop.client.run(lambda tx: "second", key="k") == "second"
+    with monkeypatch.context() as patch:  # a duplicate has read the row before that, and continues now
+        patch.setattr(store, "keys", lambda **_: expired)
+        assert store.key(tables.RequestId("k", "")) is None
+    assert shop.client.run(lambda tx: "third", key="k") == "second"
+
+
+@EACH
+def test_clean_up_deletes_only_finished_jobs_that_have_expired(shop: Shop) -> None:
+    store, pending = shop.store, {*tables.UNFINISHED, JobState.HELD}
+    for jobs in (store.steps, store.tasks):
+        for state in JobState:
+            jobs.insert(Job(state.value, "", "", "f", "[]", state, "", "", 1, 1 if state in pending else 2, 0, None))
+        jobs.insert(Job("recent", "", "", "f", None, JobState.DONE, "", "", 1, 2**60, 0, None))
+        store.delete_expired()
+        assert {job.id for job in jobs.select("1 = 1")} == {*pending, "recent"}
+
+
+@pytest.mark.parametrize("driver", sync_drivers("mariadb"), indirect=True)
+def test_clean_up_and_tasks_do_not_wait_for_an_open_transaction(shop: Shop, provider: Provider) -> None:
+    store = shop.store
+
+    def order(tx: Attempt) -> None:
+        tx.after_commit(confirm, tx.step(charge, "visa", 1))
+
+    def slow(tx: Attempt) -> None:
+        order(tx)
+        store.settle_claims()
+        leased = store.tasks.lease(store.tasks.select("1 = 1"))
+        assert store.tasks.finish([job.id for job in leased], JobState.DONE) == 12
+        for job in leased:
+            store.tasks.update(store.tasks.table.where(id=job.id), due_ms=1)
+        store.delete_expired()
+        assert [shop.orders.sql(f"SELECT 1 FROM rc_{name}") for name in ("claims", "keys", "tasks")] == [[], [], []]
+
+    for number in range(12):
+        shop.client.run(order, key=f"{'ä' * (number % 2)}{number}")
+    shop.orders.sql("UPDATE rc_keys SET due_ms = 1")
+    shop.client.run(slow, key="5 slow", timeout=60, attempts=1)
+
+
+@EACH
+@pytest.mark.parametrize("skew_ms", [-3_600_000, 3_600_000])
+def test_time_comes_from_the_database(shop: Shop, monkeypatch: pytest.MonkeyPatch, skew_ms: int) -> None:
+    monkeypatch.setattr(clock, "wall_ms", lambda: wall_ms() + skew_ms)
+    assert abs(shop.store.now_ms() - wall_ms()) < 60_000

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftcoord.admin.doctor import branches, disks
+from raftcoord.admin.doctor import branches, disks, tables
 from raftcoord.admin.doctor.branches import PreparedFound
 from raftcoord.admin.doctor.findings import REACHABLE, Row, Severity
 from raftcoord.databases.drivers import connect
@@ -93,12 +93,17 @@ def _look(
         rows.append(Row(subject, "set-up", verdict, finding.what, fix))
     if not findings:
         rows.append(Row(subject, "set-up", Severity.OK, "settings, rights and markers are correct"))
-    return PreparedFound(
+    found = PreparedFound(
         _aged(session, now_ms),
         session.run(checks.others()),
         session.run(checks.limited_user()),
         session.run(checks.preparers()),
     )
+    try:
+        rows += tables.look(subject, session, path)
+    except (SqlError, ConnectionLost) as error:
+        rows.append(Row(subject, "tables", Severity.NOTE, f"raftcoord's tables could not be checked: {error}"))
+    return found
 
 
 def _aged(session: DriverSession, now_ms: Callable[[], int]) -> list[tuple[PreparedHere, float]]:

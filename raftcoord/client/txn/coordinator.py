@@ -207,6 +207,7 @@ class ClientCoordinator:
         self._savepoints: Savepoints | None = None
         self._fences: Fences | None = None
         self._limits_idle_time = False
+        self._idle_limit_ms = 0
         self.home: HomeHooks | None = None
         """Set once the transaction has a key, a step, a task or a message."""
 
@@ -323,7 +324,7 @@ class ClientCoordinator:
         try:
             try:
                 branch = await self._enlist(session, self._cluster)
-                if self._limits_idle_time:
+                if self._limits_idle_time or self._needs_idle_limit_now(session):
                     await self._io.run(session, self._idle_limit(branch, is_new=True))
                 if (home := self.home) is None and self._savepoints is not None and self._savepoints.are_open:
                     await self._io.run(session, self.savepoints.catch_up())
@@ -361,9 +362,15 @@ class ClientCoordinator:
             if not branch.has_idle_limit and branch.session.database.server is not None:
                 await self.run_in(branch, self._idle_limit(branch, is_new=False))
 
+    def _needs_idle_limit_now(self, session: BaseSession) -> bool:
+        """When a step begins, the program may be streaming rows from any connection except that of the home."""
+        home = self._services.settings.home
+        return home is not None and (home.has_steps or self.home is not None) and not home.is_named(session.branch)
+
     def _idle_limit(self, branch: Enlisted, *, is_new: bool) -> Steps[None]:
         dialect = branch.session.dialect
-        yield from dialect.limit_idle_time(round(self._io.time_limit_s() * 1000))
+        self._idle_limit_ms = self._idle_limit_ms or round(self._io.time_limit_s() * 1000)
+        yield from dialect.limit_idle_time(self._idle_limit_ms)
         branch.has_idle_limit = is_new or not dialect.has_local_settings
 
     def branch_named(self, name: str) -> Enlisted | None:
@@ -964,7 +971,7 @@ class ClientCoordinator:
                 f"branch {name!r} of {self._name()}: {error}. The other branches were rolled back; what the block "
                 "itself has committed stands"
             )
-        if isinstance(error, ConnectionLost) and self._limits_idle_time and self.left() <= 0:
+        if isinstance(error, ConnectionLost) and self._idle_limit_ms and self.left() <= 0:
             return self.aborted(f"its timeout of {self.timeout:g} s had passed: {error}", name, AbortCause.TIMEOUT)
         if isinstance(error, ConnectionLost):
             return self.aborted(

@@ -73,15 +73,21 @@ DATABASE: Final = Database(
             identity="SELECT CONCAT_WS(' ', HEX(DATABASE()), @@hostname, @@port, HEX(@@datadir))",
             insert_new=_insert_new,
             taken=frozenset({"1062"}),
-            denied=frozenset({"1044", "1142"}),
+            denied=frozenset({"1044", "1142", "1143"}),
             has_one_writer=False,
             # UNIX_TIMESTAMP(NOW(3)) is ambiguous in the hour in which daylight saving time ends.
             now_ms="TIMESTAMPDIFF(MICROSECOND, '1970-01-01 00:00:00', UTC_TIMESTAMP(6)) DIV 1000",
+            # With the keys in the WHERE clause, the server scans a small table despite the hint.
+            by_primary_key="({keys}) AS chosen STRAIGHT_JOIN {table} FORCE INDEX (PRIMARY) ON {same}",
             for_update=" FOR UPDATE",
         ),
         schema=SchemaSql(
             columns="SELECT column_name FROM information_schema.columns WHERE table_schema = DATABASE() "
-            "AND table_name = {}",
+            "AND table_name = '{table}' ORDER BY ordinal_position",
+            begin=("SET SESSION lock_wait_timeout = {s}, innodb_lock_wait_timeout = {s}",),
+            add_column="ALTER TABLE {table} ADD COLUMN {column}, ALGORITHM=INSTANT",
+            user="SELECT CONCAT(QUOTE(LEFT(name, CHAR_LENGTH(name) - CHAR_LENGTH(host) - 1)), '@', QUOTE(host)) FROM "
+            "(SELECT CURRENT_USER() AS name, SUBSTRING_INDEX(CURRENT_USER(), '@', -1) AS host) AS account",
             text="TEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
         ),
         outbox=OutboxSql(
@@ -160,6 +166,7 @@ DATABASE: Final = Database(
         "1143": _MARKS_GRANT,
         "1227": _RECOVER_GRANT,
         "1401": _RECOVER_GRANT,
+        "1665": "steps and workers need READ COMMITTED, so set the server's binlog_format to ROW or MIXED",
         "1095": "let the resolver log in as the same user as the program, or grant its user CONNECTION ADMIN",
         "1044": "grant the resource's user that database, or correct the url",
     },

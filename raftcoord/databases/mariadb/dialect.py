@@ -81,6 +81,7 @@ _CAUSES: Final = {
     "1290": AbortCause.UNAVAILABLE,  # ER_OPTION_PREVENTS_STATEMENT: read_only, as during a switchover
     "3024": AbortCause.TIMEOUT,  # MySQL's ER_QUERY_TIMEOUT
     "1969": AbortCause.TIMEOUT,  # ER_STATEMENT_TIMEOUT
+    "1665": AbortCause.REFUSED,  # ER_BINLOG_STMT_MODE_AND_ROW_ENGINE
     # Missing rights, tables and columns, a duplicate key, ER_TRANS_CACHE_FULL, SIGNAL in a trigger, a READ
     # ONLY transaction
     **dict.fromkeys(
@@ -172,6 +173,15 @@ class MariaDb(Dialect):
 
     def restore_idle_time(self) -> Steps[None]:
         yield _for_idle_timeouts("@@session.{0} = @raftcoord_{0}")
+
+    def configure(self, lock_wait_ms: int | None) -> Steps[str]:
+        if lock_wait_ms is not None:
+            wait_s = math.ceil(lock_wait_ms / 1000)
+            yield Statement(f"SET SESSION innodb_lock_wait_timeout = {wait_s}, sql_safe_updates = 0")
+        elif (yield Statement("SELECT @@log_bin AND @@binlog_format = 'STATEMENT'", reads=True)).rows[0][0]:
+            return ""  # such a server refuses writes under READ COMMITTED, and keys and messages work without it
+        yield Statement("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        return ""
 
     def insert_after(self, first: str, into: str, values: str) -> tuple[str, ...]:
         return (f"BEGIN {_COMPOUND} {'; '.join(super().insert_after(first, into, values))}; END",)

@@ -120,8 +120,12 @@ DATABASE: Final = Database(
             "DO UPDATE SET {changes} WHERE {condition}",
         ),
         schema=SchemaSql(
-            columns="SELECT attname::text FROM pg_attribute WHERE attrelid = to_regclass({}) AND attnum > 0 "
-            "AND NOT attisdropped",
+            columns="SELECT attname::text FROM pg_attribute JOIN pg_class c ON c.oid = attrelid WHERE attnum > 0 AND "
+            "NOT attisdropped AND relname = '{table}' AND (relnamespace::regnamespace::text || '.' = {prefix} "
+            "OR {prefix} = '' AND pg_table_is_visible(c.oid))",
+            begin=("BEGIN", "SET LOCAL lock_timeout = {ms}"),
+            add_column="ALTER TABLE {table} ADD COLUMN IF NOT EXISTS {column}",
+            user="SELECT quote_ident(current_user)",
         ),
         outbox=OutboxSql(
             text=_escaped,

@@ -150,6 +150,11 @@ _WAIT_FOR_STANDBY: Final = f"""DO $$ BEGIN IF current_setting('synchronous_stand
 _TAKE_ROLE: Final = """SELECT set_config('raftcoord.role', current_setting('role'), false),
     set_config('role', owner::text, false)
     FROM pg_prepared_xacts WHERE gid = '{}' AND owner <> current_user AND pg_has_role(session_user, owner, 'MEMBER')"""
+_PUBLICATION_FACTS: Final = """SELECT coalesce(quote_ident(current_schema()), ''),
+    to_regclass('pg_catalog.pg_publication_namespace') IS NOT NULL"""
+_PUBLISHED_TABLE: Final = "SELECT pubname, quote_ident(schemaname) FROM pg_publication_tables WHERE tablename = '{}'"
+_PUBLISHED_SCHEMAS: Final = """SELECT pubname, pnnspid::regnamespace::text FROM pg_publication p
+    JOIN pg_publication_namespace ON pnpubid = p.oid"""
 _IDLE_TIMEOUT: Final = "idle_in_transaction_session_timeout"
 _UNITS_MS: Final = {"": 1, "ms": 1, "s": 1000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
 _LATEST: Final = 0.8
@@ -357,6 +362,25 @@ class PostgreSql(Dialect):
     def insert_after(self, first: str, into: str, values: str) -> tuple[str, ...]:
         """The row is selected from the result of ``first``, so it gets its defaults after that has taken its locks."""
         return (f"WITH earlier AS ({first} RETURNING 1) INSERT INTO {into} SELECT {values} FROM earlier",)
+
+    def publications(self, prefix: str, table: str = "") -> Steps[list[str]]:
+        """Each query returns publications with the schema that they cover, or NULL for all."""
+        queries = [
+            _PUBLISHED_TABLE.format(table) if table else "SELECT pubname, NULL FROM pg_publication WHERE puballtables"
+        ]
+        ((default, has_schemas),) = (yield Statement(_PUBLICATION_FACTS, reads=True)).rows
+        if has_schemas and not table:
+            queries.append(_PUBLISHED_SCHEMAS)
+        rows = (yield Statement(" UNION ".join(queries), reads=True)).rows
+        wanted = prefix[:-1] or text_of(default)
+        return sorted({text_of(name) for name, schema in rows if schema is None or text_of(schema) == wanted})
+
+    def configure(self, lock_wait_ms: int | None) -> Steps[str]:
+        """Behind a pooler, a setting of the session would apply to other clients instead of this one."""
+        preamble = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; "
+        if text_of((yield Statement("SHOW synchronous_commit", reads=True)).rows[0][0]) in ("off", "local"):
+            preamble += "SET LOCAL synchronous_commit = on; "
+        return preamble if lock_wait_ms is None else f"{preamble}SET LOCAL lock_timeout = {lock_wait_ms}; "
 
     def make_home(self) -> Steps[str]:
         """The schema raftcoord, or "" (the first schema of search_path) if the user may not create tables there."""

@@ -1,0 +1,56 @@
+"""Checks of raftcoord's tables in one resource: their version, the user's rights, and publications."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from urllib.parse import quote
+
+from raftcoord import limits
+from raftcoord.admin.doctor.findings import Row, Severity
+from raftcoord.databases import drivers, fences, schema
+from raftcoord.databases.session import DriverSession
+from raftcoord.outbox import inbox, messages
+from raftcoord.steps import journal, tables
+
+
+def look(subject: str, session: DriverSession, file: Path | None) -> Iterator[Row]:
+    """The rows for the tables that exist. ``file``: the path of a SQLite database."""
+    session.preamble = session.run(session.dialect.configure(limits.MIGRATION_WAIT_MS))  # a branch may lock a table
+    prefixes = {}
+    for table in (*tables.NAMES, *messages.TABLES, inbox.TABLE, fences.TABLE):
+        prefix = next(iter(session.run(session.dialect.places(table, found_by_name=True))), "")
+        if schema.columns_of(session, prefix, table):
+            prefixes[table] = prefix
+    published = {
+        name for table, at in prefixes.items() for name in session.run(session.dialect.publications(at, table))
+    }
+    if published:
+        what = f"publication {', '.join(sorted(published))} includes raftcoord's tables"
+        fix = "make sure that each subscriber has the same tables and columns, or its replication stops"
+        yield Row(subject, "publication", Severity.NOTE, what, fix)
+    if tables.KEYS in prefixes:
+        yield _version(subject, session, prefixes, file, is_published=bool(published))
+        prefixes = dict.fromkeys(tables.NAMES, prefixes[tables.KEYS]) | prefixes  # MariaDB hides those without rights
+    if denied := {table: at for table, at in prefixes.items() if file is None and schema.is_denied(session, at, table)}:
+        what = f"this user lacks rights that programs and workers need on {', '.join(denied)}"
+        yield Row(subject, "rights", Severity.WARNING, what, "; ".join(schema.grants(session, denied)))
+
+
+def _version(
+    subject: str, session: DriverSession, prefixes: dict[str, str], file: Path | None, *, is_published: bool
+) -> Row:
+    database, prefix = session.database, prefixes[tables.KEYS]
+    missing = schema.missing_columns(session, prefix, prefixes)
+    sql = schema.migration_sql(database, prefix, missing)
+    if file is not None and (path := journal.path_of(file)).exists():
+        with closing(drivers.connect(f"{database.name}:///{quote(str(path))}")) as second:
+            if more := schema.missing_columns(second, "", [tables.STEPS]):
+                missing += more
+                sql.append(f"in {path}: {'; '.join(schema.migration_sql(database, '', more))}")
+    what = f"the tables for keys, steps and tasks have version {schema.version(missing)}"
+    if not missing:
+        return Row(subject, "tables", Severity.OK, what)
+    how = "on each subscriber and then here" if is_published else "start a program of this release, or as their owner"
+    return Row(subject, "tables", Severity.WARNING, f"{what} of {schema.VERSION}", f"{how}, run: {'; '.join(sql)}")

@@ -1,0 +1,183 @@
+"""Creating and migrating the tables, with missing rights, open transactions and publications."""
+
+from __future__ import annotations
+
+import re
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+
+from raftcoord import ConfigError, RaftcoordError, TxId, limits
+from raftcoord._internal.env import wall_ms
+from raftcoord.admin.doctor import databases
+from raftcoord.admin.doctor.findings import Row, Severity
+from raftcoord.databases import drivers, fences, gid, schema
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.databases.session import execute
+from raftcoord.outbox.inbox import ensure_inbox
+from raftcoord.outbox.messages import ensure_tables
+from raftcoord.steps import setup, tables
+from raftcoord.steps.home import Home
+from raftcoord.steps.store import StoredKey
+from raftcoord.tools.database_servers import DatabaseServer
+from tests.databases.banks import CLUSTER, PostgreSqlBank, new_database
+from tests.databases.connections import sync_drivers
+from tests.steps.provider import Provider, charge, confirm
+from tests.steps.shop import EACH, SQLITE, Shop, buy
+from tests.support.until import until
+
+SERVERS = pytest.mark.parametrize("driver", sync_drivers("postgresql", "mariadb"), indirect=True)
+POSTGRESQL = pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
+
+
+@pytest.fixture(autouse=True)
+def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "MIGRATION_RETRY_MS_MAX", 1)
+
+
+def new_home(shop: Shop, url: str = "") -> Home:
+    home = shop.new_client(resources={"orders": url or shop.orders.url})._settings.home
+    assert home is not None
+    return home
+
+
+def make_old_tables(shop: Shop, kept: int = 0) -> None:
+    """Tables of version 1, with the first ``kept`` of the later columns."""
+    with closing(new_home(shop)) as home:
+        store = home.open()
+        for each in schema.MIGRATIONS[kept:]:
+            with closing(store._pool_of(each.table).take()[0]) as session:
+                execute(session, f"ALTER TABLE {store.prefix}{each.table} DROP COLUMN {each.name}")
+
+
+def new_user(shop: Shop, rights: str) -> str:
+    """The URL for a user who has these rights on the existing tables, and cannot alter them."""
+    user, bank = new_database(), shop.orders
+    if bank.kind == "postgresql":
+        bank.sql(f"CREATE ROLE {user} LOGIN; GRANT {rights} ON ALL TABLES IN SCHEMA raftcoord TO {user}")
+    else:
+        account = f"{user}@'127.0.0.1'"
+        bank.sql(f"CREATE USER {account}")
+        bank.sql(f"GRANT {rights} ON * TO {account}")
+        bank.sql(f"GRANT INSERT ON raftcoord_marks TO {account}")
+        if "MariaDB" not in bank.sql("SELECT VERSION()")[0][0]:
+            bank.sql(f"GRANT XA_RECOVER_ADMIN ON *.* TO {account}")
+    return re.sub(r"//\w+@", f"//{user}@", bank.url)
+
+
+def doctor(resource: ResourceConfig) -> dict[str, Row]:
+    return {row.check: row for row in databases.look(resource, wall_ms).rows}
+
+
+def sql_in(text: str) -> list[str]:
+    return re.findall(r"^    (.*);$", text, re.MULTILINE)
+
+
+@EACH
+@pytest.mark.parametrize("kept", [0, 4])
+def test_concurrent_starts_complete_a_migration(shop: Shop, kept: int) -> None:
+    make_old_tables(shop, kept)
+    homes = [new_home(shop) for _ in range(4)]
+    before = doctor(homes[0].resources[0])["tables"]
+    assert (before.what[-14:], before.fix.count("ADD COLUMN")) == ("version 1 of 2", 6 - kept)
+    with ThreadPoolExecutor(4) as threads:
+        stores = list(threads.map(Home.open, homes))
+    until(lambda: [home.upgrade() for home in homes] and not any(store.missing_columns for store in stores))
+    assert doctor(homes[0].resources[0])["tables"].verdict is Severity.OK
+
+
+@EACH
+@pytest.mark.parametrize("is_prepared", [False, True])
+def test_migration_gives_way_to_a_branch_and_is_repeated(shop: Shop, is_prepared: bool) -> None:
+    make_old_tables(shop)
+    branch, home = gid.make(CLUSTER, TxId.new(), "orders"), new_home(shop)
+    with closing(drivers.connect(shop.orders.url)) as session:
+        dialect, row = session.dialect, StoredKey("k", "", "", "a", "1", 1, 2**60)
+        keys = tables.Table(session.database, dialect.home + tables.KEYS, in_branch=True, missing={"operation"})
+        session.enter()
+        session.run(dialect.begin(branch, checked=False))
+        session.run(keys.insert_new(row._asdict()))
+        if not is_prepared:
+            home.open()
+        session.check_work()
+        session.run(dialect.prepare(branch, marks=True))
+        shop.orders.disconnect(session)
+    assert not home.open().in_branch(tables.KEYS).has("operation")
+    shop.orders.commit_by_hand(branch)
+    until(lambda: home.upgrade() or not home.open().missing_columns)
+    assert home.open().keys(request_key="k") == [row]
+
+
+@SERVERS
+def test_program_works_without_the_right_to_migrate_and_logs_the_sql_once(
+    shop: Shop, provider: Provider, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make_old_tables(shop)
+    shop.client = shop.new_client(resources={"orders": new_user(shop, "SELECT, INSERT, UPDATE, DELETE")})
+    for error in (KeyError, None, None):
+        buy(shop, error)
+        shop.client._settings.home.upgrade()
+    assert (shop.run_worker(), provider.paid, len(provider.refunds), len(provider.mails)) == ([], [500], 1, 1)
+    assert len(sql_in(caplog.text)) == len(schema.MIGRATIONS)
+    for sql in sql_in(caplog.text):
+        shop.orders.sql(sql)
+    monkeypatch.setattr(limits, "HOME_REFRESH_MS", 0)
+    buy(shop)
+    assert shop.store.missing_columns == []
+
+
+@SQLITE
+def test_failed_migration_is_not_repeated_at_once(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    make_old_tables(shop)
+    for name in ("MIGRATION_RETRY_MS_MIN", "MIGRATION_RETRY_MS_MAX"):
+        monkeypatch.setattr(limits, name, 600_000)
+    shop.orders.sql("BEGIN IMMEDIATE")
+    store = (home := new_home(shop)).open()
+    shop.orders.sql("ROLLBACK")
+    home.upgrade()
+    assert store.missing_columns
+
+
+@SERVERS
+def test_error_and_doctor_show_the_missing_grant(shop: Shop, provider: Provider) -> None:
+    new_home(shop).open()
+    url = new_user(shop, "SELECT")
+    client, (resource,) = shop.new_client(resources={"orders": url}), new_home(shop, url).resources
+    with pytest.raises(RaftcoordError, match=r"GRANT SELECT, INSERT, UPDATE, DELETE ON \S*rc_keys TO '?bank"):
+        client.run(lambda tx: 1, key="k")
+    for sql in doctor(resource)["rights"].fix.split("; "):
+        shop.orders.sql(sql)
+    client.run(lambda tx: tx.after_commit(confirm, tx.step(charge, "visa", 5)), key="k")
+    assert "rights" not in doctor(resource)
+
+
+@POSTGRESQL
+@pytest.mark.parametrize("published", ["ALL TABLES", "TABLES IN SCHEMA raftcoord"])
+def test_tables_are_not_created_inside_a_publication(shop: Shop, postgresql: DatabaseServer, published: str) -> None:
+    with closing(PostgreSqlBank(postgresql, marks=False)) as bank:
+        bank.sql(f"CREATE SCHEMA raftcoord; CREATE PUBLICATION reports FOR {published}")
+        home = new_home(shop, bank.url)
+        for create in (schema.create_marks, ensure_tables, ensure_inbox, fences.make_table, lambda _: home.open()):
+            with pytest.raises(ConfigError, match=r"(?s)publication reports.*CREATE TABLE"):
+                create(bank.other)
+        with pytest.raises(ConfigError) as refusal:
+            setup.create_missing_marks(home.resources)
+        assert bank.sql("SELECT tablename FROM pg_tables WHERE schemaname = 'raftcoord'") == []
+        bank.sql(str(refusal.value).partition("\n\n")[2])
+        schema.create_marks(bank.other)
+        assert shop.new_client(resources={"orders": bank.url}).run(lambda tx: 1, key="k") == 1
+        assert "reports" in doctor(home.resources[0])["publication"].what
+
+
+@POSTGRESQL
+def test_published_tables_are_not_migrated(shop: Shop, provider: Provider, caplog: pytest.LogCaptureFixture) -> None:
+    shop.orders.sql("CREATE PUBLICATION unrelated FOR TABLES IN SCHEMA public")
+    make_old_tables(shop)
+    shop.orders.sql("CREATE PUBLICATION reports FOR ALL TABLES")
+    buy(shop)
+    assert (provider.paid, shop.store.missing_columns) == ([500], list(schema.MIGRATIONS))
+    assert "publication reports" in caplog.text
+    assert "subscriber" in doctor(shop.store.resource)["tables"].fix
+    shop.orders.sql("DROP PUBLICATION reports")
+    until(lambda: shop.client._settings.home.upgrade() or not shop.store.missing_columns)

@@ -1,0 +1,66 @@
+"""A SQLite home that is reached through a symbolic link."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from raftcoord import Attempt, limits
+from raftcoord.databases import drivers
+from raftcoord.databases.session import execute
+from raftcoord.steps.pool import SessionPool
+from raftcoord.steps.tables import JobState
+from tests.steps.provider import Provider, charge
+from tests.steps.shop import SQLITE, Crash, Shop, buy
+
+pytestmark = SQLITE
+
+
+@pytest.fixture
+def link(shop: Shop, tmp_path: Path) -> Path:
+    (made := tmp_path / "link.db").symlink_to(tmp_path / "bank.db")
+    return made
+
+
+def test_all_paths_of_a_file_share_their_steps(shop: Shop, provider: Provider, link: Path) -> None:
+    linked = shop.new_client(resources={"orders": f"sqlite:///{link}"})
+    linked.run(lambda tx: tx.step(charge, "visa", 5))
+    assert (shop.run_worker(), [job.state for job in shop.steps()]) == ([], [JobState.COMMITTED])
+    shop.client = linked
+    assert (shop.run_worker(), provider.paid) == ([], [5])
+
+
+def test_file_next_to_the_link_is_merged_without_a_wrong_refund(shop: Shop, provider: Provider, link: Path) -> None:
+    def crash(tx: Attempt) -> None:
+        tx.step(charge, "visa", 4)
+        raise Crash
+
+    shop.client.run(lambda tx: tx.step(charge, "visa", 1))
+    shop.client.run(lambda tx: tx.step(charge, "visa", 2), key="claim lost")
+    shop.orders.sql("DELETE FROM rc_claims")  # as a worker of 0.3 with another path did
+    shop.client.run(lambda tx: tx.step(charge, "visa", 3))
+    with suppress(Crash):
+        shop.client.run(crash, key="crashed")
+    former = Path(f"{link.resolve()}.steps").rename(f"{link}.steps")
+    shop.run_worker()  # it finds a claim without its intent
+    with closing(SessionPool(lambda: drivers.connect(f"sqlite:///{former}"), is_file=True)) as running:
+        running.run(lambda session: execute(session, "SELECT 1 FROM rc_steps"))
+        clients = [shop.new_client(resources={"orders": f"sqlite:///{link}"}) for _ in range(4)]
+        with ThreadPoolExecutor(4) as threads:
+            list(threads.map(lambda client: client._settings.home.open(), clients))
+        shop.run_worker()
+        found = running.run(lambda session: execute(session, "SELECT state FROM rc_steps ORDER BY state", reads=True))
+    assert (provider.paid, [state for (state,) in found.rows]) == ([1, 2, 3], ["committed", "held", "held", "undone"])
+
+
+def test_claims_without_intents_do_not_hold_up_others(
+    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "JOB_PAGE_ROWS", 2)
+    buy(shop)
+    shop.orders.sql("INSERT INTO rc_claims VALUES ('001', 'a'), ('002', 'a')")
+    assert not shop.store.settle_claims()
+    assert shop.orders.sql("SELECT id FROM rc_claims") == [("001",), ("002",)]
