@@ -17,7 +17,7 @@ from raftcoord._internal import permissions
 from raftcoord.databases import drivers, schema
 from raftcoord.databases.database import Database
 from raftcoord.databases.session import DriverSession, execute
-from raftcoord.databases.steps import ConnectionLost
+from raftcoord.databases.steps import ConnectionLost, SqlError
 from raftcoord.steps import tables
 from raftcoord.steps.tables import UNDO, JobState, Table
 
@@ -69,7 +69,15 @@ def _merge(database: Database, home: Path, former: Path, path: Path) -> None:
     link = Path(f"{former}.{secrets.token_hex(8)}")
     link.symlink_to(path)
     try:
-        with closing(_open(database, former)) as source, closing(_with_tables(_open(database, path))) as target:
+        with (
+            closing(_open(database, home)) as session,
+            closing(_open(database, former)) as source,
+            closing(_with_tables(_open(database, path))) as target,
+        ):
+            try:
+                execute(session, "BEGIN IMMEDIATE")  # a step of release 0.3 would fail if it wrote its intent now
+            except SqlError:  # the caller may have that lock itself
+                execute(session, "BEGIN")
             execute(source, "BEGIN IMMEDIATE")
             if former.resolve() == path:
                 return
@@ -78,9 +86,7 @@ def _merge(database: Database, home: Path, former: Path, path: Path) -> None:
                 table, columns = Table(database, name), schema.columns_of(source, "", name)
                 for row in source.run(table.select(", ".join(columns), "1 = 1")) if columns else ():
                     target.run(table.insert_new(dict(zip(columns, row, strict=True))))
-            with closing(_open(database, home)) as session:
-                execute(session, "BEGIN")  # one snapshot of claims and keys
-                _check_open_steps(target, session)
+            _check_open_steps(target, session)
             execute(target, "COMMIT")
             link.replace(former)
     except ConnectionLost:

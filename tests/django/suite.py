@@ -16,6 +16,7 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.apps import apps
 from django.core import checks
+from django.core.management import call_command
 from django.db import connections, transaction
 from django.http import HttpResponse, JsonResponse
 from django.test import AsyncClient, Client, RequestFactory
@@ -264,6 +265,15 @@ def test_migrate_has_created_the_tables() -> None:
     with connections["default"].cursor() as cursor:
         cursor.execute(f"SELECT count(*) FROM {prefix}rc_keys")
         assert cursor.fetchone() == (0,)
+
+
+@COMMITS
+def test_migrate_adds_missing_columns() -> None:
+    prefix = "raftcoord." * (connections["default"].vendor == "postgresql")
+    with connections["default"].cursor() as cursor:
+        cursor.execute(f"ALTER TABLE {prefix}rc_keys DROP COLUMN operation")
+        call_command("migrate", verbosity=0)
+        cursor.execute(f"SELECT operation FROM {prefix}rc_keys")
 
 
 @ROLLS_BACK

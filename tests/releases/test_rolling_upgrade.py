@@ -26,11 +26,11 @@ from raftcoord.tools.drills.faults.record import Act, DrillFault, FaultStep, Fau
 from raftcoord.tools.drills.faults.table import FAULTS
 from raftcoord.tools.drills.options import DrillOptions
 from tests.releases.node_of_a_release import FIRST, MODULE, choose, chosen_for
+from tests.releases.sources import ROOT, unpack
 from tests.support.shell import process
 
 pytestmark = pytest.mark.cluster
 
-ROOT = Path(__file__).parents[2]
 BEFORE = "c6556bf5"
 """The commit of the release before this one. With the next release it becomes that of this one."""
 VERSION_BEFORE = 5
@@ -40,13 +40,7 @@ VERSION_BEFORE = 5
 @pytest.fixture(scope="session")
 def before(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The source of the release before."""
-    command = ["git", "-C", str(ROOT), "archive", BEFORE, "raftcoord"]
-    try:
-        packed = subprocess.run(command, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"NOT TESTED: the release before is commit {BEFORE}, which is not here: git fetch --unshallow")
-    source = tmp_path_factory.mktemp("release-before")
-    subprocess.run(["tar", "-x", "-C", str(source)], input=packed, check=True)
+    source = unpack(BEFORE, tmp_path_factory.mktemp("release-before"))
     # Compile it once, and not in each node.
     subprocess.run(
         [sys.executable, "-P", "-c", "import raftcoord.node.main"], env={"PYTHONPATH": str(source)}, check=True
