@@ -1,4 +1,4 @@
-"""Coroutine tests run in an event loop of their own, for at most 30 s; an error that nobody awaited fails them too.
+"""Coroutine tests run in their own event loop, with a time limit. An error that nobody awaited fails them too.
 
 The loop has a virtual clock and connections in memory. A module with threads, or with clients that need sockets, says
 ``REAL_TIME = True``. So does a single test, as an attribute.
@@ -32,7 +32,7 @@ def run_coroutine(pyfuncitem: pytest.Function, loop: Callable[[], asyncio.Abstra
 
     async def run() -> None:
         asyncio.get_running_loop().set_exception_handler(lambda _, context: unseen.append(context))
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(30 if loop is MemoryLoop else 300):
             await test(**arguments)
 
     with asyncio.Runner(loop_factory=loop) as runner:

@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
 
 import httpx
+import pytest
 
 from raftcoord.client.transport.settings import NodeAddress
 from raftcoord.config import Address
+from raftcoord.node.http.app import NodeGate
 from raftcoord.node.http.cluster import ClusterNodes
 from raftcoord.node.http.port import HttpPort
 from tests.node.local_consensus import Log
 from tests.node.world import Served, serving
+
+PATIENCE_S = 60
+"""A timeout that must not expire, even on a busy machine."""
+
+
+class PatientGate(NodeGate):
+    async def ask(self, query: Callable[[Any], None], patience_s: float) -> Any:
+        return await super().ask(query, patience_s + PATIENCE_S)
 
 
 class World(NamedTuple):
@@ -22,20 +32,31 @@ class World(NamedTuple):
     http: httpx.AsyncClient
     port: HttpPort
 
+    def watchers(self) -> int:
+        """The number of requests that wait for an outcome in the node."""
+        return self.served.node.queues()["watchers"][0]
+
     async def post(self, operation: str, **given: Any) -> httpx.Response:
         return await self.http.post(f"/v1/{operation}", json=given)
 
 
 @asynccontextmanager
-async def served_over_http() -> AsyncIterator[World]:
+async def served_over_http(*, short_timeouts: bool = False) -> AsyncIterator[World]:
+    """With ``short_timeouts``, the port waits for the node only as long as it does in production."""
     log = Log("n1", "n2")
     async with serving(log) as (served, other):
         endpoints = [NodeAddress("127.0.0.1", each.node.client_port, each.node.config.name) for each in (served, other)]
         nodes = ClusterNodes("test", endpoints, {"n2": "127.0.0.1:7602"})
+        patch = pytest.MonkeyPatch()
+        if not short_timeouts:
+            patch.setattr("raftcoord.node.http.port.NodeGate", PatientGate)
+            patch.setattr("raftcoord.node.http.cluster._LOOK_S", PATIENCE_S)
+            patch.setattr("raftcoord.node.http.cluster._WHY_S", PATIENCE_S)
         port = HttpPort(Address("127.0.0.1", 0), served.node, nodes)
         port.start()
         try:
-            async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port.port}", timeout=10) as http:
+            async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port.port}", timeout=PATIENCE_S) as http:
                 yield World(served, log, http, port)
         finally:
+            patch.undo()
             await port.stop()

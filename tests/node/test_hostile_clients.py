@@ -28,6 +28,8 @@ from tests.support.until import Stopwatch
 MEMORY_MB_MAX = 150
 LOG_LINES_MAX = 60
 PAUSE_S_MAX = 2.0
+PATIENCE_S = 120.0
+"""A timeout that must not expire, even on a busy machine."""
 
 
 def framed(message: object) -> bytes:
@@ -65,7 +67,7 @@ class Node:
         return len(self.log.read_bytes().splitlines())
 
     def dial(self, port: int, hello: bool = True) -> socket.socket:
-        stranger = socket.create_connection(("127.0.0.1", port), timeout=30)
+        stranger = socket.create_connection(("127.0.0.1", port), timeout=PATIENCE_S)
         if hello:
             stranger.sendall(HELLO)
             assert stranger.recv(4096)
@@ -79,7 +81,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     node = Node(write_config(tmp_path_factory.mktemp("node"), peer, client), peer, client)
     yield node
     node.process.terminate()
-    assert node.process.wait(10) == 0
+    assert node.process.wait(PATIENCE_S) == 0
 
 
 def sent(node: Node, port: int, hello: bool, data: bytes) -> None:
@@ -102,7 +104,9 @@ def many_listings_at_once(node: Node) -> None:
         stranger.sendall(b"".join(framed([0, number, "txns", [{"limit": 1000}]]) for number in range(2, 3002)))
         answers, held = 0, b""
         while answers < 3000:
-            held += stranger.recv(1 << 20)
+            received = stranger.recv(1 << 20)
+            assert received, "the node closed the connection"
+            held += received
             while len(held) >= 4 and len(held) >= 4 + int.from_bytes(held[:4], "big"):
                 held = held[4 + int.from_bytes(held[:4], "big") :]
                 answers += 1
@@ -152,13 +156,13 @@ def test_a_stranger_takes_little_memory_few_lines_and_nobody_s_time(
         """Decide while the stranger is at work; the longest pause (s)."""
         async with AsyncClient.from_addresses([f"127.0.0.1:{node.client}"]) as client:
             for _ in range(20):
-                await asyncio.gather(*[client.decide(TxId.new(), Verdict.ABORT) for _ in range(60)])
+                await asyncio.gather(*[client.decide(TxId.new(), Verdict.ABORT, timeout=PATIENCE_S) for _ in range(60)])
             stranger = threading.Thread(target=hostile, args=[node])
             stranger.start()
             longest = 0.0
             while stranger.is_alive():
                 watch = Stopwatch()
-                await client.decide(TxId.new(), Verdict.ABORT, timeout=10)
+                await client.decide(TxId.new(), Verdict.ABORT, timeout=PATIENCE_S)
                 longest = max(longest, watch.seconds())
             return longest
 

@@ -6,6 +6,7 @@ import asyncio
 import json
 import re
 from concurrent.futures import Future, ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,13 +27,13 @@ from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.version import CAUSES, RaiseVersion
 from raftcoord.errors import ConfigError, Overloaded
 from raftcoord.limits import NodeBounds
-from raftcoord.node.http import app, metrics
+from raftcoord.node.http import app, guard, metrics
 from raftcoord.node.http.cluster import QUESTIONS, ClusterNodes
 from raftcoord.node.http.port import HttpPort
 from raftcoord.rpc.codes import RpcError
 from raftcoord.tls.principals import Role
 from raftcoord.types import State, TxId, Verdict
-from tests.node.http_port import served_over_http
+from tests.node.http_port import PATIENCE_S, served_over_http
 from tests.node.world import NO, SILENCE, Bank, new_txid
 
 REAL_TIME = True
@@ -98,13 +99,13 @@ async def test_an_error_says_whether_anything_was_attempted() -> None:
 
 async def test_a_node_that_stands_still_decides_nothing_that_was_reported_as_not_attempted() -> None:
     """Its disk hangs, say, or it was paused: the port, which has a thread of its own, answers before it."""
-    async with served_over_http() as world:
+    async with served_over_http(short_timeouts=True) as world:
         url = str(world.http.base_url.join("/v1/decide"))
         with ThreadPoolExecutor() as callers:
 
             def decide(txid: TxId) -> Future[httpx.Response]:
                 given = {"txid": str(txid), "verdict": "COMMIT", "timeout_ms": 1}
-                return callers.submit(lambda: httpx.post(url, json=given, timeout=10))
+                return callers.submit(lambda: httpx.post(url, json=given, timeout=PATIENCE_S))
 
             txid = new_txid()
             refused = decide(txid).result()  # until then the node's event loop stands still
@@ -126,7 +127,7 @@ async def test_a_node_that_is_stopped_answers_what_it_was_asked(caplog: pytest.L
     async with served_over_http() as world:
         txid = str(new_txid())
         reading = asyncio.create_task(world.http.get("/v1/await", params={"txid": txid, "timeout_ms": 20_000}))
-        await async_until(lambda: world.served.consensus.events.wanted)
+        await async_until(world.watchers)
         world.served.consensus.held = True
         deciding = asyncio.create_task(world.post("decide", txid=txid, verdict="COMMIT", timeout_ms=20_000))
         await async_until(lambda: world.served.consensus.waiting)
@@ -138,9 +139,9 @@ async def test_a_node_that_is_stopped_answers_what_it_was_asked(caplog: pytest.L
 
 async def test_timed_out_non_idempotent_operation_is_reported_as_not_known(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first broke the lock, maybe. A second one would take it from the next one who holds it."""
-    async with served_over_http() as world:
+    async with served_over_http(short_timeouts=True) as world:
         world.served.consensus.held = True
-        monkeypatch.setattr(app, "_ASK_S", 0.05)
+        monkeypatch.setattr(app, "_ASK_S", 1)  # the node must start the operation within this time
         silent = await world.post("break_lock", name="job", who="ann", why="its host is gone")
         assert (silent.status_code, silent.json()["error"], "Retry-After" in silent.headers) == (
             504,
@@ -154,7 +155,7 @@ async def test_timed_out_non_idempotent_operation_is_reported_as_not_known(monke
         assert ((await breaking).status_code, (await breaking).json()["error"]) == (504, "not_known")
 
 
-async def test_no_cache_gives_an_answer_again() -> None:
+async def test_responses_are_not_cacheable() -> None:
     """One without an explicit lifetime may be kept (RFC 9111 section 4.2.2): what was undecided would stay so for
     its readers.
     """
@@ -232,7 +233,7 @@ async def test_wrong_method_is_refused_with_the_allowed_ones() -> None:
             assert (refused.status_code, refused.headers["Allow"]) == (405, allowed)
 
 
-async def test_a_web_page_cannot_use_it() -> None:
+async def test_cross_origin_requests_are_rejected() -> None:
     """It can send a form to any address, and bind a name of its own to this machine."""
     async with served_over_http() as world:
         body = json.dumps({"txid": str(new_txid()), "verdict": "COMMIT"})
@@ -268,6 +269,7 @@ async def test_ready_means_that_the_latest_outcomes_are_known_here() -> None:
     async with served_over_http() as world:
         assert (await world.http.get("/livez")).status_code == 200
         assert (await world.http.get("/readyz")).status_code == 200
+    async with served_over_http(short_timeouts=True) as world:
         world.served.consensus.held = True
         assert (await world.http.get("/readyz")).status_code == 503
         assert (await world.http.get("/livez")).status_code == 200
@@ -403,7 +405,7 @@ async def test_the_abort_of_a_block_has_its_cause_in_answers_and_metrics() -> No
 async def test_a_call_returns_the_result_of_the_participant() -> None:
     async with served_over_http() as world:
         await Bank("a", prepare=[1, "", {"id": 7}]).join(world.served)
-        given = {"participant": "a", "payload": 1, "held_ms": 5_000, "timeout_ms": 5_000}
+        given = {"participant": "a", "payload": 1, "held_ms": 60_000, "timeout_ms": 60_000}
         assert (await world.post("call", txid=str(new_txid()), **given)).json()["result"] == {"id": 7}
 
 
@@ -413,18 +415,18 @@ async def test_aborts_are_counted_by_their_cause() -> None:
         await Bank("no", prepare=NO).join(world.served)
 
         async def submit(
-            *banks: str, timeout_ms: int = 5_000, **given: Any
+            *banks: str, timeout_ms: int = 60_000, **given: Any
         ) -> tuple[str, asyncio.Task[httpx.Response]]:
             txid = new_txid()
             payloads = dict.fromkeys(banks, 1)
             request = world.post("submit", txid=str(txid), payloads=payloads, timeout_ms=timeout_ms, **given)
             task = asyncio.create_task(request)
-            if "deaf" in banks and timeout_ms == 5_000:
+            if "deaf" in banks and timeout_ms == 60_000:
                 await deaf.hears("prepare", txid)
             return str(txid), task
 
-        for banks in (("no",), ("no",), ("deaf",), ("nobody",)):
-            await (await submit(*banks, timeout_ms=100))[1]
+        for bank, timeout_ms in (("no", 60_000), ("no", 60_000), ("deaf", 100), ("nobody", 100)):
+            await (await submit(bank, timeout_ms=timeout_ms))[1]
         asked, task = await submit("deaf", locks=["order:1"])
         assert (await (await submit("no", timeout_ms=100, locks=["order:1"]))[1]).json()["state"] == "ABORTED"
         await world.post("resolve", txid=asked)
@@ -510,6 +512,9 @@ async def test_silent_and_excess_connections_are_closed(monkeypatch: pytest.Monk
         for reader, writer in silent:
             assert await reader.read() == b""
             writer.close()
+        # From here on, only the wait for a body is short. A client on a busy machine needs time to send its head.
+        monkeypatch.setattr(guard, "limits", SimpleNamespace(**vars(limits)))
+        monkeypatch.setattr(limits, "HTTP_PATIENCE_MS", 1000 * PATIENCE_S)
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"POST /v1/resolve HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n")
         writer.write(b"Content-Length: 100\r\n\r\n{")
@@ -518,7 +523,7 @@ async def test_silent_and_excess_connections_are_closed(monkeypatch: pytest.Monk
         assert (await world.http.get("/livez")).status_code == 200
 
 
-async def test_a_port_in_use_is_one_sentence() -> None:
+async def test_port_in_use_raises_config_error() -> None:
     async with served_over_http() as world:
         port = world.http.base_url.port
         assert port is not None

@@ -23,6 +23,7 @@ import httpx
 from raftcoord import limits
 from raftcoord.api.watches import WatchedOutcome, WatchPage, WatchPosition
 from raftcoord.errors import Unavailable
+from raftcoord.node.http import app
 from raftcoord.node.http.stream import _events, written
 from raftcoord.types import State, TxId, Verdict
 from tests.node.decisions import decided
@@ -123,7 +124,7 @@ async def test_a_stream_that_fails_says_why_in_an_event_of_its_own_name() -> Non
     assert told.count("no node leads") == 2
 
 
-async def test_without_an_id_it_begins_now_and_what_comes_is_sent_at_once() -> None:
+async def test_stream_without_an_id_sends_only_new_outcomes() -> None:
     async with served_over_http() as world:
         world.log.append(decided(new_txid()))
         async with world.http.stream("GET", "/v1/watch", headers=STREAM) as response:
@@ -134,11 +135,11 @@ async def test_without_an_id_it_begins_now_and_what_comes_is_sent_at_once() -> N
             assert (await anext(news)).told["txid"] == str(txid)
 
 
-async def test_one_outcome_is_waited_for_by_a_question() -> None:
+async def test_await_returns_a_later_outcome() -> None:
     async with served_over_http() as world:
         txid = new_txid()
-        waiting = asyncio.create_task(world.http.get("/v1/await", params={"txid": str(txid), "timeout_ms": 9000}))
-        await async_until(lambda: world.served.consensus.events.wanted)
+        waiting = asyncio.create_task(world.http.get("/v1/await", params={"txid": str(txid), "timeout_ms": 60_000}))
+        await async_until(world.watchers)
         world.log.append(decided(txid))
         assert (await waiting).json()["state"] == "COMMITTED"
         page = (await world.http.get("/v1/watch", params={"after": 0})).json()
@@ -159,7 +160,9 @@ async def test_streams_leave_room_for_others_and_end_with_the_port(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_OPERATIONS_MAX", 2)
+    monkeypatch.setattr(app, "_ROUND_MS", 120_000)  # the stream must end in the middle of a round
     async with served_over_http() as world:
+        world.port._server.config.timeout_graceful_shutdown = 60
         for _ in range(2):  # the places are free again
             async with (
                 world.http.stream("GET", "/v1/watch", headers=STREAM) as first,
@@ -168,10 +171,9 @@ async def test_streams_leave_room_for_others_and_end_with_the_port(
                 assert (first.status_code, second.status_code) == (200, 200)
                 assert (await world.http.get("/v1/watch", headers=STREAM)).status_code == 503
                 assert (await world.http.get("/livez")).status_code == 200
-            await async_until(lambda: len(world.port._server.server_state.connections) <= 1)
+            await async_until(lambda: not world.port._server.server_state.tasks)
         reader, writer = await _following(world)
-    async with asyncio.timeout(5):
-        await reader.read()
+    await reader.read()
     writer.close()
     assert not caplog.records  # the server would complain of a stream that it has to cut off
 
@@ -180,10 +182,12 @@ async def test_disconnected_client_frees_its_place(monkeypatch: pytest.MonkeyPat
     """A program whose patience is shorter than its question would otherwise soon have all places."""
     monkeypatch.setattr(limits, "HTTP_OPERATIONS_MAX", 1)
     async with served_over_http() as world:
-        for _ in range(3):
-            with pytest.raises(httpx.ReadTimeout):
-                await world.http.get("/v1/await", params={"txid": str(new_txid()), "timeout_ms": 20_000}, timeout=0.1)
-            await async_until(lambda: not world.port._server.server_state.tasks)
+        query = {"txid": str(new_txid()), "timeout_ms": 300_000}
+        waiting = asyncio.create_task(world.http.get("/v1/await", params=query))
+        await async_until(world.watchers)
+        assert (await world.http.get("/v1/node")).status_code == 503
+        waiting.cancel()
+        await async_until(lambda: not world.port._server.server_state.tasks, seconds=10)
         assert (await world.http.get("/v1/node")).status_code == 200
 
 
@@ -196,16 +200,17 @@ async def _following(world: World) -> tuple[asyncio.StreamReader, asyncio.Stream
 
 async def test_client_that_does_not_read_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     """Until then the node is asked for no more than the connection holds."""
-    monkeypatch.setattr(limits, "HTTP_PATIENCE_MS", 300)
     async with served_over_http() as world:
+        reader, writer = await _following(world)
+        writer.transport.pause_reading()  # type: ignore[attr-defined]
+        monkeypatch.setattr(limits, "HTTP_PATIENCE_MS", 300)  # not earlier: it also limits the wait for a request
         branches = [f"{number:032d}" for number in range(limits.BRANCHES_MAX)]
         for _ in range(5_000):  # 12 MB, more than the kernel keeps for a connection
             world.log.append(decided(new_txid(), Verdict.COMMIT, *branches))
-        reader, writer = await _following(world)
-        writer.transport.pause_reading()  # type: ignore[attr-defined]
         await async_until(lambda: not world.port._server.server_state.connections)
+        monkeypatch.undo()
         assert (await world.http.get("/livez")).status_code == 200
-        assert not world.served.consensus.events.wanted or len(reader._buffer) < 1 << 20  # type: ignore[attr-defined]
+        assert len(reader._buffer) < 1 << 20  # type: ignore[attr-defined]
         writer.close()
 
 
@@ -219,7 +224,7 @@ async def _probe(world: World) -> bytes:
 
 
 @pytest.mark.parametrize("crowd", [1_000, pytest.param(10_000, marks=pytest.mark.nightly)])
-async def test_a_crowd_that_says_nothing_keeps_nobody_out(crowd: int) -> None:
+async def test_idle_connections_do_not_block_health_checks(crowd: int) -> None:
     async with served_over_http() as world:
         address, loop = ("127.0.0.1", world.http.base_url.port), asyncio.get_running_loop()
         held: list[socket.socket] = []

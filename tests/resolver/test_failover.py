@@ -112,17 +112,22 @@ def test_a_branch_that_the_new_primary_lacks_is_damage_although_the_old_one_answ
 
 
 def test_a_database_that_always_lists_slowly_is_still_swept(
-    pg: PostgreSqlBank, looking: Look, monkeypatch: pytest.MonkeyPatch
+    pg: PostgreSqlBank, nodes: Nodes, looking: Look, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def slowly(cluster: str | None) -> Steps[list[object]]:
-        yield Statement("SELECT pg_sleep(0.25)", reads=True)
-        return []
+    name, list_prepared = new_name(), pg.dialect.list_prepared
 
-    resolver = looking(pg, new_name(), bounds=replace(QUICK, listing_ms=10))
+    def slowly(cluster: str | None) -> Steps[object]:
+        yield Statement("SELECT pg_sleep(0.25)", reads=True)
+        return (yield from list_prepared(cluster))
+
+    resolver = looking(pg, name, bounds=replace(QUICK, listing_ms=10))
     with monkeypatch.context() as patched:
         patched.setattr(pg.dialect, "list_prepared", slowly)
-        resolver.look()
-        resolver.look()
+        resolver.look()  # listing_ms applies from the second listing on
+        gid = leave(pg, nodes.gid(name), 0)
+        nodes.client.decide(gid.txid, COMMIT, [name])
+        resolver.until(lambda: not nodes.outstanding(gid.txid))
+    assert (resolver.total.committed, len(pg.prepared())) == (1, 0)
 
 
 @pytest.mark.parametrize("name", sync_drivers("postgresql"))

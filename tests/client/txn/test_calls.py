@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-import time
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from datetime import timedelta
@@ -15,23 +15,31 @@ import pytest
 from sqlalchemy import create_engine, text
 
 import raftcoord
-from raftcoord import AbortCause, Aborted, AsyncClient, Client, Declined, LocalProtocolError, State, Unavailable
+from raftcoord import AbortCause, Aborted, AsyncClient, Client, Declined, LocalProtocolError, State, TxId, Unavailable
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.integrations.sqlalchemy import Session, attach
 from raftcoord.participants import worker
 from raftcoord.participants.steps import DatabaseStep, VoteNo
 from raftcoord.testing.one_node import OneNodeCluster
-from tests.support.until import until
+from tests.support.until import async_until, until
+
+PATIENCE_S = 120
+"""A timeout that must not expire, even on a busy machine."""
 
 
 class Warehouse(DatabaseStep):
-    """It ships parcels, numbered from 1. ``hangs``: how long it takes to answer (s)."""
+    """It ships parcels, numbered from 1. A call waits while ``may_answer`` is cleared."""
 
     schema = ("CREATE TABLE IF NOT EXISTS parcels (number INTEGER PRIMARY KEY, item TEXT)",)
-    hangs = 0.0
+
+    def __init__(self, name: str, url: str) -> None:
+        super().__init__(name, url)
+        self.called, self.may_answer = threading.Event(), threading.Event()
+        self.may_answer.set()
 
     def do(self, connection: Any, payload: Any) -> Any:
-        time.sleep(self.hangs)
+        self.called.set()
+        self.may_answer.wait()
         if payload["item"] == "coffee":
             raise VoteNo("coffee is sold out", "sold-out")
         made = connection.execute("INSERT INTO parcels (item) VALUES (?)", [payload["item"]])
@@ -69,16 +77,19 @@ def cluster(shop: Shop) -> Iterator[OneNodeCluster]:
     with raftcoord.testing.cluster({"orders": f"sqlite:///{shop.orders}"}) as made:
         made.serve(shop.warehouse, "warehouse")
         yield made
+        shop.warehouse.may_answer.set()
 
 
 @pytest.fixture
 def client(cluster: OneNodeCluster) -> Client:
-    return cluster.client()
+    made = cluster.client()
+    made.status(TxId.new(), timeout=PATIENCE_S)  # so that short timeouts do not include connecting
+    return made
 
 
 def order(client: Client, shop: Shop, item: str = "tea", then: Callable[[Any], None] = lambda tx: None) -> Any:
     """As a web handler does it."""
-    with closing(sqlite3.connect(shop.orders)) as connection, client.transaction(timeout=5) as tx:
+    with closing(sqlite3.connect(shop.orders)) as connection, client.transaction(timeout=PATIENCE_S) as tx:
         orders = tx.enlist(connection, "orders")
         parcel = tx.call("warehouse", {"item": item})
         orders.execute("INSERT INTO orders VALUES (?, ?)", [item, parcel["id"]])
@@ -103,7 +114,7 @@ def test_if_the_block_fails_the_parcel_is_taken_back(client: Client, shop: Shop)
 
 
 def test_after_a_no_the_block_may_go_on(client: Client, shop: Shop) -> None:
-    with closing(sqlite3.connect(shop.orders)) as connection, client.transaction(timeout=5) as tx:
+    with closing(sqlite3.connect(shop.orders)) as connection, client.transaction(timeout=PATIENCE_S) as tx:
         orders = tx.enlist(connection, "orders")
         with pytest.raises(Declined, match="coffee is sold out") as declined:
             tx.call("warehouse", {"item": "coffee"})
@@ -122,14 +133,15 @@ def test_a_participant_that_is_not_there_was_not_asked(client: Client, shop: Sho
 
 
 def test_without_an_answer_the_transaction_can_only_be_aborted(client: Client, shop: Shop) -> None:
-    shop.warehouse.hangs = 0.5
+    shop.warehouse.may_answer.clear()
 
     def call(tx: Transaction) -> None:
         with pytest.raises(Aborted) as aborted:
             tx.call("warehouse", {"item": "tea"}, timeout=0.1)
+        shop.warehouse.may_answer.set()
         assert aborted.value.cause is AbortCause.NO_ANSWER
 
-    with pytest.raises(Aborted, match="can only be aborted") as aborted, client.transaction(timeout=5) as tx:
+    with pytest.raises(Aborted, match="can only be aborted") as aborted, client.transaction(timeout=PATIENCE_S) as tx:
         call(tx)
     until(lambda: client.status(aborted.value.txid).state is State.ABORTED)
     until(lambda: len(shop.warehouse.prepared()) == 0 and shop.books() == ([], []), "the late parcel is taken back", 10)
@@ -138,13 +150,15 @@ def test_without_an_answer_the_transaction_can_only_be_aborted(client: Client, s
 def test_after_a_call_that_was_cancelled_the_transaction_can_only_be_aborted(
     cluster: OneNodeCluster, shop: Shop
 ) -> None:
-    shop.warehouse.hangs = 0.5
+    shop.warehouse.may_answer.clear()
 
     async def give_up_early() -> None:
-        async with cluster.async_client() as client, client.transaction(timeout=5) as tx:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(0.1):
-                    await tx.call("warehouse", {"item": "tea"})
+        async with cluster.async_client() as client, client.transaction(timeout=PATIENCE_S) as tx:
+            call = asyncio.create_task(tx.call("warehouse", {"item": "tea"}))
+            await async_until(shop.warehouse.called.is_set)
+            call.cancel()
+            await asyncio.wait([call])
+            shop.warehouse.may_answer.set()
 
     with pytest.raises(Aborted, match="the call of participant 'warehouse' was interrupted"):
         asyncio.run(give_up_early())
@@ -152,15 +166,16 @@ def test_after_a_call_that_was_cancelled_the_transaction_can_only_be_aborted(
 
 
 def test_a_call_that_ends_after_its_savepoint_was_undone_is_not_committed(cluster: OneNodeCluster, shop: Shop) -> None:
-    shop.warehouse.hangs = 0.3
+    shop.warehouse.may_answer.clear()
 
     async def undo_early() -> None:
-        async with cluster.async_client() as client, client.transaction(timeout=5) as tx:
+        async with cluster.async_client() as client, client.transaction(timeout=PATIENCE_S) as tx:
             with suppress(ValueError):
                 async with tx.savepoint():
                     call = asyncio.create_task(tx.call("warehouse", {"item": "tea"}))
-                    await asyncio.sleep(0)
+                    await async_until(shop.warehouse.called.is_set)
                     raise ValueError
+            shop.warehouse.may_answer.set()
             await call
 
     with pytest.raises(Aborted, match="has not ended"):
@@ -186,7 +201,7 @@ def test_a_participant_that_restarts_during_the_block_does_not_abort_it(
     cluster: OneNodeCluster, client: Client, shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(worker, "RESTORED_GRACE_S", 0.0)
-    with client.transaction(timeout=20) as tx:
+    with client.transaction(timeout=PATIENCE_S) as tx:
         tx.call("warehouse", {"item": "tea"})
         cluster.serve(shop.warehouse, "warehouse")
         (doubt,) = cluster._served["warehouse"][0]._doubts._doubts.values()
@@ -197,7 +212,7 @@ def test_a_participant_that_restarts_during_the_block_does_not_abort_it(
 
 
 def test_a_savepoint_that_is_undone_takes_its_call_back(client: Client, shop: Shop) -> None:
-    with closing(sqlite3.connect(shop.orders)) as connection, client.transaction(timeout=1) as tx:
+    with closing(sqlite3.connect(shop.orders)) as connection, client.transaction(timeout=PATIENCE_S) as tx:
         orders = tx.enlist(connection, "orders")
         with suppress(ValueError), tx.savepoint():
             tx.call("warehouse", {"item": "tea"})
@@ -205,9 +220,7 @@ def test_a_savepoint_that_is_undone_takes_its_call_back(client: Client, shop: Sh
         orders.execute("INSERT INTO orders VALUES ('nothing', NULL)")
     assert tx.outcome is not None
     assert tx.outcome.committed
-    until(
-        lambda: shop.books() == ([("nothing", None)], []), "the warehouse has asked and heard that it is not named", 10
-    )
+    until(lambda: shop.books() == ([("nothing", None)], []), "the parcel is taken back", 10)
 
 
 def test_a_function_that_is_repeated_calls_again(client: Client, shop: Shop) -> None:
@@ -220,7 +233,7 @@ def test_a_function_that_is_repeated_calls_again(client: Client, shop: Shop) -> 
             raise Unavailable("for once")
         return parcel
 
-    client.run(work)
+    client.run(work, timeout=PATIENCE_S)
     until(lambda: len(shop.books()[1]) == 1, "the first parcel is taken back", 5)
 
 
@@ -228,7 +241,7 @@ def test_a_function_that_is_repeated_calls_again(client: Client, shop: Shop) -> 
 @pytest.mark.parametrize("order", ["call alone", "call first", "call last"])
 def test_a_session_of_sqlalchemy_calls_too(client: Client, shop: Shop, order: str, end: str) -> None:
     engine = attach(create_engine(f"sqlite:///{shop.orders}"), "orders")
-    with Session(engine, client=client) as session:
+    with Session(engine, client=client, timeout=PATIENCE_S) as session:
         if order == "call last":
             session.execute(text("INSERT INTO orders VALUES ('tea', 1)"))
         assert session.call("warehouse", {"item": "tea"})["id"] == 1
@@ -250,14 +263,14 @@ def test_a_savepoint_of_the_package_transaction_takes_its_call_back(client: Clie
     from raftcoord.integrations import zope
 
     with closing(sqlite3.connect(shop.orders)) as connection:
-        joined = zope.join(client, manager, timeout=1)
+        joined = zope.join(client, manager, timeout=PATIENCE_S)
         orders = joined.enlist(connection, "orders")
         savepoint = manager.savepoint()
         joined.call("warehouse", {"item": "tea"})
         savepoint.rollback()
         orders.execute("INSERT INTO orders VALUES ('nothing', NULL)")
         manager.commit()
-    until(lambda: not shop.warehouse.prepared(), "the warehouse has asked for the outcome", 10)
+    until(lambda: not shop.warehouse.prepared(), "the parcel is taken back", 10)
     assert shop.books() == ([("nothing", None)], [])
 
 
@@ -276,7 +289,7 @@ def test_a_savepoint_of_the_package_transaction_takes_its_call_back(client: Clie
     ],
 )
 def test_a_wrong_call_says_what_to_do(client: Client, shop: Shop, wrong: Callable[[Any], Any], what: str) -> None:
-    with pytest.raises(LocalProtocolError, match=what), client.transaction(timeout=5) as tx:
+    with pytest.raises(LocalProtocolError, match=what), client.transaction(timeout=PATIENCE_S) as tx:
         wrong(tx)
     until(lambda: shop.books() == ([], []), seconds=5)
 
@@ -292,7 +305,7 @@ def test_a_connection_cannot_have_the_name_of_a_called_participant(cluster: OneN
     with (
         Client.from_addresses(cluster.addresses) as client,
         pytest.raises(LocalProtocolError, match="was called as a participant"),
-        client.transaction(timeout=5) as tx,
+        client.transaction(timeout=PATIENCE_S) as tx,
     ):
         work(tx)
 
@@ -302,10 +315,10 @@ def test_outside_of_a_block_there_is_no_call(client: Client) -> None:
         client.transaction().call("warehouse", {})
 
 
-def test_in_asyncio(cluster: OneNodeCluster, shop: Shop) -> None:
+def test_async_client_calls_a_participant(cluster: OneNodeCluster, shop: Shop) -> None:
     async def pay() -> None:
         client: AsyncClient
-        async with cluster.async_client() as client, client.transaction(timeout=5) as tx:
+        async with cluster.async_client() as client, client.transaction(timeout=PATIENCE_S) as tx:
             assert await tx.call("warehouse", {"item": "tea"}) == {"id": 1}
 
     asyncio.run(pay())
@@ -317,6 +330,6 @@ def test_a_participant_gets_the_token_of_the_locks(client: Client, shop: Shop) -
         def do(self, connection: Any, payload: Any) -> Any:
             return payload
 
-    with client.transaction(timeout=5, locks=["stock"]) as tx:
+    with client.transaction(timeout=PATIENCE_S, locks=["stock"]) as tx:
         shop.warehouse.do = Seen.do.__get__(shop.warehouse)  # type: ignore[method-assign]
         assert tx.call("warehouse", {"token": {"$lock": "token"}})["token"] > 0
