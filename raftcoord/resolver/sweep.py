@@ -336,7 +336,7 @@ class Sweep:
         If ``final``, an undecided transaction is aborted, unless its program is alive.
         """
         answer = self._ledger.status(gid.txid)
-        if answer.state is State.UNDECIDED and (answer.reason or not final):  # see asking.running
+        if answer.state is State.UNDECIDED and (answer.reason or not final):  # see with_running_reason
             return answer
         return self._ledger.resolve(gid.txid, branch=gid.branch)
 

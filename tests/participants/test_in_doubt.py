@@ -130,7 +130,7 @@ def test_every_node_is_asked_before_a_transaction_is_resolved(seed: int) -> None
 
 
 def test_a_silent_node_does_not_count_as_all_nodes() -> None:
-    """The first node is paused, and the next one runs the transaction. It used to be aborted after 5 s."""
+    """The first node is paused, and the next one runs the transaction, so it must not be aborted."""
     doubts = InDoubtBranches(random.Random(1))
     doubts.add(T[0], resolve_at=worker.RESTORED_GRACE_S, ask_at=0.0)
     assert [query.resolve for query in doubts.take(0.0)] == [False]
@@ -141,7 +141,7 @@ def test_a_silent_node_does_not_count_as_all_nodes() -> None:
 def test_a_branch_waits_for_its_coordinator_only_while_that_answers(
     answers_s: float,
 ) -> None:
-    """A process that is paused after its answer keeps its connection. The branch used to wait for it permanently."""
+    """A process that is paused after its answer keeps its connection. The branch must not wait for it permanently."""
     doubts, now, node = InDoubtBranches(random.Random(1)), 0.0, object()
     doubts.add(T[0], resolve_at=worker.RESTORED_GRACE_S, ask_at=0.0)
     while True:

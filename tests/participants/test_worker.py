@@ -593,7 +593,7 @@ def test_the_log_names_a_branch_whose_decision_is_lost_and_what_to_do(
 def test_running_transaction_is_not_resolved_after_restart_until_its_node_is_gone(
     bank: SqliteParticipant,
 ) -> None:
-    """A second or restarted instance used to abort healthy transactions that took longer than 5 s."""
+    """A second or restarted instance must not abort healthy transactions that take longer than 5 s."""
     t = TxId.new()
     bank.prepare(t, ADD)
 
@@ -783,8 +783,8 @@ def test_an_invalid_result_does_not_end_the_connection(items: int) -> None:
 
 
 def test_a_timer_that_is_due_at_once_can_be_set_again() -> None:
-    """This happens if more than RESOLVES_MAX branches wait. uvloop's timer then has no time, which used to end
-    participants.
+    """This happens if more than RESOLVES_MAX branches wait. uvloop's timer then has no time, which must not stop
+    the participant.
     """
 
     async def test() -> None:

@@ -12,4 +12,6 @@ from typing import Final
 from raftcoord.tools.sim.living_programs import HARMLESS
 from raftcoord.tools.sim.simulation import Settings
 
+__all__ = ["settings"]
+
 settings: Final = Settings(databases=1.0, clients=1, kinds=HARMLESS)
