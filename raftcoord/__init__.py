@@ -74,6 +74,7 @@ if TYPE_CHECKING:
     from raftcoord.config import Config
     from raftcoord.databases.steps import ConnectionLost
     from raftcoord.participants.interface import NotPrepared, Participant, WrongCluster
+    from raftcoord.steps.context import job_context
     from raftcoord.steps.functions import Step, Task, step, task
 
 COMMIT: Final = Verdict.COMMIT
@@ -140,6 +141,7 @@ __all__ = [
     "WatchedOutcome",
     "WrongCluster",
     "__version__",
+    "job_context",
     "step",
     "task",
     "transactional",
@@ -166,6 +168,7 @@ _LAZY: Final = {
     "Participant": "raftcoord.participants.interface",
     "WatchedOutcome": "raftcoord.api.watches",
     "WrongCluster": "raftcoord.participants.interface",
+    "job_context": "raftcoord.steps.context",
     **dict.fromkeys(("Step", "Task", "step", "task"), "raftcoord.steps.functions"),
     "transactional": "raftcoord.client.decorator",
     "txid_for": "raftcoord.client.keys",

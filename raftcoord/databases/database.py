@@ -202,6 +202,8 @@ class StepSql(NamedTuple):
     """Error codes with which ``insert_new`` reports that the key exists. The transaction continues after them."""
     denied: frozenset[str] = frozenset()
     """Error codes: the user lacks a right."""
+    changed_path: str = ""
+    """Returns a row if the session finds other tables by their names than a new session would."""
     has_one_writer: bool = True
     now_ms: str = "round((julianday('now') - 2440587.5) * 86400000)"
     """An expression for the database's time (Unix time, whole ms)."""

@@ -40,8 +40,10 @@ MIGRATIONS: Final = (
     Column(2, "rc_steps", "source", "TEXT"),
     Column(2, "rc_steps", "follows", "INTEGER"),
     Column(2, "rc_steps", "undo_ms", "BIGINT"),
+    Column(2, "rc_steps", "context", "TEXT"),
     Column(2, "rc_tasks", "source", "TEXT"),
     Column(2, "rc_tasks", "branches", "TEXT"),
+    Column(2, "rc_tasks", "context", "TEXT"),
     Column(2, "rc_keys", "operation", "TEXT"),
 )
 """In the order in which they are added. Only append to it."""

@@ -27,8 +27,8 @@ _COMMON: Final = (
     "source"
 )
 _WITHOUT_VALUES: Final = _COMMON.replace("arguments", "NULL")
-_TASK_COLUMNS: Final = f"{_COMMON}, branches"
-_STEP_COLUMNS: Final = f"{_COMMON}, NULL, number, digest, result, settled_ms, follows, undo_ms"
+_TASK_COLUMNS: Final = f"{_COMMON}, context, branches"
+_STEP_COLUMNS: Final = f"{_COMMON}, context, NULL, number, digest, result, settled_ms, follows, undo_ms"
 
 IN_LINE: Final = "in-line"
 """The owner of a step whose undo has its first try as soon as the later steps allow it."""
@@ -61,6 +61,8 @@ class Job(NamedTuple):
     """When it last failed or was finished, or when the first try of its undo began."""
     source: str | None = None
     """Identifies its function among those with the same name."""
+    context: str | None = None
+    """The values of ``job_context``."""
     branches: str | None = None
     """The other databases of a task's transaction, separated by spaces."""
     number: int = 0
@@ -198,6 +200,7 @@ class Jobs:
     def finish(self, ids: Collection[str], state: JobState, only: str = "", **columns: Value) -> int:
         """Finish the rows that are unfinished and meet the condition ``only``, and erase their values."""
         columns |= {"result": None} if self._is_step else {}
+        columns |= {} if state is JobState.NOT_CALLED else {"context": None}  # a late result revives that row
         condition = f"{self.table.where(id=ids)} AND {only or self._unfinished}"
         return self.update(
             condition,

@@ -24,7 +24,7 @@ from typing import Any, Final
 from raftcoord import limits
 from raftcoord._internal import user_code
 from raftcoord.errors import LocalProtocolError, Refused
-from raftcoord.steps import values
+from raftcoord.steps import context, values
 from raftcoord.steps.functions import STEPS, Step, is_strict
 from raftcoord.steps.jobs import BY_OPERATOR, IN_LINE, Job, error_text
 from raftcoord.steps.store import Store
@@ -197,7 +197,8 @@ class Undoer:
                 "then use `raftcoord job give-up` or `raftcoord job retry`"
             )
         try:
-            user_code.call(step._undo, key, result)
+            with context.restoring(job.context):
+                user_code.call(step._undo, key, result)
         except Refused as refusal:
             raise _NeedsOperator(f"the undo was refused: {error_text(refusal)}") from None
         self._steps.finish([job.id], JobState.UNDONE)
@@ -226,7 +227,8 @@ class Undoer:
                 f"the result of the call is unknown, and its key has expired. Look for the key {job.id} at the "
                 "provider, undo the call by hand, and use `raftcoord job give-up`"
             )
-        result = ask_provider(step, job.id, job.arguments)
+        with context.restoring(job.context):
+            result = ask_provider(step, job.id, job.arguments)
         if result is UNKNOWN:
             self._not_found(job, now_ms, max(job.settled_ms, job.at_ms + step._key_lifetime_ms))
         return result

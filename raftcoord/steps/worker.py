@@ -23,6 +23,7 @@ from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.databases.steps import SqlError
 from raftcoord.errors import RaftcoordError, Refused
+from raftcoord.steps import context
 from raftcoord.steps.functions import STEPS, TASKS
 from raftcoord.steps.home import Home
 from raftcoord.steps.jobs import Function, Job, Jobs, error_text
@@ -176,6 +177,8 @@ class StepWorker:
             for message in unrunnable(store):
                 log.warning("%s", message)
             self._has_checked = True
+        if store.missing_columns and context.has_required_hook():  # another process may have migrated the tables
+            store.refresh()
         self._record_done(store)
         now, has_more = monotonic(), False
         if now >= self._renew_at:
@@ -269,7 +272,8 @@ class StepWorker:
                 raise RaftcoordError(TASKS.why_not(job.name, job.source, None, None))
             assert job.arguments is not None
             args, kwargs = task._load_arguments(job.arguments)
-            user_code.call(task.function, job.id, *args, **kwargs)
+            with context.restoring(job.context):
+                user_code.call(task.function, job.id, *args, **kwargs)
         except BaseException as error:
             self._tasks.pop(job.id, None)
             if isinstance(error, KeyboardInterrupt):

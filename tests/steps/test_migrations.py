@@ -80,7 +80,7 @@ def test_concurrent_starts_complete_a_migration(shop: Shop, kept: int) -> None:
     make_old_tables(shop, kept)
     homes = [new_home(shop) for _ in range(4)]
     before = doctor(homes[0].resources[0])["tables"]
-    assert (before.what[-14:], before.fix.count("ADD COLUMN")) == ("version 1 of 2", 6 - kept)
+    assert (before.what[-14:], before.fix.count("ADD COLUMN")) == ("version 1 of 2", len(schema.MIGRATIONS) - kept)
     with ThreadPoolExecutor(4) as threads:
         stores = list(threads.map(Home.open, homes))
     until(lambda: [home.upgrade() for home in homes] and not any(store.missing_columns for store in stores))

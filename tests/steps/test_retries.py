@@ -153,3 +153,12 @@ def test_step_that_was_taken_back_is_undone_before_its_next_call(shop: Shop) -> 
         cursor.execute("ROLLBACK TO SAVEPOINT mine")
         tx.step(grant_access, "c")
     assert (shop.run_worker(), events) == ([], ["+a", "-a", "+b", "-b", "+c"])
+
+
+@SQLITE
+def test_rolled_back_step_is_not_reused_without_the_one_before_it(shop: Shop) -> None:
+    with shop.client.transaction(timeout=60) as tx:
+        with suppress(KeyError), tx.savepoint():
+            tx.step(grant_access, "a"), tx.step(grant_access, "b"), throw(KeyError)
+        tx.step(grant_access, "b")
+    assert events == ["+a", "+b", "-b", "-a", "+b"]

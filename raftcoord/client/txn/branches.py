@@ -116,7 +116,7 @@ ASK_EVERY: Final = 16
 class ConnectionFacts:
     """Facts about a connection that its next transactions use again. They are valid while the connection lives."""
 
-    __slots__ = ("always_ask", "dialect", "home", "is_checked", "places", "writes")
+    __slots__ = ("always_ask", "dialect", "home", "is_checked", "jobs", "places", "writes")
 
     def __init__(self) -> None:
         self.places: dict[tuple[str, str], str] = {}
@@ -131,6 +131,8 @@ class ConnectionFacts:
         """It could not be prepared, which does not matter if it has only read."""
         self.home: object = None
         """The Store to whose database it was found to lead."""
+        self.jobs = 0
+        """How many steps and tasks were scheduled on it."""
         self.is_checked = False
         """Its server was asked whether it can prepare at all."""
 

@@ -11,6 +11,7 @@ program enlists the home after that, raftcoord's branch is rolled back, and the 
 
 from __future__ import annotations
 
+import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -25,15 +26,19 @@ from raftcoord.client.txn.operations import Operation
 from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import SqlError, Steps
+from raftcoord.databases.steps import SqlError, Statement, Steps
 from raftcoord.errors import AbortCause, ConfigError, RaftcoordError, Unavailable
 from raftcoord.outbox.messages import PendingMessage, schemas_with_outbox
-from raftcoord.steps import tables, values
+from raftcoord.steps import context, tables, values
 from raftcoord.steps.functions import Step, Task, task_arguments
-from raftcoord.steps.jobs import Job
+from raftcoord.steps.jobs import Job, Jobs
 from raftcoord.steps.store import Store, identity_of
 from raftcoord.steps.tables import UNDO, JobState, Value, is_locked
 from raftcoord.types import Payload, TxId
+
+_FIRST_SAMPLES: Final = 16
+_SAMPLE_EVERY: Final = 251
+"""The search_path is read for a connection's first jobs and then rarely, because the query is slow."""
 
 _CANCELLED: Final[Mapping[str, Value]] = {"state": JobState.NOT_CALLED, "arguments": None, "due_ms": 0}
 """The columns of a task that was taken back. A worker deletes it."""
@@ -124,13 +129,38 @@ class HomeBranch:
 
     # -- tasks and messages -------------------------------------------------------------------------------------------
 
-    def new_job(self, function: Step[..., Any] | Task[...], arguments: str, state: JobState) -> Job:
+    def new_job(self, function: Step[..., Any] | Task[...], arguments: str, saved: str | None, state: JobState) -> Job:
         """A row without its times, which need the database's clock."""
         job = Job(str(TxId.new()), *self.request.id, function.name, arguments, state, "", self._txid, 0, 0, 0, None)
-        return job._replace(source=function._source)
+        return job._replace(source=function._source, context=saved)
+
+    async def check_context(self, branch: Enlisted, jobs: Jobs, saved: str | None) -> None:
+        """Refuse a job whose context cannot be stored, and warn if it would lose its ``search_path``."""
+        if not jobs.table.has("context") and context.required_values(saved):
+            raise ConfigError(
+                "a job context cannot be stored until raftcoord's tables are migrated; `raftcoord doctor` shows the "
+                "SQL. Nothing was called"
+            )
+        sql, facts = self._store.database.statements.steps.changed_path, branch.facts
+        if not sql or branch.is_internal or context.has_required_hook():
+            return
+
+        def has_changed() -> Steps[bool]:
+            return (yield Statement(sql)).touched == 1
+
+        facts.jobs += 1
+        is_sample = facts.jobs <= _FIRST_SAMPLES or facts.jobs % _SAMPLE_EVERY == 0
+        if is_sample and await self._coordinator.run_in(branch, has_changed()):
+            warnings.warn(
+                "a step or task was scheduled on a connection with a changed search_path. A worker's connection does "
+                "not have that path, so the job may use the tables of another schema. Restore the tenant with "
+                "raftcoord.job_context",
+                RuntimeWarning,
+                stacklevel=1,
+            )
 
     def add_task(self, task: Task[...], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Row:
-        job = self.new_job(task, task_arguments(task, args, kwargs), JobState.WAITING)
+        job = self.new_job(task, task_arguments(task, args, kwargs), context.saved(), JobState.WAITING)
         return self._add(_Task(self._operations.current(), job=job))
 
     def add_message(self, topic: str, key: str, message: Payload) -> Row:
@@ -158,7 +188,7 @@ class HomeBranch:
         """Write ``rows``, by default all, if the home is enlisted."""
         if self._rows and self._coordinator.branch_named((await self._open()).resource.name) is not None:
             await self.join()
-            await self._write(self._joined, self._rows if rows is None else rows)
+            await self._write(self.branch, self._rows if rows is None else rows)
 
     # -- claims -------------------------------------------------------------------------------------------------------
 
@@ -170,7 +200,7 @@ class HomeBranch:
             writing = claims.put(row, ("id",), {"owner": row["owner"]}, if_equal={"owner": older.owner})
         else:
             writing = claims.insert_new(row)
-        if not await self._coordinator.run_in(self._joined, writing):
+        if not await self._coordinator.run_in(self.branch, writing):
             return None
         if older is not None:
             older.take_back()
@@ -183,7 +213,7 @@ class HomeBranch:
     async def claim_for_undo(self, step_id: str) -> bool:
         """Keep other transactions from claiming the step. False: it has a claim already."""
         row = {"id": step_id, "owner": UNDO}
-        return bool(await self._coordinator.run_in(self._joined, self._store.in_branch(tables.CLAIMS).insert_new(row)))
+        return bool(await self._coordinator.run_in(self.branch, self._store.in_branch(tables.CLAIMS).insert_new(row)))
 
     async def find_removed_claims(self) -> None:
         """Take back the newest claims, as far as the program's own ROLLBACK TO has removed them."""
@@ -200,7 +230,7 @@ class HomeBranch:
         kept = {} if claim.is_taken_back else {"owner": claim.owner}
         row, claims = {"id": claim.step_id, "owner": UNDO}, self._store.in_branch(tables.CLAIMS)
         writing = claims.put(row, ("id",), {"owner": UNDO}, unless_equal=kept)
-        return not await self._coordinator.run_in(self._joined, writing) and bool(kept)
+        return not await self._coordinator.run_in(self.branch, writing) and bool(kept)
 
     # -- the branch ---------------------------------------------------------------------------------------------------
 
@@ -225,7 +255,7 @@ class HomeBranch:
         if not request.has_key and all(row.is_taken_back and not row.is_written for row in self._rows):
             return
         store = await self.join()
-        branch = self._joined
+        branch = self.branch
         await self._write(branch, self._rows)
         for row in self._rows:
             if row.is_written and not isinstance(row, Claim):
@@ -256,7 +286,8 @@ class HomeBranch:
         return self.request.home.opened
 
     @property
-    def _joined(self) -> Enlisted:
+    def branch(self) -> Enlisted:
+        """The home's branch, after ``join``."""
         assert self._branch is not None
         return self._branch
 
@@ -333,6 +364,8 @@ class HomeBranch:
         """Insert those of ``rows`` that the branch does not have yet."""
         for row in rows:
             if not row.is_taken_back and not row.is_written:
+                if isinstance(row, _Task):
+                    await self.check_context(branch, self._store.tasks, row.job.context)
                 is_new = await self._coordinator.run_in(branch, self._insert(self._store, row))
                 row.is_written = True
                 if isinstance(row, Claim):

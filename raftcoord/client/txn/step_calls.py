@@ -29,7 +29,7 @@ from raftcoord.client.txn.home_branch import Claim, HomeBranch
 from raftcoord.client.txn.operations import ENDED
 from raftcoord.databases.steps import ConnectionLost, SqlError
 from raftcoord.errors import LocalProtocolError, Unavailable
-from raftcoord.steps import values
+from raftcoord.steps import context, values
 from raftcoord.steps.functions import STEPS, Step, step_arguments
 from raftcoord.steps.jobs import IN_LINE, Job, error_text
 from raftcoord.steps.store import Store
@@ -49,6 +49,7 @@ class _Call(NamedTuple):
     args: tuple[Any, ...]
     kwargs: Mapping[str, Any]
     stored: str
+    context: str | None
 
 
 class StepCalls:
@@ -70,11 +71,13 @@ class StepCalls:
 
     async def run(self, step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """See Transaction.step."""
-        call, operations = _Call(step, args, kwargs, step_arguments(step, args, kwargs)), self._operations
+        call = _Call(step, args, kwargs, step_arguments(step, args, kwargs), context.saved())
+        operations = self._operations
         operation = operations.current()
         async with operations.turn:
             self._check_can_commit()
             store = await self._prepare()
+            await self._home.check_context(self._home.branch, store.steps, call.context)
             claim, intent = await self._reuse(store, call) or await self._begin(store, call, operation.follows)
         try:
             result = await self._result(store, call, claim, intent)
@@ -143,6 +146,8 @@ class StepCalls:
     def _is_same(self, intent: Job, call: _Call) -> bool:
         if intent.state is not JobState.OPEN or intent.arguments is None:
             return False
+        if context.required_values(intent.context) != context.required_values(call.context):
+            return False
         is_same_function = (intent.name, intent.source) == (call.step.name, call.step._source)
         is_same_function = is_same_function or STEPS.find(intent.name, intent.source) is call.step
         return is_same_function and call.step._is_same_call(intent.arguments, call.stored)
@@ -150,6 +155,8 @@ class StepCalls:
     def _is_next(self, intent: Job) -> bool:
         """Whether the steps before ``intent`` are the same as at its call."""
         claims, own = self._home.claims, self._own.values()
+        if any(each.name == intent.name and intent.came_after(each) for each in self._taken_back()):
+            return False
         if intent.id in self._own:
             later = (each for each in own if each.number > intent.number and not claims[each.id].is_taken_back)
             return not claims[intent.id].is_received or not any(later)
@@ -179,7 +186,7 @@ class StepCalls:
         self._check_can_commit()
         self._last_number += 1
         due_ms = self._due_ms(store)
-        intent = self._home.new_job(step, call.stored, JobState.OPEN)._replace(
+        intent = self._home.new_job(step, call.stored, call.context, JobState.OPEN)._replace(
             owner=self._txid,
             number=self._last_number,
             follows=follows,
@@ -204,6 +211,11 @@ class StepCalls:
 
     # -- undoing before a new call ------------------------------------------------------------------------------------
 
+    def _taken_back(self) -> list[Job]:
+        """This transaction's steps that are to be undone."""
+        claims, open_steps = self._home.claims, self._request.open_steps
+        return [each for each in self._own.values() if claims[each.id].is_taken_back and each.id in open_steps]
+
     async def _superseded_by(self, step: Step[..., Any]) -> list[Job]:
         """This transaction's calls of ``step`` that were taken back, and the later steps that were."""
         own, known = list(self._own.values()), self._request.known
@@ -211,8 +223,7 @@ class StepCalls:
         if not related and not step._is_strict:
             return []
         await self._home.find_removed_claims()
-        claims, open_steps = self._home.claims, self._request.open_steps
-        taken_back = [each for each in own if claims[each.id].is_taken_back and each.id in open_steps]
+        taken_back = self._taken_back()
         numbers = [each.number for each in taken_back if step._is_strict or each.number in related]
         return [each for each in taken_back if numbers and each.number >= min(numbers)]
 

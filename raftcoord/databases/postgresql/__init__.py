@@ -113,6 +113,7 @@ DATABASE: Final = Database(
             identity="SELECT current_database() || ' ' || extract(epoch FROM pg_postmaster_start_time())",
             insert_new=_insert_new,
             denied=frozenset({"42501"}),
+            changed_path="SELECT 1 FROM pg_catalog.pg_settings WHERE name = 'search_path' AND setting <> reset_val",
             has_one_writer=False,
             now_ms="floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint",
             # Under SERIALIZABLE, an UPDATE would take predicate locks on whole index pages.

@@ -1,0 +1,89 @@
+"""``job_context``: state of the request, such as its tenant, that its undos and tasks need in a worker."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import Any, Final, NamedTuple, TypeVar
+
+from raftcoord import limits
+from raftcoord._internal.user_code import call_blocking, check_signature
+from raftcoord.errors import LocalProtocolError
+from raftcoord.steps import values
+
+_T = TypeVar("_T")
+
+_SYNCHRONOUS: Final = "pass plain functions to job_context"
+
+
+class _Hook(NamedTuple):
+    save: Callable[[], Any]
+    restore: Callable[[Any], AbstractContextManager[Any]]
+    is_required: bool
+
+
+HOOKS: Final[dict[str, _Hook]] = {}
+
+
+def job_context(
+    name: str,
+    save: Callable[[], _T | None],
+    restore: Callable[[_T], AbstractContextManager[Any]],
+    *,
+    required: bool = True,
+) -> None:
+    """Store a value with each step and task, and restore it around their undos, lookups and runs.
+
+        raftcoord.job_context("tenant", lambda: connection.schema_name, schema_context)
+
+    Call it at import time, in the application and in its workers.
+
+    Args:
+        name: Identifies the value in stored jobs. A second call with the same name replaces the hook.
+        save: Returns the current value, which must be storable. With None, the job runs without ``restore``.
+        restore: Returns a context manager that activates the value.
+        required: Whether a job is wrong without the value, as without its tenant. A worker that lacks the hook then
+            reports the job instead of running it. Pass False for preferences such as a language.
+    """
+    if not isinstance(name, str) or not name:
+        raise LocalProtocolError(f"the name of a job context must be a non-empty str, got {name!r:.60}")
+    check_signature(save, [])
+    check_signature(restore, ["value"])
+    HOOKS[name] = _Hook(save, restore, required)
+
+
+def has_required_hook() -> bool:
+    return any(hook.is_required for hook in HOOKS.values())
+
+
+def saved() -> str | None:
+    """The current values as they are stored, or None if there are none."""
+    found = [(name, hook.is_required, call_blocking(hook.save, advice=_SYNCHRONOUS)) for name, hook in HOOKS.items()]
+    present = [each for each in found if each[2] is not None]
+    return values.dump(present, "the job context", limits.STEP_VALUE_BYTES_MAX) if present else None
+
+
+def required_values(stored: str | None) -> dict[str, Any]:
+    """The values without which the job must not run, by name."""
+    return {name: value for name, is_required, value in values.load(stored) if is_required} if stored else {}
+
+
+@contextmanager
+def restoring(stored: str | None) -> Iterator[None]:
+    """Activate the result of ``saved``. Raises LocalProtocolError if a required hook is missing."""
+    failure: BaseException | None = None
+    with ExitStack() as stack:
+        for name, is_required, value in values.load(stored) if stored else ():
+            if name in HOOKS:
+                stack.enter_context(call_blocking(HOOKS[name].restore, value, advice=_SYNCHRONOUS))
+            elif is_required:
+                raise LocalProtocolError(
+                    f"the job needs the context {name!r}; make the worker import the module that calls job_context"
+                )
+        try:
+            yield
+        except BaseException as error:
+            failure = error
+            raise
+    if failure is not None:  # a hook has suppressed it, and the job must not count as done
+        raise failure
