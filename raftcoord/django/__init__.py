@@ -14,8 +14,8 @@ The resources come from DATABASES. Without the setting RAFTCOORD, the app starts
 
 from __future__ import annotations
 
-from raftcoord.django.blocks import atomic
 from raftcoord.django.current import CurrentTransaction, tx
+from raftcoord.django.decorator import atomic
 from raftcoord.django.runtime import client
 from raftcoord.errors import Refused
 from raftcoord.steps.functions import step, task

@@ -12,7 +12,7 @@ from django.db import DatabaseError, connections
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.postgresql.dialect import MAX_PREPARED
-from raftcoord.django import blocks, conf, runtime
+from raftcoord.django import conf, decorator, runtime
 from raftcoord.errors import RaftcoordError, Unavailable
 from raftcoord.steps.functions import STEPS
 from raftcoord.steps.home import Home, homes_among
@@ -26,7 +26,7 @@ def check_settings(**_: Any) -> list[Any]:
     try:
         options = conf.load()
         Home((), undo_after=options.undo_after, key_ttl=options.key_ttl)
-        for aliases in blocks.DECORATED:
+        for aliases in decorator.DECORATED:
             options.branches(aliases)
         found = [*_databases(options), *_cluster(options)]
     except RaftcoordError as error:

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
 
 from raftcoord.client.txn.operations import ENDED, Operations, Turn, current_task, tracked
 from raftcoord.client.txn.transaction import Transaction
+from raftcoord.django.block import entered, in_thread, open_transactions
+from raftcoord.django.rehearsal import Rehearsal
 from raftcoord.django.runtime import awaiting_like_django
 from raftcoord.errors import LocalProtocolError
-from raftcoord.integrations.django import entered, in_thread, open_transactions
-from raftcoord.integrations.django_rehearsal import Rehearsal
 from raftcoord.steps.functions import Step, Task
 from raftcoord.types import Payload
 

@@ -13,8 +13,8 @@ from django.db import connections
 
 from raftcoord import testing
 from raftcoord.django import conf, runtime
+from raftcoord.django.rehearsal import STUBS
 from raftcoord.errors import ConfigError
-from raftcoord.integrations.django_rehearsal import STUBS
 
 if TYPE_CHECKING:
     from raftcoord.testing.one_node import OneNodeCluster

@@ -20,8 +20,8 @@ from raftcoord import LocalProtocolError
 from raftcoord.databases import registry
 from raftcoord.databases.database import Driver
 from raftcoord.databases.steps import Statement
+from raftcoord.django.sqlite import Recorded
 from raftcoord.integrations import sqlalchemy as atomic_session
-from raftcoord.integrations.django_sqlite import Recorded
 from raftcoord.integrations.sqlalchemy import attach
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import is_new, is_new_async, messages, put, put_async

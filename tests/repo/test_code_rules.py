@@ -40,7 +40,7 @@ LEVELS = (
     ("fastapi", "node.main", "worker"),
     ("admin", "node.__main__", "testing"),
     ("django",),
-    ("testing.plugin", "tools"),
+    ("integrations.django", "integrations.django_requests", "testing.plugin", "tools"),
     ("raftcoord_cli",),
     ("databases.resolver", "lab", "metrics_port", "sim"),  # former names, which only forward
 )

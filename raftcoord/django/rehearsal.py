@@ -18,8 +18,8 @@ from raftcoord import limits
 from raftcoord._internal import user_code
 from raftcoord.client.txn.operations import Operation, Operations, Turn
 from raftcoord.client.txn.request import KeyOptions, checked_id, fingerprint_digests, key_reused
+from raftcoord.django.connections import NEEDS_ROLLBACK
 from raftcoord.errors import Aborted, LocalProtocolError
-from raftcoord.integrations.django_connections import NEEDS_ROLLBACK
 from raftcoord.outbox.messages import PendingMessage
 from raftcoord.steps import values
 from raftcoord.steps.functions import Step, Task, step_arguments, task_arguments

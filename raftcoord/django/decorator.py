@@ -1,4 +1,4 @@
-"""``atomic``: the block of integrations/django.py with the app's client, an idempotency key and attempts.
+"""``atomic``: the block of block.py with the app's client, an idempotency key and attempts.
 
 An asynchronous function is wrapped as Django wraps it in a synchronous middleware: the transaction stays in the thread
 of the request's queries, and the function runs in the event loop.
@@ -19,11 +19,10 @@ from django.db import DatabaseError, connections
 from raftcoord._internal.user_code import await_result, call_blocking, name_of
 from raftcoord.api import fields
 from raftcoord.client.txn.request import KeyOptions, Request, function_key
-from raftcoord.django import conf, runtime, views
+from raftcoord.django import block as integration
+from raftcoord.django import conf, rehearsal, runtime, views
 from raftcoord.django.current import CurrentTransaction, tx
 from raftcoord.errors import ConfigError, LocalProtocolError, Unavailable
-from raftcoord.integrations import django as integration
-from raftcoord.integrations import django_rehearsal
 from raftcoord.integrations.common import run_in_blocks
 
 _P = ParamSpec("_P")
@@ -203,9 +202,9 @@ class atomic:
                 "a function with a key was called inside another atomic block; give the key to the outermost one. "
                 "Nothing was changed"
             )
-        if is_nested or integration.Rehearsal.is_on(branches):
+        if is_nested or rehearsal.Rehearsal.is_on(branches):
             if options.key is not None:
-                return django_rehearsal.run_once(next(iter(branches)), options, self._block(), work)
+                return rehearsal.run_once(next(iter(branches)), options, self._block(), work)
             with self._block():
                 return work()
         services = runtime.client()._services()

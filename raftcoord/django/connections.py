@@ -1,4 +1,4 @@
-"""One Django connection during a block of django.py.
+"""One Django connection during a block of block.py.
 
 The block enters and leaves one of Django's own Atomic objects for each alias, because ORM caches wrap their methods to
 detect transactions. Only the statements that begin and end the transaction are left out: ``client.transaction()`` sends
@@ -91,7 +91,7 @@ class BlockConnection:
         self.raw = wrapper.connection
         given = tx.enlist(self.raw, self.branch)
         if given is not self.raw:  # SQLite: a recorder of the program's changes
-            from raftcoord.integrations.django_sqlite import Recorded
+            from raftcoord.django.sqlite import Recorded
 
             wrapper.connection = Recorded(given)
         wrapper.rollback_exc = None

@@ -1,0 +1,433 @@
+"""The block behind every form of ``atomic`` and the middleware: one transaction on Django's connections.
+
+For Django, the block is an outermost atomic block on each alias (connections.py). So an inner
+``transaction.atomic()`` is a savepoint, ``on_commit`` waits, and ``needs_rollback`` is respected. An inner block of
+this module is a savepoint in all databases. A rollback to any of these savepoints also cancels the participant calls
+made since then.
+
+Django's connections belong to a thread. All asynchronous queries of a request run in the same thread, and so do the
+start and end of the block. So queries of other tasks become part of the block, too, and the program is warned.
+
+After the block each connection is in autocommit as before, or closed, and then Django opens a new one. on_commit hooks
+run only after the transaction is committed. If a hook fails, the error does not suggest that the transaction
+was aborted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
+from typing import Any, Final, ParamSpec, TypeVar
+
+from asgiref.sync import iscoroutinefunction, sync_to_async
+from django.db import DatabaseError, InterfaceError, connections, transaction
+
+from raftcoord._internal.user_code import await_result, call_blocking
+from raftcoord.api import fields
+from raftcoord.client.synchronous import Client
+from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.operations import Scope
+from raftcoord.client.txn.request import Request
+from raftcoord.client.txn.transaction import Transaction
+from raftcoord.databases.failures import unavailable
+from raftcoord.django.connections import NEEDS_ROLLBACK, BlockConnection
+from raftcoord.django.rehearsal import Rehearsal, RolledBackError
+from raftcoord.errors import Aborted, LocalProtocolError
+from raftcoord.integrations.common import CallLog, roll_back, synchronous_client
+from raftcoord.integrations.http import NOT_COMMITTED, after_commit
+from raftcoord.types import Payload
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+_of_task: Final[ContextVar[tuple[atomic, ...]]] = ContextVar("raftcoord_django_blocks", default=())
+"""The asynchronous blocks in which the current task is, or was started."""
+
+entered: Final[ContextVar[Transaction | Rehearsal | None]] = ContextVar("raftcoord_django_transaction", default=None)
+"""The transaction in which the current code runs, or in which its task was started."""
+
+_OUTERMOST: Final = "_raftcoord_block"
+"""The attribute of Django's connection that holds the outermost block while it is open."""
+
+
+_CUT_OFF = (
+    "the block around this `async with atomic(...)` block has ended, so this one was rolled back; await its task "
+    "inside the outer block"
+)
+
+
+class atomic:
+    """A block, or a decorator for views, that commits the databases of several aliases in one transaction.
+
+    It also works with ``async with`` and asynchronous views, for Django's asynchronous queries.
+
+    ``client``: a Client, or a function that returns one. Decorators run before a server forks, and a client does not
+    survive a fork, so use a function there. ``branches``: alias in DATABASES -> resource in cluster.yaml. ``timeout``:
+    seconds until the decision. ``wait``: see Client.transaction.
+
+    ``with`` returns the Transaction. If the block ends without an exception, everything is committed. Otherwise it
+    raises Aborted (nothing was committed) or InDoubt (``resolve`` its txid).
+
+    Inside another such block, or under AtomicRequests, it is a savepoint and returns the same Transaction. The outer
+    block must have all of its aliases, and the outer ``timeout`` and ``wait`` apply.
+
+    It raises LocalProtocolError, and changes nothing, if one of the connections is already in a plain Django
+    transaction, because of ATOMIC_REQUESTS or ``transaction.atomic``. A TestCase rolls everything back, so there the
+    block is a savepoint in each database and needs no cluster (see Rehearsal).
+    """
+
+    def __init__(
+        self,
+        client: Client | Callable[[], Client],
+        branches: Mapping[str, str],
+        *,
+        timeout: float = 10.0,
+        wait: str = fields.DECIDED,
+    ) -> None:
+        self._client = client if callable(client) else synchronous_client(client, "atomic")
+        self._branches = dict(branches)
+        self._timeout = timeout
+        self._wait = fields.WAIT.give(wait)
+        self._transaction: Transaction | Rehearsal | None = None
+        self._held: list[BlockConnection] = []
+        self._request: Request | None = None
+        """The request of which this block is one attempt."""
+        self._is_async = False
+        self._open: list[atomic] = []
+        """The open blocks of the transaction, outermost first. They share this list."""
+        self._savepoint: AbstractContextManager[None] | None = None
+        """The savepoint of an inner block."""
+        self._scope: Scope | None = None
+        """That of an inner asynchronous block."""
+        self._entered_before: Transaction | Rehearsal | None = None
+        self._is_cut_off = False
+        """An inner block of another task that was rolled back because the block around it ended."""
+
+    def _again(self) -> atomic:
+        return atomic(self._client, self._branches, timeout=self._timeout, wait=self._wait)
+
+    def __call__(self, view: Callable[_P, _T]) -> Callable[_P, _T]:
+        """Run each call of the view in its own block, which is committed before the response is sent."""
+        if iscoroutinefunction(view):
+            return self._around(view)
+
+        @functools.wraps(view)
+        def within(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+            with self._again():
+                # The dispatch() of a class with asynchronous handlers returns a coroutine, which would run
+                # after the block.
+                return call_blocking(
+                    functools.wraps(view)(lambda: view(*args, **kwargs)),  # the view may have a parameter "advice"
+                    advice="define it with `async def`; for a class, decorate what as_view() returns",
+                )
+
+        return within
+
+    def _around(self, view: Callable[_P, Any]) -> Callable[_P, Any]:
+        @functools.wraps(view)
+        async def within(*args: _P.args, **kwargs: _P.kwargs) -> Any:
+            async with self._again():
+                return await await_result(view, *args, **kwargs)
+
+        return within
+
+    async def __aenter__(self) -> Transaction | Rehearsal:
+        self._is_async = True
+        try:
+            tx = await in_thread(self.__enter__)
+        except asyncio.CancelledError as error:
+            if self in self._open:
+                await in_thread(self.__exit__, type(error), error)
+            raise
+        _of_task.set((*_of_task.get(), self))
+        entered.set(tx)
+        if self._scope is not None:
+            self._scope.enter()
+        for held in self._held:
+            held.wrapper.execute_wrappers.append(self._execute)
+        return tx
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None = None, *_: object) -> None:
+        _of_task.set(tuple(block for block in _of_task.get() if block is not self))
+        entered.set(self._entered_before)
+        if self._scope is not None:
+            self._scope.leave()
+            self._scope.is_rolled_back |= kind is not None
+        elif self._transaction is not None:  # now, because the thread first runs what other tasks have queued
+            self._transaction._operations.close()
+        for held in self._held:
+            held.wrapper.execute_wrappers.remove(self._execute)
+        await in_thread(self.__exit__, kind, error)
+
+    def _execute(self, execute: Callable[..., _T], *statement: Any) -> _T:
+        """Execute a statement on a connection of the block, unless that would split the work of a block."""
+        if self in _of_task.get():
+            if self._is_cut_off:
+                raise LocalProtocolError(_CUT_OFF)
+        elif self._savepoint is not None:
+            if not self._is_cut_off:
+                raise LocalProtocolError(
+                    "another task is in an inner `async with atomic(...)` block, and its rollback would undo this "
+                    "query: Django has one connection for both tasks. Await that task first. The query was not sent"
+                )
+        else:
+            warnings.warn(
+                "a query of another task became part of an `async with atomic(...)` block, and would be rolled back "
+                "with it: Django has one connection for both. Await that task before or after the block, or "
+                "start it inside",
+                RuntimeWarning,
+                stacklevel=2,
+            )
+        return execute(*statement)
+
+    def __enter__(self) -> Transaction | Rehearsal:
+        if self._transaction is not None:
+            raise LocalProtocolError("a block is entered once; write atomic(...) again")
+        self._entered_before = entered.get()
+        for alias in self._branches:
+            if (outermost := getattr(connections[alias], _OUTERMOST, None)) is not None:
+                return self._enter_inside(outermost)
+        tx = self._transaction = Rehearsal(self._branches) if Rehearsal.is_on(self._branches) else self._begin()
+        self._open.append(self)
+        self._depths = {alias: len(connections[alias].atomic_blocks) for alias in self._branches}
+        entered.set(tx)
+        tx._operations.around_thread = _closing_connections
+        tx.step = functools.partial(self._step, tx, tx.step)  # type: ignore[method-assign]
+        for alias in self._branches:
+            setattr(connections[alias], _OUTERMOST, self)
+        return tx
+
+    def _step(self, tx: Transaction | Rehearsal, run: Callable[..., _T], /, *args: Any, **kwargs: Any) -> _T:
+        """Transaction.step, which also respects ``needs_rollback``, and detects the step's own queries."""
+
+        def watch(execute: Callable[..., Any], *statement: Any) -> Any:
+            tx._operations.warn_in_step()
+            return execute(*statement)
+
+        with contextlib.ExitStack() as stack:
+            for alias, branch in self._branches.items():
+                wrapper = connections[alias]
+                if wrapper.needs_rollback and len(wrapper.atomic_blocks) == self._depths[alias]:
+                    raise tx.aborted(f"{NEEDS_ROLLBACK}. The step was not called", branch)
+                wrapper.execute_wrappers.append(watch)
+                stack.callback(wrapper.execute_wrappers.remove, watch)
+            return run(*args, **kwargs)
+
+    def _chosen_client(self) -> Client:
+        if isinstance(self._client, Client):
+            return self._client
+        made = call_blocking(self._client, advice="pass a plain function that returns a raftcoord.Client")
+        return synchronous_client(made, "atomic")
+
+    def _begin(self) -> Transaction:
+        found = [BlockConnection(connections[alias], branch) for alias, branch in self._branches.items()]
+        for held in found:
+            held.check_fit()
+        client = self._client = self._chosen_client()
+        if self._request is None:
+            tx = client.transaction(timeout=self._timeout, wait=self._wait)
+        else:
+            tx = Transaction(client, self._timeout, wait=self._wait, request=self._request)
+        self._transaction = tx = tx.__enter__()
+        tx._defers_undo, calls = True, CallLog()
+        tx.before_work = functools.partial(calls.before_call, tx)
+        tx.savepoint = functools.partial(self._in_savepoint, tx.savepoint)  # type: ignore[method-assign]
+        tx.call = functools.partial(_call, tx, tx.call, calls)  # type: ignore[method-assign]
+        try:
+            for held in found:
+                self._held.append(held)
+                held.take(tx, calls)
+        except BaseException as error:
+            lost = self.lost(error)
+            self._end(tx, type(error), error)
+            if lost is not None:
+                raise lost from error
+            raise
+        return tx
+
+    def _enter_inside(self, outermost: atomic) -> Transaction | Rehearsal:
+        """Set a savepoint in the transaction of ``outermost``."""
+        tx, innermost = outermost._transaction, outermost._open[-1]
+        assert tx is not None
+        if not self._branches.items() <= outermost._branches.items():
+            raise LocalProtocolError(
+                f"this block over {self._branches} is inside a block over {outermost._branches}; give the outer block "
+                "all aliases of the inner one, with the same resources. Nothing was changed"
+            )
+        if innermost._is_async and innermost not in _of_task.get():
+            raise LocalProtocolError(
+                "another task is in an `async with atomic(...)` block, and Django has one connection for both tasks; "
+                "run the blocks one at a time. Nothing was changed"
+            )
+        if isinstance(tx, Transaction):
+            if len(self._branches) > 1 and any(any(connections[alias].savepoint_ids) for alias in self._branches):
+                raise LocalProtocolError(
+                    "this block over several databases is inside transaction.atomic, whose rollback would undo only "
+                    "one of them; use raftcoord's atomic or tx.savepoint() there. Nothing was changed"
+                )
+            ours, theirs = self._chosen_client(), outermost._chosen_client()
+            if ours is not theirs and ours.cluster_id() != theirs.cluster_id():
+                raise LocalProtocolError(
+                    "this block is inside a block whose client belongs to another cluster; pass the same client to "
+                    "both. Nothing was changed"
+                )
+        self._savepoint = tx.savepoint()
+        self._savepoint.__enter__()
+        self._scope = tx._operations.savepoint_set() if self._is_async else None
+        self._transaction, self._held, self._open = tx, outermost._held, outermost._open
+        self._open.append(self)
+        return tx
+
+    @contextlib.contextmanager
+    def _in_savepoint(self, in_each: Callable[[], AbstractContextManager[None]]) -> Iterator[None]:
+        """Transaction.savepoint, which is also an inner atomic block for Django.
+
+        A failed statement inside does not break the block, and hooks from inside do not run.
+        """
+        before = [(held.wrapper, held.wrapper.needs_rollback, len(held.wrapper.run_on_commit)) for held in self._held]
+        try:
+            with in_each(), contextlib.ExitStack() as stack:
+                for held in self._held:
+                    stack.enter_context(transaction.atomic(using=held.wrapper.alias, savepoint=False))
+                yield
+        except BaseException:
+            for wrapper, is_broken, hooks in before:
+                wrapper.needs_rollback = is_broken
+                del wrapper.run_on_commit[hooks:]
+            raise
+
+    def lost(self, error: BaseException | None) -> Exception | None:
+        """``error`` as Unavailable, if it is Django's and a connection of this block is lost, which has ended the
+        transaction.
+
+        Otherwise None.
+        """
+        if not isinstance(error, DatabaseError | InterfaceError):
+            return None
+        return unavailable(error) if any(held.is_lost() for held in self._held) else None
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None = None, *_: object) -> None:
+        tx = self._transaction
+        assert tx is not None
+        if self._is_cut_off:
+            if kind is None:
+                raise LocalProtocolError(_CUT_OFF)
+            return
+        self._cut_off_inner_blocks()
+        if self._savepoint is not None:
+            self._leave_savepoint(self._savepoint, kind)
+            return
+        for alias in self._branches:
+            vars(connections[alias]).pop(_OUTERMOST, None)
+        entered.set(self._entered_before)
+        if isinstance(tx, Rehearsal):
+            tx.end(kind)
+            return
+        if kind is None:
+            for held in self._held:
+                if reason := held.why_not():
+                    refusal, because = tx.aborted(reason, held.branch), held.wrapper.rollback_exc
+                    self._end(tx, Aborted, refusal)
+                    raise refusal from because
+        lost = self.lost(error)
+        self._end(tx, kind, error)
+        if lost is not None:
+            raise lost from error
+
+    def _cut_off_inner_blocks(self) -> None:
+        """Roll back the blocks that other tasks still have open inside this one. Their work is unfinished."""
+        while (inner := self._open[-1]) is not self:
+            assert inner._savepoint is not None
+            inner._is_cut_off = True
+            inner._leave_savepoint(inner._savepoint, RolledBackError)
+
+    def _leave_savepoint(self, savepoint: AbstractContextManager[None], kind: type[BaseException] | None) -> None:
+        """End an inner block. As in Django, ``set_rollback(True)`` undoes it without an exception."""
+        self._open.remove(self)
+        is_kept = kind is None and not any(connections[alias].needs_rollback for alias in self._open[0]._branches)
+        if self._scope is not None and self._transaction is not None:
+            self._scope.is_rolled_back = not is_kept
+            self._transaction._operations.savepoint_ended(self._scope, is_rolled_back=not is_kept)
+        if is_kept:
+            savepoint.__exit__(None, None, None)
+        else:
+            savepoint.__exit__(RolledBackError, RolledBackError(), None)
+
+    def _end(self, tx: Transaction, kind: type[BaseException] | None, error: BaseException | None) -> None:
+        """End the transaction, release the connections, and then run the on_commit hooks and the undos."""
+        failed: BaseException | None = None
+        try:
+            if kind is None:
+                tx.__exit__(None)
+                if any(held.wrapper.run_on_commit for held in self._held):
+                    run_now(tx._coordinator.wait_for_databases())
+            else:
+                roll_back(tx, error)
+        except BaseException as raised:
+            failed = raised
+        # If it may be committed, caches must treat it as committed: they then invalidate what it has changed.
+        is_undone = kind is not None or isinstance(failed, Aborted)
+        undone_by = (error or failed or RolledBackError()) if is_undone else None
+        for held in self._held:
+            while not held.is_free:
+                try:
+                    held.let_go()
+                except BaseException as interruption:  # such as Ctrl-C: it is raised after all connections are released
+                    held.is_free = isinstance(interruption, Exception)
+                    if failed is None or isinstance(failed, Exception):
+                        interruption.add_note(f"before: {failed or 'the transaction had ended without an error'}")
+                        failed = interruption
+        try:
+            with contextlib.ExitStack() as stack:  # a hook that fails ends only the hooks of its connection
+                for held in reversed(self._held):
+                    stack.callback(held.leave_atomic, undone_by, run_hooks=kind is None and failed is None)
+        except NOT_COMMITTED as raised:
+            raise after_commit(raised) from raised
+        finally:
+            run_now(tx._undo())
+            if failed is not None:
+                raise failed
+
+
+def open_transactions() -> list[Transaction | Rehearsal]:
+    """The transactions of the blocks that the current thread is in. Blocks without a common alias are separate."""
+    blocks = {getattr(each, _OUTERMOST, None) for each in connections.all(initialized_only=True)}
+    return [block._transaction for block in blocks if block is not None]
+
+
+@contextlib.contextmanager
+def _closing_connections() -> Iterator[None]:
+    try:
+        yield
+    finally:
+        connections.close_all()
+
+
+def _call(
+    tx: Transaction,
+    call: Callable[..., Payload],
+    calls: CallLog,
+    participant: str,
+    payload: Payload,
+    timeout: float | None = None,
+) -> Payload:
+    """Transaction.call, which Django's savepoints can take back."""
+    calls.before_call(tx)
+    return call(participant, payload, timeout)
+
+
+async def in_thread(act: Callable[..., _T], *arguments: Any) -> _T:
+    """Run ``act`` in the thread of the request's asynchronous queries. A cancellation waits until it has finished."""
+    acting = asyncio.ensure_future(sync_to_async(act, thread_sensitive=True)(*arguments))
+    try:
+        await asyncio.wait((acting,))  # not shield, which logs a later error in Python 3.14
+    except asyncio.CancelledError:
+        await asyncio.wait((acting,))
+        _ = acting.cancelled() or acting.exception()  # read it, or asyncio logs a warning
+        raise
+    return acting.result()

@@ -1,0 +1,183 @@
+"""The middleware that runs each request in a block. integrations/django_requests.py describes its use.
+
+Django REST framework calls set_rollback for exceptions that it handles itself, but only on connections with
+ATOMIC_REQUESTS in their settings. So the connections have that setting during the request.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from asgiref.sync import iscoroutinefunction, markcoroutinefunction
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
+from django.http import JsonResponse
+from django.utils.module_loading import import_string
+
+from raftcoord.api import fields
+from raftcoord.client.synchronous import Client
+from raftcoord.django.block import atomic, in_thread
+from raftcoord.errors import Aborted, InDoubt, Refused, Unavailable
+from raftcoord.integrations.common import synchronous_client
+from raftcoord.integrations.http import NOT_COMMITTED, answer
+
+_OPEN: Final = "_raftcoord_open"
+_ERRORS: Final = 400
+"""The first status code that reports an error."""
+
+
+class AtomicRequests:
+    """For MIDDLEWARE. ``client``, ``branches``, ``timeout`` and ``wait``: see ``atomic``. ``ask``: see ``http.answer``.
+
+    ``request.raftcoord_transaction`` is the Transaction. It is None in views that @transaction.non_atomic_requests
+    exempts for one of the aliases.
+    """
+
+    sync_capable = async_capable = True
+
+    def __init__(
+        self,
+        client: Client | Callable[[], Client],
+        branches: Mapping[str, str],
+        *,
+        timeout: float = 10.0,
+        wait: str = fields.DECIDED,
+        ask: str = "",
+    ) -> None:
+        self._client = client if callable(client) else synchronous_client(client, "AtomicRequests")
+        self._wait = fields.WAIT.give(wait)
+        self._branches = dict(branches)
+        self._timeout = timeout
+        self._ask = ask
+
+    def __call__(self, get_response: Callable[[Any], Any]) -> _Middleware:
+        """Called by Django at its start.
+
+        Raises ImproperlyConfigured if another middleware could hide exceptions of views.
+        """
+        names = [name for name in settings.MIDDLEWARE if import_string(name) is self]
+        for name in settings.MIDDLEWARE[settings.MIDDLEWARE.index(names[0]) + 1 :] if names else ():
+            if hasattr(import_string(name), "process_exception"):
+                raise ImproperlyConfigured(
+                    f"{name} comes after {names[0]} in MIDDLEWARE and may answer an exception first, so that the work "
+                    f"of a view that has failed would be committed; name {names[0]} last"
+                )
+        return _Middleware(self, get_response)
+
+    def begin(self, view: Any) -> _RequestTransaction | None:
+        """Start the transaction for a call of ``view``, or return None if the view is exempt."""
+        aliases, its_own = self._branches.keys(), getattr(view, "_raftcoord_aliases", set[str]())
+        if aliases <= its_own or aliases & (getattr(view, "_non_atomic_requests", set()) - its_own):
+            return None
+        block = atomic(self._client, self._branches, timeout=self._timeout, wait=self._wait)
+        return _RequestTransaction(block, [connections[alias] for alias in self._branches])
+
+    def refuse(self, error: Exception) -> JsonResponse:
+        """The response for one of NOT_COMMITTED."""
+        body, status, headers = answer(error, self._ask)
+        return JsonResponse(body, status=status, headers=headers)
+
+
+class _RequestTransaction:
+    """Enters ``block`` for a request.
+
+    ``wrappers``: its Django connections. ``error``: the exception that left the view.
+    """
+
+    def __init__(self, block: atomic, wrappers: list[Any]) -> None:
+        self._block = block
+        self.transaction = block.__enter__()
+        self.error: BaseException | None = None
+        self._settings = [(wrapper, wrapper.settings_dict) for wrapper in wrappers]
+        for wrapper, own in self._settings:
+            wrapper.settings_dict = {**own, "ATOMIC_REQUESTS": True}
+
+    def refusal(self, error: Exception) -> Exception | None:
+        """The error to answer with, if ``error`` comes from this transaction: a call has failed, or a
+        connection is lost.
+        """
+        if isinstance(error, Refused):
+            return error
+        is_refusal = isinstance(error, NOT_COMMITTED) and not isinstance(error, InDoubt)
+        txid = getattr(error, "txid", None) if is_refusal else None
+        return error if txid is not None and txid == self.transaction.txid else self._block.lost(error)
+
+    def end(self, error: BaseException | None, status: int) -> None:
+        """``error``: the exception that reached the middleware, or None. ``status``: the status code of
+        the response.
+        """
+        for wrapper, own in self._settings:
+            wrapper.settings_dict = own
+        error, self.error = error or self.error, None
+        if error is not None:
+            with contextlib.suppress(Unavailable):  # a lost connection, which process_exception has answered
+                self._block.__exit__(type(error), error)
+        elif status >= _ERRORS and any(wrapper.needs_rollback for wrapper, _ in self._settings):
+            self._block.__exit__(Aborted)
+        else:
+            self._block.__exit__(None)
+
+
+class _Middleware:
+    """The middleware that Django calls."""
+
+    def __init__(self, requests: AtomicRequests, get_response: Callable[[Any], Any]) -> None:
+        self._requests = requests
+        self._get_response = get_response
+        if iscoroutinefunction(get_response):
+            markcoroutinefunction(self)
+
+    def __call__(self, request: Any) -> Any:
+        if iscoroutinefunction(self):
+            return self._later(request)
+        try:
+            response = self._get_response(request)
+        except BaseException as error:
+            _end(request, error)
+            raise
+        try:
+            _end(request, None, response.status_code)
+        except NOT_COMMITTED as error:
+            return self._requests.refuse(error)
+        return response
+
+    async def _later(self, request: Any) -> Any:
+        try:
+            response = await self._get_response(request)
+        except BaseException as error:  # a client that disconnects cancels the view
+            await in_thread(_end, request, error)
+            raise
+        try:
+            await in_thread(_end, request, None, response.status_code)
+        except NOT_COMMITTED as error:
+            return self._requests.refuse(error)
+        return response
+
+    def process_view(self, request: Any, view: Any, args: Any, kwargs: Any) -> JsonResponse | None:
+        """Django calls this in the thread of the request."""
+        try:
+            begun = self._requests.begin(view)
+        except NOT_COMMITTED as error:
+            return self._requests.refuse(error)
+        setattr(request, _OPEN, begun)
+        request.raftcoord_transaction = None if begun is None else begun.transaction
+        return None
+
+    def process_exception(self, request: Any, error: Exception) -> JsonResponse | None:
+        """An exception has left the view."""
+        begun: _RequestTransaction | None = getattr(request, _OPEN, None)
+        if begun is None:
+            return None
+        begun.error = error
+        refusal = begun.refusal(error)
+        return None if refusal is None else self._requests.refuse(refusal)
+
+
+def _end(request: Any, error: BaseException | None, status: int = 0) -> None:
+    begun: _RequestTransaction | None = getattr(request, _OPEN, None)
+    if begun is not None:
+        setattr(request, _OPEN, None)
+        begun.end(error, status)
