@@ -26,13 +26,13 @@ from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.txn.request import KeyOptions, id_text
 from raftcoord.errors import LocalProtocolError, Refused
-from raftcoord.integrations import idempotency, sqlalchemy
+from raftcoord.integrations import fingerprints, idempotency, sqlalchemy
 from raftcoord.integrations.idempotency import ErrorResponse, StoredResponse
 from raftcoord.integrations.sqlalchemy import Session, attach
 from raftcoord.steps.functions import step, task
 
 if TYPE_CHECKING:
-    from raftcoord.integrations.sqlalchemy_async import AsyncSession
+    from raftcoord.integrations.sqlalchemy.asynchronous import AsyncSession
 
 __all__ = ["AsyncClient", "AsyncSession", "Client", "Refused", "Session", "atomic", "attach", "step", "task"]
 
@@ -170,9 +170,9 @@ async def _fingerprint(request: Request, *, is_anonymous: bool) -> object:
     else:
         is_form = request.headers.get("content-type", "").lower().startswith("multipart/form-data")
     if is_form:
-        content = idempotency.form_fingerprint((await request.form()).multi_items())
+        content = fingerprints.released_form((await request.form()).multi_items())
     else:
-        content = idempotency.body_fingerprint(await request.body())
+        content = fingerprints.released_body(await request.body())
     credentials = request.headers.get("authorization") if is_anonymous else None
     return request.method, request.url.path, request.url.query, content, credentials
 

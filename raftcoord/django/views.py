@@ -12,7 +12,7 @@ from django.http.response import HttpResponseBase
 
 from raftcoord.client.txn.request import KeyOptions, id_text
 from raftcoord.errors import LocalProtocolError
-from raftcoord.integrations import idempotency
+from raftcoord.integrations import fingerprints, idempotency
 from raftcoord.integrations.idempotency import ErrorResponse, StoredResponse
 
 _FORMS: Final = ("multipart/form-data", "application/x-www-form-urlencoded")
@@ -78,14 +78,14 @@ def _options(request: Any, key: str | Callable[[], object], scope: Callable[[], 
 def _content(request: Any) -> object:
     if isinstance(request, HttpRequest):
         if request.method != "POST" or request.content_type not in _FORMS:
-            return idempotency.body_fingerprint(request.body)
+            return fingerprints.released_body(request.body)
         lists = [*request.POST.lists(), *request.FILES.lists()]
     elif hasattr(request.data, "lists"):  # Django REST framework may have consumed the body
         lists = list(request.data.lists())
     else:
         return json.dumps(request.data, sort_keys=True, default=str)
     fields = [(name, each) for name, values in lists for each in values if name != "csrfmiddlewaretoken"]
-    return idempotency.form_fingerprint(fields)
+    return fingerprints.released_form(fields)
 
 
 def _stored(request: Any, response: Any, options: KeyOptions) -> StoredResponse:

@@ -22,7 +22,7 @@ from raftcoord.errors import (
     Unavailable,
 )
 
-__all__ = ["NOT_COMMITTED", "REFUSED", "RETRY_AFTER_S", "STATUSES", "Answered", "after_commit", "answer"]
+__all__ = ["NOT_COMMITTED", "REFUSED", "RETRY_AFTER_S", "STATUSES", "Answered", "Failure", "after_commit", "answer"]
 
 RETRY_AFTER_S: Final = 1
 """Seconds after which a client may repeat a request that changed nothing."""
@@ -36,6 +36,18 @@ class Answered(NamedTuple):
     header: str
     text: str
     why: str
+
+
+class Failure(NamedTuple):
+    """The argument of ``render_error``: one of raftcoord's errors, and its default JSON response.
+
+    ``body["error"]`` is a text for customers. The text of ``error`` can name nodes and commands, so do not show it.
+    """
+
+    error: Exception
+    body: dict[str, str]
+    status: int
+    headers: dict[str, str]
 
 
 STATUSES: Final = (

@@ -1,4 +1,4 @@
-"""The ``Idempotency-Key`` header for any web framework: the key, the fingerprint, and the stored response.
+"""The ``Idempotency-Key`` header for any web framework: the key, the caller, and the stored response.
 
 The statuses are those of the IETF draft "The Idempotency-Key HTTP Header Field": 400 without a key, 409 while the first
 request is in progress, and 422 for a different request under a used key.
@@ -6,18 +6,18 @@ request is in progress, and 422 for a different request under a used key.
 
 from __future__ import annotations
 
-import json
 import logging
 import re
-from collections.abc import Iterable
-from hashlib import sha256
-from typing import IO, Any, Final
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord.client.txn.request import KeyOptions, checked_id
+from raftcoord.client.txn.request import HttpFingerprint, KeyOptions, checked_id, id_text
 from raftcoord.databases.steps import ConnectionLost
 from raftcoord.errors import InDoubt, KeyReused, LocalProtocolError, Refused
 from raftcoord.integrations import http
+from raftcoord.steps import values
 
 REPLAYED: Final = "Idempotent-Replayed"
 """The header that marks a stored response."""
@@ -39,7 +39,7 @@ class InvalidKey(Refused):
 
 
 class ErrorResponse(Exception):
-    """Rolls the transaction back, because the view has returned ``response`` with an error status."""
+    """Rolls the transaction back, stores no key, and sends ``response``."""
 
     def __init__(self, response: Any) -> None:
         super().__init__()
@@ -64,27 +64,59 @@ def checked_key(key: object) -> str:
         ) from None
 
 
-def body_fingerprint(body: bytes) -> object:
-    """The same value for JSON bodies that differ only in spaces or in the order of their keys."""
-    try:
-        return json.dumps(json.loads(body, parse_float=lambda text: {"": text}), sort_keys=True)
-    except (ValueError, RecursionError):
-        return body
+class Caller(NamedTuple):
+    """The sender of a request, after the framework's authentication.
+
+    Only ``scope``, or else ``user_id``, separates keys. The other fields are compared: if they differ, the request gets
+    422. It may be another caller's request or a retry, so it must neither get the stored response nor run.
+    """
+
+    host: str
+    """The Host header; "" for a decorator with ``check_host=False``."""
+    scope: object = None
+    """The result of the application's ``scope`` function."""
+    user_id: object = None
+    """``request.user.pk``. An id from any other source belongs in ``credentials``, or stored keys would run again."""
+    user_class: str = ""
+    """A stable name for the kind of user, if the framework has authenticated one."""
+    credentials: Sequence[str | None] = ()
+    """They identify a caller without an id: the result of ``credentials``, a session cookie, and so on."""
+    tenant: str = ""
+    """The tenant, if the framework can detect it, such as the name of a schema."""
 
 
-def form_fingerprint(fields: Iterable[tuple[str, Any]]) -> object:
-    """The fields of a form. Its body cannot be compared, because each retry has another multipart boundary."""
-    found = [(name, value if isinstance(value, str) else _file_digest(value.file)) for name, value in fields]
-    return sorted(found, key=lambda field: field[0])
+def credentials(headers: Mapping[str, str]) -> list[str | None]:
+    """The values of the usual authentication headers."""
+    return [headers.get(name) for name in ("authorization", "x-api-key", "api-key", "x-auth-token")]
 
 
-def _file_digest(file: IO[bytes]) -> bytes:
-    position, digest = file.tell(), sha256()
-    file.seek(0)
-    while chunk := file.read(1 << 16):
-        digest.update(chunk)
-    file.seek(position)
-    return digest.digest()
+def key_options(key: str, caller: Caller, method: str, path: str, content: object, released: object) -> KeyOptions:
+    """Identify a request. Raises LocalProtocolError if an authenticated caller cannot be distinguished from others.
+
+    ``content``: ``[fingerprints.of_query(...), fingerprints.of_body(...)]``, or the result of the application's
+    ``fingerprint`` function. ``released``: exactly the fingerprint that release 0.3.0 computes for this request, so
+    that each release replays the keys of the other; None if that release cannot process the request.
+    """
+    owner = caller.user_id if caller.scope is None else caller.scope
+    if owner is None and caller.user_class and not any(caller.credentials):
+        raise LocalProtocolError(
+            f"the authenticated {caller.user_class} has no pk, so it could get the stored response of another caller; "
+            "pass scope=..., a function that returns the caller's id. Nothing was done"
+        )
+    scope = "" if owner is None else id_text(owner, "scope")
+    identity = [_site(caller.host), caller.tenant, caller.user_class if caller.scope is None else ""]
+    current = values.fingerprints([identity, [] if scope else list(caller.credentials), method, path, content])[0]
+    earlier: tuple[str, ...] = ()
+    with suppress(LocalProtocolError):  # too large for that release
+        earlier = () if released is None else values.fingerprints(released)
+    was_anonymous = bool(scope and caller.user_class) and caller.user_id is None
+    return KeyOptions(key, scope, HttpFingerprint(current, earlier[-1] if earlier else current, was_anonymous))
+
+
+def _site(host: str) -> str:
+    """The part of a Host header that can select a tenant. Ports and addresses differ between one site's servers."""
+    name = re.sub(r":\d*$", "", host.lower()).rstrip(".")
+    return "" if re.fullmatch(r"[\d.]+|\[.*\]|localhost", name) else name
 
 
 def to_store(status: int, headers: Iterable[tuple[str, str]], body: bytes, options: KeyOptions) -> StoredResponse:

@@ -17,7 +17,7 @@ from sqlalchemy.orm import sessionmaker
 from raftcoord import testing
 from raftcoord.integrations import sqlalchemy as ours
 from raftcoord.integrations.sqlalchemy import Session, attach
-from raftcoord.integrations.sqlalchemy_atomic import Attached
+from raftcoord.integrations.sqlalchemy.atomic import Attached
 
 _nodes = testing.cluster()
 _client = _nodes.__enter__().client()

@@ -29,6 +29,7 @@ from raftcoord.types import TxId
 _log: Final = logging.getLogger("raftcoord.steps")
 
 _POLL_S: Final = 0.02
+_HTTP: Final = "HTTP request "
 
 DUPLICATE_WAIT_S: Final = 2.0
 """How long a duplicate HTTP request waits for the response of the first one, before it gets 409 (s)."""
@@ -53,6 +54,19 @@ class _OneFunction(NamedTuple):
 
     importable: str
     here: str
+
+
+class HttpFingerprint(NamedTuple):
+    """The hashes of an HTTP request.
+
+    Release 0.3.0 writes and compares only the column ``fingerprint``, so that column keeps its hash, ``released``.
+    ``current`` is stored in the column ``operation``, and decides if the row has it.
+    """
+
+    current: str
+    released: str
+    was_anonymous: bool = False
+    """Release 0.3.0 stored this caller's keys without a scope, unless the application passed one."""
 
 
 def function_key(function: Callable[..., Any], key: object, scope: Callable[[], object] | None = None) -> KeyOptions:
@@ -94,11 +108,14 @@ class Request:
         self.has_key = key is not None
         self.id = RequestId("", secrets.token_hex(16)) if key is None else checked_id(key, scope)
         self._fingerprints = fingerprint_digests(fingerprint)
+        self._http = fingerprint if isinstance(fingerprint, HttpFingerprint) else None
         self.is_http = is_http
         self._is_decorated = is_http or isinstance(fingerprint, _OneFunction)
         self._operation = "an HTTP request"
         if isinstance(fingerprint, _OneFunction):
             self._operation = fingerprint.importable
+        elif self._http is not None:
+            self._operation = _HTTP + self._http.current
         elif function is not None and self.has_key:
             self._operation = values.importable_name(function)
         self._attempts: list[str] = []
@@ -143,7 +160,7 @@ class Request:
 
     def key_row(self, store: Store, result: str | None = None) -> StoredKey:
         """The row that the last attempt inserts."""
-        now_ms, fingerprint = store.now_ms(), self._fingerprints[0]
+        now_ms, fingerprint = store.now_ms(), self._http.released if self._http else self._fingerprints[0]
         return StoredKey(*self.id, fingerprint, str(self.txid), result, now_ms, now_ms + store.kept_ms, self._operation)
 
     def in_progress(self) -> RequestInProgress:
@@ -157,6 +174,10 @@ class Request:
         store = self.home.open()
         with store.reporting():
             row = store.key(self.id)
+            if row is None and self._http is not None and self._http.was_anonymous:
+                earlier = store.key(self.id._replace(scope=""))
+                if earlier is not None and not earlier.operation:  # it may be this caller's, or another's
+                    raise key_reused(self.id)
         if row is None:
             return None
         self._check_same_request(row)
@@ -174,6 +195,10 @@ class Request:
 
     def _check_same_request(self, row: StoredKey) -> None:
         other = None if row.operation == self._operation else row.operation
+        if self._http is not None and (row.operation or "").startswith(_HTTP):
+            if other:
+                raise key_reused(self.id)
+            return
         are_comparable = bool(row.fingerprint and self._fingerprints[0])
         if row.fingerprint not in self._fingerprints if are_comparable else other and self._is_decorated:
             raise key_reused(self.id, None if self.is_http else other)
@@ -258,6 +283,8 @@ class Request:
 
 def fingerprint_digests(fingerprint: object) -> tuple[str, ...]:
     """The hash that is stored with a key, "" for None, and then the hashes that earlier releases may have stored."""
+    if isinstance(fingerprint, HttpFingerprint):
+        return fingerprint.current, fingerprint.released
     if isinstance(fingerprint, _OneFunction):
         return tuple(values.fingerprints(name)[0] for name in dict.fromkeys(fingerprint))
     return ("",) if fingerprint is None else values.fingerprints(fingerprint)

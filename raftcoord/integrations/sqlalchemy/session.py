@@ -1,15 +1,7 @@
-"""SQLAlchemy 2.0 and 2.1: a Session that commits all of its engines atomically.
+"""The Session, and the events that connect it to SQLAlchemy.
 
-    billing = attach(create_engine("postgresql+psycopg://..."), "billing")
-    orders = attach(create_engine("mysql+pymysql://..."), "orders")
-    Session = sessionmaker(class_=raftcoord.integrations.sqlalchemy.Session, client=client, timeout=10,
-                           binds={Account: billing, Order: orders})
-    with Session.begin() as session:
-        session.add(...)
-
-With one PostgreSQL engine, this Session behaves like SQLAlchemy's: it sends the same statements, needs no node, and
-SQLAlchemy commits. sqlalchemy_atomic.py describes the changes with a second engine, and why other databases cannot wait
-for it. The commit of the root transaction has these steps:
+atomic.py describes the changes with a second engine, and why other databases cannot wait for it.
+The commit of the root transaction has these steps:
 
     SQLAlchemy flushes        after that, no other engine can join
     the branches, if any      are prepared, decided and committed
@@ -43,11 +35,11 @@ from raftcoord.client.txn.request import KeyOptions, Request
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases import registry
 from raftcoord.databases.failures import cannot_connect, unavailable
-from raftcoord.errors import Aborted, ConfigError, LocalProtocolError, Unavailable
-from raftcoord.integrations import sqlalchemy_branches
+from raftcoord.errors import Aborted, LocalProtocolError, Unavailable
 from raftcoord.integrations.common import run_in_blocks
 from raftcoord.integrations.http import NOT_COMMITTED, after_commit
-from raftcoord.integrations.sqlalchemy_atomic import Atomic, Attached, replace_steps
+from raftcoord.integrations.sqlalchemy import branches
+from raftcoord.integrations.sqlalchemy.atomic import Atomic, Attached, replace_steps
 from raftcoord.steps.functions import Step, Task
 from raftcoord.types import Outcome, Payload, TxId, checked_branch
 
@@ -55,9 +47,6 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
     from raftcoord.client.locks import AsyncLock, Lock
-    from raftcoord.integrations.sqlalchemy_async import AsyncSession as AsyncSession
-
-__all__ = ["AsyncSession", "Session", "attach"]
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -84,7 +73,7 @@ def attach(engine: _E, name: str) -> _E:
         raise LocalProtocolError(f"this engine is attached already, as {standing.branch!r}; attach each engine once")
     if standing is None:
         replace_steps(dialect, Attached(branch, known[dialect.driver].joins))
-        event.listen(sync_engine, "reset", sqlalchemy_branches.refuse_open)
+        event.listen(sync_engine, "reset", branches.refuse_open)
         event.listen(sync_engine, "handle_error", _statement_failed)
     return engine
 
@@ -273,19 +262,6 @@ def _ending(session: Session, end: Callable[..., None], /, *args: Any, **options
                 session._trans_context_manager = block
 
 
-def __getattr__(name: str) -> Any:
-    """Import AsyncSession at its first use. It needs greenlet, which SQLAlchemy 2.1 does not install by default."""
-    if name != "AsyncSession":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    try:
-        from raftcoord.integrations.sqlalchemy_async import AsyncSession
-    except ImportError as error:
-        raise ConfigError(
-            f"SQLAlchemy's AsyncSession cannot be used ({error}); pip install 'sqlalchemy[asyncio]'"
-        ) from error
-    return AsyncSession
-
-
 @event.listens_for(orm.Session, "after_commit")
 def _after_commit(session: orm.Session) -> None:
     """Warn if SQLAlchemy's own Session has committed several attached engines one at a time."""
@@ -423,9 +399,9 @@ def _statement_failed(context: ExceptionContext) -> Exception | None:
     if error is None or connection is None or context.execution_context is None or not context.is_disconnect:
         return None
     attached = Attached.of(connection.dialect)
-    if attached is None or not sqlalchemy_branches.users(connection):
+    if attached is None or not branches.users(connection):
         return None
-    if sqlalchemy_branches.session(connection, attached.branch).is_autocommit():
+    if branches.session(connection, attached.branch).is_autocommit():
         return None
     return unavailable(error)
 

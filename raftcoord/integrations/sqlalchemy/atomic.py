@@ -34,8 +34,8 @@ from raftcoord.client.txn.services import BlockClient, ClientServices
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import LocalProtocolError
-from raftcoord.integrations import sqlalchemy_branches
 from raftcoord.integrations.common import CallLog, roll_back
+from raftcoord.integrations.sqlalchemy import branches
 from raftcoord.types import Branch, Outcome, Payload, TxId
 
 _T = TypeVar("_T")
@@ -98,7 +98,7 @@ class _SessionConnection:
         self.is_own = is_committed and begun is connection.get_transaction()
         self.is_fresh = is_fresh
         self.two_phase = begun if isinstance(begun, TwoPhaseTransaction) else None
-        self.users = sqlalchemy_branches.users(connection)
+        self.users = branches.users(connection)
 
     @property
     def is_branch_at_once(self) -> bool:
@@ -111,7 +111,7 @@ class _SessionConnection:
         """Whether it can become a branch at the commit."""
         if self.two_phase is not None or self.attached is None or not self.is_own or not self.attached.joins:
             return False
-        return not sqlalchemy_branches.session(self.connection, self.attached.branch).is_autocommit()
+        return not branches.session(self.connection, self.attached.branch).is_autocommit()
 
     def checked_branch(self) -> Branch:
         """The name of its branch next to others. Raises LocalProtocolError if it cannot become one."""
@@ -199,7 +199,7 @@ class Atomic:
         taken.users.add(self)
         self._taken.append(taken)
         if self._has_several and taken.is_own and taken.is_fresh:
-            sqlalchemy_branches.session(connection, self._checked(taken)).check_fit()
+            branches.session(connection, self._checked(taken)).check_fit()
         are_several = len(self._taken) > 1 and any(each.is_own for each in self._taken)
         if taken.is_branch_at_once or are_several or self._uses_home:
             self._enlist(transaction)
@@ -414,7 +414,7 @@ class Atomic:
         xid = taken.two_phase.xid
         if not isinstance(xid, _Xid):
             raise LocalProtocolError(f"the connection of {branch!r} has a transaction that this Session did not begin")
-        session = sqlalchemy_branches.session(taken.connection, branch)
+        session = branches.session(taken.connection, branch)
         joint = self._transaction or self._begin()
         joint.enlist_session(session)
         xid.atomic, xid.transaction, xid.session = self, joint, session
@@ -514,7 +514,7 @@ def _report(dialect: Dialect, step: str, report: Callable[[Atomic, object], None
 
     def reporting(connection: Connection, name: str) -> None:
         original(connection, name)
-        for atomic in sqlalchemy_branches.users(connection):
+        for atomic in branches.users(connection):
             report(atomic, (connection, name))
 
     setattr(dialect, step, reporting)

@@ -1,4 +1,4 @@
-"""The AsyncSession that sqlalchemy.py exports. It is in its own file because importing it needs greenlet."""
+"""The AsyncSession. It is in its own file because importing it needs greenlet."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftcoord.client.txn.operations import Operations, Scope, tracked
 from raftcoord.client.txn.request import KeyOptions
 from raftcoord.client.txn.retry import started
 from raftcoord.errors import LocalProtocolError
-from raftcoord.integrations.sqlalchemy import Session
+from raftcoord.integrations.sqlalchemy.session import Session
 from raftcoord.steps.functions import Step, Task
 from raftcoord.types import Outcome, Payload, TxId
 

@@ -1,0 +1,154 @@
+"""The canonical form of an HTTP request's query and body. Equal requests have equal forms, however they were encoded.
+
+    JSON            ignores spaces, escapes, the order of names, and the spelling of numbers, which are compared exactly
+    query, forms    ignore escapes, the multipart boundary, and the order of different names
+    files           are compared by name and content
+    anything else   is compared byte for byte, and so is a body that is malformed or too large to parse
+
+The values of a repeated name keep their order. Hashes of these forms are stored, so the forms must not change.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from decimal import Decimal
+from email.message import Message
+from email.parser import HeaderParser
+from hashlib import sha256
+from operator import itemgetter
+from typing import IO, Any, Final, NamedTuple
+from urllib.parse import unquote_to_bytes
+
+MULTIPART: Final = "multipart/form-data"
+URLENCODED: Final = "application/x-www-form-urlencoded"
+FORMS: Final = (MULTIPART, URLENCODED)
+
+_PARSED_BYTES_MAX: Final = 1 << 26
+_FIELDS_MAX: Final = 10_000
+_BODY_HEADERS: Final = ("content-disposition", "content-encoding", "content-range")
+
+
+class Upload(NamedTuple):
+    """A file in a form. ``file`` must be seekable, and keeps its position."""
+
+    filename: str
+    file: IO[bytes]
+
+
+def of_query(query: bytes) -> str:
+    """The hash of a query string, as it was sent."""
+    return of_form(_urlencoded(query))
+
+
+def of_form(fields: Iterable[tuple[str, str | Upload | None]], ignored: Collection[str] = ()) -> str:
+    """The hash of a form that the framework has parsed. ``ignored``: fields such as a CSRF token."""
+    found = [
+        (name, [value.filename, _file_digest(value.file).hex()] if isinstance(value, Upload) else value)
+        for name, value in fields
+        if name not in ignored
+    ]
+    return _hash("form", sorted(found, key=itemgetter(0)))
+
+
+def of_body(headers: Mapping[str, str], body: bytes | IO[bytes], ignored: Collection[str] = ()) -> str:
+    """The hash of a body of any type. For a form, it equals ``of_form``.
+
+    ``headers``: the request's, which ignore case. ``body``: a file must be seekable, and keeps its position.
+    """
+    file = io.BytesIO(body) if isinstance(body, bytes) else body
+    position, size = file.tell(), file.seek(0, io.SEEK_END)
+    header = Message()
+    header["content-type"] = headers.get("content-type") or "application/json"
+    kind, charset = header.get_content_type(), header.get_content_charset("utf-8")
+    described = [headers.get(name) for name in _BODY_HEADERS]
+    is_json = kind.endswith(("/json", "+json"))
+    try:
+        if not size and not any(described):
+            return of_form(())
+        if (is_json or kind in FORMS) and size <= _PARSED_BYTES_MAX and not any(described):
+            file.seek(0)
+            with suppress(ValueError, LookupError, ArithmeticError, RecursionError):
+                data = file.read()
+                if kind == MULTIPART:
+                    return of_form(_multipart(data, header.get_boundary("")), ignored)
+                if is_json or data.lstrip().startswith((b"{", b"[")):  # `curl -d` labels JSON as a form
+                    return _hash(kind, _json(data.decode(charset)))
+                if charset == "utf-8" and data.count(b"&") < _FIELDS_MAX:
+                    return of_form(_urlencoded(data), ignored)
+        return _hash("bytes", kind, charset, described, _file_digest(file).hex())
+    finally:
+        file.seek(position)
+
+
+def _json(text: str) -> object:
+    """Objects and numbers become dictionaries with different tags, so that no value can imitate another."""
+    return json.loads(
+        text,
+        object_pairs_hook=lambda pairs: {"object": sorted(pairs, key=itemgetter(0))},
+        parse_int=_number,
+        parse_float=_number,
+    )
+
+
+def _number(text: str) -> object:
+    sign, digits, exponent = Decimal(text).as_tuple()  # Decimal.normalize would round to 28 digits
+    significant = "".join(map(str, digits)).rstrip("0")
+    return {"number": [sign, significant, int(exponent) + len(digits) - len(significant) if significant else 0]}
+
+
+def _urlencoded(data: bytes) -> list[tuple[str, str | None]]:
+    parts = [each.partition(b"=") for each in data.replace(b"+", b" ").split(b"&") if each]
+    return [
+        (_text(unquote_to_bytes(name)), _text(unquote_to_bytes(value)) if equals else None)
+        for name, equals, value in parts
+    ]
+
+
+def _multipart(data: bytes, boundary: str) -> list[tuple[str, str | Upload]]:
+    """Raises ValueError for anything that a framework might read in another way."""
+    before, *parts, after = (b"\r\n" + data).split(b"\r\n--" + boundary.encode(), _FIELDS_MAX)
+    if not boundary or before.strip() or after.strip() != b"--":
+        raise ValueError("incomplete multipart body")
+    fields: list[tuple[str, str | Upload]] = []
+    for part in parts:
+        head, content = part.split(b"\r\n\r\n", 1)
+        headers = HeaderParser().parsestr(head.decode().lstrip())
+        name, filename = headers.get_param("name", header="content-disposition"), headers.get_filename()
+        if not isinstance(name, str) or headers.get("content-transfer-encoding", "binary") not in ("binary", "8bit"):
+            raise ValueError("unusual multipart field")
+        fields.append((name, Upload(filename, io.BytesIO(content)) if filename else _text(content)))
+    return fields
+
+
+def _text(data: bytes) -> str:
+    return data.decode(errors="surrogateescape")  # different invalid bytes stay different
+
+
+def _hash(*parts: object) -> str:
+    return sha256(json.dumps(parts).encode()).hexdigest()
+
+
+def _file_digest(file: IO[bytes]) -> bytes:
+    position, digest = file.tell(), sha256()
+    file.seek(0)
+    while chunk := file.read(1 << 16):
+        digest.update(chunk)
+    file.seek(position)
+    return digest.digest()
+
+
+def released_body(body: bytes) -> object:
+    """A body in the fingerprints of release 0.3.0."""
+    try:
+        return json.dumps(json.loads(body, parse_float=lambda text: {"": text}), sort_keys=True)
+    except (ValueError, RecursionError):
+        return body
+
+
+def released_form(fields: Iterable[tuple[str, Any]]) -> object:
+    """A form in the fingerprints of release 0.3.0. A value is a str, or has the attribute ``file``."""
+    found = [(name, value if isinstance(value, str) else _file_digest(value.file)) for name, value in fields]
+    return sorted(found, key=itemgetter(0))

@@ -1,0 +1,37 @@
+"""SQLAlchemy 2.0 and 2.1: a Session that commits all of its engines atomically.
+
+    billing = attach(create_engine("postgresql+psycopg://..."), "billing")
+    orders = attach(create_engine("mysql+pymysql://..."), "orders")
+    Session = sessionmaker(class_=raftcoord.integrations.sqlalchemy.Session, client=client, timeout=10,
+                           binds={Account: billing, Order: orders})
+    with Session.begin() as session:
+        session.add(...)
+
+With one PostgreSQL engine, this Session behaves like SQLAlchemy's: it sends the same statements, needs no node, and
+SQLAlchemy commits.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from raftcoord.errors import ConfigError
+from raftcoord.integrations.sqlalchemy.session import Session, attach
+
+if TYPE_CHECKING:
+    from raftcoord.integrations.sqlalchemy.asynchronous import AsyncSession as AsyncSession
+
+__all__ = ["AsyncSession", "Session", "attach"]
+
+
+def __getattr__(name: str) -> Any:
+    """Import AsyncSession at its first use. It needs greenlet, which SQLAlchemy 2.1 does not install by default."""
+    if name != "AsyncSession":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    try:
+        from raftcoord.integrations.sqlalchemy.asynchronous import AsyncSession
+    except ImportError as error:
+        raise ConfigError(
+            f"SQLAlchemy's AsyncSession cannot be used ({error}); pip install 'sqlalchemy[asyncio]'"
+        ) from error
+    return AsyncSession
