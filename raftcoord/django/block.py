@@ -145,7 +145,7 @@ class atomic:
                 await in_thread(self.__exit__, type(error), error)
             raise
         _of_task.set((*_of_task.get(), self))
-        entered.set(tx)
+        _note_entered(tx)
         if self._scope is not None:
             self._scope.enter()
         for held in self._held:
@@ -195,7 +195,7 @@ class atomic:
         tx = self._transaction = Rehearsal(self._branches) if Rehearsal.is_on(self._branches) else self._begin()
         self._open.append(self)
         self._depths = {alias: len(connections[alias].atomic_blocks) for alias in self._branches}
-        entered.set(tx)
+        _note_entered(tx)
         tx._operations.around_thread = _closing_connections
         tx.step = functools.partial(self._step, tx, tx.step)  # type: ignore[method-assign]
         for alias in self._branches:
@@ -325,6 +325,17 @@ class atomic:
         for alias in self._branches:
             vars(connections[alias]).pop(_OUTERMOST, None)
         entered.set(self._entered_before)
+        may_have_tasks, is_committed = tx._operations.is_closed, False  # asynchronous code closes them early
+        try:
+            self._leave_transaction(tx, kind, error)
+            is_committed = kind is None
+        finally:
+            if may_have_tasks and not is_committed:
+                tx._operations.abandon()
+
+    def _leave_transaction(
+        self, tx: Transaction | Rehearsal, kind: type[BaseException] | None, error: BaseException | None
+    ) -> None:
         if isinstance(tx, Rehearsal):
             tx.end(kind)
             return
@@ -372,6 +383,8 @@ class atomic:
             failed = raised
         # If it may be committed, caches must treat it as committed: they then invalidate what it has changed.
         is_undone = kind is not None or isinstance(failed, Aborted)
+        if failed is not None and not is_undone and tx._request is not None:  # its key may show the commit later
+            tx._request.if_committed[str(tx._coordinator.minted)] = functools.partial(_run_hooks, self._held)
         undone_by = (error or failed or RolledBackError()) if is_undone else None
         for held in self._held:
             while not held.is_free:
@@ -392,6 +405,18 @@ class atomic:
             run_now(tx._undo())
             if failed is not None:
                 raise failed
+
+
+def _run_hooks(held: list[BlockConnection]) -> None:
+    with contextlib.ExitStack() as stack:
+        for each in reversed(held):
+            stack.callback(each.run_hooks)
+
+
+def _note_entered(tx: Transaction | Rehearsal) -> None:
+    """A task that has outlived a failed block stays bound to it, or its savepoint would commit steps by itself."""
+    if (before := entered.get()) is None or not before._operations.is_abandoned:
+        entered.set(tx)
 
 
 def open_transactions() -> list[Transaction | Rehearsal]:

@@ -193,11 +193,15 @@ class BlockConnection:
             # Django runs the hooks at this point of Atomic.__exit__, and django-cacheops depends on that.
             _restore(wrapper, "commit", "rollback", "set_autocommit")
             if run_hooks:
-                wrapper.run_on_commit = [(sids, _to_its_end(hook), robust) for sids, hook, robust in self._hooks]
-                wrapper.run_and_clear_commit_hooks()
+                self.run_hooks()
 
         with _replaced(wrapper, commit=_do_nothing, rollback=_do_nothing, set_autocommit=after_end):
             self._atomic.__exit__(None if error is None else type(error), error, None)
+
+    def run_hooks(self) -> None:
+        """Run the on_commit hooks of the block."""
+        self.wrapper.run_on_commit = [(sids, _to_its_end(hook), robust) for sids, hook, robust in self._hooks]
+        self.wrapper.run_and_clear_commit_hooks()
 
     def _drop(self) -> None:
         """Close the connection. Django opens a new one at the next use."""

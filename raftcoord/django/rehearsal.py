@@ -139,10 +139,9 @@ class Rehearsal:
         """The same call, if it was taken back. Otherwise the other calls of ``step`` that were are undone first."""
         taken_back = [work for work in self._work if isinstance(work.function, Step) and not self._is_kept(work)]
         calls = [work for work in taken_back if work.function is step]
-        for work in calls:
+        for work in calls[:1]:
             is_last = not any(map(self._is_kept, self._work[self._work.index(work) :]))
             if step._is_same_call(work.arguments, arguments) and (work.has_failed or is_last):
-                self._work.remove(work)
                 return work
         self._undo(taken_back[taken_back.index(calls[0]) :] if calls else [])
         return None
@@ -170,9 +169,11 @@ class Rehearsal:
 
     def _add(self, function: Step[..., Any] | Task[...], arguments: str, earlier: _Work | None = None) -> _Work:
         work = _Work(function, str(TxId.new()), arguments, self._operations.current())
-        if earlier is not None:
+        if earlier is None:
+            self._work.append(work)
+        else:
             work.key, work.result = earlier.key, earlier.result
-        self._work.append(work)
+            self._work[self._work.index(earlier)] = work
         for alias in self._branches:
             transaction.on_commit(work, using=alias)
         return work

@@ -90,4 +90,10 @@ def run_in_blocks(
             raise unavailable(error) from error
         return result
 
-    return run_request(request, once, RetryPolicy(attempts, _JITTER), lambda: last)
+    result = run_request(request, once, RetryPolicy(attempts, _JITTER), lambda: last)
+    if (run_hooks := request.if_committed.get(request.committed_by)) is not None:
+        try:
+            run_hooks()
+        except Exception as error:
+            raise after_commit(error) from error
+    return result

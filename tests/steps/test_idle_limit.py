@@ -8,11 +8,13 @@ from typing import Any
 import asyncpg
 import pymysql
 import pytest
+from sqlalchemy import text
 
 from raftcoord import AbortCause, Aborted, Attempt
 from raftcoord.steps.store import StoredKey
 from tests.databases.banks import MariaDbBank, PostgreSqlBank
 from tests.databases.connections import sync_drivers
+from tests.steps.engines import engine_of, sessions_of
 from tests.steps.provider import Provider, charge
 from tests.steps.shop import SPEND, SQLITE, Shop
 
@@ -103,3 +105,9 @@ def test_step_does_not_disturb_rows_that_another_branch_is_streaming(
             tx.step(charge, "visa", cents)
         assert limit_s(connection, "mariadb") <= 102
     assert provider.paid == [1, 2]
+
+
+@SQLITE
+def test_session_that_only_reads_has_no_limit(shop: Shop, my: MariaDbBank) -> None:
+    with sessions_of(shop)(bind=engine_of(my, "stock")) as session:
+        assert session.scalar(text("SELECT @@session.wait_timeout = @@global.wait_timeout"))

@@ -365,7 +365,9 @@ class ClientCoordinator:
     def _needs_idle_limit_now(self, session: BaseSession) -> bool:
         """When a step begins, the program may be streaming rows from any connection except that of the home."""
         home = self._services.settings.home
-        return home is not None and (home.has_steps or self.home is not None) and not home.is_named(session.branch)
+        if home is None or home.is_named(session.branch):
+            return False
+        return self.home is not None or (home.has_steps and not session.joined)  # an ORM session may read for hours
 
     def _idle_limit(self, branch: Enlisted, *, is_new: bool) -> Steps[None]:
         dialect = branch.session.dialect

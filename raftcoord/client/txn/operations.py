@@ -128,6 +128,7 @@ class Operations:
         self.turn = turn
         self.owner = owner or object()
         self.is_closed = False
+        self.is_abandoned = False
         self.last_step = 0
         """The highest number among the steps that have returned or raised."""
         self.around_thread: Callable[[], AbstractContextManager[None]] = nullcontext
@@ -203,6 +204,11 @@ class Operations:
                 self._still_running = f"{name}(...)"
         if self._savepoints and any(each.is_rolled_back for each in self._savepoints):
             self._still_running = "the rollback of a savepoint"
+
+    def abandon(self) -> None:
+        """``close``, and prevent the commit."""
+        self.close()
+        self.is_abandoned, self._mistake = True, "this transaction has failed; roll it back. Nothing was committed"
 
     async def finish(self) -> None:
         """``close``, and wait until no other task uses the connections."""

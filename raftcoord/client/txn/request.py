@@ -137,6 +137,10 @@ class Request:
         """The last attempt has inserted the key, or has waited for another transaction that had."""
         self.doubt: ConnectionLost | None = None
         """The error of an earlier attempt that may have committed. It is reported instead of later errors."""
+        self.if_committed: dict[str, Callable[[], None]] = {}
+        """By txid: a framework's commit hooks for an attempt that has lost the response to its commit."""
+        self.committed_by = ""
+        """The txid that has stored the result, once ``stored`` has found it."""
         self.is_duplicate = False
         """The last attempt found another transaction's key."""
 
@@ -181,6 +185,7 @@ class Request:
         if row is None:
             return None
         self._check_same_request(row)
+        self.committed_by = row.txid
         if row.result is None:
             raise LocalProtocolError(
                 f"the key {self.id.key!r} has no result, because the function committed {store.resource.name!r} "

@@ -15,7 +15,7 @@ from __future__ import annotations
 import sys
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Final, NoReturn, ParamSpec, Self, TypeVar
 
@@ -250,7 +250,12 @@ def _ending(session: Session, end: Callable[..., None], /, *args: Any, **options
     """Call ``end`` in the caller's turn. If the session has then left its transaction, undo the remaining steps."""
     atomic = session._atomic
     try:
-        with atomic.operations.turn:
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(atomic.operations.turn)
+            except BaseException:  # the caller is cancelled, and leaves its block while the transaction is open
+                atomic.operations.abandon()
+                raise
             end(*args, **options)
     finally:
         if (tx := atomic.to_undo) is not None and tx.is_over and not atomic.operations.turn.is_own:
