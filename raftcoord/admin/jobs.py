@@ -121,7 +121,7 @@ def homes_of(config: Config) -> Iterator[Homes]:
 
 
 def _paused(jobs: Jobs) -> str:
-    return f"{jobs.table.where(state=UNFINISHED, owner='')} AND failures > 0"
+    return f"{jobs.table.where(state=UNFINISHED, owner='')} AND (failures > 0 OR state = '{JobState.RECHECK}')"
 
 
 def _settle(store: Store) -> None:

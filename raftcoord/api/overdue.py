@@ -62,8 +62,8 @@ _WHAT: Final[dict[str, tuple[str, str, str]]] = {
     WorkKind.MESSAGES: ("outbox message", "outbox messages", "of the topic {name} in {branch} {verb} not sent"),
 }
 _FAILING_JOB: Final = (
-    "The worker keeps trying.",
-    "Correct the cause, or give the job up. To list the jobs:",
+    "A worker retries each job that is not held.",
+    "Correct the cause and retry the job, or give it up. To list the jobs:",
     "raftcoord job ls",
 )
 _NO_WORKER: Final = (

@@ -295,6 +295,10 @@ class Dialect(abc.ABC):
             return False
         return bool((yield Statement(f"SELECT {self.is_replica}", reads=True, outside=True)).rows[0][0])
 
+    def refuses_writes(self) -> Steps[bool]:
+        """Whether the server is read-only for this session, as a former primary is after a switchover."""
+        return self.may_be_behind()
+
     # -- snapshots ----------------------------------------------------------------------------------------------------
 
     def see(self, gid: Gid) -> Steps[None]:

@@ -170,7 +170,8 @@ def _log_sql(store: Store, error: RaftcoordError) -> None:
     missing = store.missing_columns
     _log.warning(
         "the tables in %r were not migrated from version %d to %d: %s. Keys, steps and tasks keep working, without the "
-        "checks that need the new columns. A worker tries again, or you can run this SQL as the tables' owner%s:\n\n%s",
+        "checks that need the new columns; a job waits if several functions have its name. "
+        "A worker tries again, or you can run this SQL as the tables' owner%s:\n\n%s",
         str(store.resource.name),
         schema.version(missing),
         schema.VERSION,

@@ -71,7 +71,7 @@ class Job(NamedTuple):
     """A hash of the arguments, by which release 0.3.0 compares them."""
     result: str | None = None
     settled_ms: int = 0
-    """When an empty lookup is final."""
+    """An empty lookup is final after this time and after the lifetime of the key."""
     follows: int | None = None
     """The highest number among the steps that had ended when this one began, or 0."""
     undo_ms: int | None = None

@@ -58,6 +58,8 @@ class Siblings:
                 raise ConfigError("this worker has no URL for that resource; add it to `resources`")
             pool = SessionPool(partial(drivers.connect, resource.url()), is_file=resource.database().server is None)
             self._pools.setdefault(name, pool)
+        if self._pools[name].run(lambda session: session.run(session.dialect.refuses_writes())):
+            self._pools[name].reconnect()  # its address may lead to a new primary
         prepared = self._pools[name].run(lambda session: session.run(session.dialect.list_prepared(None)))
         return any(str(each.gid.txid) == txid for each in prepared)
 

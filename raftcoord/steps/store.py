@@ -90,15 +90,14 @@ class Store:
         self.tasks = Jobs(self._home, self._table(tables.TASKS), kept_ms, self.now_ms, is_step=False)
 
     def refresh(self) -> None:
-        """Read the database's clock, and look for a switchover and for columns that were added."""
-        if self._journal.run(lambda session: session.run(session.dialect.may_be_behind())):
+        """Read the database's clock, and look for a switchover and for a migration or restore of the tables."""
+        if self._journal.run(lambda session: session.run(session.dialect.refuses_writes())):
             self._reconnect()  # a worker that only reads would never get an error from a former primary
         self._journal.run(self._clock.measure)
         for table, missing in self._missing.items():
-            if missing:
-                missing.difference_update(
-                    self._pool_of(table).run(partial(schema.columns_of, prefix=self.prefix, table=table))
-                )
+            if found := self._pool_of(table).run(partial(schema.columns_of, prefix=self.prefix, table=table)):
+                missing.update({each.name for each in schema.MIGRATIONS if each.table == table}.difference(found))
+                missing.difference_update(found)
 
     def _refresh_if_due(self) -> None:
         if monotonic() >= self._refreshed_at + limits.HOME_REFRESH_MS / 1000:
@@ -272,10 +271,13 @@ class Store:
             after = claims[-1][0]
 
     def _settle(self, claims: list[tuple[Value, ...]]) -> bool:
-        """Returns whether a claim was deleted. The proof of a commit stays while its intent may be in another file."""
+        """Returns whether a claim was deleted. The proof of a commit stays while its intent is missing.
+
+        The intent may be in another file, or in a table that is not restored yet.
+        """
         where = self.steps.table.where
         committed = [str(step_id) for step_id, owner in claims if owner != UNDO]
-        if committed and self.file is not None:
+        if committed:
             committed = [str(each) for (each,) in self._in_journal(self.steps.table.select, "id", where(id=committed))]
         if committed:
             self.steps.finish(

@@ -37,6 +37,8 @@ UNKNOWN: Final = object()
 
 _ORDER_TRIES: Final = 3
 """After so many failures, an undo no longer holds up earlier steps."""
+_NEVER_SETTLED: Final = 0
+"""The ``settled_ms`` of a step that was repeated after its key had expired."""
 _LOOKUP_PAUSE_MS_MAX: Final = 3_600_000
 _MARGIN_MS_MAX: Final = 600_000
 """Repeats stop before the end of the key's lifetime, because a call takes time to arrive."""
@@ -196,11 +198,18 @@ class Undoer:
                 f"the undo may have taken effect, and its key has expired. Look for the key {key} at the provider, "
                 "then use `raftcoord job give-up` or `raftcoord job retry`"
             )
+        if (current := self._steps.get(job.id)) is None or current.state not in UNFINISHED:
+            return  # an operator has given it up while the provider was asked
         try:
             with context.restoring(job.context):
                 user_code.call(step._undo, key, result)
         except Refused as refusal:
             raise _NeedsOperator(f"the undo was refused: {error_text(refusal)}") from None
+        if current.settled_ms == _NEVER_SETTLED:
+            raise _NeedsOperator(
+                "the repeat of the call was undone. Its key had expired, so the first call may still stand; look for "
+                f"the key {job.id} at the provider, and use `raftcoord job give-up`"
+            )
         self._steps.finish([job.id], JobState.UNDONE)
 
     def _note_first_use(self, job: Job, result: Any, *, was_tried: bool) -> int | None:
@@ -222,11 +231,13 @@ class Undoer:
         """Ask the provider for the result. UNKNOWN: the lookup has found nothing, and the row was updated."""
         assert job.arguments is not None
         now_ms = self._store.now_ms()
-        if step._lookup is None and not is_forced and not may_repeat(step, now_ms - job.at_ms):
-            raise _NeedsOperator(
-                f"the result of the call is unknown, and its key has expired. Look for the key {job.id} at the "
-                "provider, undo the call by hand, and use `raftcoord job give-up`"
-            )
+        if step._lookup is None and not may_repeat(step, now_ms - job.at_ms):
+            if not is_forced:
+                raise _NeedsOperator(
+                    f"the result of the call is unknown, and its key has expired. Look for the key {job.id} at the "
+                    "provider, undo the call by hand, and use `raftcoord job give-up`"
+                )
+            self._steps.update(self._steps.table.where(id=job.id), settled_ms=_NEVER_SETTLED)
         with context.restoring(job.context):
             result = ask_provider(step, job.id, job.arguments)
         if result is UNKNOWN:
@@ -255,6 +266,11 @@ def ask_provider(step: Step[..., Any], key: str, arguments: str) -> Any:
     args, kwargs = step._load_arguments(arguments)
     result = user_code.call(step._lookup or step.function, key, *args, **kwargs)
     return UNKNOWN if result is None and step._lookup is not None else result
+
+
+def settled_ms(step: Step[..., Any], due_ms: int) -> int:
+    """The earliest final lookup for a call before ``due_ms``. A worker of release 0.3.0 pauses until then."""
+    return due_ms + min(step._key_lifetime_ms, _LOOKUP_PAUSE_MS_MAX)
 
 
 def may_repeat(step: Step[..., Any], age_ms: int) -> bool:

@@ -198,3 +198,19 @@ def test_key_belongs_to_one_function(shop: Shop, caplog: pytest.LogCaptureFixtur
             cancelling(shop.client, order)
     assert (paying(shop.client, 8), "did not run" in caplog.text) == ("paid", False)
     assert (shop.client.run(cancel, key="8"), "cancel did not run" in caplog.text) == ("paid", True)
+
+
+@pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
+def test_moved_function_keeps_its_keys(shop: Shop) -> None:
+    def run_in(module: str, key: str) -> Any:
+        def buy(tx: Any) -> str:
+            return module
+
+        buy.__module__, buy.__qualname__ = module, "buy"
+        return raftcoord.transactional(key=lambda: key)(buy)(shop.client)
+
+    assert run_in("tests.steps.engines", "moved") == run_in(__name__, "moved")
+    for other in ("tests.steps.shop", "another_service"):  # the first one still defines buy
+        run_in(other, other)
+        with pytest.raises(raftcoord.KeyReused):
+            run_in(__name__, other)

@@ -181,3 +181,16 @@ def test_published_tables_are_not_migrated(shop: Shop, provider: Provider, caplo
     assert "subscriber" in doctor(shop.store.resource)["tables"].fix
     shop.orders.sql("DROP PUBLICATION reports")
     until(lambda: shop.client._settings.home.upgrade() or not shop.store.missing_columns)
+
+
+@POSTGRESQL
+def test_running_program_survives_the_restore_of_an_older_dump(shop: Shop, provider: Provider) -> None:
+    buy(shop)
+    (intent,) = shop.steps()
+    shop.orders.sql("DELETE FROM raftcoord.rc_steps")  # a dump restores the claims first
+    make_old_tables(shop)
+    shop.store.refresh()
+    shop.store.settle_claims()
+    shop.store.steps.insert(intent)
+    buy(shop, key="after")
+    assert (shop.run_worker(), provider.paid) == ([], [500, 500])

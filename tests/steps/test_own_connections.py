@@ -15,6 +15,7 @@ from raftcoord.databases import drivers
 from raftcoord.databases.database import Database
 from raftcoord.databases.mariadb.server import BINARY_LOG
 from raftcoord.databases.session import execute
+from raftcoord.steps.siblings import Siblings
 from raftcoord.steps.store import StoredKey
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import MariaDbBank, PostgreSqlBank
@@ -131,3 +132,18 @@ def test_connections_follow_a_switchover(
             with closing(drivers.connect(url)) as own:
                 client.run(work, attempts=2 if first == "own branch" else 1, timeout=30)
             assert execute(new, "SELECT id FROM rc_tasks", reads=True).rows == [(tasks.select("1 = 1")[0].id,)]
+
+
+@pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
+def test_idle_worker_leaves_a_server_that_became_read_only(shop: Shop) -> None:
+    shop.client.run(lambda tx: tx.after_commit(confirm, 1), timeout=30)
+    task = shop.store.tasks.select("1 = 1")[0]._replace(branches="orders")
+    with closing(Siblings([shop.store.resource])) as siblings:
+        siblings.why_not_yet(task)
+        for pool, look in (
+            (shop.store._home, shop.store.refresh),
+            (siblings._pools["orders"], lambda: siblings.why_not_yet(task)),
+        ):
+            former = pool.run(lambda session: (execute(session, "SET default_transaction_read_only = on"), session)[1])
+            look()
+            assert former.is_closed()

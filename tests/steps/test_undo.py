@@ -180,3 +180,32 @@ def test_times_come_from_the_database(shop: Shop, provider: Provider, monkeypatc
         shop.client.run(lambda tx: (tx.step(charge, "visa", 500), throw(Crash)))
     (job,) = shop.steps()
     assert min(job.at_ms, job.due_ms - 60_000) >= real_ms - 5000
+
+
+@SQLITE
+def test_forced_repeat_of_an_expired_call_stays_listed(shop: Shop, provider: Provider) -> None:
+    fail_once(provider.after, "charge", Crash())
+    with pytest.raises(Crash):
+        fail_after_charge(shop)
+    shop.pass_time(25 * HOUR_S)
+    assert Homes([shop.store], {}).retry(provider.calls) == 1
+    (job,) = shop.run_worker()
+    assert (len(provider.calls), provider.paid, job.state) == (2, [], "held")
+    assert "the first call may still stand" in str(job.last_error)
+
+
+@SQLITE
+def test_undo_does_not_start_after_the_job_was_given_up(shop: Shop, provider: Provider) -> None:
+    fail_once(provider.after, "charge", Crash())
+    with pytest.raises(Crash):
+        fail_after_charge(shop)
+    provider.after["charge"] = lambda: Homes([shop.store], {}).give_up(provider.calls[0], "ops", "refunded by hand")
+    assert (shop.run_worker(), provider.refunds) == ([], {})
+
+
+@SQLITE
+def test_operator_can_end_the_pause_of_a_lookup(shop: Shop, provider: Provider) -> None:
+    fail_once(provider.hooks, "charge", TimeoutError())
+    fail_after_charge(shop, charge_with_lookup)
+    assert Homes([shop.store], {}).retry(provider.calls) == 1
+    assert shop.steps()[0].settled_ms < shop.store.now_ms() + 2 * HOUR_S * 1000  # release 0.3.0 pauses until then

@@ -14,6 +14,7 @@ from raftcoord import limits
 from raftcoord._internal import user_code
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import is_printable
+from raftcoord.api import modules
 from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.client.txn.abort_reason import explained
 from raftcoord.client.txn.services import ClientServices
@@ -50,10 +51,17 @@ class KeyOptions(NamedTuple):
 
 
 class _OneFunction(NamedTuple):
-    """A fingerprint that reserves a key for one function. Both are its name; they differ in a main script."""
+    """A fingerprint that reserves a key for one function. The first two names differ in a main script."""
 
     importable: str
     here: str
+    qualname: str
+
+    def was_at(self, name: str) -> bool:
+        """Whether the function has moved from ``name``: that module exists, and no longer defines it."""
+        path = modules.path_of(name.removesuffix(f".{self.qualname}")) if name.endswith(f".{self.qualname}") else None
+        short = self.qualname.rpartition(".")[2]
+        return path is not None and short.isidentifier() and not modules.may_define(path, short)
 
 
 class HttpFingerprint(NamedTuple):
@@ -74,7 +82,7 @@ def function_key(function: Callable[..., Any], key: object, scope: Callable[[], 
     if key is None:
         return KeyOptions()
     here = f"{getattr(function, '__module__', '')}.{user_code.name_of(function)}"
-    fingerprint = _OneFunction(values.importable_name(function), here)
+    fingerprint = _OneFunction(values.importable_name(function), here, user_code.name_of(function))
     return KeyOptions(id_text(key, "key"), id_text(scope(), "scope") if scope else "", fingerprint)
 
 
@@ -109,6 +117,7 @@ class Request:
         self.id = RequestId("", secrets.token_hex(16)) if key is None else checked_id(key, scope)
         self._fingerprints = fingerprint_digests(fingerprint)
         self._http = fingerprint if isinstance(fingerprint, HttpFingerprint) else None
+        self._function = fingerprint if isinstance(fingerprint, _OneFunction) else None
         self.is_http = is_http
         self._is_decorated = is_http or isinstance(fingerprint, _OneFunction)
         self._operation = "an HTTP request"
@@ -204,6 +213,8 @@ class Request:
             if other:
                 raise key_reused(self.id)
             return
+        if other and self._function is not None and self._function.was_at(other):
+            return
         are_comparable = bool(row.fingerprint and self._fingerprints[0])
         if row.fingerprint not in self._fingerprints if are_comparable else other and self._is_decorated:
             raise key_reused(self.id, None if self.is_http else other)
@@ -291,13 +302,14 @@ def fingerprint_digests(fingerprint: object) -> tuple[str, ...]:
     if isinstance(fingerprint, HttpFingerprint):
         return fingerprint.current, fingerprint.released
     if isinstance(fingerprint, _OneFunction):
-        return tuple(values.fingerprints(name)[0] for name in dict.fromkeys(fingerprint))
+        return tuple(values.fingerprints(name)[0] for name in dict.fromkeys(fingerprint[:2]))
     return ("",) if fingerprint is None else values.fingerprints(fingerprint)
 
 
 def key_reused(request: RequestId, operation: str | None = None) -> KeyReused:
-    other = f"another request ({operation})" if operation else "another request"
-    return KeyReused(f"the key {request.key!r} was used for {other}; use a new key. Nothing was done")
+    other = f"another request ({operation}), which has committed" if operation else "another request"
+    advice = "if this is a different operation, use a new key" if operation else "use a new key"
+    return KeyReused(f"the key {request.key!r} was used for {other}; {advice}. Nothing was done")
 
 
 def checked_id(key: object, scope: object) -> RequestId:

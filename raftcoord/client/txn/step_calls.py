@@ -34,7 +34,7 @@ from raftcoord.steps.functions import STEPS, Step, step_arguments
 from raftcoord.steps.jobs import IN_LINE, Job, error_text
 from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNFINISHED, JobState
-from raftcoord.steps.undo import KnownStep, Undoer, may_repeat, store_result
+from raftcoord.steps.undo import KnownStep, Undoer, may_repeat, settled_ms, store_result
 from raftcoord.types import TxId
 
 _log: Final = logging.getLogger("raftcoord.steps")
@@ -169,7 +169,7 @@ class StepCalls:
         where, due_ms = store.steps.table.where, self._due_ms(store)
         is_open = where(**self._request.id.columns(), state=JobState.OPEN)
         store.steps.update(is_open, "owner = txid", due_ms=due_ms, last_error=None)
-        last_ms = due_ms + step._key_lifetime_ms
+        last_ms = settled_ms(step, due_ms)
         store.steps.update(f"{is_open} AND {where(id=found.id)}", owner=self._txid, txid=self._txid, settled_ms=last_ms)
         intent = store.steps.get(found.id)
         if intent is None or intent.state is not JobState.OPEN:
@@ -193,7 +193,7 @@ class StepCalls:
             digest=step._digest(call.args, call.kwargs),
             at_ms=store.now_ms(),
             due_ms=due_ms,
-            settled_ms=due_ms + step._key_lifetime_ms,
+            settled_ms=settled_ms(step, due_ms),
         )
         claim = await self._home.claim(intent.id)
         assert claim is not None  # the id is new

@@ -253,6 +253,10 @@ class PostgreSql(Dialect):
         if not 0 < int(shown.removesuffix(unit)) * _UNITS_MS[unit] <= limit_ms:
             yield Statement(f"SET LOCAL {_IDLE_TIMEOUT} = {limit_ms}")
 
+    def refuses_writes(self) -> Steps[bool]:
+        found = yield Statement("SELECT current_setting('transaction_read_only') = 'on'", reads=True, outside=True)
+        return bool(found.rows[0][0])
+
     def can_prepare(self) -> Steps[bool]:
         try:
             found = yield Statement("SELECT 1 WHERE current_setting('max_prepared_transactions') <> '0'")
