@@ -60,6 +60,10 @@ class KnownStep:
         return not all(each.is_set() for each in self.calls)
 
 
+class UnknownResult(Exception):
+    """The provider did not show what a call has done."""
+
+
 class _NeedsOperator(Exception):
     """No automatic action is safe."""
 
@@ -238,8 +242,14 @@ class Undoer:
                     "provider, undo the call by hand, and use `raftcoord job give-up`"
                 )
             self._steps.update(self._steps.table.where(id=job.id), settled_ms=_NEVER_SETTLED)
-        with context.restoring(job.context):
-            result = ask_provider(step, job.id, job.arguments)
+        try:
+            with context.restoring(job.context):
+                result = ask_provider(step, job.id, job.arguments)
+        except Exception as error:
+            asked = "repeat" if step._lookup is None else "lookup"
+            raise UnknownResult(
+                f"the call may have had an effect, and its {asked} raised {error_text(error)}"
+            ) from error
         if result is UNKNOWN:
             self._not_found(job, now_ms, max(job.settled_ms, job.at_ms + step._key_lifetime_ms))
         return result
