@@ -6,6 +6,8 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
+from functools import lru_cache
+from inspect import iscoroutinefunction
 from time import sleep
 from typing import Any, Final
 
@@ -36,8 +38,8 @@ class Rules:
         statuses: object = () if self.rollback_statuses is None else self.rollback_statuses
         if not isinstance(statuses, Collection) or not all(isinstance(each, int) for each in statuses):
             raise LocalProtocolError("rollback_statuses must be a collection of statuses, such as range(400, 600)")
-        if not (self.render_error is None or callable(self.render_error)):
-            raise LocalProtocolError("render_error must be a function that takes the request and the failure")
+        if not (self.render_error is None or callable(self.render_error)) or iscoroutinefunction(self.render_error):
+            raise LocalProtocolError("render_error must be a plain function that takes the request and the failure")
 
 
 class Exchange(ABC):
@@ -148,3 +150,9 @@ def warn_of_steps(status: int, committed: Request | None) -> None:
             committed.txid,
             status,
         )
+
+
+@lru_cache(maxsize=1024)
+def warn_once(message: str) -> None:
+    """Log a warning about a view's code, which would otherwise appear for each request."""
+    _log.warning("%s", message)

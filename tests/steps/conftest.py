@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftcoord.config import Config
+from raftcoord.integrations.sqlalchemy.atomic import Atomic
 from tests.databases.banks import Bank, SqliteBank
 from tests.databases.conftest import bank, config, driver, my, other, pg, pytest_pyfunc_call
 from tests.databases.connections import Made
@@ -14,6 +15,12 @@ from tests.steps import provider as providers
 from tests.steps.shop import Shop
 
 __all__ = ["bank", "config", "driver", "my", "other", "pg", "pytest_pyfunc_call"]
+
+
+@pytest.fixture(autouse=True)
+def _forget_endpoints() -> Iterator[None]:
+    yield
+    Atomic.expects_keys = False
 
 
 @pytest.fixture

@@ -9,16 +9,19 @@ from typing import Any
 
 import httpx
 import pytest
-from fastapi import APIRouter, BackgroundTasks, FastAPI, Header, HTTPException, Response, UploadFile
+from fastapi import APIRouter, BackgroundTasks, Depends, FastAPI, Header, HTTPException, Request, Response, UploadFile
 from fastapi.responses import PlainTextResponse
+from fastapi.security import APIKeyHeader
 from pydantic import BaseModel
 
-from raftcoord import Config, LocalProtocolError, Unavailable
+from raftcoord import Config, KeyReused, LocalProtocolError, Unavailable
 from raftcoord.fastapi import AsyncSession, Session, atomic
+from raftcoord.integrations.idempotency import Caller, key_options
 from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord.steps import values
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.connections import nightly
-from tests.steps.engines import Account, async_sessions_of, sessions_of
+from tests.steps.engines import Account, async_sessions_of, sessions_of, web_client
 from tests.steps.provider import Provider, charge
 from tests.steps.shop import Shop
 from tests.support.pages import block
@@ -27,7 +30,8 @@ from tests.support.until import async_until
 KEY = "Idempotency-Key"
 EXAMPLE_HEAD = """
 from contextlib import asynccontextmanager
-from fastapi import FastAPI
+from typing import Annotated
+from fastapi import Depends, FastAPI
 from pydantic import create_model
 from sqlalchemy import Column, Integer, Text, create_engine
 from sqlalchemy.orm import declarative_base, sessionmaker
@@ -93,10 +97,6 @@ def application(sessions: Any, async_sessions: Any, background: list[str]) -> Fa
     return app
 
 
-def web_client(app: FastAPI) -> httpx.AsyncClient:
-    return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop")
-
-
 @pytest.mark.parametrize("driver", ["asyncpg", "aiomysql", "aiomysql-on-mysql", *nightly("aiosqlite")], indirect=True)
 @pytest.mark.parametrize("path", ["/plain", "/async"])
 async def test_endpoint_follows_the_draft(
@@ -135,7 +135,7 @@ async def test_endpoint_follows_the_draft(
 
 @pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
 async def test_upload_is_compared_by_content_and_anonymous_callers_by_credentials(shop: Shop) -> None:
-    app = application(sessions_of(shop), None, [])
+    app = application(sessions_of(shop), AsyncSession, [])
     async with web_client(app) as web:
         responses = [
             await web.post("/upload", files={"file": content}, headers={KEY: "k", "Authorization": token})
@@ -166,6 +166,79 @@ async def test_key_is_refused_if_any_part_of_the_request_differs(shop: Shop) -> 
         assert await send(token="bob") == 422
         assert await send() == 200
     assert calls == [1]
+
+
+@pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
+async def test_replay_reaches_only_its_caller_and_has_the_current_cookie(shop: Shop) -> None:
+    app, tokens = FastAPI(), iter(range(9))
+
+    def rotate(response: Response, token: str = Depends(APIKeyHeader(name="Partner"))) -> None:
+        response.set_cookie("session", str(next(tokens)))
+
+    @app.post("/", dependencies=[Depends(rotate)])
+    @atomic(sessions_of(shop), key=KEY, scope=user_id)
+    def pay(session: Session) -> None: ...
+
+    async def send(url: str = "/?a=1&b=2", price: str = "9.50", **headers: str) -> httpx.Response:
+        return await web.post(url, content=price, headers={KEY: "k", "partner": "a", **headers})
+
+    async with web_client(app) as web:
+        await send(user="1")
+        again = await send("/?b=2&a=1", "9.5", user="1")
+        assert (again.headers["Idempotent-Replayed"], again.cookies["session"]) == ("true", "1")
+        assert (await send(user="1", host="other")).status_code == 422
+        assert (await send(user="1", partner="")).status_code in (401, 403)
+        assert [(await send(partner=each)).status_code for each in "aba"] == [200, 422, 200]
+
+
+@pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
+async def test_keys_are_shared_with_release_0_3(shop: Shop) -> None:
+    app, released = FastAPI(), ("POST", "/", "b=2&a=1", '{"price": {"": "9.50"}}', None)
+    app.post("/")(atomic(sessions_of(shop), key=KEY, scope=lambda: 1)(lambda session: "new"))
+    for scope in ("1", ""):
+        shop.client.run(lambda tx: (200, [], b'"old"'), key="old", scope=scope, fingerprint=released)
+    shop.orders.sql(f"UPDATE {shop.store.prefix}rc_keys SET operation = NULL")
+    async with web_client(app) as web:
+        for key in ("old", "new"):
+            assert (await web.post("/?b=2&a=1", content='{"price": 9.50}', headers={KEY: key})).json() == key
+            assert (await web.post("/?b=2&a=1", content='{"price": 9.51}', headers={KEY: key})).status_code == 422
+    stored = shop.orders.sql(f"SELECT DISTINCT fingerprint FROM {shop.store.prefix}rc_keys")
+    assert stored == [values.fingerprints(released)]
+    options = key_options("old", Caller("", scope="partner", user_class="Partner"), "POST", "/", None, released)
+    with pytest.raises(KeyReused):  # that release stored this caller's keys without a scope
+        shop.client.run(lambda tx: None, **options._asdict())
+
+
+@pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
+async def test_options_choose_statuses_error_pages_and_the_fingerprint(
+    shop: Shop, provider: Provider, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = FastAPI()
+
+    def page(request: Request, failure: Any) -> Response | None:
+        return PlainTextResponse(failure.body["code"], failure.status) if failure.status == 422 else None
+
+    @app.post("/")
+    @atomic(
+        sessions_of(shop),
+        key=KEY,
+        scope=None,
+        fingerprint=user_id,
+        check_host=False,
+        rollback_statuses={302},
+        render_error=page,
+    )
+    def pay(session: Session, status: int) -> Response:
+        return Response(session.step(charge, "visa", status), status)
+
+    async def send(status: int, **headers: str) -> httpx.Response:
+        return await web.post(f"/?status={status}", headers={KEY: "k", **headers})
+
+    async with web_client(app) as web:
+        assert [(await send(each, host=f"h{each}")).status_code for each in (302, 500, 200)] == [302, 500, 500]
+        assert (await send(500, user="2")).text == "KeyReused"
+        assert (await web.post("/?status=200")).json()["code"] == "InvalidKey"
+    assert (provider.paid, caplog.text.count("committed its steps although")) == ([500], 1)
 
 
 def test_endpoint_without_a_session_or_scope_is_refused() -> None:

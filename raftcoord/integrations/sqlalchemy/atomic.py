@@ -28,6 +28,7 @@ from sqlalchemy.util import await_only
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.cluster_requests import ClusterRequests, Request
+from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn import request as txn_request
 from raftcoord.client.txn.operations import ENDED, Operations, Scope, Turn, current_task
 from raftcoord.client.txn.services import BlockClient, ClientServices
@@ -149,6 +150,12 @@ class Atomic:
     second is used.
     """
 
+    expects_keys = False
+    """The program has endpoints with keys, whose tables must exist before a dependency begins the transaction.
+
+    After that, SQLite cannot create them, and MariaDB cannot use them.
+    """
+
     def __init__(self, client: Client | AsyncClient, timeout: float, wait: str, has_several: bool) -> None:
         self.client = client
         self._failure: BaseException | None = None
@@ -165,7 +172,7 @@ class Atomic:
         self._transaction: Transaction | None = None
         self._last: Transaction | None = None
         self._xids: list[_Xid] = []
-        self._uses_home = False
+        self.uses_home = False
         self.operations = Operations(Turn(isinstance(client, AsyncClient), await_only))
         """Those of the present transaction, or of the next one."""
         self._scopes: dict[SessionTransaction, tuple[Scope, object]] = {}
@@ -174,6 +181,33 @@ class Atomic:
         """A transaction whose steps are undone when the session has left it."""
         self.request: txn_request.Request | None = None
         """Set while the function of ``Session.run`` runs."""
+        self.instead_of_commit: Callable[[], None] | None = None
+        """Replaces a commit inside that function, which is otherwise refused."""
+        self.reloads_locked_rows = False
+        """Dependencies have loaded objects. SQLAlchemy would keep their old values after SELECT ... FOR UPDATE."""
+        self.has_only_loaded = True
+        """The transaction has only loaded ORM objects, without locks."""
+
+    def take_settings(self, other: Atomic) -> bool:
+        """Use the timeout and ``wait`` of ``other``. False: it has another client, or it is too late to change them."""
+        if self.client is other.client and self._transaction is None:
+            self._timeout, self._wait = other._timeout, other._wait
+        return (self.client, self._timeout, self._wait) == (other.client, other._timeout, other._wait)
+
+    def begin_attempt(self, transaction: SessionTransaction, request: txn_request.Request) -> Transaction:
+        """Make ``transaction`` an attempt of ``request``. It may have run statements, but has not used the home."""
+        self.request, begun = request, self._transaction
+        if transaction not in self._scopes:
+            self.block_entered(transaction)
+        if begun is not None:
+            begun._request = request
+            begun._home = begun._coordinator.home = None  # an empty one would belong to a request without the key
+        joint = self.for_home(transaction, "run")
+        if begun is not None and request.has_key:
+            home = begun._home_branch()
+            if (store := request.home.opened) and begun._coordinator.branch_named(store.resource.name):
+                run_now(home.join())
+        return joint
 
     @property
     def txid(self) -> TxId | None:
@@ -201,7 +235,7 @@ class Atomic:
         if self._has_several and taken.is_own and taken.is_fresh:
             branches.session(connection, self._checked(taken)).check_fit()
         are_several = len(self._taken) > 1 and any(each.is_own for each in self._taken)
-        if taken.is_branch_at_once or are_several or self._uses_home:
+        if taken.is_branch_at_once or are_several or self.uses_home:
             self._enlist(transaction)
         self._must_end = False
 
@@ -233,7 +267,7 @@ class Atomic:
         otherwise remove rows of the home that are older than the savepoint.
         """
         joint = self._joint(method, "use keys, steps, tasks or messages")
-        self._uses_home = self._must_end = True  # the second: if anything fails here
+        self.uses_home = self._must_end = True  # the second: if anything fails here
         self._enlist(transaction)
         self._must_end = False
         self._calls.before_call(joint)
@@ -241,6 +275,7 @@ class Atomic:
 
     def _joint(self, method: str, action: str) -> Transaction:
         self._check_whole()
+        self.has_only_loaded = False
         if any(not taken.is_own for taken in self._taken):
             raise LocalProtocolError(
                 f"the session has joined a transaction that is committed elsewhere, so it cannot {action}; do that "
@@ -358,6 +393,7 @@ class Atomic:
 
         Without a connection, nothing has rolled back the calls of participants yet.
         """
+        self.has_only_loaded = True
         self.operations.close()
         self.operations = Operations(self.operations.turn, self.operations.owner)
         if self._transaction is None:
@@ -377,7 +413,7 @@ class Atomic:
         for taken in self._taken:
             taken.users.discard(self)
         self._transaction, self._xids, self._taken, self._must_end = None, [], [], False
-        self._calls, self._savepoints, self._handled, self._uses_home = CallLog(), {}, None, False
+        self._calls, self._savepoints, self._handled, self.uses_home = CallLog(), {}, None, False
 
     def _check_whole(self) -> None:
         if self._must_end:
@@ -422,6 +458,10 @@ class Atomic:
         self._xids.append(xid)
 
     def _begin(self) -> Transaction:
+        if self.expects_keys and (home := self.client._services().settings.home) is not None:
+            home.is_eager = True
+            if home.wants_tables:
+                run_now(txn_request.Request(self.blocking_client._services()).call(home.try_open))
         # Not client.transaction(), which warns inside another block: a program may use several sessions at a time.
         transaction = Transaction(
             self.blocking_client, self._timeout, wait=self._wait, request=self.request, _operations=self.operations

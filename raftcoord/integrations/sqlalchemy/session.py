@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Final, NoReturn, ParamSpec, Self, TypeVar
 
-from sqlalchemy import event, orm
+from sqlalchemy import Select, event, orm
 from sqlalchemy.engine import Connection, Engine, ExceptionContext, RootTransaction
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm.session import SessionTransaction, SessionTransactionOrigin, SessionTransactionState
@@ -101,6 +101,7 @@ class Session(orm.Session):
         **options: Any,
     ) -> None:
         binds = [*args[:1], options.get("bind"), *(options.get("binds") or {}).values()]
+        binds += getattr(options.get("db"), "engines", {}).values()  # in a subclass for Flask-SQLAlchemy
         if any(hasattr(bind, "sync_engine") for bind in binds):
             raise LocalProtocolError(
                 "Session cannot use an asynchronous engine or connection; use "
@@ -198,18 +199,33 @@ class Session(orm.Session):
         """``function``: the application's, which ``work`` calls; None for an HTTP request."""
         if self.in_transaction():
             raise LocalProtocolError("run() begins its own transaction; use a new session. Nothing was done")
+        request = self._new_request(options, function)
+        return run_in_blocks(request, partial(self._attempt, request), work, attempts, DBAPIError)
+
+    def _new_request(self, options: KeyOptions, function: Callable[..., Any] | None) -> Request:
         self._atomic.check_can_wait("run")
-        services = self._atomic.blocking_client._services()
-        request = Request(services, *options, function=function, is_http=function is None)
-        block = partial(self._attempt, request)
-        return run_in_blocks(request, block, work, attempts, DBAPIError)
+        return Request(self._atomic.blocking_client._services(), *options, function=function, is_http=function is None)
+
+    def _execute_internal(self, statement: Any, *args: Any, **options: Any) -> Any:
+        is_unlocked = isinstance(statement, Select) and statement._for_update_arg is None
+        if not (is_unlocked and statement._propagate_attrs.get("plugin_subject") and not statement._independent_ctes):
+            self._atomic.has_only_loaded = False
+        if (
+            self._atomic.reloads_locked_rows
+            and isinstance(statement, Select)
+            and not is_unlocked
+            and not self._flushing
+        ):
+            self.flush()
+            statement = statement.execution_options(populate_existing=True)
+        return super()._execute_internal(statement, *args, **options)
 
     @contextmanager
     def _attempt(self, request: Request) -> Iterator[Transaction]:
-        with self.begin():
-            self._atomic.request = request
+        with self.get_transaction() or self.begin() as transaction:
             try:
-                tx = self._for_home("run")
+                with self._atomic.in_turn():
+                    tx = self._atomic.begin_attempt(transaction, request)
                 if request.has_key and (store := request.home.opened) and store.resource.name in self._attached():
                     # This inserts the key, so that a duplicate waits before it locks rows or calls a step.
                     self.connection(bind_arguments={"bind": self._attached()[store.resource.name]})
@@ -236,6 +252,7 @@ def _in_turn(name: str) -> None:
         if name in _ENDS:
             return _ending(self, inherited, *args, **options)
         with self._atomic.in_turn():
+            self._atomic.has_only_loaded &= name != "connection"
             return inherited(*args, **options)
 
     setattr(Session, name, method)
@@ -329,6 +346,7 @@ def _after_transaction_create(session: Session, transaction: SessionTransaction)
         setattr(transaction, "_connection_for_bind", _connecting(transaction._connection_for_bind))  # noqa: B010
         setattr(transaction, "__exit__", _noting_failure(session, transaction.__exit__))  # noqa: B010
         return
+    session._atomic.has_only_loaded = False  # a flush or a savepoint
     for name in ("commit", "rollback", "close") if transaction.nested else ("commit", "rollback"):
         setattr(transaction, name, _watched(session, transaction, name))
     if (
@@ -367,6 +385,9 @@ def _commit(
 ) -> Callable[..., None]:
     def commit(*args: Any, **options: Any) -> None:
         if session._atomic.request is not None:
+            if session._atomic.instead_of_commit is not None:
+                session._atomic.instead_of_commit()
+                return
             raise LocalProtocolError(
                 "raftcoord commits this session after the function has returned; replace session.commit() with "
                 "session.flush(). Nothing was committed"

@@ -1,0 +1,50 @@
+"""Card payments with Stripe as a step. It works with any framework."""
+
+import stripe
+
+import raftcoord
+
+stripe.max_network_retries = 0  # the request is retried as a whole
+stripe.default_http_client = stripe.RequestsClient(timeout=20)  # less than the transaction's timeout
+
+
+class CardDeclined(raftcoord.Refused):
+    status = 402
+
+
+@raftcoord.step(name="stripe-charge")
+def charge(key, payment_method, cents):
+    try:
+        intent = stripe.PaymentIntent.create(
+            amount=cents,
+            currency="usd",
+            payment_method=payment_method,
+            payment_method_types=["card"],
+            confirm=True,
+            error_on_requires_action=True,
+            metadata={"step": key},
+            idempotency_key=key,
+        )
+    except stripe.CardError as error:
+        raise CardDeclined(error.user_message) from error
+    except (stripe.RateLimitError, stripe.APIConnectionError, stripe.APIError) as error:
+        raise raftcoord.Unavailable(f"Stripe has not confirmed the payment: {error}") from error
+    if intent.status != "succeeded":
+        raise raftcoord.Unavailable(f"the payment {intent.id} has the status {intent.status}")
+    return intent.id
+
+
+@charge.lookup
+def find_charge(key, payment_method, cents):
+    found = stripe.PaymentIntent.search(query=f"metadata['step']:'{key}'")
+    return next((each.id for each in found.data if each.status == "succeeded"), None)
+
+
+@charge.undo
+def refund(key, intent_id):
+    try:
+        # Stripe refunds a payment in full only once. With the key, it would return a stored error to every retry.
+        stripe.Refund.create(payment_intent=intent_id)
+    except stripe.InvalidRequestError as error:
+        if error.code != "charge_already_refunded":
+            raise

@@ -1,0 +1,163 @@
+"""FastAPI with SQLAlchemy: endpoints that run in one transaction, once for each ``Idempotency-Key``.
+
+    @app.post("/orders", status_code=201)
+    @atomic(key="Idempotency-Key", scope=current_user_id)
+    def buy(session: SessionDep, form: OrderForm):
+        session.add(Order(item=form.item, charge=session.step(charge, form.card, 500)))
+
+This module has all the names that such an application needs.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import AsyncIterator, Callable, Collection
+from types import EllipsisType
+from typing import TYPE_CHECKING, Any, Final
+
+import anyio
+from fastapi import BackgroundTasks, Depends, Request, Response
+from sqlalchemy.util import await_only
+
+from raftcoord._internal.user_code import await_result, call_blocking
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.client.synchronous import Client
+from raftcoord.errors import LocalProtocolError, Refused
+from raftcoord.fastapi import keys
+from raftcoord.fastapi.call import Call, Context
+from raftcoord.fastapi.sessions import SessionSource, synchronous
+from raftcoord.integrations import sqlalchemy
+from raftcoord.integrations.exchange import Rules
+from raftcoord.integrations.http import Failure
+from raftcoord.integrations.sqlalchemy import Session, attach
+from raftcoord.integrations.sqlalchemy.atomic import Atomic
+from raftcoord.integrations.sqlalchemy.shared import SharedSession
+from raftcoord.steps.functions import step, task
+
+if TYPE_CHECKING:
+    from raftcoord.integrations.sqlalchemy.asynchronous import AsyncSession
+
+__all__ = ["AsyncClient", "AsyncSession", "Client", "Refused", "Session", "atomic", "attach", "step", "task"]
+
+_PARAMETER: Final = "raftcoord_call"
+
+
+def atomic(
+    sessions: Callable[[], Session | AsyncSession] | None = None,
+    *,
+    key: str | None = None,
+    scope: Callable[..., Any] | EllipsisType | None = ...,
+    attempts: int = 1,
+    fingerprint: Callable[..., Any] | None = None,
+    check_host: bool = True,
+    rollback_statuses: Collection[int] | None = None,
+    render_error: Callable[[Request, Failure], Response | None] | None = None,
+) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Run an endpoint in one transaction, which is committed before the response is sent.
+
+    Put it below the route's decorator. The endpoint shares the session of its dependencies: raftcoord's AsyncSession
+    for ``async def``, and otherwise its Session. Inside the endpoint, ``session.commit()`` only flushes. An exception
+    rolls back. Refused and raftcoord's own errors become JSON responses.
+
+    Args:
+        sessions: Creates the endpoint's session, unless a dependency has one with the same engines and client.
+        key: The header with the idempotency key. A repeat gets the stored response.
+        scope: A dependency that returns the user's id, so that each user has separate keys. None: there are no users.
+        attempts: As in Client.run. There is only one if a dependency has uncommitted writes or locks.
+        fingerprint: A dependency whose result is compared instead of the query and the body.
+        check_host: Whether a key that was used under another host name is refused.
+        rollback_statuses: The statuses of returned responses that roll back. The default is 400 and higher.
+        render_error: Returns the response for one of raftcoord's errors, or None for the default.
+    """
+    rules = Rules(rollback_statuses, render_error)
+    if key is None and (fingerprint is not None or not check_host):
+        raise LocalProtocolError("fingerprint and check_host belong to a key; also pass key=...")
+    if not (fingerprint is None or callable(fingerprint)):
+        raise LocalProtocolError("fingerprint must be a dependency function that returns the value to compare")
+    if key is not None and not isinstance(key, str):
+        raise LocalProtocolError('key must be the name of a header, such as "Idempotency-Key"')
+    if isinstance(scope, EllipsisType):
+        if key is not None:
+            raise LocalProtocolError(
+                "key needs scope=..., or one user could get the stored response of another; pass a dependency that "
+                "returns the user's id, or None if the endpoint has no users"
+            )
+        scope = None
+    if scope is not None and (key is None or not callable(scope)):
+        raise LocalProtocolError("scope needs key=..., and must be a dependency function that returns the user's id")
+
+    Atomic.expects_keys |= key is not None
+    of_context = Depends(_context_dependency(keys.dependency(key, scope, fingerprint, check_host=check_host)))
+
+    def decorate(endpoint: Callable[..., Any]) -> Callable[..., Any]:
+        source = SessionSource(endpoint, sessions, filter(None, (scope, fingerprint)))
+
+        def prepare(arguments: dict[str, Any], invoke: Callable[[Any], Any]) -> tuple[Any, Callable[[], Any]]:
+            context: Context = arguments.pop(_PARAMETER)
+            session, is_new = source.choose(arguments)
+            if is_new:
+                context.to_close.append(session)
+            args, named = source.bind(session, arguments)
+
+            def work() -> Any:
+                result = invoke(functools.partial(endpoint, *args, **named))
+                source.warn_of_others(session, arguments)
+                return result
+
+            def respond() -> Any:
+                with SharedSession(synchronous(session), source.name) as shared:
+                    if sessions is not None and isinstance(session, Session):
+                        shared.expire_loaded()
+                    return Call(context, rules, shared, work, attempts).respond()
+
+            return session, respond
+
+        def plain(**arguments: Any) -> Any:
+            _, respond = prepare(arguments, lambda work: call_blocking(work, advice="define it with `async def`"))
+            return respond()
+
+        async def asynchronous(**arguments: Any) -> Any:
+            session, respond = prepare(arguments, lambda work: await_only(await_result(work)))
+            return await session._in_greenlet(respond)
+
+        wrapper: Any = asynchronous if inspect.iscoroutinefunction(endpoint) else plain
+        functools.update_wrapper(wrapper, endpoint)
+        last = inspect.Parameter(_PARAMETER, inspect.Parameter.KEYWORD_ONLY, default=of_context)
+        signature = inspect.signature(endpoint, eval_str=True)
+        wrapper.__signature__ = signature.replace(parameters=[*source.parameters(), last])
+        decorated: Callable[..., Any] = wrapper
+        return decorated
+
+    return decorate
+
+
+def _context_dependency(identify: Callable[..., Any]) -> Callable[..., Any]:
+    of_key, of_sessions = Depends(identify), Depends(_closing)
+
+    async def context(
+        request: Request, response: Response, tasks: BackgroundTasks, key: Any = of_key, to_close: Any = of_sessions
+    ) -> Context:
+        return Context(request, response, tasks, key, to_close)
+
+    return context
+
+
+async def _closing() -> AsyncIterator[list[Any]]:
+    sessions: list[Any] = []
+    try:
+        yield sessions
+    finally:
+        for session in sessions:
+            with anyio.CancelScope(shield=True):
+                if isinstance(session, Session):  # FastAPI's threads may all be waiting for its connection
+                    await anyio.to_thread.run_sync(session.close, limiter=anyio.CapacityLimiter(1))
+                else:
+                    await session.close()
+
+
+def __getattr__(name: str) -> Any:
+    """AsyncSession needs greenlet, so it is imported at its first use."""
+    if name != "AsyncSession":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return sqlalchemy.AsyncSession

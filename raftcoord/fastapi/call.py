@@ -1,0 +1,118 @@
+"""One request to a decorated endpoint: its attempts, and its response."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable
+from typing import Any, Final, NamedTuple
+
+from fastapi import BackgroundTasks, Request, Response
+from fastapi.encoders import jsonable_encoder
+from fastapi.responses import JSONResponse
+from pydantic import TypeAdapter
+
+from raftcoord.client.txn.request import KeyOptions
+from raftcoord.fastapi.keys import route_of
+from raftcoord.integrations.exchange import Exchange, Rules
+from raftcoord.integrations.http import Failure
+from raftcoord.integrations.sqlalchemy.shared import SharedSession
+
+_WITHOUT_BODY: Final = (204, 205, 304)
+_DUMP_OPTIONS: Final = ("include", "exclude", "by_alias", "exclude_unset", "exclude_defaults", "exclude_none")
+
+
+class Context(NamedTuple):
+    """FastAPI's objects for one request."""
+
+    request: Request
+    settings: Response
+    """The endpoint and its dependencies set headers and a status on it."""
+    background: BackgroundTasks
+    key_options: Callable[[], KeyOptions]
+    to_close: list[Any]
+    """Sessions to close after the background tasks."""
+
+
+class Call(Exchange):
+    """Its methods block. For an asynchronous endpoint they run in SQLAlchemy's greenlet."""
+
+    def __init__(
+        self, context: Context, rules: Rules, shared: SharedSession, endpoint: Callable[[], Any], attempts: int
+    ) -> None:
+        super().__init__(context.request, rules)
+        self._route = route_of(context.request)
+        self._settings = context.settings
+        self._background = context.background
+        self._key_options = context.key_options
+        self._shared = shared
+        self._endpoint = endpoint
+        self._attempts = attempts
+        self._earlier_status = self._settings.status_code
+        self._earlier_tasks = len(self._background.tasks)
+        self._earlier_headers = list(self._settings.raw_headers)
+
+    def key_options(self) -> KeyOptions:
+        return self._key_options()
+
+    def run(self, work: Callable[[], Any], options: KeyOptions) -> Any:
+        self.running = self._shared.session._new_request(options, None)
+        try:
+            return self._shared.run(self.running, work, self._attempts)
+        except Exception:
+            self._forget_attempt()
+            raise
+
+    def call_view(self) -> Response:
+        self._forget_attempt()
+        result = self._endpoint()
+        status = result.status_code if isinstance(result, Response) else self._settings.status_code
+        status = status or self._route.status_code
+        if not self.rolls_back(status or 200):
+            self._shared.session.flush()  # new objects in the result get their ids
+        return result if isinstance(result, Response) else self._rendered(result, status)
+
+    def parts(self, response: Response) -> tuple[int, Iterable[tuple[str, str]], bytes | None]:
+        """Dependencies run again for a replay, so their headers are not stored."""
+        own = [each for each in response.raw_headers if not any(each is other for other in self._earlier_headers)]
+        headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in own]
+        return response.status_code, headers, getattr(response, "body", None)
+
+    def replayed(self, status: int, headers: list[tuple[str, str]], body: bytes) -> Response:
+        self._forget_attempt()
+        stored = [(name.lower().encode("latin-1"), value.encode("latin-1")) for name, value in headers]
+        replaced = {name for name, _ in stored} - {b"set-cookie"}
+        response = Response(body, status)
+        response.raw_headers = [each for each in self._earlier_headers if each[0] not in replaced] + stored
+        return response
+
+    def json_response(self, failure: Failure) -> Response:
+        return JSONResponse(failure.body, failure.status, failure.headers)
+
+    def _forget_attempt(self) -> None:
+        """Drop the background tasks, headers and status of an attempt that was rolled back, and rewind uploads."""
+        del self._background.tasks[self._earlier_tasks :]
+        self._settings.raw_headers[:] = self._earlier_headers
+        self._settings.status_code = self._earlier_status
+        for _, field in self.request._form.multi_items() if self.request._form else ():
+            if not isinstance(field, str) and not field.file.closed:
+                field.file.seek(0)
+
+    def _rendered(self, result: Any, status: int | None) -> Response:
+        route = self._route
+        if route.response_model is None:
+            content = jsonable_encoder(result)
+        else:
+            model = _adapter(route.response_model)
+            options = {name: getattr(route, f"response_model_{name}") for name in _DUMP_OPTIONS}
+            content = model.dump_python(model.validate_python(result, from_attributes=True), mode="json", **options)
+        kind = getattr(route.response_class, "value", route.response_class)  # the default is in a placeholder
+        response: Response = kind(content, status_code=status) if status else kind(content)
+        if response.status_code in _WITHOUT_BODY:
+            response = Response(status_code=response.status_code)
+        response.raw_headers.extend(self._settings.raw_headers)
+        return response
+
+
+@functools.cache
+def _adapter(model: Any) -> TypeAdapter[Any]:
+    return TypeAdapter(model)

@@ -1,0 +1,91 @@
+"""The dependency that reads a request's idempotency key, caller and fingerprint."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from fastapi import Depends, Header, Request
+from fastapi.security import APIKeyCookie, APIKeyHeader, APIKeyQuery
+
+from raftcoord.client.txn.request import KeyOptions
+from raftcoord.errors import LocalProtocolError
+from raftcoord.integrations import fingerprints, idempotency
+
+_DESCRIPTION: Final = "Required. A new random value for each request, and the same value for its retries."
+
+
+async def _nothing() -> None:
+    return None
+
+
+def dependency(
+    header: str | None, scope: Callable[..., Any] | None, fingerprint: Callable[..., Any] | None, *, check_host: bool
+) -> Callable[..., Any]:
+    """The dependency's result is a function that returns the KeyOptions, or raises InvalidKey."""
+    of_user, of_content = Depends(scope or _nothing), Depends(fingerprint or _nothing)
+    in_schema = Header(None, alias=header, description=_DESCRIPTION) if header else Depends(_nothing)
+
+    async def identify(
+        request: Request, user: Any = of_user, content: Any = of_content, key: str | None = in_schema
+    ) -> Callable[[], KeyOptions]:
+        if header is None or request.method in idempotency.SAFE_METHODS:
+            return KeyOptions
+        body = await _body(request)
+        if fingerprint is None:
+            content = [fingerprints.of_query(request.scope["query_string"]), _body_hash(request, body)]
+        released = await _released_fingerprint(request, body, is_anonymous=user is None)
+        credentials = [*idempotency.credentials(request.headers), *_api_keys(request, route_of(request).dependant)]
+        host = request.headers.get("host", "") if check_host else ""
+        caller = idempotency.Caller(host, user, credentials=credentials)
+        return lambda: idempotency.key_options(
+            idempotency.header_key(header, key), caller, request.method, request.scope["path"], content, released
+        )
+
+    return identify
+
+
+def route_of(request: Request) -> Any:
+    """In newer releases of FastAPI, the route itself does not have the defaults from include_router."""
+    return request.scope.get("fastapi", {}).get("effective_route_context") or request.scope["route"]
+
+
+def _api_keys(request: Request, dependant: Any) -> Iterator[str | None]:
+    places = (APIKeyHeader, request.headers), (APIKeyCookie, request.cookies), (APIKeyQuery, request.query_params)
+    for each in dependant.dependencies:
+        yield from (sent.get(each.call.model.name) for kind, sent in places if issubclass(type(each.call), kind))
+        yield from _api_keys(request, each)
+
+
+async def _body(request: Request) -> bytes | None:
+    """None if the stream was consumed, as it is for a form."""
+    try:
+        return await request.body()
+    except RuntimeError:
+        return None
+
+
+def _body_hash(request: Request, body: bytes | None) -> str:
+    if body is not None:
+        return fingerprints.of_body(request.headers, body)
+    if request._form is None:
+        raise LocalProtocolError(
+            "a dependency has consumed the request's stream, so a retry cannot be compared with it; read it with "
+            "request.body(), or pass fingerprint=... The endpoint did not run"
+        )
+    return fingerprints.of_form(
+        (name, each if isinstance(each, str) else fingerprints.Upload(each.filename or "", each.file))
+        for name, each in request._form.multi_items()
+    )
+
+
+async def _released_fingerprint(request: Request, body: bytes | None, *, is_anonymous: bool) -> object:
+    """The fingerprint of release 0.3.0."""
+    if body is None:
+        content = fingerprints.released_form(request._form.multi_items() if request._form else ())
+    elif request.headers.get("content-type", "").lower().startswith(fingerprints.MULTIPART):
+        content = fingerprints.released_form((await request.form()).multi_items())
+    else:
+        content = fingerprints.released_body(body)
+    credentials = request.headers.get("authorization") if is_anonymous else None
+    return request.method, request.url.path, request.url.query, content, credentials

@@ -1,0 +1,146 @@
+"""Finds the session that an endpoint shares with its dependencies."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final
+
+import sqlalchemy
+from fastapi import params
+from sqlalchemy import orm
+
+from raftcoord._internal.user_code import name_of
+from raftcoord.errors import LocalProtocolError
+from raftcoord.integrations import sqlalchemy as integration
+from raftcoord.integrations.exchange import warn_once
+
+_USUAL_NAMES: Final = ("session", "db")
+
+
+class SessionSource:
+    """The sessions of one endpoint. ``factory``: the decorator's argument. ``others``: the decorator's dependencies."""
+
+    def __init__(
+        self, endpoint: Callable[..., Any], factory: Callable[[], Any] | None, others: Iterable[Callable[..., Any]]
+    ) -> None:
+        self.name = name_of(endpoint)
+        self._factory = factory
+        self._kind: type = integration.AsyncSession if inspect.iscoroutinefunction(endpoint) else integration.Session
+        self._parameters = list(inspect.signature(endpoint, eval_str=True).parameters.values())
+        untyped = [each for each in self._parameters[:1] if factory is not None and _is_bare(each)]
+        self._parameter = next(iter(untyped or filter(_is_session, self._parameters)), None)
+        self._is_declared = self._parameter is not None and _dependency(self._parameter) is not None
+        found = {each.dependency: each for function in (endpoint, *others) for each in _session_dependencies(function)}
+        self._hidden = {f"raftcoord_session_{number}": each for number, each in enumerate(found.values())}
+        if not (found or self._is_declared) and (factory is None or self._parameter is None):
+            raise LocalProtocolError(
+                f"{self.name} has no session; add your session dependency as a parameter, or pass a session factory "
+                "to atomic and write `session: Session` as the first parameter"
+            )
+
+    def parameters(self) -> list[inspect.Parameter]:
+        """The parameters that FastAPI fills. It caches dependencies, so the added ones create no further sessions."""
+        kind = inspect.Parameter.KEYWORD_ONLY
+        own = [each.replace(kind=kind) for each in self._parameters if self._is_declared or each is not self._parameter]
+        return own + [inspect.Parameter(name, kind, default=each) for name, each in self._hidden.items()]
+
+    def choose(self, arguments: dict[str, Any]) -> tuple[Any, bool]:
+        """The request's session, and whether it is new. Raises LocalProtocolError."""
+        usable = [each for each in self._among(arguments) if isinstance(each, self._kind) and _can_continue(each)]
+        declared = arguments[self._parameter.name] if self._parameter and self._is_declared else None
+        if self._factory is None and declared in usable:
+            return declared, False
+        if self._factory is None and declared is None and len(usable) == 1:
+            return usable[0], False
+        new = None if self._factory is None else self._factory()
+        if isinstance(new, self._kind):
+            for each in [declared] if declared in usable else [each for each in usable if type(each) is type(new)]:
+                found, wanted = synchronous(each), synchronous(new)
+                if found._engines == wanted._engines and found._atomic.take_settings(wanted._atomic):
+                    return each, False
+            return new, True
+        if any(isinstance(each, self._kind) and not _can_continue(each) for each in self._among(arguments)):
+            raise LocalProtocolError(
+                f"a dependency of {self.name} has left a step, task, message or savepoint in the session; move it into "
+                "the endpoint. The endpoint did not run"
+            )
+        raise LocalProtocolError(
+            f"{self.name} needs one session, from a factory with class_=raftcoord.fastapi.{self._kind.__name__} or a "
+            "subclass: an `async def` endpoint takes an AsyncSession, and a plain one a Session"
+        )
+
+    def bind(self, session: Any, arguments: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+        """The endpoint's arguments."""
+        named = {name: each for name, each in arguments.items() if name not in self._hidden}
+        if (parameter := self._parameter) is None:
+            return [], named
+        named[parameter.name] = session
+        is_positional = parameter is self._parameters[0] and parameter.kind is not parameter.KEYWORD_ONLY
+        return [named.pop(parameter.name)] if is_positional and self._factory else [], named
+
+    def warn_of_others(self, session: Any, arguments: dict[str, Any]) -> None:
+        """Warn if another session has uncommitted changes. Its dependency may still commit them."""
+        for other in [synchronous(each) for each in self._among(arguments) if each is not session]:
+            begun = other.get_transaction()
+            if other.new or other.dirty or other.deleted or (begun and (begun._new or begun._dirty or begun._deleted)):
+                warn_once(
+                    f"{self.name} has changed objects of a second session. These changes are not part of its "
+                    "transaction, and are lost unless you commit that session. Give the endpoint and its dependencies "
+                    f"the same session dependency, with class_=raftcoord.fastapi.{self._kind.__name__}, and pass no "
+                    "session factory to atomic"
+                )
+
+    def _among(self, arguments: dict[str, Any]) -> list[Any]:
+        """The sessions among the arguments, and those of ORM objects."""
+        found = []
+        for value in arguments.values():
+            state = sqlalchemy.inspect(value, raiseerr=False)
+            if isinstance(state, orm.InstanceState):
+                found.append(state.session and (state.async_session or state.session))
+            elif isinstance(value, orm.Session) or hasattr(type(value), "sync_session_class"):
+                found.append(value)
+        return [each for each in dict.fromkeys(found) if each is not None]
+
+
+def synchronous(session: Any) -> Any:
+    """The Session, or the one inside an AsyncSession."""
+    return getattr(session, "sync_session", session)
+
+
+def _can_continue(session: Any) -> bool:
+    return not (synchronous(session)._atomic.uses_home or session.in_nested_transaction())
+
+
+def _annotation(parameter: inspect.Parameter) -> Any:
+    return getattr(parameter.annotation, "__value__", parameter.annotation)  # an alias from a `type` statement
+
+
+def _dependency(parameter: inspect.Parameter) -> params.Depends | None:
+    marks = (parameter.default, *reversed(getattr(_annotation(parameter), "__metadata__", ())))
+    return next((each for each in marks if isinstance(each, params.Depends)), None)
+
+
+def _is_bare(parameter: inspect.Parameter) -> bool:
+    return parameter.annotation in (parameter.empty, Any) and parameter.default is parameter.empty
+
+
+def _is_session(parameter: inspect.Parameter) -> bool:
+    if parameter.annotation in (parameter.empty, Any):
+        return parameter.name in _USUAL_NAMES and _dependency(parameter) is not None
+    return hasattr(_annotation(parameter), "expunge")
+
+
+def _session_dependencies(function: Callable[..., Any]) -> Iterator[params.Depends]:
+    try:
+        parameters = inspect.signature(function, eval_str=True).parameters.values()
+    except (NameError, TypeError, ValueError):  # FastAPI accepts annotations that cannot be evaluated
+        return
+    for parameter in parameters:
+        if (found := _dependency(parameter)) is None:
+            continue
+        if not _is_session(parameter):
+            annotation = _annotation(parameter)
+            yield from _session_dependencies(found.dependency or getattr(annotation, "__origin__", annotation))
+        elif found.use_cache and found.dependency is not None:
+            yield found

@@ -1,0 +1,118 @@
+"""Runs an endpoint in a session that the request's dependencies have already used.
+
+The first attempt continues their transaction, so their locks hold, and their writes commit with the endpoint's. They do
+not run again. A second attempt is therefore only possible if they have done nothing but load objects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Self, TypeVar
+
+from sqlalchemy import inspect
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import SessionTransaction
+
+from raftcoord.client.txn.request import Request
+from raftcoord.client.txn.transaction import Transaction
+from raftcoord.integrations.common import run_in_blocks
+from raftcoord.integrations.exchange import warn_once
+from raftcoord.integrations.sqlalchemy.session import Session
+
+_T = TypeVar("_T")
+
+
+class SharedSession:
+    """A context manager around one request's endpoint. ``name``: the endpoint, for warnings."""
+
+    def __init__(self, session: Session, name: str) -> None:
+        self.session = session
+        self._name = name
+        self._earlier = session.get_transaction()
+        self._block = session._trans_context_manager
+        self._expires = session.expire_on_commit
+        self._has_work = not session._atomic.has_only_loaded or bool(session.new or session.dirty or session.deleted)
+        self._is_committed = False
+        self._has_deferred_commit = False
+
+    def __enter__(self) -> Self:
+        self.session._trans_context_manager = None
+        self.session._atomic.instead_of_commit = self._defer_commit
+        self.session._atomic.reloads_locked_rows = bool(self.session.identity_map)
+        self.session.expire_on_commit = False  # background tasks read the objects, perhaps after the session's end
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        session = self.session
+        try:
+            if self._earlier is not None and session.get_transaction() is self._earlier:  # the endpoint has not run
+                self._end_unused()
+        finally:
+            session.expire_on_commit, session._atomic.instead_of_commit = self._expires, None
+            session._atomic.reloads_locked_rows = False
+            if isinstance(self._block, SessionTransaction):
+                # A dependency's `with sessions.begin()` must still commit the writes that follow the endpoint.
+                vars(self._block).update(
+                    _transaction_is_active=session.in_transaction, commit=session.commit, rollback=session.rollback
+                )
+        if self._has_deferred_commit and not self._is_committed:
+            warn_once(
+                f"{self._name} called session.commit() and then failed, so those changes were rolled back too. Use a "
+                "separate session for a change that must outlast a failure"
+            )
+        if self._has_work and not self._is_committed:
+            warn_once(
+                f"a request to {self._name} failed or got a stored response, so the uncommitted work of its "
+                "dependencies was rolled back. If a dependency must write on every request, let it commit"
+            )
+
+    def expire_loaded(self) -> None:
+        """Let the endpoint read current rows, as it would in a new session."""
+        for each in list(self.session.identity_map.all_states()):
+            if not each.modified and (instance := each.obj()) is not None:
+                self.session.expire(instance, each.mapper.column_attrs.keys())
+
+    def _end_unused(self) -> None:
+        loaded = [] if self._has_work else list(self.session)
+        if loaded:
+            self.session.expunge_all()  # the rollback would expire them
+        self.session.rollback()
+        self.session.add_all(loaded)
+
+    def _defer_commit(self) -> None:
+        self.session.flush()
+        self._has_deferred_commit = True
+        if self._expires:
+            self.session.expire_all()
+
+    def run(self, request: Request, work: Callable[[], _T], attempts: int) -> _T:
+        """Like ``Session.run``."""
+        session, last = self.session, None
+        if self._has_work and attempts > 1:
+            attempts = 1
+            warn_once(
+                f"{self._name} gets only one attempt, because a second one would lose the writes, locks or settings of "
+                "its dependencies. Move those statements into the endpoint, or commit them in the dependency"
+            )
+        loaded = [(each, _loaded_attributes(each)) for each in session] if attempts > 1 else []
+
+        @contextmanager
+        def attempt() -> Iterator[Transaction]:
+            nonlocal last
+            is_repeat = last is not None or session.get_transaction() is not self._earlier
+            with session._attempt(request) as last:
+                for each, names in loaded if is_repeat else ():
+                    if names and each in session:  # asynchronous code cannot load expired attributes
+                        session.refresh(each, names)
+                yield last
+
+        try:
+            return run_in_blocks(request, attempt, work, attempts, DBAPIError)
+        finally:
+            self._is_committed = last is not None and last._coordinator.has_committed
+
+
+def _loaded_attributes(instance: Any) -> list[str]:
+    state = inspect(instance)
+    return [each.key for each in (*state.mapper.column_attrs, *state.mapper.relationships) if each.key in state.dict]

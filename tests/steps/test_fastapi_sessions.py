@@ -1,0 +1,289 @@
+"""An endpoint shares one session with its dependencies. Annotations are evaluated at once, for the local aliases."""
+
+import asyncio
+import importlib
+import logging
+from collections.abc import AsyncIterator, Iterator
+from typing import Annotated, Any
+
+import pytest
+from fastapi import BackgroundTasks, Depends, FastAPI, Header, HTTPException
+from sqlalchemy import create_engine, orm, select, text, update
+
+from raftcoord import LocalProtocolError, Unavailable
+from raftcoord.fastapi import AsyncSession, Session, atomic, attach
+from raftcoord.integrations.exchange import warn_once
+from tests.steps.engines import Account, async_sessions_of, engine_of, sessions_of, web_client
+from tests.steps.provider import Provider, charge, confirm
+from tests.steps.shop import Shop
+from tests.support.pages import program
+
+KEY = "Idempotency-Key"
+on_postgresql = pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
+on_all = pytest.mark.parametrize("driver", ["asyncpg", "aiomysql", "aiosqlite"], indirect=True)
+
+
+class Site:
+    """An application with the usual dependencies. Its user has the amount 0."""
+
+    def __init__(self, shop: Shop) -> None:
+        self.app, self.shop, self.sessions = FastAPI(), shop, sessions_of(shop)
+        shop.orders.sql("INSERT INTO accounts (name, amount) VALUES ('me', 0)")
+        self.open = self.sessions
+
+        def get_session() -> Iterator[Session]:
+            with self.open() as session:
+                yield session
+
+        self.session: Any = Depends(get_session)
+
+        def get_user(session: Session = self.session) -> Any:
+            return session.get(Account, "me")
+
+        self.user: Any = Depends(get_user)
+
+    async def post(self, key: str = "k") -> int:
+        async with web_client(self.app) as web:
+            return (await web.post("/", headers={KEY: key})).status_code
+
+    def amount(self) -> Any:
+        return self.shop.orders.sql("SELECT amount FROM accounts WHERE name = 'me'")[0][0]
+
+
+@pytest.fixture
+def site(shop: Shop, caplog: pytest.LogCaptureFixture) -> Site:
+    warn_once.cache_clear()
+    caplog.set_level(logging.WARNING, "raftcoord.http")
+    return Site(shop)
+
+
+@on_all
+async def test_change_of_the_user_is_stored_once_after_a_second_attempt(site: Site, provider: Provider) -> None:
+    errors, seen = [Unavailable("try again")], list[int]()
+
+    @site.app.post("/")
+    @atomic(site.sessions, key=KEY, scope=None, attempts=2)
+    def top_up(*, session: Session, tasks: BackgroundTasks, user: Account = site.user) -> None:
+        session.step(charge, "visa", 100)
+        user.amount += 100
+        session.commit()
+        tasks.add_task(lambda: seen.append(user.amount))
+        if errors:
+            raise errors.pop()
+
+    assert [await site.post(key) for key in "aab"] == [200] * 3
+    assert (site.amount(), provider.paid, seen) == (200, [100, 100], [100, 200])
+
+
+@on_all
+async def test_asynchronous_objects_stay_readable(site: Site, provider: Provider) -> None:
+    errors, seen = [Unavailable("try again")], []
+    sqlmodel, kind = importlib.import_module("sqlmodel"), program("sqlmodel")["AsyncSession"]
+
+    async def get_session() -> AsyncIterator[AsyncSession]:
+        async with kind(**async_sessions_of(site.shop, client).kw) as session:
+            yield session
+
+    async def get_user(session: Annotated[Any, Depends(get_session)]) -> AsyncIterator[Any]:
+        yield (user := (await session.exec(sqlmodel.select(Account).filter_by(name="me"))).one())
+        seen.append(user.amount)
+
+    @site.app.post("/")
+    @atomic(key=KEY, scope=None, attempts=2)
+    async def top_up(
+        user: Annotated[Account, Depends(get_user)], session: Annotated[AsyncSession, Depends(get_session)]
+    ) -> None:
+        await asyncio.gather(session.step(charge, "visa", 50), session.step(charge, "other", 50))
+        user.amount += 100
+        await session.commit()
+        await session.refresh(user)
+        if errors:
+            raise errors.pop()
+
+    async with site.shop.async_client() as client:
+        assert [await site.post(key) for key in "aab"] == [200] * 3
+    assert (site.amount(), provider.paid, seen) == (200, [50] * 4, [100, 100, 200])
+
+
+@on_postgresql
+@pytest.mark.parametrize("how", ["attribute", "flush", "statement", "connection", "lock"])
+async def test_work_of_a_dependency_is_not_dropped_by_a_second_attempt(
+    site: Site, how: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    errors = [Unavailable("try again")]
+
+    def count(session: Session = site.session, user: Account = site.user) -> None:
+        if how in ("statement", "connection"):
+            (session if how == "statement" else session.connection()).execute(
+                update(Account).values(amount=user.amount + 1)
+            )
+        elif how == "lock":
+            session.refresh(user, with_for_update=True)
+        else:
+            user.amount += 1
+        if how == "flush":
+            session.flush()
+
+    @site.app.post("/", dependencies=[Depends(count)])
+    @atomic(key=KEY, scope=None, attempts=2)
+    def buy(session: Session = site.session) -> None:
+        if errors:
+            raise errors.pop()
+
+    assert [await site.post() for _ in range(3)] == [503, 200, 200]
+    assert site.amount() == (how != "lock")
+    assert (caplog.text.count("only one attempt"), caplog.text.count("let it commit")) == (1, 1)
+
+
+@on_all
+async def test_block_of_a_dependency_commits_its_later_writes(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftcoord.steps.home.STEPS", ())  # only the key needs the tables
+    monkeypatch.setattr("raftcoord.steps.home.TASKS", ())
+    site.sessions.configure(client=site.shop.new_client())
+    site.open = site.sessions.begin
+
+    def count(user: Account = site.user) -> Iterator[None]:
+        user.amount += 10
+        yield
+        user.amount += 1
+
+    @site.app.post("/", dependencies=[Depends(count)])
+    @atomic(key=KEY, scope=None)
+    def top_up(user: Account = site.user) -> None:
+        user.amount += 100
+
+    assert (await site.post(), await site.post(), site.amount()) == (200, 200, 112)
+
+
+@on_postgresql
+async def test_commit_of_a_helper_is_rolled_back_with_the_endpoint(
+    site: Site, caplog: pytest.LogCaptureFixture
+) -> None:
+    @site.app.post("/")
+    @atomic()
+    def top_up(session: Session = site.session, user: Account = site.user) -> None:
+        user.amount += 100
+        session.commit()
+        raise HTTPException(403)
+
+    assert (await site.post(), site.amount()) == (403, 0)
+    assert "called session.commit() and then failed" in caplog.text
+
+
+@on_postgresql
+@pytest.mark.parametrize("lock", ["select", "get", "text"])
+async def test_row_is_current_after_its_lock(site: Site, lock: str) -> None:
+    @site.app.post("/")
+    @atomic(site.sessions if lock == "text" else None)
+    def top_up(session: Session = site.session, user: Account = site.user) -> None:
+        site.shop.orders.sql("UPDATE accounts SET amount = 5")
+        if lock == "text":
+            session.execute(text("LOCK accounts"))
+        elif lock == "select":
+            session.scalars(select(Account).with_for_update()).all()
+        session.get_one(Account, "me", with_for_update=lock == "get" or None).amount += 100
+
+    assert (await site.post(), site.amount()) == (200, 105)
+
+
+@on_postgresql
+async def test_background_task_can_use_the_decorators_own_session(site: Site) -> None:
+    def later(session: Session, user: Account) -> None:
+        user.amount += 1
+        session.commit()
+
+    @site.app.post("/")
+    @atomic(site.sessions)
+    def top_up(session: Session, tasks: BackgroundTasks) -> None:
+        tasks.add_task(later, session, session.get_one(Account, "me"))
+
+    assert (await site.post(), site.amount()) == (200, 1)
+
+
+@on_postgresql
+async def test_session_that_cannot_be_shared_is_reported(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    def top_up(session: Session = site.session, user: Account = site.user) -> None:
+        user.amount += 100
+
+    def schedule(session: Session = site.session) -> None:
+        session.after_commit(confirm, 1)
+
+    site.app.post("/", dependencies=[Depends(schedule)])(atomic()(top_up))
+    with pytest.raises(LocalProtocolError, match="has left a step, task"):
+        await site.post()
+    site.app, site.open = FastAPI(), orm.sessionmaker(engine_of(site.shop.orders, "orders"))
+    site.app.post("/")(atomic()(top_up))
+    with pytest.raises(LocalProtocolError, match="class_="):
+        await site.post()
+    site.app = FastAPI()
+    site.app.post("/")(atomic(site.sessions)(top_up))
+    assert await site.post() == 200
+    assert "objects of a second session" in caplog.text
+
+
+@on_postgresql
+async def test_factory_of_the_decorator_decides_engines_and_timeout(site: Site) -> None:
+    seen = []
+
+    def look(session: Session = site.session, user: Account = site.user) -> None:
+        seen.append((user in session, session.bind, session._atomic._timeout))
+
+    same, other = site.sessions.kw["bind"], engine_of(site.shop.stock, "stock")
+    for engine in (same, other):
+        site.app = FastAPI()
+        site.app.post("/")(atomic(orm.sessionmaker(engine, class_=Session, client=site.shop.client, timeout=99))(look))
+        await site.post()
+    assert seen == [(True, same, 99), (False, other, 99)]
+
+
+@on_postgresql
+async def test_scope_needs_no_second_connection(site: Site) -> None:
+    engine = create_engine(site.sessions.kw["bind"].url, pool_size=1, max_overflow=0, pool_timeout=1)
+    site.shop.callback(engine.dispose)
+    site.sessions.configure(bind=attach(engine, "orders"))
+    site.app.post("/")(atomic(site.sessions, key=KEY, scope=lambda user=site.user: user.name)(lambda session: None))
+    assert await site.post() == 200
+
+
+@on_postgresql
+async def test_sqlmodel_stores_30_simultaneous_requests_on_the_default_pool(shop: Shop, provider: Provider) -> None:
+    import sqlmodel
+
+    class Member(sqlmodel.SQLModel, table=True):
+        id: int = sqlmodel.Field(primary_key=True)
+        credits: int = 0
+
+    app, kind = FastAPI(), program("sqlmodel")["Session"]
+    engine = attach(sqlmodel.create_engine(engine_of(shop.orders, "orders").url), "orders")
+    shop.callback(engine.dispose)
+    shop.orders.sql("CREATE TABLE member AS SELECT generate_series(0, 29) AS id, 0 AS credits")
+
+    def get_session() -> Iterator[Any]:
+        with kind(engine, client=shop.client, timeout=60) as session:
+            yield session
+
+    SessionDep = Annotated[kind, Depends(get_session)]
+
+    def get_user(session: SessionDep, user: Annotated[int, Header()]) -> Any:
+        return session.exec(sqlmodel.select(Member).where(Member.id == user)).one()
+
+    CurrentUser = Annotated[Member, Depends(get_user)]
+
+    def user_id(user: CurrentUser) -> int:
+        return user.id
+
+    @app.post("/")
+    @atomic(key=KEY, scope=user_id)
+    def top_up(*, session: SessionDep, current_user: CurrentUser) -> Member:
+        session.step(charge, "visa", 100)
+        current_user.credits += 100
+        session.add(current_user)
+        session.commit()
+        session.refresh(current_user)
+        return current_user
+
+    async with web_client(app) as web:
+        for _ in range(2):
+            got = await asyncio.gather(*(web.post("/", headers={KEY: "k", "User": str(n)}) for n in range(30)))
+            assert [each.json() for each in got] == [{"id": n, "credits": 100} for n in range(30)]
+    assert [each for (each,) in shop.orders.sql("SELECT credits FROM member")] == provider.paid == [100] * 30

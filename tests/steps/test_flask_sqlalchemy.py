@@ -1,0 +1,62 @@
+"""The manual's set-up for Flask-SQLAlchemy."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from flask import Flask, abort, current_app
+from sqlalchemy import NullPool, text
+
+import raftcoord
+from tests.steps.engines import engine_of
+from tests.steps.provider import Provider, charge
+from tests.steps.shop import Shop
+from tests.support.pages import block
+
+SPEND = text("UPDATE accounts SET amount = amount - 1")
+
+
+@raftcoord.task(name="test-flask-spend")
+def spend(key: str) -> None:
+    session = current_app.extensions["sqlalchemy"].session
+    session.execute(SPEND)
+    session.commit()
+
+
+@pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
+def test_views_and_jobs_use_the_extensions_session(
+    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftcoord.steps.context.HOOKS", {})
+    app = Flask(__name__)
+    app.config.update(
+        TESTING=True,
+        SQLALCHEMY_DATABASE_URI=engine_of(shop.orders, "orders").url,
+        SQLALCHEMY_BINDS={"stock": shop.stock.url},
+        SQLALCHEMY_ENGINE_OPTIONS={"poolclass": NullPool},
+    )
+    names: dict[str, Any] = {"app": app}
+    exec(block("python flask_sqlalchemy"), names)
+    db, names["client"] = names["db"], lambda: shop.client
+    provider.hooks["refund"] = lambda: db.session.execute(text("SELECT 1"))
+
+    def work(session: Any) -> str:
+        db.session.execute(SPEND)
+        db.session.execute(SPEND, bind_arguments={"bind": db.engines["stock"]})
+        session.after_commit(spend)
+        return str(session.step(charge, "visa", 500))
+
+    @app.post("/<how>")
+    def buy(how: str) -> Any:
+        if how == "key":
+            return db.session().run(work, key="k")
+        work(db.session())
+        if how == "fail":
+            abort(403)
+        db.session.commit()
+        return ""
+
+    statuses = [app.test_client().post(each).status_code for each in ("/fail", "/commit", "/key", "/key")]
+    assert (statuses, provider.paid, shop.spent) == ([403, 200, 200, 200], [500, 500], (2, 2))
+    assert (shop.run_worker(), shop.spent) == ([], (4, 2))
