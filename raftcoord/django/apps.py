@@ -1,20 +1,26 @@
-"""Connects the app to ``migrate``, to the system checks, and to the first request."""
+"""Connects the app to ``migrate`` and ``flush``, the system checks, the first request, and the context of jobs."""
 
 from __future__ import annotations
 
+import sys
+import traceback
 from contextlib import closing
+from datetime import datetime, timedelta
 from typing import Any
 
 from django.apps import AppConfig
+from django.conf import settings
 from django.core import checks as django_checks
 from django.core.management import CommandError
 from django.core.signals import request_started
 from django.db import connections
 from django.db.models.signals import post_migrate
+from django.utils import timezone, translation
 
 from raftcoord.django import checks, conf, runtime
 from raftcoord.errors import RaftcoordError
 from raftcoord.steps import setup
+from raftcoord.steps.context import job_context
 from raftcoord.steps.home import Home
 
 
@@ -32,6 +38,8 @@ class RaftcoordConfig(AppConfig):  # type: ignore[misc]
         django_checks.register(checks.check_deployment, "raftcoord", deploy=True)
         post_migrate.connect(create_tables, sender=self)
         request_started.connect(runtime.start_worker_soon)
+        job_context("django.language", _language, translation.override, required=False)
+        job_context("django.time_zone", _time_zone, _in_time_zone, required=False)
 
 
 def create_tables(using: str, **_: Any) -> None:
@@ -47,6 +55,32 @@ def create_tables(using: str, **_: Any) -> None:
         setup.create_missing_marks([resource])
         if using == options.home:
             with closing(Home([resource])) as home:
-                home.open()
+                store = home.open()
+                if _is_flush():
+                    with store.reporting():
+                        store.delete_keys_and_tasks()
     except RaftcoordError as error:
         raise CommandError(str(error)) from None
+
+
+def _is_flush() -> bool:
+    """The signal's arguments do not show it: data migrations send the same ones in order to create permissions."""
+    modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe()))
+    return "django.core.management.commands.flush" in modules
+
+
+def _language() -> str | None:
+    language: str | None = translation.get_language()
+    return None if language == settings.LANGUAGE_CODE else language
+
+
+def _time_zone() -> str | int | None:
+    """The name of the active time zone, or else its offset in minutes. None for the default."""
+    zone = getattr(timezone._active, "value", None)  # get_current_timezone fails with TIME_ZONE = None
+    if zone is None:
+        return None
+    return getattr(zone, "key", None) or (datetime.now(zone).utcoffset() or timedelta()) // timedelta(minutes=1)
+
+
+def _in_time_zone(zone: Any) -> Any:
+    return timezone.override(zone if isinstance(zone, str) else timezone.get_fixed_timezone(zone))

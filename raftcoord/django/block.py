@@ -22,30 +22,33 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, TypeVar
 
-from asgiref.sync import iscoroutinefunction, sync_to_async
-from django.db import DatabaseError, InterfaceError, connections, transaction
+from asgiref.sync import sync_to_async
+from django.db import DatabaseError, InterfaceError, connections
+from django.http.response import HttpResponseBase
 
-from raftcoord._internal.user_code import await_result, call_blocking
+from raftcoord._internal.user_code import call_blocking
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.context import warn_inside
 from raftcoord.client.txn.operations import Scope
 from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.failures import unavailable
-from raftcoord.django.connections import NEEDS_ROLLBACK, BlockConnection
+from raftcoord.django.connections import BlockConnection
 from raftcoord.django.rehearsal import Rehearsal, RolledBackError
+from raftcoord.django.transaction import BlockTransaction, without_savepoint
 from raftcoord.errors import Aborted, LocalProtocolError
-from raftcoord.integrations.common import CallLog, roll_back, synchronous_client
+from raftcoord.integrations.common import roll_back, synchronous_client
+from raftcoord.integrations.exchange import warn_of_steps
 from raftcoord.integrations.http import NOT_COMMITTED, after_commit
-from raftcoord.types import Payload
+from raftcoord.integrations.idempotency import ErrorResponse
 
-_P = ParamSpec("_P")
 _T = TypeVar("_T")
 
-_of_task: Final[ContextVar[tuple[atomic, ...]]] = ContextVar("raftcoord_django_blocks", default=())
+_of_task: Final[ContextVar[tuple[Block, ...]]] = ContextVar("raftcoord_django_blocks", default=())
 """The asynchronous blocks in which the current task is, or was started."""
 
 entered: Final[ContextVar[Transaction | Rehearsal | None]] = ContextVar("raftcoord_django_transaction", default=None)
@@ -61,24 +64,11 @@ _CUT_OFF = (
 )
 
 
-class atomic:
-    """A block, or a decorator for views, that commits the databases of several aliases in one transaction.
+class Block:
+    """One transaction over ``branches``, or a savepoint inside another block. It is entered once.
 
-    It also works with ``async with`` and asynchronous views, for Django's asynchronous queries.
-
-    ``client``: a Client, or a function that returns one. Decorators run before a server forks, and a client does not
-    survive a fork, so use a function there. ``branches``: alias in DATABASES -> resource in cluster.yaml. ``timeout``:
-    seconds until the decision. ``wait``: see Client.transaction.
-
-    ``with`` returns the Transaction. If the block ends without an exception, everything is committed. Otherwise it
-    raises Aborted (nothing was committed) or InDoubt (``resolve`` its txid).
-
-    Inside another such block, or under AtomicRequests, it is a savepoint and returns the same Transaction. The outer
-    block must have all of its aliases, and the outer ``timeout`` and ``wait`` apply.
-
-    It raises LocalProtocolError, and changes nothing, if one of the connections is already in a plain Django
-    transaction, because of ATOMIC_REQUESTS or ``transaction.atomic``. A TestCase rolls everything back, so there the
-    block is a savepoint in each database and needs no cluster (see Rehearsal).
+    ``request``: of which this block is one attempt. ``savepoint``: as for Django's ``atomic``. ``advice``: is added to
+    the error for a database that cannot take part, with ``{alias}`` replaced.
     """
 
     def __init__(
@@ -88,6 +78,9 @@ class atomic:
         *,
         timeout: float = 10.0,
         wait: str = fields.DECIDED,
+        request: Request | None = None,
+        savepoint: bool = True,
+        advice: str = "",
     ) -> None:
         self._client = client if callable(client) else synchronous_client(client, "atomic")
         self._branches = dict(branches)
@@ -95,10 +88,13 @@ class atomic:
         self._wait = fields.WAIT.give(wait)
         self._transaction: Transaction | Rehearsal | None = None
         self._held: list[BlockConnection] = []
-        self._request: Request | None = None
-        """The request of which this block is one attempt."""
+        self._request = request
+        self._wants_savepoint = savepoint
+        self._advice = advice
+        self._marked: dict[str, bool] = {}
+        """By alias: the last argument of ``set_rollback`` outside of inner blocks."""
         self._is_async = False
-        self._open: list[atomic] = []
+        self._open: list[Block] = []
         """The open blocks of the transaction, outermost first. They share this list."""
         self._savepoint: AbstractContextManager[None] | None = None
         """The savepoint of an inner block."""
@@ -107,34 +103,6 @@ class atomic:
         self._entered_before: Transaction | Rehearsal | None = None
         self._is_cut_off = False
         """An inner block of another task that was rolled back because the block around it ended."""
-
-    def _again(self) -> atomic:
-        return atomic(self._client, self._branches, timeout=self._timeout, wait=self._wait)
-
-    def __call__(self, view: Callable[_P, _T]) -> Callable[_P, _T]:
-        """Run each call of the view in its own block, which is committed before the response is sent."""
-        if iscoroutinefunction(view):
-            return self._around(view)
-
-        @functools.wraps(view)
-        def within(*args: _P.args, **kwargs: _P.kwargs) -> _T:
-            with self._again():
-                # The dispatch() of a class with asynchronous handlers returns a coroutine, which would run
-                # after the block.
-                return call_blocking(
-                    functools.wraps(view)(lambda: view(*args, **kwargs)),  # the view may have a parameter "advice"
-                    advice="define it with `async def`; for a class, decorate what as_view() returns",
-                )
-
-        return within
-
-    def _around(self, view: Callable[_P, Any]) -> Callable[_P, Any]:
-        @functools.wraps(view)
-        async def within(*args: _P.args, **kwargs: _P.kwargs) -> Any:
-            async with self._again():
-                return await await_result(view, *args, **kwargs)
-
-        return within
 
     async def __aenter__(self) -> Transaction | Rehearsal:
         self._is_async = True
@@ -194,29 +162,31 @@ class atomic:
                 return self._enter_inside(outermost)
         tx = self._transaction = Rehearsal(self._branches) if Rehearsal.is_on(self._branches) else self._begin()
         self._open.append(self)
-        self._depths = {alias: len(connections[alias].atomic_blocks) for alias in self._branches}
         _note_entered(tx)
         tx._operations.around_thread = _closing_connections
-        tx.step = functools.partial(self._step, tx, tx.step)  # type: ignore[method-assign]
         for alias in self._branches:
-            setattr(connections[alias], _OUTERMOST, self)
+            wrapper = connections[alias]
+            setattr(wrapper, _OUTERMOST, self)
+            wrapper.set_rollback = functools.partial(self._set_rollback, wrapper, len(wrapper.atomic_blocks))
         return tx
 
-    def _step(self, tx: Transaction | Rehearsal, run: Callable[..., _T], /, *args: Any, **kwargs: Any) -> _T:
-        """Transaction.step, which also respects ``needs_rollback``, and detects the step's own queries."""
+    def _set_rollback(self, wrapper: Any, depth: int, rollback: bool) -> None:
+        """Django sets the same flag after a failed statement, whose error the application may have suppressed."""
+        type(wrapper).set_rollback(wrapper, rollback)
+        if len(wrapper.atomic_blocks) == depth:
+            self._marked[wrapper.alias] = rollback
 
-        def watch(execute: Callable[..., Any], *statement: Any) -> Any:
-            tx._operations.warn_in_step()
-            return execute(*statement)
+    def _unless_rolled_back(self, result: _T, *, is_view: bool = False) -> _T:
+        """Return a decorated function's result. After ``set_rollback(True)``, raises a view's as ErrorResponse."""
+        if any(self._marked.values()) and (is_view or isinstance(result, HttpResponseBase)):
+            raise ErrorResponse(result)
+        return result
 
-        with contextlib.ExitStack() as stack:
-            for alias, branch in self._branches.items():
-                wrapper = connections[alias]
-                if wrapper.needs_rollback and len(wrapper.atomic_blocks) == self._depths[alias]:
-                    raise tx.aborted(f"{NEEDS_ROLLBACK}. The step was not called", branch)
-                wrapper.execute_wrappers.append(watch)
-                stack.callback(wrapper.execute_wrappers.remove, watch)
-            return run(*args, **kwargs)
+    def _warn_of_steps(self, status: object) -> None:
+        """Log a warning if ``status`` is a server error, and the transaction has committed steps."""
+        tx = self._transaction
+        if isinstance(status, int) and isinstance(tx, Transaction) and tx._coordinator.has_committed and tx._home:
+            warn_of_steps(status, tx._home.request)
 
     def _chosen_client(self) -> Client:
         if isinstance(self._client, Client):
@@ -230,18 +200,13 @@ class atomic:
             held.check_fit()
         client = self._client = self._chosen_client()
         if self._request is None:
-            tx = client.transaction(timeout=self._timeout, wait=self._wait)
-        else:
-            tx = Transaction(client, self._timeout, wait=self._wait, request=self._request)
-        self._transaction = tx = tx.__enter__()
-        tx._defers_undo, calls = True, CallLog()
-        tx.before_work = functools.partial(calls.before_call, tx)
-        tx.savepoint = functools.partial(self._in_savepoint, tx.savepoint)  # type: ignore[method-assign]
-        tx.call = functools.partial(_call, tx, tx.call, calls)  # type: ignore[method-assign]
+            warn_inside(client, "transaction")
+        tx = BlockTransaction(client, self._timeout, self._wait, self._request, self._held)
+        self._transaction = tx.__enter__()
         try:
             for held in found:
                 self._held.append(held)
-                held.take(tx, calls)
+                held.take(tx, tx.calls, self._advice)
         except BaseException as error:
             lost = self.lost(error)
             self._end(tx, type(error), error)
@@ -250,7 +215,7 @@ class atomic:
             raise
         return tx
 
-    def _enter_inside(self, outermost: atomic) -> Transaction | Rehearsal:
+    def _enter_inside(self, outermost: Block) -> Transaction | Rehearsal:
         """Set a savepoint in the transaction of ``outermost``."""
         tx, innermost = outermost._transaction, outermost._open[-1]
         assert tx is not None
@@ -276,30 +241,14 @@ class atomic:
                     "this block is inside a block whose client belongs to another cluster; pass the same client to "
                     "both. Nothing was changed"
                 )
-        self._savepoint = tx.savepoint()
+        aliases = self._branches
+        is_possible = not any(connections[alias].needs_rollback for alias in aliases)
+        self._savepoint = tx.savepoint() if self._wants_savepoint and is_possible else without_savepoint(aliases)
         self._savepoint.__enter__()
         self._scope = tx._operations.savepoint_set() if self._is_async else None
         self._transaction, self._held, self._open = tx, outermost._held, outermost._open
         self._open.append(self)
         return tx
-
-    @contextlib.contextmanager
-    def _in_savepoint(self, in_each: Callable[[], AbstractContextManager[None]]) -> Iterator[None]:
-        """Transaction.savepoint, which is also an inner atomic block for Django.
-
-        A failed statement inside does not break the block, and hooks from inside do not run.
-        """
-        before = [(held.wrapper, held.wrapper.needs_rollback, len(held.wrapper.run_on_commit)) for held in self._held]
-        try:
-            with in_each(), contextlib.ExitStack() as stack:
-                for held in self._held:
-                    stack.enter_context(transaction.atomic(using=held.wrapper.alias, savepoint=False))
-                yield
-        except BaseException:
-            for wrapper, is_broken, hooks in before:
-                wrapper.needs_rollback = is_broken
-                del wrapper.run_on_commit[hooks:]
-            raise
 
     def lost(self, error: BaseException | None) -> Exception | None:
         """``error`` as Unavailable, if it is Django's and a connection of this block is lost, which has ended the
@@ -324,6 +273,7 @@ class atomic:
             return
         for alias in self._branches:
             vars(connections[alias]).pop(_OUTERMOST, None)
+            vars(connections[alias]).pop("set_rollback", None)
         entered.set(self._entered_before)
         may_have_tasks, is_committed = tx._operations.is_closed, False  # asynchronous code closes them early
         try:
@@ -431,19 +381,6 @@ def _closing_connections() -> Iterator[None]:
         yield
     finally:
         connections.close_all()
-
-
-def _call(
-    tx: Transaction,
-    call: Callable[..., Payload],
-    calls: CallLog,
-    participant: str,
-    payload: Payload,
-    timeout: float | None = None,
-) -> Payload:
-    """Transaction.call, which Django's savepoints can take back."""
-    calls.before_call(tx)
-    return call(participant, payload, timeout)
 
 
 async def in_thread(act: Callable[..., _T], *arguments: Any) -> _T:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from typing import Any
+from typing import Any, Final
 
 from django.core import checks
 from django.db import DatabaseError, connections
@@ -18,6 +18,12 @@ from raftcoord.steps.functions import STEPS
 from raftcoord.steps.home import Home, homes_among
 from raftcoord.steps.pending import unrunnable
 from raftcoord.steps.store import Store
+
+_CANNOT_PREPARE: Final = {"postgresql": "SELECT current_setting('max_prepared_transactions') = '0'"}
+_IS_READ_ONLY: Final = {
+    "postgresql": "SELECT current_setting('transaction_read_only') = 'on'",
+    "mysql": "SELECT CAST(@@read_only AS CHAR) NOT IN ('0', 'OFF')",
+}
 
 
 def check_settings(**_: Any) -> list[Any]:
@@ -39,7 +45,7 @@ def check_settings(**_: Any) -> list[Any]:
 
 
 def _databases(options: conf.AppSettings) -> Iterator[Any]:
-    hint = 'Correct its entry in DATABASES, or leave it out of RAFTCOORD["DATABASES"].'
+    hint = 'Correct its entry in DATABASES or RAFTCOORD["URLS"], or leave it out of RAFTCOORD["DATABASES"].'
     for alias in options.resources:
         try:
             if not conf.is_in_memory(alias):
@@ -66,7 +72,7 @@ def _cluster(options: conf.AppSettings) -> Iterator[Any]:
 
 
 def check_servers(databases: Sequence[str] | None = None, **_: Any) -> list[Any]:
-    """The PostgreSQL servers that cannot prepare, if there is a second database."""
+    """The read-only databases, and the PostgreSQL servers that cannot prepare if there is a second database."""
     try:
         aliases = conf.load().resources
     except RaftcoordError:  # check_settings reports it
@@ -79,7 +85,15 @@ def check_servers(databases: Sequence[str] | None = None, **_: Any) -> list[Any]
             id="raftcoord.W001",
         )
         for alias in databases or ()
-        if alias in aliases and len(aliases) > 1 and _cannot_prepare(connections[alias])
+        if alias in aliases and len(aliases) > 1 and _is_true(alias, _CANNOT_PREPARE)
+    ] + [
+        checks.Warning(
+            f'DATABASES["{alias}"] is read-only, and atomic() without aliases includes it',
+            hint='List the other aliases in RAFTCOORD["DATABASES"].',
+            id="raftcoord.W004",
+        )
+        for alias in databases or ()
+        if alias in aliases and _is_true(alias, _IS_READ_ONLY)
     ]
 
 
@@ -99,13 +113,14 @@ def check_pending_jobs(databases: Sequence[str] | None = None, **_: Any) -> list
     return []
 
 
-def _cannot_prepare(wrapper: Any) -> bool:
-    if wrapper.vendor != "postgresql":
+def _is_true(alias: str, queries: dict[str, str]) -> bool:
+    wrapper = connections[alias]
+    if wrapper.vendor not in queries:
         return False
     try:
         with wrapper.cursor() as cursor:
-            cursor.execute("SHOW max_prepared_transactions")
-            return bool(cursor.fetchone()[0] == "0")
+            cursor.execute(queries[wrapper.vendor])
+            return bool(cursor.fetchone()[0])
     except DatabaseError:  # Django reports that it cannot connect
         return False
 

@@ -8,11 +8,12 @@ import re
 import sys
 from collections.abc import Mapping
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
+from django.apps import apps
 from django.conf import settings
 from django.core.signals import setting_changed
 from django.db import connections
@@ -30,6 +31,7 @@ _KEYS: Final[dict[str, tuple[Any, str]]] = {
     "CREDENTIALS": _PATH,
     "DIRECTORY": _PATH,
     "DATABASES": ((list, tuple, Mapping), "a list of aliases, or a dictionary from aliases to resources"),
+    "URLS": (Mapping, "a dictionary from aliases to URLs"),
     "HOME": (str, "an alias"),
     "WORKER": (bool, "True or False"),
     "UNDO_AFTER": _SECONDS,
@@ -56,21 +58,26 @@ class AppSettings:
     worker: bool
     undo_after: float
     key_ttl: float
+    own_urls: Mapping[str, str] = field(repr=False)
+
+    def url(self, alias: str) -> str:
+        """The URL for raftcoord's own connections. Tests must not reach the real database. Raises ConfigError."""
+        return self.own_urls[alias] if alias in self.own_urls and not is_replaced(alias) else url_of(alias)
 
     def resource(self, alias: str) -> ResourceConfig:
         """Raises ConfigError."""
-        return ResourceConfig.of_program(self.resources[alias], url_of(alias))
+        return ResourceConfig.of_program(self.resources[alias], self.url(alias))
 
     def urls(self) -> dict[str, str]:
         """The URL of each resource. Raises ConfigError."""
-        return {name: url_of(alias) for alias, name in self.resources.items()}
+        return {name: self.url(alias) for alias, name in self.resources.items()}
 
     def branches(self, aliases: tuple[str, ...]) -> dict[str, str]:
         """The resources of ``aliases``, or all. Every block gets the same order, in which it locks SQLite files."""
         for alias in aliases:
             if alias not in self.resources:
                 raise ConfigError(
-                    f"atomic() names the alias {alias!r}, but the databases for raftcoord are "
+                    f'atomic() names the alias {alias!r}, but RAFTCOORD["DATABASES"] has only '
                     f"{', '.join(self.resources)}{did_you_mean(alias, list(self.resources))}"
                 )
         return {alias: name for alias, name in self.resources.items() if alias in aliases or not aliases}
@@ -87,6 +94,9 @@ def load() -> AppSettings:
             f"keys, steps and tasks are stored in the database {home!r}, which raftcoord does not use; set "
             f'RAFTCOORD["HOME"] to one of: {", ".join(resources) or "none is supported"}'
         )
+    for alias, url in given.get("URLS", {}).items():
+        if alias not in resources or not isinstance(url, str):
+            raise ConfigError(f'RAFTCOORD["URLS"] must map aliases to URLs; the aliases are {", ".join(resources)}')
     base = _base_directory()
     return AppSettings(
         resources={home: resources[home], **resources},
@@ -97,6 +107,7 @@ def load() -> AppSettings:
         worker=given.get("WORKER", True),
         undo_after=given.get("UNDO_AFTER", limits.UNDO_AFTER_S_DEFAULT),
         key_ttl=given.get("KEY_TTL", limits.REQUEST_KEY_S_DEFAULT),
+        own_urls=given.get("URLS", {}),
     )
 
 
@@ -149,12 +160,18 @@ def _base_directory() -> Path:
     return Path(file).parent if file else Path.cwd()
 
 
+def is_replaced(alias: str) -> bool:
+    """Whether a test run has replaced the database of ``alias``."""
+    names = apps.get_app_config("raftcoord").real_names if apps.is_installed("raftcoord.django") else {}
+    return alias in names and connections[alias].settings_dict["NAME"] != names[alias]
+
+
 def is_in_memory(alias: str) -> bool:
     return bool(connections[alias].vendor == "sqlite" and connections[alias].is_in_memory_db())
 
 
 def url_of(alias: str) -> str:
-    """The URL with which raftcoord's own connections reach the database of ``alias``. Raises ConfigError."""
+    """The entry of ``alias`` in DATABASES as a URL. Raises ConfigError."""
     vendor, given = connections[alias].vendor, connections[alias].settings_dict
     if is_in_memory(alias):
         raise ConfigError(

@@ -21,7 +21,7 @@ from raftcoord._internal.user_code import await_result, call_blocking
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.failures import cannot_connect, unavailable
-from raftcoord.errors import LocalProtocolError
+from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.integrations.common import CallLog
 from raftcoord.types import checked_branch
 
@@ -65,8 +65,9 @@ class BlockConnection:
         if self.wrapper.in_atomic_block:
             raise LocalProtocolError(
                 f"{what} is already in a transaction of Django, which cannot become part of this one. If it is "
-                "ATOMIC_REQUESTS, mark the view with @transaction.non_atomic_requests; if it is an atomic() block, "
-                "leave it first; if it is a TestCase, list all aliases in its databases. Nothing was changed"
+                "ATOMIC_REQUESTS, decorate the view with raftcoord.django.atomic or transaction.non_atomic_requests; "
+                "if it is an atomic() block, leave it first; if it is a TestCase, list all aliases in its databases. "
+                "Nothing was changed"
             )
         self._connect()
         if not self.wrapper.get_autocommit():
@@ -84,12 +85,17 @@ class BlockConnection:
                 raise unavailable(error) from error
             raise
 
-    def take(self, tx: Transaction, calls: CallLog) -> None:
-        """Start the branch, and enter an outermost Atomic."""
+    def take(self, tx: Transaction, calls: CallLog, advice: str) -> None:
+        """Start the branch, and enter an outermost Atomic. ``advice``: see Block."""
         wrapper = self.wrapper
         wrapper.set_autocommit(False)
         self.raw = wrapper.connection
-        given = tx.enlist(self.raw, self.branch)
+        try:
+            given = tx.enlist(self.raw, self.branch)
+        except (ConfigError, LocalProtocolError) as error:
+            if advice:
+                error.args = (f"{advice.format(alias=wrapper.alias)}: {error}",)
+            raise
         if given is not self.raw:  # SQLite: a recorder of the program's changes
             from raftcoord.django.sqlite import Recorded
 

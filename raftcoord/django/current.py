@@ -94,7 +94,8 @@ def _current(method: str) -> Transaction | Rehearsal:
     if len(found) != 1:
         raise LocalProtocolError(
             f"tx.{method} works only inside one transaction of raftcoord.django.atomic, in its thread; Django's own "
-            "transaction.atomic is not enough. Nothing was called"
+            "transaction.atomic is not enough, and must not be the outermost block. With ATOMIC_REQUESTS, decorate the "
+            "view itself. Nothing was called"
         )
     if (own := entered.get()) is not None and own._operations.is_closed:  # a task of an earlier block
         raise LocalProtocolError(ENDED)

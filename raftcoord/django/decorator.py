@@ -9,21 +9,27 @@ from __future__ import annotations
 import asyncio
 import functools
 import itertools
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, ExitStack, suppress
-from typing import Any, Final, ParamSpec, TypeVar, cast
+import threading
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import AsyncExitStack, ExitStack, nullcontext, suppress
+from typing import Any, Final, ParamSpec, Self, TypeVar, cast, overload
 
 from asgiref.sync import async_to_sync, iscoroutinefunction, sync_to_async
-from django.db import DatabaseError, connections
+from django.db import DatabaseError, connections, transaction
 
 from raftcoord._internal.user_code import await_result, call_blocking, name_of
 from raftcoord.api import fields
+from raftcoord.client.txn.operations import current_task
 from raftcoord.client.txn.request import KeyOptions, Request, function_key
-from raftcoord.django import block as integration
-from raftcoord.django import conf, rehearsal, runtime, views
+from raftcoord.django import bodies, conf, placement, rehearsal, runtime, views
+from raftcoord.django.block import Block, entered, in_thread, open_transactions
+from raftcoord.django.connections import BlockConnection
 from raftcoord.django.current import CurrentTransaction, tx
 from raftcoord.errors import ConfigError, LocalProtocolError, Unavailable
 from raftcoord.integrations.common import run_in_blocks
+from raftcoord.integrations.exchange import Rules
+from raftcoord.integrations.http import Failure
+from raftcoord.integrations.idempotency import ErrorResponse
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -32,60 +38,120 @@ DECORATED: Final[set[tuple[str, ...]]] = set()
 """The aliases of all decorators, for the system check."""
 
 
+_ADVICE: Final = (
+    'DATABASES["{alias}"] cannot take part in the transaction. If it is a replica or a second alias of a database, '
+    'leave it out of RAFTCOORD["DATABASES"]. The cause'
+)
+
+
 class atomic:
     """One transaction over the databases ``aliases``, by default all: a decorator, ``with`` or ``async with``.
 
-    Inside another such block it is a savepoint. ``timeout`` and ``wait``: see Client.transaction. The other options
-    need the decorator:
+    It can replace Django's ``atomic``, and takes its options ``using``, ``savepoint`` and ``durable``. Inside another
+    block it is a savepoint. ``timeout`` and ``wait``: see Client.transaction. The other options need the decorator.
 
-    ``key``: the header with the idempotency key, or a function that computes the key from the arguments. The work is
-    committed once, and a repeat gets the stored result. ``scope``: a function of the arguments that returns the user's
-    id; for a view the default is ``request.user.pk``. ``attempts``: as in Client.run.
+    A view that calls ``set_rollback(True)`` is rolled back, and its response is sent. A ``with`` block raises Aborted.
 
-    With ``key``, a view is rolled back if it returns a status of 400 or more, and Refused and raftcoord's own errors
-    become JSON responses.
+    Args:
+        key: The header with the idempotency key, ``form_key``, or a function that computes the key from the arguments.
+            The work is committed once, and a repeat gets the stored result. In a view with a key, Refused and
+            raftcoord's own errors become JSON responses.
+        scope: A function of the arguments that returns the caller's id. For a view the default is ``request.user.pk``.
+        attempts: As in Client.run.
+        fingerprint: A function of a view's arguments. Retries are compared by its result instead of query and body.
+        check_host: Whether a retry must have the same host name.
+        rollback_statuses: The statuses that roll a view back. The default is 400 and above with a key, otherwise none.
+        render_error: Takes the request and a Failure. Returns a response, or None for the default.
     """
+
+    @overload
+    def __new__(cls, function: Callable[_P, _T], /) -> Callable[_P, _T]: ...  # type: ignore[misc]
+
+    @overload
+    def __new__(cls, *aliases: str | None, **options: Any) -> Self: ...
+
+    def __new__(cls, *aliases: Any, **options: Any) -> Any:
+        if len(aliases) == 1 and callable(aliases[0]):  # @atomic without parentheses
+            return cls(**options)(aliases[0])
+        return super().__new__(cls)
 
     def __init__(
         self,
-        *aliases: str,
+        *aliases: str | None,
+        using: str | None = None,
+        savepoint: bool = True,
+        durable: bool = False,
         key: str | Callable[..., object] | None = None,
         scope: Callable[..., object] | None = None,
+        fingerprint: Callable[..., object] | None = None,
+        check_host: bool = True,
+        rollback_statuses: Collection[int] | None = None,
+        render_error: Callable[[Any, Failure], Any] | None = None,
         attempts: int = 1,
         timeout: float = 10.0,
         wait: str = fields.DECIDED,
     ) -> None:
-        if not all(isinstance(alias, str) for alias in aliases):
+        self._aliases = tuple(alias for alias in (*aliases, using) if alias is not None)
+        if not all(isinstance(alias, str) for alias in self._aliases):
             raise LocalProtocolError(
-                'atomic takes aliases of DATABASES: write @atomic() or @atomic("default", "stock")'
+                'atomic takes aliases of DATABASES, and options by name: write atomic("default", savepoint=False)'
             )
         if not (key is None or isinstance(key, str) or callable(key)):
             raise LocalProtocolError("key must be the name of a header, or a function that returns the key")
-        if scope is not None and (key is None or not callable(scope)):
-            raise LocalProtocolError("scope needs key=..., and must be a function that returns the user's id")
-        self._aliases = aliases
-        self._key = key
-        self._scope = scope
+        for name, function in (("scope", scope), ("fingerprint", fingerprint)):
+            if function is not None and (key is None or not callable(function)):
+                raise LocalProtocolError(f"{name} needs key=..., and must be a function of the same arguments")
+        if key is None and not check_host:
+            raise LocalProtocolError("check_host needs key=...")
+        rules = Rules(rollback_statuses, render_error)
+        self._options = views.Options(key, scope, fingerprint, check_host, rules)
+        self._needs_view = isinstance(key, str) or fingerprint is not None or not check_host or rules != Rules()
+        self._savepoint = savepoint
+        self._durable = durable
         self._attempts = attempts
         self._timeout = fields.seconds(timeout)
         self._wait = fields.WAIT.give(wait)
-        self._entered: Any = None
+        self._entered: list[tuple[object, Any]] = []
+        """The open blocks with their threads or tasks, which can share this object."""
 
-    def _block(self, request: Request | None = None) -> integration.atomic:
-        branches = conf.load().branches(self._aliases)
-        block = integration.atomic(runtime.client, branches, timeout=self._timeout, wait=self._wait)
-        block._request = request
-        return block
+    vars(__new__)["__wrapped__"] = __init__  # so that help() and inspect show the options
+
+    def _block(self, request: Request | None = None) -> Block:
+        return Block(
+            runtime.client,
+            conf.load().branches(self._aliases),
+            timeout=self._timeout,
+            wait=self._wait,
+            request=request,
+            savepoint=self._savepoint,
+            advice=_ADVICE,
+        )
+
+    def _inside_django(self) -> Any:
+        """Django's own block, if this one is only a savepoint in a transaction that Django commits. Otherwise None."""
+        alias, *others = conf.load().branches(self._aliases)
+        if others or self._options.key is not None or self._attempts != 1 or open_transactions():
+            return None
+        wrapper = connections[alias]
+        is_manual = wrapper.connection is not None and not wrapper.autocommit and not wrapper.in_atomic_block
+        return transaction.atomic(alias, self._savepoint) if is_manual or placement.open_blocks(alias) else None
 
     def _check_block(self) -> None:
-        if self._key is not None or self._attempts != 1:
-            raise LocalProtocolError("a `with` block cannot be skipped or repeated; for key or attempts, use @atomic")
-        if self._entered is not None:
-            raise LocalProtocolError("a block is entered once; write atomic(...) again")
+        if self._options.key is not None or self._attempts != 1 or self._needs_view:
+            raise LocalProtocolError(
+                "a `with` block cannot be skipped or repeated, and has no response; for these options, use @atomic"
+            )
+
+    def _leave(self) -> Any:
+        caller, blocks = _caller(), self._entered[::-1]
+        self._entered.remove(found := next((each for each in blocks if each[0] == caller), blocks[0]))
+        return found[1]
 
     def _check_nesting(self) -> bool:
         """Whether the caller is inside a block. Raises LocalProtocolError if this one cannot be a part of it."""
-        if not integration.open_transactions():
+        if self._durable and any(map(placement.open_blocks, conf.load().branches(self._aliases))):
+            raise RuntimeError("A durable atomic block cannot be nested within another atomic block.")  # as in Django
+        if not open_transactions():
             return False
         if not any(connections[alias].in_atomic_block for alias in conf.load().branches(self._aliases)):
             raise LocalProtocolError(
@@ -99,24 +165,24 @@ class atomic:
         self._check_nesting()
         with ExitStack() as stack:
             stack.enter_context(runtime.awaiting_like_django())
-            stack.enter_context(self._block())
-            self._entered = stack.pop_all()
+            stack.enter_context(self._inside_django() or self._block())
+            self._entered.append((_caller(), stack.pop_all()))
         return tx
 
     def __exit__(self, *error: Any) -> None:
-        self._entered.__exit__(*error)
+        self._leave().__exit__(*error)
 
     async def __aenter__(self) -> CurrentTransaction:
         self._check_block()
-        await integration.in_thread(self._check_nesting)
+        await in_thread(self._check_nesting)
         async with AsyncExitStack() as stack:
             stack.enter_context(runtime.awaiting_like_django())
             await stack.enter_async_context(self._block())
-            self._entered = stack.pop_all()
+            self._entered.append((_caller(), stack.pop_all()))
         return tx
 
     async def __aexit__(self, *error: Any) -> None:
-        await self._entered.__aexit__(*error)
+        await self._leave().__aexit__(*error)
 
     def __call__(self, function: Callable[_P, _T]) -> Callable[_P, _T]:
         """Run each call of ``function`` in a transaction."""
@@ -131,7 +197,7 @@ class atomic:
             return self._call(function, work, args, kwargs)
 
         async def asynchronous(*args: Any, **kwargs: Any) -> Any:
-            is_left, outer = False, integration.entered.get()
+            is_left, outer = False, entered.get()
 
             async def work() -> Any:
                 if is_left:  # it was cancelled while the transaction began, which does not stop the thread
@@ -139,7 +205,7 @@ class atomic:
                 try:
                     return await self._in_time(name, await_result(function, *args, **kwargs))
                 finally:  # now, because the thread first runs what other tasks have queued
-                    if (own := integration.entered.get()) is not None and own is not outer:
+                    if (own := entered.get()) is not None and own is not outer:
                         own._operations.close()
 
             try:
@@ -153,6 +219,7 @@ class atomic:
         with suppress(ConfigError):  # the system check reports it, and so does each call
             wrapper._raftcoord_aliases = set(self._aliases or conf.load().resources) - exempt
             wrapper._non_atomic_requests = exempt | wrapper._raftcoord_aliases
+        placement.join_ninja(wrapper)
         return cast("Callable[_P, _T]", wrapper)
 
     async def _in_time(self, name: str, work: Awaitable[_T]) -> _T:
@@ -170,44 +237,68 @@ class atomic:
     def _call(
         self, function: Callable[..., Any], calling: Callable[[], Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
-        attempts = itertools.count()
+        attempts, request = itertools.count(), views.request_among(args)
+        options, branches = self._options.bound(args, kwargs), conf.load().branches(self._aliases)
+        place = None if request is None else placement.Placement(function, request, kwargs)
+        blocks: list[Block] = []
 
         def work() -> Any:
-            if next(attempts):
-                views.rewind_uploads(views.request_among(args))
-            return calling()
+            if next(attempts) and request is not None:
+                bodies.rewind(request)
+            result = calling()
+            is_view = place is not None and place.is_handler
+            return blocks[-1]._unless_rolled_back(result, is_view=is_view) if blocks else result
 
-        with runtime.awaiting_like_django():
-            return self._run(work, KeyOptions()) if self._key is None else self._with_key(function, work, args, kwargs)
+        with runtime.awaiting_like_django(), nullcontext() if place is None else place.own_transaction(branches):
+            if place is not None and (options.key is not None or self._needs_view):
+                run = functools.partial(self._run, blocks, is_http=options.key is not None)
+                result = views.ViewExchange(place, options, work, run).respond_within(self._timeout)
+            else:
+                try:
+                    result = self._run(blocks, work, self._function_key(function, options))
+                except ErrorResponse as error:
+                    return error.response
+        if blocks:
+            blocks[-1]._warn_of_steps(getattr(result, "status_code", None))
+        return result
 
-    def _with_key(
-        self, function: Callable[..., Any], work: Callable[[], Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Any:
-        assert self._key is not None
-        key = self._key if isinstance(self._key, str) else functools.partial(self._key, *args, **kwargs)
-        scope = self._scope and functools.partial(self._scope, *args, **kwargs)
-        if (request := views.request_among(args)) is not None:
-            return views.respond(request, work, key, scope, functools.partial(self._run, is_http=True))
-        if isinstance(key, str):
+    def _function_key(self, function: Callable[..., Any], options: views.Options) -> KeyOptions:
+        if isinstance(options.key, str):
             raise LocalProtocolError(
-                f"key={key!r} names a header, but {name_of(function)} is not a view; pass a function, such as "
+                f"key={options.key!r} names a header, but {name_of(function)} is not a view; pass a function, such as "
                 "key=lambda order: order.id"
             )
-        return self._run(work, function_key(function, key(), scope))
+        if self._needs_view:
+            raise LocalProtocolError(
+                f"{name_of(function)} is not a view, so fingerprint, check_host, rollback_statuses and render_error do "
+                "not apply; decorate the function or method that takes the request"
+            )
+        return KeyOptions() if options.key is None else function_key(function, options.key(), options.scope)
 
-    def _run(self, work: Callable[[], Any], options: KeyOptions, *, is_http: bool = False) -> Any:
+    def _run(self, blocks: list[Block], work: Callable[[], Any], options: KeyOptions, *, is_http: bool = False) -> Any:
+        """Call ``work`` in a transaction. The block of each attempt is added to ``blocks``."""
+
+        def block(request: Request | None = None) -> Any:
+            blocks.append(self._block(request))
+            return blocks[-1]
+
         is_nested, branches = self._check_nesting(), conf.load().branches(self._aliases)
         if is_nested and options.key is not None:
             raise LocalProtocolError(
                 "a function with a key was called inside another atomic block; give the key to the outermost one. "
                 "Nothing was changed"
             )
-        if is_nested or rehearsal.Rehearsal.is_on(branches):
+        if (plain := self._inside_django()) or is_nested or rehearsal.Rehearsal.is_on(branches):
             if options.key is not None:
-                return rehearsal.run_once(next(iter(branches)), options, self._block(), work)
-            with self._block():
+                return rehearsal.run_once(next(iter(branches)), options, block(), work)
+            with plain or block():
                 return work()
-        services = runtime.client()._services()
-        request = Request(services, *options, is_http=is_http)
-        block: Callable[[], Any] = functools.partial(self._block, request)
-        return run_in_blocks(request, block, work, self._attempts, DatabaseError)
+        for alias, branch in branches.items():  # first, or a TestCase would report that it has no cluster
+            if placement.open_blocks(alias):
+                BlockConnection(connections[alias], branch).check_fit()
+        request = Request(runtime.client()._services(), *options, is_http=is_http)
+        return run_in_blocks(request, functools.partial(block, request), work, self._attempts, DatabaseError)
+
+
+def _caller() -> object:
+    return current_task() or threading.get_ident()

@@ -19,7 +19,7 @@ from django.utils.module_loading import import_string
 
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
-from raftcoord.django.block import atomic, in_thread
+from raftcoord.django.block import Block, in_thread
 from raftcoord.errors import Aborted, InDoubt, Refused, Unavailable
 from raftcoord.integrations.common import synchronous_client
 from raftcoord.integrations.http import NOT_COMMITTED, answer
@@ -72,7 +72,7 @@ class AtomicRequests:
         aliases, its_own = self._branches.keys(), getattr(view, "_raftcoord_aliases", set[str]())
         if aliases <= its_own or aliases & (getattr(view, "_non_atomic_requests", set()) - its_own):
             return None
-        block = atomic(self._client, self._branches, timeout=self._timeout, wait=self._wait)
+        block = Block(self._client, self._branches, timeout=self._timeout, wait=self._wait)
         return _RequestTransaction(block, [connections[alias] for alias in self._branches])
 
     def refuse(self, error: Exception) -> JsonResponse:
@@ -87,7 +87,7 @@ class _RequestTransaction:
     ``wrappers``: its Django connections. ``error``: the exception that left the view.
     """
 
-    def __init__(self, block: atomic, wrappers: list[Any]) -> None:
+    def __init__(self, block: Block, wrappers: list[Any]) -> None:
         self._block = block
         self.transaction = block.__enter__()
         self.error: BaseException | None = None
@@ -119,6 +119,7 @@ class _RequestTransaction:
             self._block.__exit__(Aborted)
         else:
             self._block.__exit__(None)
+            self._block._warn_of_steps(status)
 
 
 class _Middleware:

@@ -19,9 +19,10 @@ from raftcoord._internal import user_code
 from raftcoord.client.txn.operations import Operation, Operations, Turn
 from raftcoord.client.txn.request import KeyOptions, checked_id, fingerprint_digests, key_reused
 from raftcoord.django.connections import NEEDS_ROLLBACK
+from raftcoord.django.transaction import around_step
 from raftcoord.errors import Aborted, LocalProtocolError
 from raftcoord.outbox.messages import PendingMessage
-from raftcoord.steps import values
+from raftcoord.steps import context, values
 from raftcoord.steps.functions import Step, Task, step_arguments, task_arguments
 from raftcoord.steps.undo import UNKNOWN, ask_provider, log
 from raftcoord.types import Payload, TxId, checked_branch
@@ -48,6 +49,7 @@ class _Work:
     key: str
     arguments: str
     operation: Operation
+    context: str | None
     result: Any = UNKNOWN
     has_failed: bool = False
 
@@ -56,15 +58,17 @@ class _Work:
 
     def run(self) -> None:
         args, kwargs = self.function._load_arguments(self.arguments)
-        user_code.call(self.function.function, self.key, *args, **kwargs)
+        with context.restoring(self.context):
+            user_code.call(self.function.function, self.key, *args, **kwargs)
 
     def undo(self, step: Step[..., Any]) -> bool:
         """Returns whether nothing is left at the provider."""
         assert step._undo is not None
         try:
-            result = ask_provider(step, self.key, self.arguments) if self.result is UNKNOWN else self.result
-            if result is not UNKNOWN:
-                user_code.call(step._undo, f"{self.key}-undo", result)
+            with context.restoring(self.context):
+                result = ask_provider(step, self.key, self.arguments) if self.result is UNKNOWN else self.result
+                if result is not UNKNOWN:
+                    user_code.call(step._undo, f"{self.key}-undo", result)
         except Exception:
             log.warning("the undo of step %s failed; outside of a TestCase, it is repeated", step.name, exc_info=True)
             return False
@@ -83,6 +87,7 @@ class Rehearsal:
         self._operations = Operations(Turn(False, None))
         self._savepoints = contextlib.ExitStack()
         self._savepoints.enter_context(self.savepoint())
+        self._depths = {alias: len(connections[alias].atomic_blocks) for alias in branches}
 
     @staticmethod
     def is_on(branches: Mapping[str, str]) -> bool:
@@ -116,6 +121,10 @@ class Rehearsal:
 
     def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         """See Transaction.step."""
+        with around_step(self, self._branches, self._depths):
+            return self._step(step, *args, **kwargs)
+
+    def _step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         arguments = step_arguments(step, args, kwargs)
         self._operations.check()
         earlier = self._earlier_call(step, arguments)
@@ -168,7 +177,7 @@ class Rehearsal:
         PendingMessage(topic, key, message)
 
     def _add(self, function: Step[..., Any] | Task[...], arguments: str, earlier: _Work | None = None) -> _Work:
-        work = _Work(function, str(TxId.new()), arguments, self._operations.current())
+        work = _Work(function, str(TxId.new()), arguments, self._operations.current(), context.saved())
         if earlier is None:
             self._work.append(work)
         else:

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from django import test
-from django.apps import apps
 from django.db import connections
 
 from raftcoord import testing
@@ -49,8 +48,7 @@ def cluster() -> Iterator[OneNodeCluster]:
 def _is_test_database(alias: str) -> bool:
     """Django creates test databases only for the aliases that tests have requested."""
     entry = connections[alias].settings_dict
-    is_replaced = entry["NAME"] != apps.get_app_config("raftcoord").real_names[alias]
-    return runtime.is_testing() and bool(is_replaced or entry["NAME"] == entry["TEST"]["NAME"])
+    return runtime.is_testing() and bool(conf.is_replaced(alias) or entry["NAME"] == entry["TEST"]["NAME"])
 
 
 class TransactionTestCase(test.TransactionTestCase):  # type: ignore[misc]

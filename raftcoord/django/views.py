@@ -1,22 +1,45 @@
-"""Views with an idempotency key, of Django and of Django REST framework: their requests and stored responses."""
+"""Django's side of integrations/exchange.py: the key of a view's request, and its stored response."""
 
 from __future__ import annotations
 
-import json
+import functools
 from collections.abc import Callable
-from typing import Any, Final
+from contextlib import suppress
+from hashlib import sha256
+from typing import Any, Final, NamedTuple
 
 from django.conf import settings
+from django.core.exceptions import MiddlewareNotUsed
+from django.db import connections, router
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.http.response import HttpResponseBase
+from django.utils.module_loading import import_string
 
+from raftcoord._internal import user_code
 from raftcoord.client.txn.request import KeyOptions, id_text
-from raftcoord.errors import LocalProtocolError
+from raftcoord.django import bodies, callers, conf
+from raftcoord.django.placement import Placement
+from raftcoord.errors import KeyReused, LocalProtocolError
 from raftcoord.integrations import fingerprints, idempotency
-from raftcoord.integrations.idempotency import ErrorResponse, StoredResponse
+from raftcoord.integrations.exchange import Exchange, Rules
+from raftcoord.integrations.http import Failure
 
-_FORMS: Final = ("multipart/form-data", "application/x-www-form-urlencoded")
+KEY_FIELD: Final = "idempotency_key"
 _COOKIE: Final = "Set-Cookie"
+_CALLER: Final = "Idempotent-Caller"
+"""Stored with the headers if the caller is only known after the view, because the decorator surrounds the framework."""
+
+
+def form_key(*args: Any, **_: Any) -> str | None:
+    """For ``@atomic(key=form_key)``: the key that the template tag ``{% idempotency_key %}`` has put into a form."""
+    request = request_among(args)
+    if request is None:
+        raise LocalProtocolError("form_key needs the request; decorate the view, or its method post")
+    if request.method in idempotency.SAFE_METHODS:
+        return None
+    if not (key := request.POST.get(KEY_FIELD)):
+        raise idempotency.InvalidKey(f"the form has no field {KEY_FIELD}; reload the page and submit it again")
+    return str(key)
 
 
 def request_among(args: tuple[Any, ...]) -> Any:
@@ -24,97 +47,139 @@ def request_among(args: tuple[Any, ...]) -> Any:
     return next((each for each in reversed(args[:2]) if isinstance(getattr(each, "_request", each), HttpRequest)), None)
 
 
-def respond(
-    request: Any,
-    view: Callable[[], Any],
-    key: str | Callable[[], object],
-    scope: Callable[[], object] | None,
-    run: Callable[[Callable[[], Any], KeyOptions], Any],
-) -> Any:
-    """The response of ``view``, which ``run`` calls in a transaction unless the key has a stored response."""
-    options = KeyOptions()
-    made: list[tuple[StoredResponse | None, Any]] = []
+class Options(NamedTuple):
+    """The options of ``atomic`` that concern requests and responses."""
 
-    def work() -> StoredResponse | None:
-        response = view()
+    key: str | Callable[..., object] | None
+    scope: Callable[..., object] | None
+    fingerprint: Callable[..., object] | None
+    check_host: bool
+    rules: Rules
+
+    def bound(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Options:
+        """A copy whose functions have the arguments of one call."""
+        return Options._make(functools.partial(each, *args, **kwargs) if callable(each) else each for each in self)
+
+
+class ViewExchange(Exchange):
+    """``options``: bound to the call. ``view``: calls the view. ``run``: see Exchange.run."""
+
+    def __init__(self, place: Placement, options: Options, view: Callable[[], Any], run: Callable[..., Any]) -> None:
+        super().__init__(place.request, options.rules, is_plain=options.key is None)
+        self._place, self._given, self._view, self._run = place, options, view, run
+        raw = getattr(self.request, "_request", self.request)
+        self._is_form = callable(options.key) and getattr(raw, "content_type", "") in fingerprints.FORMS
+
+    def respond_within(self, timeout: float) -> Any:
+        return self.respond(form_timeout_s=timeout if self._is_form else None)
+
+    def key_options(self) -> KeyOptions:
+        request, given = self.request, self._given
+        if given.key is None or (isinstance(given.key, str) and request.method in idempotency.SAFE_METHODS):
+            return KeyOptions()
+        if isinstance(given.key, str):
+            key = idempotency.header_key(given.key, request.headers.get(given.key))
+        bodies.keep(request)
+        if callable(given.key):
+            if (value := given.key()) is None:
+                return KeyOptions()
+            key = idempotency.checked_key(id_text(value, "key"))
+        scope = given.scope() if given.scope else None
+        caller = callers.caller(self._place, scope, has_scope=given.scope is not None, check_host=given.check_host)
+        released = self._released(is_anonymous=caller.scope is None and caller.user_id is None)
+        bodies.rewind(request)
+        query = request.META.get("QUERY_STRING", "").encode(errors="surrogateescape")
+        content = (
+            given.fingerprint() if given.fingerprint else [fingerprints.of_query(query), bodies.canonical(request)]
+        )
+        bodies.rewind(request)
+        return idempotency.key_options(key, caller, request.method, request.path, content, released)
+
+    def _released(self, *, is_anonymous: bool) -> object:
+        """The fingerprint of release 0.3.0, which must not change."""
+        request = self.request
+        if (body := bodies.released(request)) is None:
+            return None
+        credentials = [request.headers.get("Authorization"), request.COOKIES.get(settings.SESSION_COOKIE_NAME)]
+        return [request.method, request.get_full_path(), body, *(credentials if is_anonymous else ())]
+
+    def run(self, work: Callable[[], Any], options: KeyOptions) -> Any:
+        return self._run(work, options)
+
+    def call_view(self) -> Any:
+        response = self._place.as_response(self._view())
         if not isinstance(response, HttpResponseBase):
             raise LocalProtocolError(
-                f"a view with a key must return an HttpResponse, not a {type(response).__name__}. Nothing was committed"
+                f"this view must return an HttpResponse, not a {type(response).__name__}. Nothing was committed"
             )
-        if response.status_code >= idempotency.FIRST_ERROR_STATUS:
-            raise ErrorResponse(response)
-        made.append((None if options.key is None else _stored(request, response, options), response))
-        return made[-1][0]
+        return response
 
-    try:
-        options = _options(request, key, scope)
-        stored = run(work, options)
-    except ErrorResponse as error:
-        return error.response
-    except idempotency.ANSWERED as error:
-        body, status, headers = idempotency.answer(error, has_key=options.key is not None)
-        return JsonResponse(body, status=status, headers=headers)
-    return made[-1][1] if made and made[-1][0] == stored else _replayed(stored)
+    def parts(self, response: Any) -> tuple[int, list[tuple[str, str]], bytes | None]:
+        request = self.request
+        if response.streaming:
+            return response.status_code, [], None
+        if not isinstance(request, HttpRequest):  # Django REST framework chooses the renderer after the view
+            request.parser_context["view"].finalize_response(request, response)
+        if not getattr(response, "is_rendered", True):
+            response = _rendered(getattr(request, "_request", request), response)
+        if self._is_form:
+            _save_session(getattr(request, "session", None))
+        headers = [*response.items(), *((_COOKIE, each.OutputString()) for each in response.cookies.values())]
+        if self._place.precedes_authentication and self._given.scope is None:
+            headers.append((_CALLER, self._authenticated() or "unknown"))
+        return response.status_code, headers, response.content
 
+    def _authenticated(self) -> str | None:
+        """A hash of the authenticated caller, or None if nothing distinguishes it from others."""
+        who = callers.principal(self.request)
+        if who is not None and callers.id_of(who) is None and not any(callers.credentials(self._place)):
+            return None
+        return sha256(f"{self._options.key} {callers.kind_of(who)} {callers.id_of(who)}".encode()).hexdigest()
 
-def _options(request: Any, key: str | Callable[[], object], scope: Callable[[], object] | None) -> KeyOptions:
-    if isinstance(key, str):
-        if request.method in idempotency.SAFE_METHODS:
-            return KeyOptions()
-        text = idempotency.header_key(key, request.headers.get(key))
-    elif (value := key()) is None:
-        return KeyOptions()
-    else:
-        text = idempotency.checked_key(id_text(value, "key"))
-    user = scope() if scope else getattr(getattr(request, "user", None), "pk", None)
-    fingerprint = [request.method, request.get_full_path(), _content(request)]
-    if user is not None:
-        return KeyOptions(text, id_text(user, "scope"), fingerprint)
-    # Anonymous callers share a scope, and the view may authenticate them itself.
-    credentials = [request.headers.get("Authorization"), request.COOKIES.get(settings.SESSION_COOKIE_NAME)]
-    return KeyOptions(text, "", fingerprint + credentials)
+    def replayed(self, status: int, headers: list[tuple[str, str]], body: bytes) -> Any:
+        if self._place.precedes_authentication and (refusal := self._place.authenticate()) is not None:
+            return refusal
+        response = HttpResponse(body, status=status)
+        del response["Content-Type"]
+        for name, value in headers:
+            if name == _COOKIE:
+                response.cookies.load(value)
+            elif name != _CALLER:
+                response[name] = value
+            elif value != self._authenticated():
+                return self._failed(KeyReused("the key may belong to another caller; use a new key. Nothing was done"))
+        return response
 
-
-def _content(request: Any) -> object:
-    if isinstance(request, HttpRequest):
-        if request.method != "POST" or request.content_type not in _FORMS:
-            return fingerprints.released_body(request.body)
-        lists = [*request.POST.lists(), *request.FILES.lists()]
-    elif hasattr(request.data, "lists"):  # Django REST framework may have consumed the body
-        lists = list(request.data.lists())
-    else:
-        return json.dumps(request.data, sort_keys=True, default=str)
-    fields = [(name, each) for name, values in lists for each in values if name != "csrfmiddlewaretoken"]
-    return fingerprints.released_form(fields)
+    def json_response(self, failure: Failure) -> Any:
+        return JsonResponse(failure.body, status=failure.status, headers=failure.headers)
 
 
-def _stored(request: Any, response: Any, options: KeyOptions) -> StoredResponse:
-    if response.streaming:
-        raise LocalProtocolError("a streaming response cannot be stored with a key; return its content")
-    if not isinstance(request, HttpRequest):  # Django REST framework chooses the renderer after the view
-        request.parser_context["view"].finalize_response(request, response)
-    if hasattr(response, "render"):
-        response.render()
-    cookies = [(_COOKIE, each.OutputString()) for each in response.cookies.values()]
-    return idempotency.to_store(response.status_code, [*response.items(), *cookies], response.content, options)
+def _rendered(request: Any, response: Any) -> Any:
+    """Render a TemplateResponse as Django would after the view, which is too late to store it with the key."""
+    final, data = response, getattr(response, "data", None)
+    for hook in _template_hooks(tuple(settings.MIDDLEWARE)) if request.resolver_match else ():
+        final = user_code.call(hook, request, final)
+    final = final.render()
+    if data is not None:  # Django calls the hooks again, and one that renders by itself must not wrap the data twice
+        response.data = data
+    return final
 
 
-def _replayed(stored: StoredResponse) -> Any:
-    status, headers, body = stored
-    response = HttpResponse(body, status=status)
-    del response["Content-Type"]
-    for name, value in headers:
-        if name == _COOKIE:
-            response.cookies.load(value)
-        else:
-            response[name] = value
-    response[idempotency.REPLAYED] = "true"
-    return response
+@functools.cache
+def _template_hooks(names: tuple[str, ...]) -> list[Callable[..., Any]]:
+    """A view cannot reach the handler's middleware objects, so these are separate ones."""
+    hooks = []
+    for middleware in map(import_string, reversed(names)):
+        if hasattr(middleware, "process_template_response"):
+            with suppress(MiddlewareNotUsed):
+                hooks.append(middleware(lambda _: HttpResponse()).process_template_response)
+    return hooks
 
 
-def rewind_uploads(request: Any) -> None:
-    """Let the next attempt read the files from their start."""
-    parsed: Any = getattr(request, "_files", None)  # request.FILES would consume a body that the view reads itself
-    for _, files in parsed.lists() if hasattr(parsed, "lists") else ():
-        for file in files:
-            file.seek(0)
+def _save_session(session: Any) -> None:
+    """Commit a changed session with the key. The page after a replayed redirect often reads the order's id from it."""
+    is_in_database = settings.SESSION_ENGINE == "django.contrib.sessions.backends.db" and hasattr(session, "model")
+    if is_in_database and session.modified and session.session_key:
+        alias = router.db_for_write(session.model)
+        if alias == conf.load().home and connections[alias].in_atomic_block:
+            session.save()

@@ -293,7 +293,12 @@ class Store:
         """Empty the tables, for tests. An intent goes before its claim, or a worker would undo it."""
         for table in (self.steps.table, self._attempts):
             self._in_journal(table.delete, "1 = 1")
-        for table in (self._claims, self.tasks.table, self._keys):
+        self._in_home(self._claims.delete, "1 = 1")
+        self.delete_keys_and_tasks()
+
+    def delete_keys_and_tasks(self) -> None:
+        """Delete what refers to the application's rows, after those were deleted. Pending undos are still owed."""
+        for table in (self.tasks.table, self._keys):
             self._in_home(table.delete, "1 = 1")
 
     def delete_expired(self) -> bool:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import shutil
-import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -20,60 +18,17 @@ import pytest
 from raftcoord import AsyncClient, Client, TxId
 from raftcoord.config import Config
 from raftcoord.databases import drivers, gid
-from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.databases.steps import BranchStatus
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import OutboxMessage, OutboxRelay, put
 from raftcoord.outbox.messages import ensure_tables
-from raftcoord.processes.ports import free_ports
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import CLUSTER, PostgreSqlBank, SqliteBank
+from tests.databases.pooler import SESSIONS, Pooler
 from tests.databases.proxy import Proxy
 from tests.support.until import until
 
 PROGRAMS = 4
-SESSIONS = 5
-"""Of the server, for each user and database.
-
-While all programs but one wait for a row, that one must be able to commit.
-"""
-
-
-class Pooler:
-    """A PgBouncer in front of ``server``."""
-
-    def __init__(self, server: DatabaseServer) -> None:
-        binary = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
-        if binary is None:
-            raise ServerNotInstalled("no pgbouncer was found (apt-get install pgbouncer)", "PgBouncer")
-        (self.port,) = free_ports(1)
-        users, settings = server.directory / "users", server.directory / "pgbouncer.ini"
-        self.log = server.directory / "pgbouncer.log"
-        users.write_text('"postgres" ""\n"pooled_app" ""\n')
-        settings.write_text(
-            f"[databases]\n* = host=127.0.0.1 port={server.port}\n"
-            f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {self.port}\nunix_socket_dir =\n"
-            f"auth_type = trust\nauth_file = {users}\npool_mode = transaction\ndefault_pool_size = {SESSIONS}\n"
-            "server_round_robin = 1\n"
-        )
-        with self.log.open("wb") as log:
-            self._process = subprocess.Popen(
-                [binary, str(settings)], user=server.recipe.user, stdin=subprocess.DEVNULL, stderr=log, cwd="/"
-            )
-
-    def answers(self) -> bool:
-        """Raises AssertionError with what PgBouncer wrote if it has ended."""
-        assert self._process.poll() is None, f"PgBouncer has ended: {self.log.read_text()}"
-        psycopg.connect(self.url("postgres")).close()
-        return True
-
-    def url(self, database: str, user: str = "postgres") -> str:
-        """Of the bank through the pooler, for a user whose sessions start with another role."""
-        return f"postgresql://{user}@127.0.0.1:{self.port}/{database}"
-
-    def close(self) -> None:
-        self._process.terminate()
-        self._process.wait()
 
 
 @pytest.fixture(scope="module")

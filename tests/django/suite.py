@@ -284,7 +284,7 @@ def test_misuse_is_refused_before_the_provider_is_called(provider: Provider) -> 
         pass
     with pytest.raises(LocalProtocolError, match="not a view"):
         atomic(key=KEY)(order)("visa")
-    with pytest.raises(LocalProtocolError, match=r"write @atomic\(\)"):
+    with pytest.raises(LocalProtocolError, match="cannot decorate the class"):
         atomic(HttpResponse)
     assert provider.calls == []
 

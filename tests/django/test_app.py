@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord.tools.database_servers import DatabaseServer
-from tests.django import trials
+from tests.django import trials, upstream
 from tests.django.example import SOURCE, Example, entry
 from tests.support.pages import block
 
@@ -33,15 +33,17 @@ def test_guide_shows_the_code_of_the_shop() -> None:
 def test_app_passes_its_suite(kind: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     shop = Example(tmp_path, ROOT_URLCONF="test_suite")
     shop.append("settings", 'INSTALLED_APPS += ["django.contrib.auth", "django.contrib.contenttypes"]')
+    shop.append("settings", 'INSTALLED_APPS += ["django.contrib.sessions"]')
     if kind != "sqlite":
         server: DatabaseServer = request.getfixturevalue(kind)
         databases = {alias: entry(server, f"shop_{secrets.token_hex(4)}") for alias in ("default", "stock")}
         shop.append("settings", f"import pymysql\npymysql.install_as_MySQLdb()\nDATABASES = {databases!r}")
     shutil.copy(Path(__file__).with_name("suite.py"), shop.path / "test_suite.py")
+    shutil.copy(Path(__file__).with_name("adoption_suite.py"), shop.path / "test_adoption.py")
     with (shop.path / "test_suite.py").open("a") as file:
         file.write(block("python", "@pytest.mark.django_db").replace("/orders", "/plain") + "FORM = {'card': 'visa'}")
     warnings = "error:Error when trying to teardown"  # a connection was left open
-    output = shop.run("-m", "pytest", "-q", "--ds", "shop.settings", "--tb=short", "-W", warnings, "test_suite.py")
+    output = shop.run("-m", "pytest", "-q", "--ds", "shop.settings", "--tb=short", "-W", warnings)
     assert " passed" in output
 
 
@@ -49,3 +51,8 @@ def test_app_passes_its_suite(kind: str, tmp_path: Path, request: pytest.Fixture
 @pytest.mark.cluster
 def test_shop_under_gunicorn_keeps_exact_books_through_kills() -> None:
     assert trials.kills(300, 12)["charged twice"] == 0
+
+
+@pytest.mark.nightly
+def test_atomic_passes_the_transaction_tests_of_django() -> None:
+    assert upstream.main() == 0

@@ -410,6 +410,7 @@ def test_a_connection_lost_after_the_decision_is_no_failure(astray: Astray, site
     def kill(txid: TxId) -> None:
         pid = connections["default"].connection.info.backend_pid
         site.ledger.sql(f"SELECT pg_terminate_backend({pid}, 5000)")
+        site.resolve(astray)  # the hook waits for the resolver
 
     astray.after = kill
     with atomic(astray):

@@ -1,0 +1,115 @@
+"""The fingerprints of a request's body. The view can still read the body afterwards, in any way."""
+
+from __future__ import annotations
+
+import io
+import json
+import shutil
+import weakref
+from tempfile import SpooledTemporaryFile
+from typing import Any, Final
+
+from django.conf import settings
+from django.core.exceptions import RequestDataTooBig
+from django.core.files import File
+from django.http import HttpRequest, RawPostDataException
+
+from raftcoord.integrations import fingerprints
+
+_CSRF_FIELD: Final = "csrfmiddlewaretoken"
+
+
+def keep(request: Any) -> None:
+    """Copy an unread body to a file, because the server's stream can be read only once."""
+    raw = getattr(request, "_request", request)
+    if not getattr(raw, "_read_started", True):
+        file = SpooledTemporaryFile(max(1, settings.FILE_UPLOAD_MAX_MEMORY_SIZE))  # noqa: SIM115
+        weakref.finalize(raw, file.close)
+        shutil.copyfileobj(raw, file)
+        raw._stream = raw._raftcoord_body = file
+        rewind(request)
+
+
+def rewind(request: Any) -> None:
+    """Let the view, or its next attempt, read the body and the files from their start."""
+    raw = getattr(request, "_request", request)
+    if hasattr(raw, "_body"):
+        raw._stream = io.BytesIO(raw._body)
+    elif hasattr(raw, "_raftcoord_body"):
+        raw._raftcoord_body.seek(0)
+        raw._read_started = False
+    if isinstance(stream := vars(request).get("_stream"), io.BytesIO):  # REST framework may have its own
+        stream.seek(0)
+    parsed: Any = getattr(request, "_files", None)  # request.FILES would consume a body that the view reads itself
+    for _, file in _fields(parsed) if isinstance(parsed, dict) else ():
+        file.seek(0)
+
+
+def released(request: Any) -> object:
+    """The body in the fingerprints of release 0.3.0, or None if that release refuses the request."""
+    try:
+        if isinstance(request, HttpRequest):
+            if request.method != "POST" or getattr(request, "content_type", "") not in fingerprints.FORMS:
+                return fingerprints.released_body(request.body)
+            fields = _fields(request.POST) + _fields(request.FILES)
+        elif not _can_parse(request):
+            return None
+        elif hasattr(request.data, "lists"):
+            fields = _fields(request.data)
+        else:
+            return json.dumps(request.data, sort_keys=True, default=str)
+    except (RequestDataTooBig, RawPostDataException):
+        return None
+    return fingerprints.released_form(each for each in fields if each[0] != _CSRF_FIELD)
+
+
+def canonical(request: Any) -> str:
+    """The hash of the body, after ``keep`` and ``released``."""
+    raw, parsed = getattr(request, "_request", request), vars(request).get("_full_data")
+    # A middleware may have consumed a multipart body, and a large one is too expensive to parse twice.
+    if getattr(raw, "content_type", "") == fingerprints.MULTIPART:
+        if hasattr(parsed, "lists"):
+            return _of_form(_fields(parsed))
+        if raw is request and raw.method == "POST":
+            return _of_form(_fields(raw.POST) + _fields(raw.FILES))
+    try:
+        body = raw._raftcoord_body if hasattr(raw, "_raftcoord_body") and not hasattr(raw, "_body") else raw.body
+    except RawPostDataException:
+        if raw is request:
+            raise
+        # A permission class has read request.data.
+        if hasattr(request.data, "lists"):
+            return _of_form(_fields(request.data))
+        body = json.dumps(request.data, default=lambda value: _of_form([("", value)])).encode()
+    return fingerprints.of_body(raw.headers, body.encode() if isinstance(body, str) else body or b"", [_CSRF_FIELD])
+
+
+def _can_parse(request: Any) -> bool:
+    """Whether REST framework can parse the body. If not, the view gets the error when it reads ``request.data``."""
+    from rest_framework.exceptions import ParseError, UnsupportedMediaType
+
+    before = dict(vars(request))
+    try:
+        _ = request.data
+    except (ParseError, UnsupportedMediaType, RequestDataTooBig):
+        vars(request).update(before)  # it has stored empty data
+        return False
+    return True
+
+
+def _fields(data: Any) -> list[tuple[str, Any]]:
+    return (
+        [(name, each) for name, values in data.lists() for each in values]
+        if hasattr(data, "lists")
+        else [*data.items()]
+    )
+
+
+def _of_form(fields: list[tuple[str, Any]]) -> str:
+    return fingerprints.of_form(
+        [
+            (name, fingerprints.Upload(each.name, each.file) if isinstance(each, File) else str(each))
+            for name, each in fields
+        ],
+        [_CSRF_FIELD],
+    )

@@ -1,0 +1,66 @@
+"""Identifies the sender of a request, in Django, Django REST framework and django-ninja."""
+
+from __future__ import annotations
+
+from typing import Any
+from uuid import UUID
+
+from django.conf import settings
+from django.db import connections
+
+from raftcoord.django import conf
+from raftcoord.django.placement import Placement
+from raftcoord.integrations import idempotency
+
+
+def caller(place: Placement, scope: object, *, has_scope: bool, check_host: bool) -> idempotency.Caller:
+    """``scope``: the result of the application's function, if ``has_scope``. With None, the caller is anonymous."""
+    request = place.request
+    user = getattr(request, "user", None)
+    user_id = getattr(user, "pk", None)
+    if not getattr(user, "is_authenticated", True) and id_of(user) is None:  # a Mock, in django-ninja's TestClient
+        user_id = None
+    who = user if user_id is not None else principal(request)
+    # A token can be renewed between two retries, so an authenticated row counts instead of its credentials.
+    known = [] if getattr(who, "pk", None) is not None else credentials(place)
+    return idempotency.Caller(
+        host=_host(request.META) if check_host else "",
+        scope=scope,
+        user_id=None if has_scope and scope is None else user_id,
+        user_class="" if who is None else kind_of(who),
+        credentials=[id_of(who), *known],
+        tenant=str(getattr(connections[conf.load().home], "schema_name", "")),  # of django-tenants
+    )
+
+
+def principal(request: Any) -> Any:
+    """The result of the framework's authentication, or None."""
+    user = getattr(request, "user", None)
+    is_authenticated = getattr(user, "is_authenticated", getattr(user, "pk", user) is not None)
+    return user if is_authenticated else getattr(request, "auth", None)
+
+
+def kind_of(who: Any) -> str:
+    """A name that stays the same for a proxy model, and after a class has moved to another module."""
+    model = getattr(getattr(who, "_meta", None), "concrete_model", None)
+    return str(who.__class__.__name__ if model is None else model._meta.label)
+
+
+def id_of(who: Any) -> str | None:
+    found = getattr(who, "pk", None)
+    found = getattr(who, "id", who) if found is None else found
+    return str(found) if isinstance(found, str | int | UUID) and not isinstance(found, bool) else None
+
+
+def credentials(place: Placement) -> list[str | None]:
+    """The authentication headers, the session cookie, and django-ninja's API keys."""
+    request, schemes = place.request, getattr(place.operation, "auth_callbacks", ())
+    sources = {"header": request.headers, "cookie": request.COOKIES, "query": request.GET}
+    keys = [sources[each.openapi_in].get(each.param_name) for each in schemes if hasattr(each, "openapi_in")]
+    return [*idempotency.credentials(request.headers), request.COOKIES.get(settings.SESSION_COOKIE_NAME), *keys]
+
+
+def _host(meta: dict[str, str]) -> str:
+    """As ``request.get_host``, which would also refuse requests that a project without that check accepts."""
+    forwarded = meta.get("HTTP_X_FORWARDED_HOST") if settings.USE_X_FORWARDED_HOST else None
+    return forwarded or meta.get("HTTP_HOST", "")

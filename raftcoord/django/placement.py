@@ -1,0 +1,127 @@
+"""Where a decorated function is in the handling of a request, in Django, Django REST framework and django-ninja."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from inspect import unwrap
+from typing import Any, Final
+
+from asgiref.sync import iscoroutinefunction
+from django.db import connections
+from django.http import HttpRequest, HttpResponse
+
+from raftcoord._internal import user_code
+from raftcoord.django.block import open_transactions
+
+_OPERATION: Final = "_raftcoord_operation"
+"""The attribute of the request that holds django-ninja's Operation."""
+
+
+class Placement:
+    """One call of ``function`` with ``request``. ``operation``: django-ninja's, or None."""
+
+    def __init__(self, function: Callable[..., Any], request: Any, kwargs: Mapping[str, Any]) -> None:
+        self.request = request
+        self._function, self._kwargs = unwrap(function), kwargs
+        self._match: Any = getattr(request, "resolver_match", None)
+        self._view: Any = getattr(self._match, "func", function)
+        owner = getattr(self._function, "__self__", None)
+        self._is_around_ninja = hasattr(owner, "auth_callbacks")  # with decorate_view
+        self.operation: Any = owner if self._is_around_ninja else vars(request).get(_OPERATION)
+        is_rest = hasattr(getattr(self._view, "cls", None), "perform_authentication")
+        is_around_rest = is_rest and isinstance(request, HttpRequest) and not hasattr(request, "auth")
+        self.precedes_authentication = self._is_around_ninja or is_around_rest
+
+    @functools.cached_property
+    def is_handler(self) -> bool:
+        """Whether the function is the view or its method for this request, and not a function that the view calls."""
+        function, view, method = self._function, self._view, str(self.request.method).lower()
+        if self.operation is not None:
+            return self._is_around_ninja or unwrap(self.operation.view_func) is function
+        if self._match is None:
+            return False
+        cls = getattr(view, "view_class", None) or getattr(view, "cls", None)
+        methods = (method, "get") if method == "head" else (method,)
+        names = ["dispatch", *(getattr(view, "actions", {}).get(each, each) for each in methods)]
+        handlers = [view, *(getattr(cls, name) for name in names if hasattr(cls, name))]
+        # @api_view creates a class with the function's name.
+        is_api_view = cls is not None and all(
+            getattr(cls, name) == getattr(function, name, None) for name in ("__module__", "__name__")
+        )
+        return is_api_view or any(unwrap(each) is function for each in handlers)
+
+    @contextmanager
+    def own_transaction(self, aliases: Iterable[str]) -> Iterator[None]:
+        """Leave the transactions of ATOMIC_REQUESTS for the duration of a handler.
+
+        Django can only exempt a whole view, and the other methods of a class must keep their transaction. The
+        framework's earlier writes are committed, as in an exempt view.
+        """
+        exempt = getattr(self._view, "_non_atomic_requests", ())
+        with ExitStack() as stack:
+            found = {alias: blocks for alias in aliases if (blocks := open_blocks(alias))}
+            are_of_request = all(
+                connections.settings[alias]["ATOMIC_REQUESTS"]
+                and alias not in exempt
+                and len(blocks) == 1
+                and not connections[alias].needs_rollback
+                for alias, blocks in found.items()
+            )
+            if found and are_of_request and self._match is not None and self.is_handler and not open_transactions():
+                for (block,) in found.values():
+                    stack.callback(block.__enter__)
+                    block.__exit__(None, None, None)
+            yield
+
+    def as_response(self, result: Any) -> Any:
+        """Serialise the result of a django-ninja handler, which is otherwise done after the commit."""
+        if self.operation is None or not self.is_handler:
+            return result
+        given = self._kwargs.get(self.operation.signature.response_arg)
+        response = given or self.operation.api.create_temporal_response(self.request)
+        return self.operation._result_to_response(self.request, result, response)
+
+    def authenticate(self) -> Any:
+        """If ``precedes_authentication``: run the framework's checks without the view. Returns its refusal, or None."""
+        if self._is_around_ninja:
+            return user_code.call(self.operation._run_checks, self.request)
+        from rest_framework.views import APIView
+
+        args, kwargs = ((), self._kwargs) if self._match is None else (self._match.args, self._match.kwargs)
+        view, passed = self._view.cls(**self._view.initkwargs), HttpResponse()
+        view.action_map = getattr(self._view, "actions", {})
+        setattr(view, self.request.method.lower(), lambda *_, **__: passed)
+        view.setup(self.request, *args, **kwargs)
+        response = APIView.dispatch(view, self.request, *args, **kwargs)
+        return None if response is passed else response
+
+
+def open_blocks(alias: str) -> list[Any]:
+    """Django's open Atomic objects, without those of a TestCase."""
+    return [block for block in connections[alias].atomic_blocks if not block._from_testcase]
+
+
+def join_ninja(view: Any) -> None:
+    """If ``view`` becomes a handler of django-ninja, make its Operation available in each request."""
+    view._ninja_contribute_to_operation = [_contribute, *getattr(view, "_ninja_contribute_to_operation", ())]
+
+
+def _contribute(operation: Any) -> None:
+    from ninja.decorators import _apply_decorators
+
+    _apply_decorators((_noting_operation,), operation)  # it is applied again to the copy of each mounted router
+
+
+def _noting_operation(run: Any) -> Any:
+    operation = unwrap(run).__self__
+
+    def plain(request: Any, *args: Any, **kwargs: Any) -> Any:
+        vars(request)[_OPERATION] = operation
+        return run(request, *args, **kwargs)
+
+    async def asynchronous(request: Any, *args: Any, **kwargs: Any) -> Any:
+        return await plain(request, *args, **kwargs)
+
+    return functools.wraps(run)(asynchronous if iscoroutinefunction(run) else plain)

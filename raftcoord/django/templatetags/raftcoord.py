@@ -1,0 +1,21 @@
+"""``{% load raftcoord %}``."""
+
+from __future__ import annotations
+
+import secrets
+from typing import Any, Final
+
+from django.template import Library
+from django.utils.html import format_html
+
+from raftcoord.django.views import KEY_FIELD
+
+register: Final = Library()
+
+
+def idempotency_key() -> Any:
+    """A hidden field with a new random key, for a view with ``@atomic(key=form_key)``."""
+    return format_html('<input type="hidden" name="{}" value="{}">', KEY_FIELD, secrets.token_hex(16))
+
+
+register.simple_tag(idempotency_key)

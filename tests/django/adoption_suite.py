@@ -1,0 +1,438 @@
+"""The habits of existing projects: Django's options, forms, tenants and API frameworks. It runs like suite.py."""
+
+from __future__ import annotations
+
+import re
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any
+
+import ninja
+import pytest
+from django.contrib.sessions.backends.db import SessionStore
+from django.core import checks
+from django.core.management import call_command
+from django.core.management.sql import emit_post_migrate_signal
+from django.db import IntegrityError, connection, connections, transaction
+from django.http import HttpResponse, HttpResponseRedirect
+from django.template import engines
+from django.template.response import TemplateResponse
+from django.test import Client, RequestFactory
+from django.test.client import encode_multipart
+from django.urls import clear_url_caches, path
+from django.utils import timezone, translation
+from django.utils.decorators import method_decorator
+from django.utils.deprecation import MiddlewareMixin
+from django.views import View
+from ninja.decorators import decorate_view
+from ninja.security import APIKeyHeader
+from ninja.testing import TestClient as NinjaClient
+from rest_framework import authentication, exceptions, parsers, views, viewsets
+from rest_framework.decorators import api_view
+from rest_framework.response import Response
+from shop.models import Order
+from test_suite import COMMITS, KEY, ROLLS_BACK, either, order, provider  # noqa: F401
+
+from raftcoord import Aborted, LocalProtocolError, Refused
+from raftcoord.client.txn.request import Request
+from raftcoord.django import atomic, conf, form_key, runtime, task, tx
+from raftcoord.integrations import django as integration
+from tests.steps import provider as providers
+from tests.steps.provider import charge, fail_once
+from tests.support.pages import block
+from tests.support.until import until
+
+pytestmark = pytest.mark.urls(__name__)
+urlpatterns: list[Any] = []
+EITHER = pytest.mark.usefixtures("either")
+TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates"}]
+
+
+def serve(view: Any) -> Callable[..., Any]:
+    """Make ``view`` the only one. Returns a function that sends it a request."""
+    urlpatterns[:] = [path("", view)]
+    clear_url_caches()
+
+    def send(
+        key: str = "k", body: Any = "{}", kind: str = "application/json", line: str = "POST /", **headers: str
+    ) -> Any:
+        return Client().generic(*line.split(), body, kind, headers={KEY: key, **headers})
+
+    return send
+
+
+def ninja_urls(handler: Any, **options: Any) -> Any:
+    api = ninja.NinjaAPI(urls_namespace=f"api{id(handler)}")
+    api.post("/", **options)(handler)
+    return api.urls
+
+
+def items() -> list[str]:
+    return sorted(Order.objects.values_list("item", flat=True))
+
+
+@pytest.fixture
+def atomic_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    for alias in connections:
+        monkeypatch.setitem(connections.settings[alias], "ATOMIC_REQUESTS", True)
+
+
+@EITHER
+def test_atomic_takes_the_options_of_django() -> None:
+    atomic(lambda: Order.objects.create(item="bare"))()
+    shared = atomic(using="default")
+    with shared:
+        Order.objects.create(item="outer")
+        with suppress(KeyError), shared:
+            raise KeyError(Order.objects.create(item="inner"))
+        with shared:
+            Order.objects.create(item="before")
+            with suppress(KeyError), atomic("default", savepoint=False):
+                raise KeyError(tx.step(charge, "visa", 1))
+    with atomic(durable=True), pytest.raises(RuntimeError, match="durable"), atomic(durable=True):
+        pass
+    assert (items(), providers.current.paid) == (["bare", "outer"], [])
+
+
+@ROLLS_BACK
+def test_block_over_one_database_is_a_savepoint_in_a_transaction_of_django() -> None:
+    with transaction.atomic():
+        atomic("default")(Order.objects.create)(item="kept")
+        with pytest.raises(LocalProtocolError, match="outermost"), atomic("default"):
+            tx.step(charge, Order.objects.create(item="visa").item, 1)
+        with pytest.raises(LocalProtocolError, match="already in a transaction"), atomic():
+            pass
+    assert (items(), providers.current.calls) == (["kept"], [])
+
+
+@EITHER
+def test_each_placement_works_under_atomic_requests(atomic_requests: None) -> None:
+    keyed = atomic(key=KEY, timeout=60)
+
+    def buy(*_: Any) -> Any:
+        return HttpResponse(order("visa"))
+
+    def cls(base: type, **methods: Any) -> Any:
+        return type("Buy", (base,), methods)
+
+    placements = [
+        keyed(buy),
+        keyed(cls(View, post=buy).as_view()),
+        cls(View, post=keyed(buy)).as_view(),
+        method_decorator(keyed, name="dispatch")(cls(View, post=buy)).as_view(),
+        api_view(["POST"])(keyed(buy)),
+        keyed(api_view(["POST"])(buy)),
+        cls(viewsets.ViewSet, create=keyed(buy)).as_view({"post": "create"}),
+        ninja_urls(keyed(lambda request: {"order": order("visa")})),
+        ninja_urls(decorate_view(keyed)(lambda request: {"order": order("visa")})),
+    ]
+    for count, view in enumerate(placements, 1):
+        first, again = (serve(view)(str(count)) for _ in range(2))
+        assert (first.status_code, again.content, Order.objects.count()) == (200, first.content, count)
+
+
+@EITHER
+def test_atomic_requests_still_covers_other_methods_and_called_functions(atomic_requests: None) -> None:
+    class Buy(View):
+        @atomic
+        def post(self, request: Any) -> Any:
+            return HttpResponse(order("visa"))
+
+        def put(self, request: Any) -> Any:
+            Order.objects.create()
+            return self.post(request)
+
+    with pytest.raises(LocalProtocolError, match="ATOMIC_REQUESTS"):
+        serve(Buy.as_view())(line="PUT /")
+
+    @api_view(["POST"])
+    def invalid(request: Any) -> Any:
+        raise exceptions.ValidationError(str(order("visa")))
+
+    assert (serve(atomic(invalid))().status_code, items(), providers.current.paid) == (400, [], [])
+
+
+def checkout(request: Any) -> Any:
+    with suppress(Refused):
+        number = order(request.POST["card"])
+        if "fails" not in request.POST:
+            return HttpResponseRedirect(f"/thanks/{number}")
+    transaction.set_rollback(True)
+    return HttpResponse("try again")
+
+
+@EITHER
+def test_form_can_roll_back_and_show_its_page(settings: Any) -> None:
+    settings.TEMPLATES = TEMPLATES
+    page = engines["django"].from_string("{% load raftcoord %}{% idempotency_key %}")
+    form = dict(re.findall(r'name="(.*?)" value="(.*?)"', page.render()))
+    assert page.render() != page.render()
+    for decorator in (integration.atomic(runtime.client, conf.load().resources), atomic, atomic(key=form_key)):
+        serve(decorator(checkout))
+        for fields in ({"card": "declined"}, {"card": "visa", "fails": 1}):
+            assert Client().post("/", form | fields).content == b"try again"
+    assert (items(), providers.current.paid) == ([], [])
+    assert [Client().post("/", each | {"card": "visa"}).status_code for each in ({}, form, form)] == [400, 302, 302]
+    assert providers.current.paid == [500]
+
+
+@EITHER
+def test_suppressed_database_error_does_not_return_the_success_page() -> None:
+    @atomic
+    def view(request: Any) -> Any:
+        with transaction.atomic():
+            transaction.set_rollback(True)
+        with suppress(IntegrityError):
+            Order.objects.create(item=None)
+        return HttpResponse("thanks")
+
+    with pytest.raises(Aborted):
+        serve(view)()
+    with pytest.raises(Aborted), atomic():
+        transaction.set_rollback(True)
+
+
+@COMMITS
+def test_double_click_waits_for_the_first_response(raftcoord_django: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr("raftcoord.client.txn.request.DUPLICATE_WAIT_S", 0.05)
+    has_waited, in_progress = threading.Event(), Request.in_progress
+    monkeypatch.setattr(Request, "in_progress", lambda self: (has_waited.set(), in_progress(self))[1])
+    providers.current.hooks["charge"] = lambda: has_waited.wait(50)
+    serve(atomic(key=form_key, timeout=60)(checkout))
+    form = {"card": "visa", "idempotency_key": "k"}
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(Client().post, "/", form)
+        pool.submit(connections.close_all)
+        until(lambda: providers.current.calls)
+        assert Client().post("/", form)["Location"] == first.result()["Location"]
+    assert len(providers.current.calls) == 1
+
+
+@ROLLS_BACK
+def test_form_commits_its_session_with_the_key() -> None:
+    request = RequestFactory().post("/", {"idempotency_key": "k"})
+    request.session = SessionStore()
+    request.session.create()
+    atomic(key=form_key)(lambda request: HttpResponse(request.session.setdefault("order", 7)))(request)
+    assert SessionStore(request.session.session_key)["order"] == 7
+
+
+@COMMITS
+def test_statuses_that_roll_back_are_an_option(raftcoord_django: Any, caplog: Any) -> None:
+    def view(request: Any) -> Any:
+        return HttpResponse(order("visa"), status=500)
+
+    for decorator, orders in (
+        (atomic(rollback_statuses=[500]), 0),
+        (atomic, 1),
+        (atomic(key=KEY, rollback_statuses=()), 2),
+    ):
+        assert serve(decorator(view))().status_code == 500
+        assert (len(items()), len(providers.current.paid), caplog.text.count("rollback_statuses")) == (orders,) * 3
+    with pytest.raises(LocalProtocolError, match="not a view"):
+        atomic(rollback_statuses=[500])(order)("visa")
+
+
+@ROLLS_BACK
+def test_application_renders_errors() -> None:
+    for key in (KEY, None):
+        decorator = atomic(key=key, render_error=lambda _, failure: HttpResponse(failure.body["code"]))
+        assert serve(decorator(lambda _: order("declined")))().content == b"CardDeclined"
+
+
+class AddTotal(MiddlewareMixin):
+    def process_template_response(self, request: Any, response: Any) -> Any:
+        response.context_data["total"] += 12
+        return response
+
+
+@ROLLS_BACK
+def test_stored_page_has_the_context_of_middleware(settings: Any) -> None:
+    settings.TEMPLATES, settings.MIDDLEWARE = TEMPLATES, [f"{__name__}.AddTotal"]
+    page = engines["django"].from_string("{{ total }}")
+    send = serve(atomic(key=KEY)(lambda request: TemplateResponse(request, page, {"total": 0})))
+    assert send().content == send().content == b"12"
+
+
+@EITHER
+def test_tenants_and_kinds_of_users_do_not_share_responses(monkeypatch: Any) -> None:
+    def send(host: str, kind: str = "User", key: str = "k", **options: Any) -> int:
+        request = RequestFactory().post("/", headers={KEY: key, "Host": host})
+        request.user = type(kind, (), {"pk": 1})()
+        return atomic(key=KEY, **options)(lambda _: HttpResponse(Order.objects.create()))(request).status_code
+
+    assert [send("a.test"), send("A.test:80"), send("b.test"), send("a.test", "Partner")] == [200, 200, 422, 422]
+    assert [send(host, key="any", check_host=False) for host in ("a.test", "b.test")] == [200, 200]
+    monkeypatch.setattr(connections["default"], "schema_name", "south", raising=False)
+    assert (send("a.test"), Order.objects.count()) == (422, 2)
+
+
+@ROLLS_BACK
+def test_replay_follows_the_authentication_of_the_framework() -> None:
+    keyed, partners = atomic(key=KEY), {}
+
+    class NinjaKey(APIKeyHeader):
+        param_name = "Partner"
+
+        def authenticate(self, request: Any, key: Any) -> Any:
+            return partners.get(key)
+
+    class RestKey(authentication.BasicAuthentication):
+        def authenticate(self, request: Any) -> Any:
+            if request.headers["Partner"] not in partners:
+                raise exceptions.AuthenticationFailed
+            return partners[request.headers["Partner"]], None
+
+    def rest(decorator: Any = lambda each: each) -> Any:
+        post = decorator(lambda self, request: Response(Order.objects.create().id))
+        return type("Buy", (views.APIView,), {"post": post}).as_view(authentication_classes=[RestKey])
+
+    def handlers() -> list[Any]:
+        async def asynchronous(request):
+            return (await Order.objects.acreate()).id
+
+        return [asynchronous, lambda request: Order.objects.create().id]
+
+    of_ninja = [
+        ninja_urls(wrap(each), auth=NinjaKey()) for wrap in (keyed, decorate_view(keyed)) for each in handlers()
+    ]
+    for count, view in enumerate([rest(keyed), keyed(rest()), *of_ninja], 1):
+        partners.update(a=SimpleNamespace(id=1), b=SimpleNamespace(id=2))
+        send = serve(view)
+        assert [send(str(count), Partner=each).status_code for each in "aab"] == [200, 200, 422]
+        partners.clear()
+        assert (send(str(count), Partner="a").status_code, Order.objects.count()) == (401, count)
+    partners.update(a=SimpleNamespace())
+    assert [serve(keyed(rest()))(Partner="a").status_code for _ in range(2)] == [200, 422]
+    with pytest.raises(LocalProtocolError, match="pass scope"):
+        serve(rest(keyed))(Partner="a")
+
+
+@ROLLS_BACK
+def test_ninja_handler_is_serialised_before_the_commit() -> None:
+    router = ninja.Router()
+    for name, status in (("good", 201), ("bad", 402)):
+        router.post(name, response={status: int})(atomic(key=KEY)(lambda request: order("visa")))
+    client = NinjaClient(router)
+    assert [client.post(name, headers={KEY: "k"}).status_code for name in ("bad", "good", "good")] == [402, 201, 201]
+    assert providers.current.paid == [500]
+
+
+@ROLLS_BACK
+def test_equal_requests_are_replayed() -> None:
+    forms = [(encode_multipart(each, {"a": "1"}), f"multipart/form-data; boundary={each}") for each in "xy"]
+    pairs = [
+        *([(*each, line) for each in forms] for line in ("PUT /", "POST /")),
+        [("[9.50, 10.0]",), ("[9.5,10]",)],
+        [("{}", "application/json", f"POST /?{each}") for each in ("a=1&b=+", "b=%20&a=1")],
+        [(each, "application/x-www-form-urlencoded", "PUT /") for each in ("a=1&b=2", "b=2&a=1")],
+    ]
+    view = atomic(key=KEY)(lambda request: HttpResponse(Order.objects.create().id))
+    for name, each in (("django", view), ("rest", api_view(["POST", "PUT"])(view))):
+        for number, (first, again) in enumerate(pairs):
+            send, key = serve(each), f"{name}{number}"
+            assert int(send(key, *first).content) == int(send(key, *again).content)
+    send = serve(atomic(key=KEY, fingerprint=lambda request: request.GET["event"])(view.__wrapped__))
+    sent = [send(body=body, line=f"POST /?event={event}") for event, body in ("a1", "a2", "b1")]
+    assert [each.status_code for each in sent] == [200, 200, 422]
+
+
+@ROLLS_BACK
+@pytest.mark.parametrize("is_read_early", [False, True])
+def test_other_upload_is_refused(is_read_early: bool) -> None:
+    class Payroll(views.APIView):
+        parser_classes = (parsers.FileUploadParser,)
+
+        def check_permissions(self, request: Any) -> None:
+            _ = is_read_early and request.data
+
+        @atomic(key=KEY)
+        def post(self, request: Any) -> Any:
+            return HttpResponse(request.data["file"].read())
+
+    send, name = serve(Payroll.as_view()), {"Content-Disposition": "attachment; filename=pay.csv"}
+    first, again, other = (send("k", each, "text/csv", **name) for each in ("north", "north", "south"))
+    assert (first.content, again.content, other.status_code) == (b"north", b"north", 422)
+
+
+@ROLLS_BACK
+def test_view_reads_its_body_as_without_a_key() -> None:
+    view = atomic(key=KEY)(lambda request: HttpResponse(hash(request.read())))
+    form = encode_multipart("x", {"a": "1"}), "multipart/form-data; boundary=x"
+    for name, each in (("django", view), ("rest", api_view(["POST"])(view))):
+        for body, kind in ((b"a,b", "text/csv"), (b"x" * 4_000_000, "text/csv"), (b"{", "application/json"), form):
+            assert int(serve(each)(f"{name}{len(body)}", body, kind).content) == hash(body)
+    send = serve(api_view(["POST"])(atomic(key=KEY)(lambda request: Response(request.data))))
+    assert [send(body="{").status_code, send(kind="text/csv").status_code] == [400, 415]
+
+
+@task
+def greet(key: str) -> None:
+    Order.objects.create(item=f"{translation.get_language()} {timezone.get_current_timezone_name()}")
+
+
+@EITHER
+def test_task_has_the_language_and_time_zone_of_its_request(
+    request: Any, django_capture_on_commit_callbacks: Any
+) -> None:
+    with django_capture_on_commit_callbacks(execute=True):
+        for zone in ("Asia/Tokyo", timezone.get_fixed_timezone(-90)):
+            with translation.override("de"), timezone.override(zone), atomic():
+                tx.after_commit(greet)
+    if not connection.in_atomic_block:
+        request.getfixturevalue("raftcoord_django").settle()
+    assert items() == ["de -0130", "de Asia/Tokyo"]
+
+
+@COMMITS
+def test_flush_deletes_keys_and_tasks_but_no_pending_refund(raftcoord_django: Any) -> None:
+    buy = atomic(key=lambda: "k")(lambda: order("visa"))
+    first = buy()
+    emit_post_migrate_signal(0, False, "default")
+    assert buy() == first
+    fail_once(providers.current.hooks, "refund", OSError())
+    with suppress(KeyError), atomic():
+        raise KeyError(tx.step(charge, "visa", 1))
+    call_command("flush", interactive=False, verbosity=0)
+    assert buy() == Order.objects.get().id
+    raftcoord_django.settle()
+    assert (providers.current.paid, len(providers.current.mails)) == ([500, 500], 1)
+
+
+@ROLLS_BACK
+def test_check_names_a_read_only_alias() -> None:
+    if connection.vendor == "postgresql":
+        connections["stock"].cursor().execute("SET TRANSACTION READ ONLY")
+    found = [each.msg for each in checks.run_checks(databases=["default", "stock"]) if each.id == "raftcoord.W004"]
+    assert ["stock" in each for each in found] == [True] * (connection.vendor == "postgresql")
+
+
+@COMMITS
+def test_error_for_a_second_alias_names_the_setting(raftcoord_django: Any, monkeypatch: Any) -> None:
+    if connection.vendor == "postgresql":
+        stock = connections["stock"]
+        with monkeypatch.context() as patch:
+            stock.close()
+            patch.setitem(stock.settings_dict, "NAME", connection.settings_dict["NAME"])
+            with pytest.raises(LocalProtocolError, match=r'"stock".*RAFTCOORD\["DATABASES"\]'), atomic():
+                pass
+            stock.close()
+
+
+@ROLLS_BACK
+def test_separate_url_is_not_used_for_a_test_database(settings: Any) -> None:
+    settings.RAFTCOORD = {"URLS": {"default": "sqlite:///real.db"}}
+    assert conf.load().url("default") == conf.url_of("default")
+
+
+@ROLLS_BACK
+def test_form_of_the_guide(settings: Any) -> None:
+    pages = {"checkout.html": "{{ error }}", "error.html": "{{ code }}"}
+    settings.TEMPLATES = [TEMPLATES[0] | {"OPTIONS": {"loaders": [("django.template.loaders.locmem.Loader", pages)]}}]
+    exec(block("python forms"), names := {"__name__": "guide", "Order": Order, "charge": charge})
+    serve(names["checkout"])
+    sent = [Client().post("/", {"idempotency_key": "k", "card": card}) for card in ("declined", "visa", "other")]
+    assert ([each.content for each in sent], items()) == ([b"Try another card.", b"", b"KeyReused"], ["tea"])
