@@ -39,6 +39,9 @@ INJECTED: Final = "planted or injected or test_broken_nodes"
 
 DATABASES: Final = ("tests/databases", "tests/resolver", "tests/outbox", "tests/integrations")
 
+STORIES: Final = "tests.steps.generated"
+HOMES: Final = ("postgresql", "mariadb", "mysql", "sqlite")
+
 HUNTS: Final = {
     "--nodes 3": 0.3,
     "--nodes 5": 0.2,
@@ -214,6 +217,18 @@ def kills(night: Night) -> None:
         night.check("programs", sys.executable, "-m", f"tests.{harness}_kills", "--kills", str(count))
 
 
+def steps(night: Night) -> None:
+    """New generated stories with keys, steps and tasks leave the provider's books right, in each kind of database."""
+    for at, database in enumerate(HOMES):
+        minutes, seed = night.left_s / 60 / (len(HOMES) - at), random.SystemRandom().randrange(1 << 31)
+        command = (sys.executable, "-m", STORIES, database, "--seed", str(seed), "--minutes", f"{minutes:.2f}")
+        done = night.call(*command)
+        counts = re.findall(r"^(\d+) stories passed$", "\n".join(done.lines), re.MULTILINE)
+        night.tested["stories"] += sum(map(int, counts))
+        if done.code:
+            night.failed += [line for line in done.lines if f" -m {STORIES} " in line] or [shown(command)]
+
+
 KAFKA: Final = """<project xmlns="http://maven.apache.org/POM/4.0.0">
 <modelVersion>4.0.0</modelVersion><groupId>raftcoord</groupId><artifactId>kafka</artifactId><version>1</version><dependencies>
 <dependency><groupId>org.apache.kafka</groupId><artifactId>kafka_2.13</artifactId><version>3.9.1</version></dependency>
@@ -278,6 +293,7 @@ PARTS: Final[dict[str, tuple[Callable[[Night], None], int]]] = {
     "bugs": (bugs, 45),
     "drills": (drills, 75),
     "kills": (kills, 20),
+    "steps": (steps, 75),
     "brokers": (brokers, 20),
     "databases": (databases, 60),
     "fuzzing": (fuzzing, 45),

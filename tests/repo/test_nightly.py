@@ -62,6 +62,20 @@ def test_ctrl_c_ends_the_command_in_order_and_the_parts_after_it_do_not_start(
     assert "NOT TESTED: scripts/nightly drills tests" in out
 
 
+def test_stories_are_counted_and_a_failed_one_is_named_with_its_command(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (tmp_path / "stories.py").write_text(
+        "import sys\n"
+        "if sys.argv[1] == 'mysql': sys.exit('python -m stories mysql --replay STORY')\n"
+        "print('7 stories passed')\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setattr(nightly, "STORIES", "stories")
+    nightly.steps(night := Night(1.0, None, tmp_path))
+    assert (night.tested, night.failed) == ({"stories": 21}, ["python -m stories mysql --replay STORY"])
+
+
 def test_tests_are_counted_and_each_failure_has_a_command_of_its_own(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(
         "import pytest\n"

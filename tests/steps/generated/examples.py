@@ -1,0 +1,52 @@
+"""Stories that every run plays first, because few seeds generate them. Add the reduced story of each fixed bug."""
+
+from __future__ import annotations
+
+from tests.steps.generated.stories import (
+    HOUR,
+    Gather,
+    Interrupt,
+    Part,
+    Raise,
+    Request,
+    Savepoint,
+    Step,
+    Story,
+    Task,
+    Timeout,
+    Try,
+    Wait,
+    Worker,
+    Write,
+)
+
+CRASH = Interrupt("crash", 0)
+
+
+def rolled_back(*body: Part) -> Try:
+    return Try([Savepoint([*body, Raise()])])
+
+
+def requests(entry: str, *bodies: list[Part]) -> Story:
+    return Story([Request(body, key=None if "block" in entry else "a") for body in bodies], entry)
+
+
+EXAMPLES = [
+    # Work that outlives its transaction or its caller
+    requests("client-run-async", [Gather([Raise(), Step()])]),
+    requests("django-block-async", [Gather([Savepoint([Step()]), Raise()])]),
+    requests("django-block-testcase-async", [Gather([Savepoint([Step()]), Raise()])]),
+    requests("sqlalchemy-block-async", [Interrupt("cancel", 1), Gather([Raise(), Step()])]),
+    requests("django-view-async", [Try([Timeout([Step()])]), Try([Timeout([Task()], 0)])]),
+    requests("client-run-async", [Gather([Step(), rolled_back(Step(amount=2))])]),
+    # The order of calls and undos
+    requests("client-run", [Step("grant"), CRASH], [Step("grant", 2)]),
+    requests("client-run", [rolled_back(Step("grant"), Step("grant", 2)), Step("grant", 2)]),
+    requests("django-decorator-testcase", [rolled_back(Step("grant"), Step("grant", 2)), Step("grant", 2)]),
+    requests("django-decorator-testcase", [rolled_back(Step("strict"), Step()), Step("strict"), Raise()]),
+    # Undos, tasks and hooks after the end
+    requests("django-block", [Step("recorded"), Raise()]),
+    requests("client-run", [Task(), Write("second"), Interrupt("worker", "commit of second")]),
+    Story([Request([], key="a", decision="after-decision")], "django-view"),
+    Story([Request([Step(), CRASH]), Worker(is_eager=True, crash_at="call"), Wait(25 * HOUR)], "client-run"),
+]

@@ -1,0 +1,23 @@
+"""The stories of one seed, for each kind of database. They run in another process, because they configure Django."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.databases.connections import nightly
+from tests.support.paths import ROOT, program_environment
+
+
+@pytest.mark.slow("plays 80 stories")
+@pytest.mark.parametrize("database", ["postgresql", "mariadb", "sqlite", *nightly("mysql")])
+def test_each_effect_is_committed_undone_once_or_listed(database: str, request: pytest.FixtureRequest) -> None:
+    command = [sys.executable, "-m", "tests.steps.generated", database]
+    if database != "sqlite":
+        server = request.getfixturevalue(database)
+        command += ["--server", str(server.port), str(server.directory)]
+    done = subprocess.run(command, cwd=ROOT, env=program_environment(), capture_output=True, text=True, check=False)
+    if done.returncode:
+        pytest.fail(done.stderr + done.stdout, pytrace=False)
