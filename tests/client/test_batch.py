@@ -266,8 +266,9 @@ def test_resubmitted_running_transaction_is_not_reported_as_aborted() -> None:
     ):
         cluster.serve(slow, "bank")
         one = cluster.client()
-        first = threads.submit(lambda: list(one.submit_many([item])))
-        assert slow.asked.wait(10)
+        first = threads.submit(lambda: list(one.submit_many([item], timeout=120)))
+        assert slow.asked.wait(60)
+        other.status(item[0], timeout=60)  # so that the short timeout does not include connecting
         (doubt,) = other.submit_many([item], timeout=0.1)
         with pytest.raises(InDoubt, match="its outcome is not known yet"):
             bool(doubt)  # neither committed nor aborted

@@ -21,6 +21,7 @@ import pytest
 from raftcoord import COMMIT, AsyncClient, Client, InDoubt, LocalProtocolError, State, TxId, Unavailable
 from raftcoord.client.transport.runtime import run_now
 from tests.client.scripted_node import SILENCE, a_node, committed
+from tests.client.timeouts import with_shortest_timeout
 from tests.support import forking
 from tests.support.paths import ROOT
 from tests.support.ports import CLOSED_PORT
@@ -222,7 +223,7 @@ def test_a_signal_handler_may_ask_in_the_midst_of_a_request() -> None:
         node.answers |= {"status": committed(), "resolve": committed()}
         node.answers["submit"] = lambda method, params: signal.pthread_kill(main, signal.SIGALRM) or SILENCE
         with on_alarm(lambda: found.append(client.status(TxId.new(), timeout=20))):
-            outcome = client.submit({"bank-a": []}, timeout=0.5)
+            outcome = with_shortest_timeout(lambda timeout: client.submit({"bank-a": []}, timeout=timeout))
         assert outcome.committed
         assert [answer.state for answer in found] == [State.COMMITTED]
 

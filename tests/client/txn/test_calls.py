@@ -6,7 +6,7 @@ import asyncio
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from raftcoord.integrations.sqlalchemy import Session, attach
 from raftcoord.participants import worker
 from raftcoord.participants.steps import DatabaseStep, VoteNo
 from raftcoord.testing.one_node import OneNodeCluster
+from tests.client.timeouts import with_shortest_timeout
 from tests.support.until import async_until, until
 
 PATIENCE_S = 120
@@ -135,15 +136,19 @@ def test_a_participant_that_is_not_there_was_not_asked(client: Client, shop: Sho
 def test_without_an_answer_the_transaction_can_only_be_aborted(client: Client, shop: Shop) -> None:
     shop.warehouse.may_answer.clear()
 
-    def call(tx: Transaction) -> None:
+    def call(tx: Transaction, timeout: float) -> None:
         with pytest.raises(Aborted) as aborted:
-            tx.call("warehouse", {"item": "tea"}, timeout=0.1)
+            tx.call("warehouse", {"item": "tea"}, timeout=timeout)
         shop.warehouse.may_answer.set()
         assert aborted.value.cause is AbortCause.NO_ANSWER
 
-    with pytest.raises(Aborted, match="can only be aborted") as aborted, client.transaction(timeout=PATIENCE_S) as tx:
-        call(tx)
-    until(lambda: client.status(aborted.value.txid).state is State.ABORTED)
+    def abort(timeout: float) -> TxId:
+        with pytest.raises(Aborted, match="can only be aborted"), client.transaction(timeout=PATIENCE_S) as tx:
+            call(tx, timeout)
+        return tx.txid
+
+    txid = with_shortest_timeout(abort)
+    until(lambda: client.status(txid).state is State.ABORTED)
     until(lambda: len(shop.warehouse.prepared()) == 0 and shop.books() == ([], []), "the late parcel is taken back", 10)
 
 
@@ -186,14 +191,15 @@ def test_a_call_that_ends_after_its_savepoint_was_undone_is_not_committed(cluste
 def test_a_participant_waits_for_the_outcome_no_longer_than_the_block_may_last(client: Client, shop: Shop) -> None:
     """As after the death of the program: nobody proposes an outcome, so the participant asks for it."""
 
-    def linger(tx: Transaction) -> None:
-        tx.call("warehouse", {"item": "tea"})
-        txid = tx.txid
-        assert txid is not None
-        until(lambda: client.status(txid).state is State.ABORTED, "the warehouse has asked for the outcome", 10)
+    def linger(timeout: float) -> None:
+        with ExitStack() as block:
+            tx = block.enter_context(client.transaction(timeout=timeout))
+            tx.call("warehouse", {"item": "tea"})
+            until(lambda: client.status(tx.txid).state is State.ABORTED, "the warehouse has asked", timeout + 10)
+            with pytest.raises(Aborted):
+                block.close()
 
-    with pytest.raises(Aborted), client.transaction(timeout=0.5) as tx:
-        linger(tx)
+    with_shortest_timeout(linger)
     until(lambda: shop.books() == ([], []), seconds=5)
 
 

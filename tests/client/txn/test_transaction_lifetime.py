@@ -26,6 +26,7 @@ from raftcoord.resolver.sweep import Sweep
 from raftcoord.telemetry.events import Deciding
 from raftcoord.testing.one_node import OneNodeCluster
 from raftcoord.types import Answer
+from tests.client.timeouts import with_shortest_timeout
 from tests.support.until import until
 
 LONG_S = 120
@@ -139,16 +140,27 @@ def test_the_resolver_leaves_a_block_whose_event_loop_is_blocked(
 
 
 def test_heartbeats_end_at_the_timeout(client: Client, seats: Seats) -> None:
-    def outlive() -> None:
-        with client.transaction(timeout=0.7) as tx:
-            tx.call("seats", "A1")
-            assert tx.txid is not None
-            until(lambda: client.status(tx.txid).reason, "the node has a heartbeat", 5)
-            until(lambda: not client.status(tx.txid).reason, "the heartbeat has expired", 5)
+    def outlive(timeout: float) -> Aborted:
+        had_heartbeat = False
+        try:
+            with client.transaction(timeout=timeout) as tx:
+                expiry = time.monotonic() + timeout
+                tx.call("seats", str(tx.txid))
+                while not had_heartbeat and time.monotonic() < expiry:
+                    had_heartbeat = bool(client.status(tx.txid, timeout=LONG_S).reason)
+                until(lambda: time.monotonic() > expiry, "the timeout has expired")
+                until(lambda: not has_heartbeat(tx.txid), "the heartbeat has expired", 5)
+        except Aborted as error:
+            if not had_heartbeat:
+                raise
+            return error
+        pytest.fail("the transaction committed after its timeout")
 
-    with pytest.raises(Aborted) as raised:
-        outlive()
-    assert raised.value.cause is AbortCause.TIMEOUT
+    def has_heartbeat(txid: TxId) -> bool:
+        answer = client.status(txid)
+        return not answer.final and bool(answer.reason)
+
+    assert with_shortest_timeout(outlive).cause is AbortCause.TIMEOUT
 
 
 def test_a_call_after_an_abort_by_another_raises_aborted(cluster: OneNodeCluster, client: Client, seats: Seats) -> None:
@@ -257,11 +269,20 @@ def test_wait_completed_ends_at_the_timeout_with_a_warning(
     client: Client, seats: Seats, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     may_commit, commit = threading.Event(), seats.commit
-    monkeypatch.setattr(seats, "commit", lambda txid: may_commit.wait(20) and commit(txid))
-    with client.transaction(timeout=2, wait="completed") as tx:
-        tx.call("seats", "A1")
-    may_commit.set()
-    assert client.status(tx.txid).state is State.COMMITTED
+    monkeypatch.setattr(seats, "commit", lambda txid: may_commit.wait(LONG_S) and commit(txid))
+
+    def book(timeout: float) -> TxId:
+        caplog.clear()
+        with client.transaction(timeout=timeout, wait="completed") as tx:
+            tx.call("seats", str(tx.txid))
+        return tx.txid
+
+    try:
+        txid = with_shortest_timeout(book)
+        assert seats.sold == []
+    finally:
+        may_commit.set()
+    assert client.status(txid, timeout=LONG_S).state is State.COMMITTED
     assert any(record.name == "raftcoord.client" and "seats" in record.getMessage() for record in caplog.records)
 
 

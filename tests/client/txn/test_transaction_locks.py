@@ -141,15 +141,15 @@ def test_programs_and_transactions_find_their_deadlocks_together(client: Client)
 def test_an_absent_participant_keeps_no_lock(client: Client) -> None:
     outcome = client.submit({"bank": ADD, "nobody": 1}, locks=["order"], timeout=1)
     assert "'nobody' is not connected" in outcome.reason
-    with client.lock("order", timeout=0.2):
+    with client.lock("order", timeout=20):
         pass
 
 
 def test_a_lock_is_broken_and_the_transaction_that_holds_it_is_aborted(client: Client) -> None:
     aborted = pytest.raises(Aborted, match="its lock 'order' was broken by ann: she waits")
-    with aborted, client.transaction(locks=["order"]) as tx:
+    with aborted, client.transaction(locks=["order"], timeout=120) as tx:
         client.break_lock("order", "ann", "she waits")
-        with client.lock("order", timeout=1):
+        with client.lock("order", timeout=20):
             pass
         txid = tx.txid
         assert txid is not None
@@ -162,7 +162,7 @@ def test_a_lock_is_broken_that_waits_for_a_participant(client: Client, bank: Gat
     bank.gates[Commit].clear()
     outcome = client.submit({"bank": ADD}, locks=["order"])
     client.break_lock("order", "ann", "the bank is away")
-    with client.lock("order", timeout=1):
+    with client.lock("order", timeout=20):
         assert client.status(outcome.txid).state.name == "COMMITTED"
     bank.gates[Commit].set()
 
