@@ -72,7 +72,7 @@ if TYPE_CHECKING:
     from raftcoord.client.txn.snapshots import AsyncSnapshot, Snapshot
     from raftcoord.client.txn.transaction import AsyncTransaction, Transaction
     from raftcoord.config import Config
-    from raftcoord.databases.steps import ConnectionLost
+    from raftcoord.databases.programs import ConnectionLost
     from raftcoord.participants.interface import NotPrepared, Participant, WrongCluster
     from raftcoord.steps.context import job_context
     from raftcoord.steps.functions import Step, Task, step, task
@@ -162,7 +162,7 @@ _LAZY: Final = {
     "Clusters": "raftcoord.client.clusters",
     "Lock": "raftcoord.client.locks",
     "Config": "raftcoord.config",
-    "ConnectionLost": "raftcoord.databases.steps",
+    "ConnectionLost": "raftcoord.databases.programs",
     "NotPrepared": "raftcoord.participants.interface",
     "OutcomesMissed": "raftcoord.api.watches",
     "Participant": "raftcoord.participants.interface",

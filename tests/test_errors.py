@@ -11,7 +11,7 @@ import pytest
 
 import raftcoord
 from raftcoord import Aborted, Declined, InDoubt, TxId
-from raftcoord.databases.steps import SqlError
+from raftcoord.databases.programs import SqlError
 from raftcoord.errors import AbortCause, NotKnown, ParticipantUnavailable, RaftcoordError, TxidUsed
 from raftcoord.rpc.codes import RpcError
 

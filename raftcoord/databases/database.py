@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from raftcoord.databases.dialect import Dialect
-from raftcoord.databases.steps import Finding, SqlError, Steps
+from raftcoord.databases.programs import Finding, SqlError, SqlProgram
 from raftcoord.databases.urls import Place
 from raftcoord.errors import AbortCause
 
@@ -105,20 +105,20 @@ class Checks(abc.ABC):
     runs: str
 
     @abc.abstractmethod
-    def check(self) -> Steps[list[Finding]]:
+    def check(self) -> SqlProgram[list[Finding]]:
         """Problems that prevent branches from being prepared or resolved."""
 
-    def others(self) -> Steps[list[str]]:
+    def others(self) -> SqlProgram[list[str]]:
         """The names of prepared transactions of other programs."""
         yield from ()
         return []
 
-    def limited_user(self) -> Steps[str]:
+    def limited_user(self) -> SqlProgram[str]:
         """The session's user if it may only end branches that it prepared itself, or ""."""
         yield from ()
         return ""
 
-    def preparers(self) -> Steps[dict[str, str]]:
+    def preparers(self) -> SqlProgram[dict[str, str]]:
         """The user that prepared each gid, if the database shows that."""
         yield from ()
         return {}

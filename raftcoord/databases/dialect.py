@@ -16,7 +16,7 @@ from raftcoord.databases import gid as gids
 from raftcoord.databases import owners
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Marks, Owner
-from raftcoord.databases.steps import (
+from raftcoord.databases.programs import (
     INIT,
     BranchEnded,
     BranchStatus,
@@ -27,8 +27,8 @@ from raftcoord.databases.steps import (
     PrimaryTimeline,
     Result,
     SqlError,
+    SqlProgram,
     Statement,
-    Steps,
     text_of,
 )
 from raftcoord.errors import AbortCause
@@ -42,7 +42,7 @@ _SAVEPOINT: Final = "raftcoord_seen"
 
 
 class Dialect(abc.ABC):
-    """The protocols of one kind of database. Each is a generator of statements (steps.py), and can run on any session.
+    """The protocols of one kind of database. Each is a generator of statements (programs.py), and can run on any session.
 
     The client uses ``begin`` to ``rollback`` and ``see`` to ``still_seen``; the resolver, the doctor and others
     use the rest.
@@ -72,7 +72,7 @@ class Dialect(abc.ABC):
     # -- one branch, on the connection that it began on ---------------------------------------------------------------
 
     @abc.abstractmethod
-    def begin(self, gid: Gid, *, checked: bool) -> Steps[Marks]:
+    def begin(self, gid: Gid, *, checked: bool) -> SqlProgram[Marks]:
         """Start the branch, and return the state of the table of markers.
 
         ``checked``: this connection already had a branch of this resource. Raises CannotPrepare, with what to change;
@@ -83,34 +83,34 @@ class Dialect(abc.ABC):
         """The cause of an abort after this error. REFUSED means that the same transaction would fail again."""
         return AbortCause.OTHER
 
-    def with_lock_wait(self, steps: Steps[_T], wait_ms: int) -> Steps[_T]:
-        """Limit the wait of ``StepSql.insert_new`` in ``steps``, on a server where the statement cannot do that."""
-        return steps
+    def with_lock_wait(self, program: SqlProgram[_T], wait_ms: int) -> SqlProgram[_T]:
+        """Limit the wait of ``StepSql.insert_new`` in ``program``, on a server where the statement cannot do that."""
+        return program
 
-    def limit_idle_time(self, limit_ms: int) -> Steps[None]:
+    def limit_idle_time(self, limit_ms: int) -> SqlProgram[None]:
         """Make the server end the branch's session if it is idle for so long. A shorter limit of the program stays."""
         yield from ()
 
-    def restore_idle_time(self) -> Steps[None]:
+    def restore_idle_time(self) -> SqlProgram[None]:
         """Undo ``limit_idle_time`` after the branch has ended."""
         yield from ()
 
-    def can_prepare(self) -> Steps[bool]:
+    def can_prepare(self) -> SqlProgram[bool]:
         """Whether the server's settings allow prepared branches. Without them, a branch can read, or commit alone."""
         yield from ()
         return True
 
-    def has_only_read(self, gid: Gid) -> Steps[bool]:
+    def has_only_read(self, gid: Gid) -> SqlProgram[bool]:
         """Whether the branch certainly has nothing to commit. Raises CannotPrepare or BranchEnded."""
         yield from ()
         return False
 
-    def fastest(self) -> Steps[Dialect]:
+    def fastest(self) -> SqlProgram[Dialect]:
         """The variant of this dialect that prepares fastest in the connection's database."""
         yield from ()
         return self
 
-    def place(self) -> Steps[str]:
+    def place(self) -> SqlProgram[str]:
         """The SQL prefix for tables of the database that the connection uses, or "" if a connection cannot
         switch databases.
         """
@@ -118,19 +118,19 @@ class Dialect(abc.ABC):
         return ""
 
     @abc.abstractmethod
-    def prepare(self, gid: Gid, *, marks: bool, place: str = "") -> Steps[None]:
+    def prepare(self, gid: Gid, *, marks: bool, place: str = "") -> SqlProgram[None]:
         """Prepare the branch, and prove that it is prepared. Raises CannotPrepare or BranchEnded.
 
         ``marks``: write a marker. ``place``: fail unless the connection uses the database with that prefix
         (see ``place``).
         """
 
-    def commit_prepared_here(self, gid: Gid) -> Steps[BranchStatus]:
+    def commit_prepared_here(self, gid: Gid) -> SqlProgram[BranchStatus]:
         """Commit on the session that prepared the branch."""
         return (yield from self.commit_prepared(gid))
 
     @abc.abstractmethod
-    def commit_one_phase(self, gid: Gid, within_s: float) -> Steps[None]:
+    def commit_one_phase(self, gid: Gid, within_s: float) -> SqlProgram[None]:
         """Commit a branch that was not prepared, if ``commits_alone``. Raises CannotPrepare or BranchEnded if it was
         rolled back.
 
@@ -139,28 +139,28 @@ class Dialect(abc.ABC):
         """
 
     @abc.abstractmethod
-    def rollback(self, gid: Gid, *, touched: bool) -> Steps[None]:
+    def rollback(self, gid: Gid, *, touched: bool) -> SqlProgram[None]:
         """Roll back a branch on its own session. ``touched``: ``prepare`` was called, so it may be prepared."""
 
     # -- prepared branches, from any session --------------------------------------------------------------------------
 
     @abc.abstractmethod
-    def list_prepared(self, cluster: str | None) -> Steps[list[PreparedHere]]:
+    def list_prepared(self, cluster: str | None) -> SqlProgram[list[PreparedHere]]:
         """The prepared branches of ``cluster``, or of every cluster if None."""
 
     @abc.abstractmethod
-    def is_prepared(self, gid: Gid) -> Steps[bool]:
+    def is_prepared(self, gid: Gid) -> SqlProgram[bool]:
         """Whether the branch is listed as prepared in this database."""
 
     @abc.abstractmethod
-    def commit_prepared(self, gid: Gid) -> Steps[BranchStatus]:
+    def commit_prepared(self, gid: Gid) -> SqlProgram[BranchStatus]:
         """Commit a prepared branch, and return its state afterwards."""
 
     @abc.abstractmethod
-    def rollback_prepared(self, gid: Gid) -> Steps[BranchStatus]:
+    def rollback_prepared(self, gid: Gid) -> SqlProgram[BranchStatus]:
         """Roll back a prepared branch, and return its state afterwards. COMMITTED means damage."""
 
-    def holders(self, gids: Sequence[Gid]) -> Steps[Holders | None]:
+    def holders(self, gids: Sequence[Gid]) -> SqlProgram[Holders | None]:
         """The sessions that hold these branches, or None if a prepared branch belongs to no session in this kind
         of database.
 
@@ -169,26 +169,26 @@ class Dialect(abc.ABC):
         yield from ()
         return None
 
-    def end_holder(self, gid: Gid, session: int, *, is_locked: bool) -> Steps[None]:
+    def end_holder(self, gid: Gid, session: int, *, is_locked: bool) -> SqlProgram[None]:
         """End the ``session`` that holds a branch.
 
         ``is_locked``: only if it still has the lock. Raises SqlError if refused.
         """
         yield from ()
 
-    def wait_for_standby(self) -> Steps[None]:
+    def wait_for_standby(self) -> SqlProgram[None]:
         """Wait until synchronous standbys have everything that this session has committed or read.
 
         Raises NotReplicated.
         """
         yield from ()
 
-    def timeline(self) -> Steps[PrimaryTimeline | None]:
+    def timeline(self) -> SqlProgram[PrimaryTimeline | None]:
         """The timeline of a primary, or None if this kind of database has none. Raises SqlError on a standby."""
         yield from ()
         return None
 
-    def proof(self, gid: Gid) -> Steps[BranchStatus]:
+    def proof(self, gid: Gid) -> SqlProgram[BranchStatus]:
         """The state of a branch.
 
         The marker is read last: a branch that is committed between the two statements then has one.
@@ -200,26 +200,26 @@ class Dialect(abc.ABC):
     # -- markers ------------------------------------------------------------------------------------------------------
 
     @abc.abstractmethod
-    def create_marks(self) -> Steps[None]:
+    def create_marks(self) -> SqlProgram[None]:
         """Create the table of markers unless it exists. The user needs the right to create tables."""
 
     @abc.abstractmethod
-    def is_without_marks(self, error: SqlError) -> Steps[bool]:
+    def is_without_marks(self, error: SqlError) -> SqlProgram[bool]:
         """Whether a statement on the table of markers failed because the table does not exist."""
 
-    def mark_of(self, gid: Gid) -> Steps[BranchStatus]:
+    def mark_of(self, gid: Gid) -> SqlProgram[BranchStatus]:
         """The state of a branch that is known to be no longer prepared."""
         found = yield from self._find(f"SELECT 1 FROM {self.marks} WHERE gid = '{gid}'")
         if found is None:
             return BranchStatus.UNKNOWN
         return BranchStatus.COMMITTED if found.rows else BranchStatus.ABSENT
 
-    def marked(self, gids: Sequence[Gid]) -> Steps[frozenset[str]]:
+    def marked(self, gids: Sequence[Gid]) -> SqlProgram[frozenset[str]]:
         """Those of ``gids`` that have a marker, as text. None have one if there is no table."""
         found = yield from self._find(f"SELECT gid FROM {self.marks} WHERE gid IN ({_quoted(gids)})")
         return frozenset() if found is None else frozenset(text_of(gid) for (gid,) in found.rows)
 
-    def marked_in(self, cluster: str, branch: str, since: bytes, before: bytes, limit: int) -> Steps[list[TxId]]:
+    def marked_in(self, cluster: str, branch: str, since: bytes, before: bytes, limit: int) -> SqlProgram[list[TxId]]:
         """The newest ``limit`` transactions with a marker of ``branch``, newest first, from txid ``since`` up to but
         not ``before``.
         """
@@ -233,7 +233,7 @@ class Dialect(abc.ABC):
         )
         return [TxId.parse(text_of(gid).removeprefix(head).partition(".")[0]) for (gid,) in found.rows]
 
-    def covers(self, gid: Gid) -> Steps[bool]:
+    def covers(self, gid: Gid) -> SqlProgram[bool]:
         """Whether the table is known to be older than the transaction, so that a missing marker proves that it was
         not committed.
 
@@ -249,7 +249,7 @@ class Dialect(abc.ABC):
         )
         return bool(found.rows[0][0])
 
-    def forget_marks(self, cluster: str, before: TxId, since_ms: int = 0) -> Steps[int]:
+    def forget_marks(self, cluster: str, before: TxId, since_ms: int = 0) -> SqlProgram[int]:
         """Delete the cluster's markers of transactions that began from ``since_ms`` on and before ``before``.
 
         Returns their number.
@@ -263,16 +263,16 @@ class Dialect(abc.ABC):
             until = text_of(gid)
         return (yield from self.deleted(f"{old} '{until}'"))
 
-    def deleted(self, marks: str) -> Steps[int]:
+    def deleted(self, marks: str) -> SqlProgram[int]:
         """Delete ``marks`` ("FROM ... WHERE ..."), and return their number."""
         return (yield Statement(f"DELETE {marks}", outside=True)).touched
 
-    def owners(self) -> Steps[frozenset[Owner] | None]:
+    def owners(self) -> SqlProgram[frozenset[Owner] | None]:
         """The names in the table, or None if there is no table."""
         found = yield from self._find(f"SELECT gid FROM {self.marks} WHERE {NAMING}")
         return None if found is None else owners.read(found.rows)
 
-    def is_shared_with(self, cluster: str, owner: Owner, newest_ms: int = 0) -> Steps[bool]:
+    def is_shared_with(self, cluster: str, owner: Owner, newest_ms: int = 0) -> SqlProgram[bool]:
         """Whether ``cluster`` has worked here after ``owner`` was written: then this is its database, and not a copy.
 
         ``newest_ms``: when the newest transaction of ``cluster`` began that is prepared here (Unix time).
@@ -286,22 +286,22 @@ class Dialect(abc.ABC):
         return found is not None and bool(found.rows)
 
     @abc.abstractmethod
-    def add_owner(self, owner: Owner) -> Steps[None]:
+    def add_owner(self, owner: Owner) -> SqlProgram[None]:
         """Add a name to the table. It keeps the names that it has."""
 
-    def may_be_behind(self) -> Steps[bool]:
+    def may_be_behind(self) -> SqlProgram[bool]:
         """Whether the server is a replica or read-only. Then missing rows prove nothing."""
         if self.is_replica == Dialect.is_replica:  # this kind of database has no replicas
             return False
         return bool((yield Statement(f"SELECT {self.is_replica}", reads=True, outside=True)).rows[0][0])
 
-    def refuses_writes(self) -> Steps[bool]:
+    def refuses_writes(self) -> SqlProgram[bool]:
         """Whether the server is read-only for this session, as a former primary is after a switchover."""
         return self.may_be_behind()
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
 
-    def see(self, gid: Gid) -> Steps[None]:
+    def see(self, gid: Gid) -> SqlProgram[None]:
         """Start a read-only transaction that sees the gid's resource as it is at one moment. Raises CannotPrepare."""
         try:
             for statement in self.seeing:  # noqa: UP028 - results are sent back, and a tuple does not take them
@@ -319,12 +319,12 @@ class Dialect(abc.ABC):
                 AbortCause.UNAVAILABLE,
             )
 
-    def seen(self, gids: Sequence[Gid]) -> Steps[frozenset[str]]:
+    def seen(self, gids: Sequence[Gid]) -> SqlProgram[frozenset[str]]:
         """Those of ``gids`` that this transaction sees as committed, as text."""
         found = yield Statement(f"SELECT gid FROM {self.marks} WHERE gid IN ({_quoted(gids)})", reads=True)
         return frozenset(text_of(gid) for (gid,) in found.rows)
 
-    def still_seen(self) -> Steps[None]:
+    def still_seen(self) -> SqlProgram[None]:
         """Raise BranchEnded if that transaction has ended, and Occupied if it may have seen later changes."""
         try:  # a savepoint ends with its transaction. Rolling back to it works even after a failed statement
             yield Statement(f"ROLLBACK TO SAVEPOINT {_SAVEPOINT}")
@@ -333,7 +333,7 @@ class Dialect(abc.ABC):
 
     # -- tables that raftcoord creates for programs -------------------------------------------------------------------
 
-    def places(self, table: str, *, found_by_name: bool = False) -> Steps[list[str]]:
+    def places(self, table: str, *, found_by_name: bool = False) -> SqlProgram[list[str]]:
         """The SQL prefixes of all tables called ``table`` that raftcoord has created, the one in use first.
 
         ``found_by_name``: put the table first that the connection finds without a prefix. Returns [] if there is no
@@ -346,12 +346,12 @@ class Dialect(abc.ABC):
         """The fewest statements that run the INSERT ``first``, and then insert a row. ``into``: a table and columns."""
         return first, f"INSERT INTO {into} VALUES ({values})"
 
-    def publications(self, prefix: str, table: str = "") -> Steps[list[str]]:
+    def publications(self, prefix: str, table: str = "") -> SqlProgram[list[str]]:
         """The publications that replicate the rows of ``table``, but not its definition. "": of any new table."""
         yield from ()
         return []
 
-    def configure(self, lock_wait_ms: int | None) -> Steps[str]:
+    def configure(self, lock_wait_ms: int | None) -> SqlProgram[str]:
         """Set up one of raftcoord's own connections to a home: READ COMMITTED, and durable commits.
 
         Returns its ``DriverSession.preamble``. ``lock_wait_ms``: None for a connection that runs branches.
@@ -359,12 +359,12 @@ class Dialect(abc.ABC):
         yield from ()
         return ""
 
-    def make_home(self) -> Steps[str]:
+    def make_home(self) -> SqlProgram[str]:
         """Create the schema for such tables if necessary, and return the prefix to create them with."""
         yield from ()
         return self.home
 
-    def _find(self, sql: str) -> Steps[Result | None]:
+    def _find(self, sql: str) -> SqlProgram[Result | None]:
         """The result of a query on the table of markers, or None if there is no table."""
         try:
             return (yield Statement(sql, reads=True, outside=True))

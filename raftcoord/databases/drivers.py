@@ -16,8 +16,8 @@ from raftcoord import limits
 from raftcoord.databases import registry
 from raftcoord.databases.database import Database, Driver
 from raftcoord.databases.hosts import DatabaseHost
+from raftcoord.databases.programs import ConnectionLost, LoginRefused, SqlError
 from raftcoord.databases.session import AsyncDriverSession, BaseSession, DriverSession
-from raftcoord.databases.steps import ConnectionLost, LoginRefused, SqlError
 from raftcoord.databases.timeouts import KEEPALIVE_OPTIONS, keep_alive
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.types import Branch

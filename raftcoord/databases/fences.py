@@ -23,14 +23,14 @@ from typing import Final
 from raftcoord import limits
 from raftcoord.databases import schema
 from raftcoord.databases.database import Database
+from raftcoord.databases.programs import CannotPrepare, Result, SqlError, SqlProgram, Statement
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import CannotPrepare, Result, SqlError, Statement, Steps
 from raftcoord.errors import AbortCause
 
 TABLE: Final = "rc_fences"
 
 
-def moved(database: Database, name: str, token: int, mark: int, place: str = "") -> Steps[int]:
+def moved(database: Database, name: str, token: int, mark: int, place: str = "") -> SqlProgram[int]:
     """Show ``token`` to the fence ``name``, and return the newest token it has seen. If that is larger, the
     lock was lost.
 
@@ -64,7 +64,7 @@ def moved(database: Database, name: str, token: int, mark: int, place: str = "")
     return token
 
 
-def still_passed(database: Database, tokens: Mapping[str, int], mark: int, place: str = "") -> Steps[bool]:
+def still_passed(database: Database, tokens: Mapping[str, int], mark: int, place: str = "") -> SqlProgram[bool]:
     """Whether the transaction with that ``mark`` still holds all its fences.
 
     ``tokens``: the tokens it has shown, by name.
@@ -75,7 +75,7 @@ def still_passed(database: Database, tokens: Mapping[str, int], mark: int, place
     return sorted(int(token) for (token,) in found.rows) == sorted(tokens.values())
 
 
-def place_of(database: Database) -> Steps[str]:
+def place_of(database: Database) -> SqlProgram[str]:
     """The SQL prefix of the table, or "" if a connection finds it by its name."""
     found = yield from database.dialect.places(TABLE)
     return found[0] if found else ""
@@ -95,5 +95,5 @@ def make_table(session: DriverSession) -> None:
         schema.create(session, prefix, [f"CREATE TABLE IF NOT EXISTS {prefix}{TABLE} ({columns}){suffix}"])
 
 
-def _one(sql: str) -> Steps[None]:
+def _one(sql: str) -> SqlProgram[None]:
     yield Statement(sql, outside=True)

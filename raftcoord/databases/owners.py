@@ -20,7 +20,7 @@ from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.steps import CannotPrepare, NotSetUp, text_of
+from raftcoord.databases.programs import CannotPrepare, NotSetUp, text_of
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.types import checked_branch, checked_cluster_id
 

@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord.databases.database import Database
+from raftcoord.databases.programs import Occupied, Result, SqlError, Statement, run, text_of
 from raftcoord.databases.session import DriverSession, execute
-from raftcoord.databases.steps import Occupied, Result, SqlError, Statement, run, text_of
 from raftcoord.errors import ConfigError
 
 

@@ -1,4 +1,4 @@
-"""A session runs SQL protocols (steps.py) on one connection: that of a program, or one of the resolver.
+"""A session runs SQL protocols (programs.py) on one connection: that of a program, or one of the resolver.
 
 A subclass knows how one driver executes a statement. The order of the statements is up to the dialect. Each session
 ends with ``clean``, which returns the connection in its original state and outside of a transaction, or with ``close``.
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.hosts import DatabaseHost
-from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement, Steps, run, run_async
+from raftcoord.databases.programs import ConnectionLost, Result, SqlError, SqlProgram, Statement, run, run_async
 from raftcoord.databases.timeouts import within
 from raftcoord.errors import AbortCause, LocalProtocolError, Unavailable
 from raftcoord.types import Branch
@@ -172,13 +172,13 @@ class DriverSession(BaseSession):
         with contextlib.suppress(Exception):
             self.connection.close()
 
-    def run(self, steps: Steps[_T]) -> _T:
+    def run(self, program: SqlProgram[_T]) -> _T:
         """Run a protocol, and return its result. If this is interrupted, close the connection."""
         if self.answer_s is None:
-            return run(steps, self._execute_all)
+            return run(program, self._execute_all)
         try:
             with within(self, self.answer_s):
-                return run(steps, self._execute_all)
+                return run(program, self._execute_all)
         except ConnectionLost:
             self.host.failed()
             raise
@@ -201,7 +201,7 @@ class OverlappingSession(DriverSession):
     """A synchronous session whose driver can send a statement now and read the answer later."""
 
     overlaps = True
-    _started: tuple[Steps[Any], Statement]
+    _started: tuple[SqlProgram[Any], Statement]
     _send_error: SqlError | ConnectionLost | None
 
     @abc.abstractmethod
@@ -212,10 +212,10 @@ class OverlappingSession(DriverSession):
     def answer(self, statement: Statement) -> Result:
         """Wait for the answer. Raises SqlError or ConnectionLost."""
 
-    def start(self, steps: Steps[Any]) -> None:
+    def start(self, program: SqlProgram[Any]) -> None:
         """Send the first statement of a protocol. Afterwards call ``finish``, or close the connection."""
-        first = next(steps)
-        self._started, self._send_error = (steps, first), None
+        first = next(program)
+        self._started, self._send_error = (program, first), None
         try:
             for sql in () if self.at_once else first.ahead:
                 self.execute(Statement(sql))
@@ -265,10 +265,10 @@ class AsyncDriverSession(BaseSession):
         our answers.
         """
 
-    async def run(self, steps: Steps[_T]) -> _T:
+    async def run(self, program: SqlProgram[_T]) -> _T:
         """Run a protocol, and return its result. If this is cancelled, close the connection."""
         await self.check_alone()
-        return await run_async(steps, self._execute_all)
+        return await run_async(program, self._execute_all)
 
     async def _execute_all(self, statement: Statement) -> Result:
         if self.at_once or not statement.ahead:
@@ -285,8 +285,8 @@ def execute(session: DriverSession, *statements: str, reads: bool = False) -> Re
     """
     *ahead, last = statements
 
-    def steps() -> Steps[Result]:
+    def program() -> SqlProgram[Result]:
         result: Result = yield Statement(last, reads=reads, ahead=tuple(ahead))
         return result
 
-    return session.run(steps())
+    return session.run(program())

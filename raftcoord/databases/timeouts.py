@@ -21,7 +21,7 @@ from raftcoord._internal import portable
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.portable import KEEPIDLE
 from raftcoord._internal.signal_safe import holding
-from raftcoord.databases.steps import ConnectionLost
+from raftcoord.databases.programs import ConnectionLost
 
 CONNECT_S: Final = limits.RESOURCE_CONNECT_MS // 1000
 """Whole seconds, as the C libraries take them."""

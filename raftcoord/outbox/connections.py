@@ -16,9 +16,9 @@ from raftcoord.databases import drivers, registry
 from raftcoord.databases.database import Database
 from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.failures import _codes
+from raftcoord.databases.programs import ConnectionLost, Result, SqlError, SqlProgram, run
 from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession
 from raftcoord.databases.sqlite.recorder import Recorder
-from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Steps, run
 from raftcoord.errors import LocalProtocolError
 
 NO_TABLE: Final = frozenset({"42P01", "3F000", "1146", "1046", "SQLITE_ERROR"})
@@ -106,7 +106,7 @@ class _Place:
                 self._known = _schemas.setdefault(session.lasting, {})
         self._schema = self._known.get(row.table, self._dialect.home)
 
-    def find(self) -> Steps[None]:
+    def find(self) -> SqlProgram[None]:
         if self._row.table in self._known:
             return
         if found := (yield from self._dialect.places(self._row.table, found_by_name=True)):

@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 from raftcoord import limits
 from raftcoord._internal.sanitize import error_for_observers, sanitize
 from raftcoord.databases import schema
+from raftcoord.databases.programs import SqlError, text_of
 from raftcoord.databases.session import DriverSession, execute
-from raftcoord.databases.steps import SqlError, text_of
 from raftcoord.outbox.messages import NO_TABLE, TABLE, error_table_statement, literal, table_in
 
 log: Final = logging.getLogger("raftcoord.outbox")

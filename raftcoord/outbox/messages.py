@@ -21,9 +21,9 @@ from raftcoord import limits
 from raftcoord._internal.sanitize import is_printable
 from raftcoord.databases.database import Database
 from raftcoord.databases.dialect import Dialect
+from raftcoord.databases.programs import SqlError, SqlProgram, Statement, text_of
 from raftcoord.databases.schema import create
 from raftcoord.databases.session import DriverSession, execute
-from raftcoord.databases.steps import SqlError, Statement, Steps, text_of
 from raftcoord.errors import LocalProtocolError
 from raftcoord.outbox import connections
 from raftcoord.types import Payload, TxId, checked_name
@@ -102,12 +102,12 @@ class PendingMessage:
         lock = outbox.in_turn.format(key, at_ms=now_ms)
         return (lock, insert) if dialect is None else dialect.insert_after(lock, into, values)
 
-    def insert(self, database: Database, schemas: list[str]) -> Steps[None]:
+    def insert(self, database: Database, schemas: list[str]) -> SqlProgram[None]:
         """Write it in a branch. ``schemas``: the result of ``schemas_with_outbox``."""
         for sql in self.statements(database, None, f"{schemas[0] if schemas else database.dialect.home}{TABLE}"):
             yield Statement(sql, given=True)
 
-    def delete(self, database: Database, schemas: list[str]) -> Steps[None]:
+    def delete(self, database: Database, schemas: list[str]) -> SqlProgram[None]:
         """Delete it in the same branch. The query takes no locks, unlike a DELETE by a column without an index."""
         table = f"{schemas[0] if schemas else database.dialect.home}{TABLE}"
         sql = f"SELECT number FROM {table} WHERE topic = '{self._topic}' AND id = '{self.id}'"
@@ -153,7 +153,7 @@ def error_table_statement(database: Database, outbox: str) -> str:
     )
 
 
-def schemas_with_outbox(database: Database) -> Steps[list[str]]:
+def schemas_with_outbox(database: Database) -> SqlProgram[list[str]]:
     """The schema of each outbox in the database, as a prefix for table names. Programs write to the first one.
 
     There is one, unless ``outbox init`` of an earlier release was run in several schemas.

@@ -14,8 +14,8 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from raftcoord.databases.programs import text_of
 from raftcoord.databases.session import DriverSession, execute
-from raftcoord.databases.steps import text_of
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox.messages import OutboxMessage, literal
 

@@ -24,8 +24,8 @@ from typing import Final
 
 from raftcoord._internal.backoff import backoff
 from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
+from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import ConnectionLost, SqlError
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox.interface import Adapter, CheckedAdapter, NotDelivered
 from raftcoord.outbox.last_errors import ErrorWriter

@@ -11,7 +11,7 @@ from typing import Final
 
 from raftcoord.config import Config
 from raftcoord.databases import drivers
-from raftcoord.databases.steps import SqlError
+from raftcoord.databases.programs import SqlError
 from raftcoord.errors import ConfigError
 from raftcoord.outbox import last_errors
 from raftcoord.outbox.adapters import TIMEOUT_S, Webhook, adapter_for

@@ -37,8 +37,8 @@ from raftcoord.api.payloads import checked_result
 from raftcoord.core import participant as table
 from raftcoord.core.participant import TABLE, Action, Ask, BranchState
 from raftcoord.databases.failures import transient_cause
+from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.databases.session import DriverSession, execute
-from raftcoord.databases.steps import ConnectionLost, SqlError
 from raftcoord.databases.timeouts import within
 from raftcoord.errors import LocalProtocolError, RaftcoordError, StorageError, broken
 from raftcoord.participants import votes

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
+from raftcoord.databases.programs import ConnectionLost
 from raftcoord.databases.session import DriverSession, execute
-from raftcoord.databases.steps import ConnectionLost
 from raftcoord.participants.records import ANSWER_S, CommitUnconfirmed, answer_within
 
 _BEFORE_COMMIT: Final = (

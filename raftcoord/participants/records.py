@@ -27,8 +27,8 @@ from raftcoord._internal import permissions
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
 from raftcoord.databases import drivers, registry
+from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.databases.session import DriverSession, execute
-from raftcoord.databases.steps import ConnectionLost, SqlError
 from raftcoord.errors import ConfigError, StorageError
 from raftcoord.types import TxId, first_txid_of
 

@@ -30,7 +30,7 @@ from raftcoord._internal.env import Env, monotonic
 from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord._internal.user_code import await_result, run_to_end
 from raftcoord.config import Address, Config, load_clusters
-from raftcoord.databases.steps import ConnectionLost, LoginRefused
+from raftcoord.databases.programs import ConnectionLost, LoginRefused
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, StorageError
 from raftcoord.participants.clusters import parts_of, warn_of_others
 from raftcoord.participants.functions import check_parameters

@@ -11,8 +11,8 @@ import threading
 from collections.abc import Callable
 
 from raftcoord.databases.drivers import Connector
+from raftcoord.databases.programs import ConnectionLost, PrimaryTimeline, SqlError
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import ConnectionLost, PrimaryTimeline, SqlError
 from raftcoord.errors import RaftcoordError
 
 

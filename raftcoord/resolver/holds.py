@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.steps import Holders
+from raftcoord.databases.programs import Holders
 from raftcoord.limits import ResolverBounds
 
 

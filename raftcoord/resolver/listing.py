@@ -16,9 +16,9 @@ from raftcoord.databases import schema
 from raftcoord.databases.drivers import connect
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner, claim
+from raftcoord.databases.programs import BranchStatus, ConnectionLost, Finding, LoginRefused, PreparedHere, SqlError
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import BranchStatus, ConnectionLost, Finding, LoginRefused, PreparedHere, SqlError
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
 

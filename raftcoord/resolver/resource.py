@@ -25,9 +25,9 @@ from raftcoord.api.answers import FinishedSpan
 from raftcoord.api.problems import ReportRequest
 from raftcoord.databases import drivers
 from raftcoord.databases.owners import Owner, claim
+from raftcoord.databases.programs import ConnectionLost, LoginRefused, SqlError
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import ConnectionLost, LoginRefused, SqlError
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.failover import OtherHosts

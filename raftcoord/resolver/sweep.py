@@ -27,8 +27,8 @@ from raftcoord.api.answers import DamagePage, FinishedSpan, NodeStatus, Row
 from raftcoord.api.operations import A, Operation, R
 from raftcoord.databases import gid as gids
 from raftcoord.databases.gid import Gid
+from raftcoord.databases.programs import BranchStatus, ConnectionLost, Holders, PreparedHere, SqlError
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import BranchStatus, ConnectionLost, Holders, PreparedHere, SqlError
 from raftcoord.errors import InDoubt, Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.failover import OtherHosts

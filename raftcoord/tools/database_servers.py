@@ -19,7 +19,7 @@ from pathlib import Path
 
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.database import ServerNotInstalled
-from raftcoord.databases.steps import Statement
+from raftcoord.databases.programs import Statement
 from raftcoord.processes.local_process import look_at, wait
 from raftcoord.processes.ports import free_ports
 

@@ -12,7 +12,7 @@ from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.steps import BranchStatus
+from raftcoord.databases.programs import BranchStatus
 from raftcoord.processes.local_cluster import write_local_config
 from tests.databases.banks import CLUSTER, OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 from tests.support.shell import raftcoord

@@ -14,8 +14,8 @@ from click.testing import CliRunner, Result
 
 from raftcoord import errors
 from raftcoord.config import Config
+from raftcoord.databases.programs import Finding
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.steps import Finding
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.tools.drills.audit import AuditViolation

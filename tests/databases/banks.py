@@ -17,9 +17,9 @@ import pymysql
 
 from raftcoord.databases import drivers
 from raftcoord.databases.gid import Gid
+from raftcoord.databases.programs import BranchStatus, SqlError, Statement
 from raftcoord.databases.registry import named
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import BranchStatus, SqlError, Statement
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
 from tests.support.until import until

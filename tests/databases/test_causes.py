@@ -13,8 +13,8 @@ import pytest
 from raftcoord import AbortCause, LocalProtocolError, TxId
 from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
+from raftcoord.databases.programs import CannotPrepare, ConnectionLost, Occupied, SqlError, Statement
 from raftcoord.databases.registry import named
-from raftcoord.databases.steps import CannotPrepare, ConnectionLost, Occupied, SqlError, Statement
 from raftcoord.errors import RaftcoordError
 from raftcoord.types import Branch
 from tests.databases.banks import CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank

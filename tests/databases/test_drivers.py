@@ -15,8 +15,8 @@ import pytest
 from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError, TxId, Unavailable, databases
 from raftcoord.config import Config
 from raftcoord.databases import drivers, gid
+from raftcoord.databases.programs import BranchStatus
 from raftcoord.databases.session import OverlappingSession
-from raftcoord.databases.steps import BranchStatus
 from raftcoord.types import Branch
 from tests.databases.banks import CLUSTER, Bank, SqliteBank
 from tests.databases.connections import (

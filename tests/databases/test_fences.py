@@ -15,7 +15,7 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.fences import make_table, moved
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.steps import CannotPrepare, Result, SqlError, Statement, Steps
+from raftcoord.databases.programs import CannotPrepare, Result, SqlError, SqlProgram, Statement
 from raftcoord.types import Branch
 from tests.databases.banks import Bank, MariaDbBank
 from tests.databases.connections import ASYNC, ON_MYSQL, SERVERS, SYNC, Made, add, connected, nightly, sync_drivers
@@ -95,7 +95,7 @@ def test_a_program_that_continues_after_an_interrupted_fence_commits_nothing(
 ) -> None:
     """Ctrl-C, an alarm or asyncio.timeout() came after the row was changed and before its result was read."""
 
-    def interrupted(*given: Any) -> Steps[int]:
+    def interrupted(*given: Any) -> SqlProgram[int]:
         yield next(moved(*given))
         raise KeyboardInterrupt
 

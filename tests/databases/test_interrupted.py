@@ -19,10 +19,10 @@ from raftcoord import AsyncClient, Client, TxId
 from raftcoord.config import Config
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.gid import Gid
+from raftcoord.databases.programs import BranchStatus, Result, SqlProgram, Statement
 from raftcoord.databases.registry import named
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.sqlite.drivers import SqliteSession
-from raftcoord.databases.steps import BranchStatus, Result, Statement, Steps
 from raftcoord.types import Branch
 from tests.databases.banks import Bank, SqliteBank
 from tests.databases.connections import (
@@ -84,7 +84,7 @@ def prepared(bank: SqliteBank, made: Gid) -> DriverSession:
     return session
 
 
-PROTOCOLS: dict[str, Callable[[Gid], Steps[Any]]] = {
+PROTOCOLS: dict[str, Callable[[Gid], SqlProgram[Any]]] = {
     "begin": lambda made: LITE.begin(made, checked=False),
     "commit": LITE.commit_prepared_here,
     "commit from another session": LITE.commit_prepared,

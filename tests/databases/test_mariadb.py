@@ -18,9 +18,9 @@ from raftcoord.databases.fences import make_table
 from raftcoord.databases.gid import XA_PART_BYTES_MAX, Gid
 from raftcoord.databases.mariadb.drivers import PyMySqlSession
 from raftcoord.databases.mariadb.server import BINARY_LOG
+from raftcoord.databases.programs import BranchStatus, CannotPrepare, Result, SqlError, Statement
 from raftcoord.databases.registry import named
 from raftcoord.databases.session import DriverSession, execute
-from raftcoord.databases.steps import BranchStatus, CannotPrepare, Result, SqlError, Statement
 from raftcoord.outbox.messages import ensure_tables
 from raftcoord.participants.records import Records
 from raftcoord.tools.database_servers import DatabaseServer

@@ -24,8 +24,8 @@ from raftcoord.databases import gid as gids
 from raftcoord.databases.database import Checks, Database, Driver, Statements
 from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.owners import Owner
+from raftcoord.databases.programs import INIT, BranchStatus, Finding, PreparedHere, Result, SqlError, Statement
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import INIT, BranchStatus, Finding, PreparedHere, Result, SqlError, Statement
 from raftcoord.databases.urls import FilePlace
 from raftcoord.integrations.sqlalchemy import attach
 from raftcoord.resolver import listing

@@ -18,17 +18,17 @@ from raftcoord.databases.gid import POSTGRESQL_BYTES_MAX, Gid
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.postgresql.drivers import _classified
 from raftcoord.databases.postgresql.server import find
-from raftcoord.databases.registry import named
-from raftcoord.databases.steps import (
+from raftcoord.databases.programs import (
     BranchStatus,
     CannotPrepare,
     ConnectionLost,
     Occupied,
     Result,
     SqlError,
+    SqlProgram,
     Statement,
-    Steps,
 )
+from raftcoord.databases.registry import named
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import CLUSTER, OTHER_CLUSTER, PostgreSqlBank, SqliteBank
 from tests.databases.connections import ASYNC, SYNC, add, connected, nightly, say
@@ -79,7 +79,7 @@ def test_prepare_in_a_failed_transaction_prepares_nothing_and_returns_no_error(b
         connection.close()
 
 
-def _saying(statement: Statement) -> Steps[Result]:
+def _saying(statement: Statement) -> SqlProgram[Result]:
     return (yield statement)
 
 

@@ -23,10 +23,10 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
 from raftcoord.databases.mariadb.drivers import PyMySqlSession
+from raftcoord.databases.programs import BranchStatus, Result, SqlError, Statement
 from raftcoord.databases.registry import named
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import BranchStatus, Result, SqlError, Statement
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.resource import Resource
 from raftcoord.resolver.sweep import SweepReport

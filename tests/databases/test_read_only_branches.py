@@ -12,8 +12,8 @@ import pytest
 from raftcoord import Client, LocalProtocolError, State, TxId
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.gid import Gid
+from raftcoord.databases.programs import BranchEnded, CannotPrepare
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import BranchEnded, CannotPrepare
 from tests.databases.banks import CLUSTER, Bank, PostgreSqlBank, SqliteBank
 
 LOOK = "SELECT amount FROM accounts WHERE name = 'alice'"

@@ -13,9 +13,9 @@ from raftcoord import AsyncClient, Client, ConfigError, LocalProtocolError, TxId
 from raftcoord.config import Config
 from raftcoord.databases import gid as gids
 from raftcoord.databases.owners import Marks, Owner, check, claim, read
+from raftcoord.databases.programs import Result
 from raftcoord.databases.registry import named
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.steps import Result
 from raftcoord.resolver.listing import make_marks
 from raftcoord.resolver.resource import Resource
 from raftcoord.tools.database_servers import DatabaseServer

@@ -15,8 +15,8 @@ from raftcoord.admin.doctor import databases
 from raftcoord.admin.doctor.findings import Severity
 from raftcoord.config import Config
 from raftcoord.databases import drivers
+from raftcoord.databases.programs import LoginRefused
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.steps import LoginRefused
 from raftcoord.resolver import listing
 from raftcoord.resolver.resource import Resource
 from raftcoord.types import Branch

@@ -19,7 +19,7 @@ from raftcoord import COMMIT, AsyncClient, Client, ConfigError, LocalProtocolErr
 from raftcoord.client.txn.snapshots import SnapshotCoordinator
 from raftcoord.core.tables.lost_range import LostRange
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.steps import BranchStatus
+from raftcoord.databases.programs import BranchStatus
 from raftcoord.node.commit_pauses import CommitPauses
 from raftcoord.types import Verdict
 from tests.databases.banks import CLUSTER, Bank, SqliteBank

@@ -15,10 +15,10 @@ import pytest
 from raftcoord import Client, LocalProtocolError, TxId, Unavailable
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.gid import Gid
+from raftcoord.databases.programs import BranchStatus, ConnectionLost, SqlError
 from raftcoord.databases.registry import named
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.sqlite.rows import REPLAY_FAILED
-from raftcoord.databases.steps import BranchStatus, ConnectionLost, SqlError
 from tests.databases.banks import SqliteBank
 
 LITE = named("sqlite").dialect

@@ -21,12 +21,12 @@ from hypothesis import strategies as st
 from raftcoord import LocalProtocolError, TxId
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.gid import Gid
+from raftcoord.databases.programs import BranchEnded, BranchStatus, CannotPrepare, Result, SqlError, Statement
 from raftcoord.databases.registry import named
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.sqlite.dialect import Sqlite
 from raftcoord.databases.sqlite.drivers import SqliteSession
 from raftcoord.databases.sqlite.rows import REPLAY_FAILED
-from raftcoord.databases.steps import BranchEnded, BranchStatus, CannotPrepare, Result, SqlError, Statement
 from tests.support import forking
 from tests.support.effort import examples
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftcoord.databases import drivers, registry
-from raftcoord.databases.steps import SqlError, Statement
+from raftcoord.databases.programs import SqlError, Statement
 from raftcoord.outbox import put
 
 

@@ -19,7 +19,7 @@ import raftcoord.testing
 from raftcoord import LocalProtocolError
 from raftcoord.databases import registry
 from raftcoord.databases.database import Statements
-from raftcoord.databases.steps import Statement
+from raftcoord.databases.programs import Statement
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import NotDelivered, OutboxMessage, messages, pages, put, relay
 from raftcoord.outbox.inbox import ensure_inbox, is_new

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import raftcoord.testing
-from raftcoord.databases.steps import Statement
+from raftcoord.databases.programs import Statement
 from raftcoord.outbox import put
 from raftcoord.outbox.inbox import ensure_inbox
 from raftcoord.outbox.messages import waiting_in

@@ -15,9 +15,9 @@ import pytest
 
 import raftcoord.testing
 from raftcoord.databases import drivers
+from raftcoord.databases.programs import Statement
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.sqlite.drivers import SqliteSession
-from raftcoord.databases.steps import Statement
 from raftcoord.errors import AbortCause, ConfigError, StorageError
 from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.database import DatabaseParticipant, VoteNo

@@ -16,7 +16,7 @@ import pytest
 
 from raftcoord.config import Config
 from raftcoord.databases import drivers
-from raftcoord.databases.steps import LoginRefused, Statement
+from raftcoord.databases.programs import LoginRefused, Statement
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.participants import serve as serving
 from raftcoord.participants.interface import Participant

@@ -18,9 +18,9 @@ from raftcoord import ABORT, COMMIT, Client, TxId
 from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
 from raftcoord.databases.gid import Gid
+from raftcoord.databases.programs import BranchStatus, Holders, PreparedHere, Statement
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import BranchStatus, Holders, PreparedHere, Statement
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver import listing
 from raftcoord.resolver.holds import Hold

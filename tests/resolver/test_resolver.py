@@ -23,9 +23,9 @@ from raftcoord.core.tables.lost_range import LostRange
 from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
 from raftcoord.databases.owners import Owner
+from raftcoord.databases.programs import BranchStatus, Statement
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import BranchStatus, Statement
 from raftcoord.errors import RemoteProtocolError
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.resource import Resource

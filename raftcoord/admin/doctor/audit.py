@@ -30,7 +30,7 @@ from raftcoord.api import operations
 from raftcoord.api.answers import Row
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
-from raftcoord.databases.steps import BranchStatus
+from raftcoord.databases.programs import BranchStatus
 from raftcoord.errors import RaftcoordError
 from raftcoord.types import State, TxId
 

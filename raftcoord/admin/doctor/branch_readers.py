@@ -13,8 +13,8 @@ from typing import Any, Final, Protocol, TypeVar
 from raftcoord.databases import owners
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Marks, refuse_replica
+from raftcoord.databases.programs import BranchStatus, ConnectionLost, SqlError, SqlProgram
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.steps import BranchStatus, ConnectionLost, SqlError, Steps
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.resolver.listing import connected
 from raftcoord.types import Branch, TxId, Verdict
@@ -102,7 +102,7 @@ class ResourceReader:
     def _gid(self, txid: TxId) -> Gid:
         return Gid(self._cluster, txid, Branch(self.name))
 
-    def _run(self, steps: Steps[_T]) -> _T:
+    def _run(self, steps: SqlProgram[_T]) -> _T:
         try:
             return self._session.run(steps)
         except SqlError as error:

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from raftcoord.admin.doctor.findings import CLUSTER, DAMAGE, Row, Severity
 from raftcoord.api.answers import DamagePage
 from raftcoord.api.times import span_text
-from raftcoord.databases.steps import PreparedHere
+from raftcoord.databases.programs import PreparedHere
 from raftcoord.errors import RaftcoordError
 from raftcoord.types import State, TxId
 

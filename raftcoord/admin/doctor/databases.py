@@ -16,9 +16,9 @@ from raftcoord.admin.doctor import branches, disks, tables
 from raftcoord.admin.doctor.branches import PreparedFound
 from raftcoord.admin.doctor.findings import REACHABLE, Row, Severity
 from raftcoord.databases.drivers import connect
+from raftcoord.databases.programs import INIT, ConnectionLost, LoginRefused, PreparedHere, SqlError, Statement
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import INIT, ConnectionLost, LoginRefused, PreparedHere, SqlError, Statement
 from raftcoord.errors import ConfigError
 
 LOGIN: Final = "login"

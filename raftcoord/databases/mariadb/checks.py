@@ -9,7 +9,7 @@ from typing import Final
 from raftcoord.databases import gid as gids
 from raftcoord.databases.database import Checks
 from raftcoord.databases.mariadb.dialect import NO_MARKS, TABLE_IS_MISSING
-from raftcoord.databases.steps import INIT, Finding, SqlError, Statement, Steps
+from raftcoord.databases.programs import INIT, Finding, SqlError, SqlProgram, Statement
 
 DENIED: Final = ("1142", "1143", "1044")
 """Access denied to a table, a column or a database."""
@@ -33,7 +33,7 @@ class MariaDbChecks(Checks):
     version = "SELECT VERSION()"
     runs = "server"
 
-    def check(self) -> Steps[list[Finding]]:
+    def check(self) -> SqlProgram[list[Finding]]:
         shown = yield Statement(_SETTINGS, reads=True, outside=True)
         settings = {str(name).lower(): str(value) for name, value in shown.rows}
         version = settings.get("version", "")
@@ -69,7 +69,7 @@ class MariaDbChecks(Checks):
             found += yield from _filters()
         return found
 
-    def others(self) -> Steps[list[str]]:
+    def others(self) -> SqlProgram[list[str]]:
         shown = yield Statement("XA RECOVER", reads=True, outside=True)
         return [_text(row[3]) for row in shown.rows if gids.parse_xa(*row[:4]) is None]
 
@@ -78,7 +78,7 @@ def _text(value: object) -> str:
     return value.decode("latin-1") if isinstance(value, (bytes, bytearray)) else str(value)
 
 
-def _marks() -> Steps[list[Finding]]:
+def _marks() -> SqlProgram[list[Finding]]:
     """Check the table of markers. EXPLAIN needs the same rights as the statement, and does not execute it."""
     try:
         yield Statement("SELECT 1 FROM raftcoord_marks LIMIT 0", reads=True, outside=True)
@@ -109,7 +109,7 @@ def _marks() -> Steps[list[Finding]]:
     return found
 
 
-def _hidden() -> Steps[list[Finding]]:
+def _hidden() -> SqlProgram[list[Finding]]:
     """Find transactions that InnoDB keeps without a session and without a row in XA RECOVER. This needs the
     right PROCESS.
 
@@ -135,7 +135,7 @@ def _hidden() -> Steps[list[Finding]]:
     return [Finding(what, "restart the server; it then lists them, and the resolver finishes them", False)]
 
 
-def _without_rollback() -> Steps[list[Finding]]:
+def _without_rollback() -> SqlProgram[list[Finding]]:
     """Find tables whose engine cannot roll back."""
     shown = yield Statement(
         "SELECT t.TABLE_NAME, t.ENGINE FROM information_schema.TABLES AS t JOIN information_schema.ENGINES AS e "
@@ -152,7 +152,7 @@ def _without_rollback() -> Steps[list[Finding]]:
     return [Finding(what, f"ALTER TABLE `{name.replace('`', '``')}` ENGINE = InnoDB", False)]
 
 
-def _granted(what: str = "") -> Steps[str]:
+def _granted(what: str = "") -> SqlProgram[str]:
     """The statement that grants ``what`` to this user; by default, the rights on the table of markers."""
     shown = yield Statement("SELECT CURRENT_USER(), DATABASE()", reads=True, outside=True)
     user, _, host = str(shown.rows[0][0]).rpartition("@")
@@ -185,7 +185,7 @@ def _durability(settings: dict[str, str]) -> Iterator[Finding]:
         yield Finding(what, "SET GLOBAL binlog_format = 'ROW', and in my.cnf", False)
 
 
-def _filters() -> Steps[list[Finding]]:
+def _filters() -> SqlProgram[list[Finding]]:
     """Find filters of the binary log, if this user may see them.
 
     They must not be used with XA (MySQL reference manual, Restrictions on XA Transactions): a replica gets a branch

@@ -32,7 +32,7 @@ from raftcoord.databases import owners
 from raftcoord.databases.dialect import NAMING, Dialect
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Marks, Owner
-from raftcoord.databases.steps import (
+from raftcoord.databases.programs import (
     BranchEnded,
     BranchStatus,
     CannotPrepare,
@@ -40,8 +40,8 @@ from raftcoord.databases.steps import (
     NotSetUp,
     PreparedHere,
     SqlError,
+    SqlProgram,
     Statement,
-    Steps,
     text_of,
 )
 from raftcoord.errors import AbortCause
@@ -123,14 +123,14 @@ class MariaDb(Dialect):
     )
     commits_alone = False
 
-    def is_without_marks(self, error: SqlError) -> Steps[bool]:
+    def is_without_marks(self, error: SqlError) -> SqlProgram[bool]:
         yield from ()
         return error.code in TABLE_IS_MISSING
 
     def cause_of(self, error: SqlError) -> AbortCause:
         return _CAUSES.get(error.code, AbortCause.OTHER)
 
-    def begin(self, gid: Gid, *, checked: bool) -> Steps[Marks]:
+    def begin(self, gid: Gid, *, checked: bool) -> SqlProgram[Marks]:
         try:
             yield Statement(f"XA START {gid.xid}")
         except SqlError as error:
@@ -154,7 +154,7 @@ class MariaDb(Dialect):
             yield from self.rollback(gid, touched=False)
             raise
 
-    def _is_named(self, gid: Gid) -> Steps[bool]:
+    def _is_named(self, gid: Gid) -> SqlProgram[bool]:
         """Whether the table of markers has the name of the branch's resource.
 
         The query locks the row, because a plain one would take the snapshot of a REPEATABLE READ transaction. Then the
@@ -167,14 +167,14 @@ class MariaDb(Dialect):
             return False
         return bool(found.rows)
 
-    def limit_idle_time(self, limit_ms: int) -> Steps[None]:
+    def limit_idle_time(self, limit_ms: int) -> SqlProgram[None]:
         shorter = f"CAST(LEAST(@@session.{{0}}, {math.ceil(limit_ms / 1000)}) AS UNSIGNED)"
         yield _for_idle_timeouts("@raftcoord_{0} = @@session.{0}, @@session.{0} = " + shorter)
 
-    def restore_idle_time(self) -> Steps[None]:
+    def restore_idle_time(self) -> SqlProgram[None]:
         yield _for_idle_timeouts("@@session.{0} = @raftcoord_{0}")
 
-    def configure(self, lock_wait_ms: int | None) -> Steps[str]:
+    def configure(self, lock_wait_ms: int | None) -> SqlProgram[str]:
         if lock_wait_ms is not None:
             wait_s = math.ceil(lock_wait_ms / 1000)
             yield Statement(f"SET SESSION innodb_lock_wait_timeout = {wait_s}, sql_safe_updates = 0")
@@ -186,11 +186,11 @@ class MariaDb(Dialect):
     def insert_after(self, first: str, into: str, values: str) -> tuple[str, ...]:
         return (f"BEGIN {_COMPOUND} {'; '.join(super().insert_after(first, into, values))}; END",)
 
-    def place(self) -> Steps[str]:
+    def place(self) -> SqlProgram[str]:
         name = text_of((yield Statement("SELECT DATABASE()", reads=True)).rows[0][0])
         return f"`{name.replace('`', '``')}`."
 
-    def prepare(self, gid: Gid, *, marks: bool, place: str = "") -> Steps[None]:
+    def prepare(self, gid: Gid, *, marks: bool, place: str = "") -> SqlProgram[None]:
         """Take the branch's lock, write the marker, XA END, XA PREPARE.
 
         Each fails if the server has rolled the branch back, and then the next is not run.
@@ -212,7 +212,7 @@ class MariaDb(Dialect):
         xid = gid.xid
         return Statement(f"BEGIN {_COMPOUND} DO GET_LOCK('{gid}', 0); {insert}; XA END {xid}; XA PREPARE {xid}; END")
 
-    def commit_prepared_here(self, gid: Gid) -> Steps[BranchStatus]:
+    def commit_prepared_here(self, gid: Gid) -> SqlProgram[BranchStatus]:
         """On the session that prepared the branch, success proves the commit."""
         try:
             yield Statement(_releasing(f"XA COMMIT {gid.xid}", gid))
@@ -223,24 +223,24 @@ class MariaDb(Dialect):
             return (yield from self.proof(gid))
         return BranchStatus.COMMITTED
 
-    def commit_one_phase(self, gid: Gid, within_s: float) -> Steps[None]:
+    def commit_one_phase(self, gid: Gid, within_s: float) -> SqlProgram[None]:
         yield from ()
         raise CannotPrepare("an XA branch can only be committed in two phases")
 
-    def rollback(self, gid: Gid, *, touched: bool) -> Steps[None]:
+    def rollback(self, gid: Gid, *, touched: bool) -> SqlProgram[None]:
         with contextlib.suppress(SqlError):  # the server has rolled the branch back, or it is prepared
             yield Statement(f"XA END {gid.xid}")
         sql = f"XA ROLLBACK {gid.xid}"
         yield Statement(_releasing(sql, gid) if touched else sql)
 
-    def list_prepared(self, cluster: str | None) -> Steps[list[PreparedHere]]:
+    def list_prepared(self, cluster: str | None) -> SqlProgram[list[PreparedHere]]:
         if cluster is not None:
             checked_cluster_id(cluster)
         found = yield Statement("XA RECOVER", reads=True, outside=True)
         read = [gids.parse_xa(*row[:4]) for row in found.rows]
         return [PreparedHere(gid, None, "", True) for gid in read if gid is not None and cluster in (None, gid.cluster)]
 
-    def holders(self, gids: Sequence[Gid]) -> Steps[Holders]:
+    def holders(self, gids: Sequence[Gid]) -> SqlProgram[Holders]:
         """The locks are read first, because a session that closes releases them before it leaves the process list."""
         locking = {}
         for first in range(0, len(gids), _LOCKS_PER_QUERY):
@@ -256,7 +256,7 @@ class MariaDb(Dialect):
         busy = frozenset(int(session) for session, is_busy in listed.rows if is_busy)
         return Holders(locking, frozenset(int(session) for session, _ in listed.rows), busy)
 
-    def end_holder(self, gid: Gid, session: int, *, is_locked: bool) -> Steps[None]:
+    def end_holder(self, gid: Gid, session: int, *, is_locked: bool) -> SqlProgram[None]:
         """KILL looks the lock up itself, so that it spares a session that has just ended the branch and
         started other work.
         """
@@ -267,13 +267,13 @@ class MariaDb(Dialect):
             if error.code != NO_SUCH_SESSION:
                 raise
 
-    def commit_prepared(self, gid: Gid) -> Steps[BranchStatus]:
+    def commit_prepared(self, gid: Gid) -> SqlProgram[BranchStatus]:
         return (yield from self._end_prepared(f"XA COMMIT {gid.xid}", gid))
 
-    def rollback_prepared(self, gid: Gid) -> Steps[BranchStatus]:
+    def rollback_prepared(self, gid: Gid) -> SqlProgram[BranchStatus]:
         return (yield from self._end_prepared(f"XA ROLLBACK {gid.xid}", gid))
 
-    def _end_prepared(self, sql: str, gid: Gid) -> Steps[BranchStatus]:
+    def _end_prepared(self, sql: str, gid: Gid) -> SqlProgram[BranchStatus]:
         """Run ``sql``, and read the state of the branch.
 
         After success only the marker is read. XA RECOVER takes longer the more branches are prepared, so that it would
@@ -287,11 +287,11 @@ class MariaDb(Dialect):
             return (yield from self.proof(gid))
         return (yield from self.mark_of(gid))
 
-    def is_prepared(self, gid: Gid) -> Steps[bool]:
+    def is_prepared(self, gid: Gid) -> SqlProgram[bool]:
         listed = yield from self.list_prepared(gid.cluster)
         return any(each.gid == gid for each in listed)
 
-    def create_marks(self) -> Steps[None]:
+    def create_marks(self) -> SqlProgram[None]:
         yield Statement(_CREATE, outside=True)
         yield Statement(
             f"INSERT INTO raftcoord_marks (gid) SELECT '{owners.SINCE}' FROM DUAL "
@@ -299,13 +299,13 @@ class MariaDb(Dialect):
             outside=True,
         )
 
-    def deleted(self, marks: str) -> Steps[int]:
+    def deleted(self, marks: str) -> SqlProgram[int]:
         """LIMIT keeps InnoDB from locking the next row, which may be the locked marker of a prepared branch."""
         found = yield Statement(f"SELECT COUNT(*) {marks}", reads=True, outside=True)
         limited = f"DELETE {marks} ORDER BY gid LIMIT {int(found.rows[0][0])}"
         return (yield Statement(limited, outside=True)).touched
 
-    def add_owner(self, owner: Owner) -> Steps[None]:
+    def add_owner(self, owner: Owner) -> SqlProgram[None]:
         yield Statement(f"INSERT IGNORE INTO raftcoord_marks (gid) VALUES ('{owner}')", outside=True)
 
 
@@ -316,7 +316,7 @@ class MySql(MariaDb):
     of MariaDB, so the statement has the lock in a comment that only MariaDB executes.
     """
 
-    def begin(self, gid: Gid, *, checked: bool) -> Steps[Marks]:
+    def begin(self, gid: Gid, *, checked: bool) -> SqlProgram[Marks]:
         try:
             if not checked:
                 yield Statement("XA RECOVER", reads=True)
@@ -338,12 +338,12 @@ class MySql(MariaDb):
         """MySQL has compound statements only in stored programs."""
         return Dialect.insert_after(self, first, into, values)
 
-    def with_lock_wait(self, steps: Steps[_T], wait_ms: int) -> Steps[_T]:
+    def with_lock_wait(self, program: SqlProgram[_T], wait_ms: int) -> SqlProgram[_T]:
         setting = "@@session.innodb_lock_wait_timeout"
         restore = Statement(f"SET {setting} = @raftcoord_wait")
         yield Statement(f"SET @raftcoord_wait = {setting}, {setting} = {math.ceil(wait_ms / 1000)}")
         try:
-            result = yield from steps
+            result = yield from program
         except SqlError:
             yield restore
             raise

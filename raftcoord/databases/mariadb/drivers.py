@@ -18,6 +18,7 @@ from typing import Any, Final, Self
 from raftcoord.databases.mariadb import DATABASE, MYSQL
 from raftcoord.databases.mariadb.options import CHARSET, NAMES, TIMEOUTS, tls_of
 from raftcoord.databases.options import Tls, TlsMode
+from raftcoord.databases.programs import BranchEnded, ConnectionLost, Result, SqlError, Statement
 from raftcoord.databases.session import (
     NO_BRANCH,
     AsyncDriverSession,
@@ -26,7 +27,6 @@ from raftcoord.databases.session import (
     OverlappingSession,
     execute,
 )
-from raftcoord.databases.steps import BranchEnded, ConnectionLost, Result, SqlError, Statement
 from raftcoord.databases.timeouts import CONNECT_S, borrowed, shut_down, within
 from raftcoord.databases.urls import UNREADABLE, Url
 from raftcoord.errors import ConfigError, Unavailable

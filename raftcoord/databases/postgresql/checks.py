@@ -8,7 +8,7 @@ from typing import Final
 from raftcoord.databases import gid as gids
 from raftcoord.databases.database import Checks
 from raftcoord.databases.postgresql.dialect import MARKS, MAX_PREPARED
-from raftcoord.databases.steps import INIT, Finding, SqlError, Statement, Steps
+from raftcoord.databases.programs import INIT, Finding, SqlError, SqlProgram, Statement
 
 _PRIMARY: Final = (
     "write the primary's host into the resource's url, or add ?target_session_attrs=read-write and all hosts"
@@ -57,7 +57,7 @@ class PostgreSqlChecks(Checks):
     version = "SELECT current_setting('server_version')"
     runs = "PostgreSQL"
 
-    def check(self) -> Steps[list[Finding]]:
+    def check(self) -> SqlProgram[list[Finding]]:
         shown = yield Statement(_SETTINGS, reads=True, outside=True)
         version, standby, read_only, allowed, connections, prepared, marks, fsync, pages = shown.rows[0][:9]
         commits, user, has_standby = shown.rows[0][9:]
@@ -90,11 +90,11 @@ class PostgreSqlChecks(Checks):
             found.append(Finding(what, f'ALTER ROLE "{user}" SET synchronous_commit = on', False))
         return sorted(found, key=lambda finding: not finding.fatal)
 
-    def others(self) -> Steps[list[str]]:
+    def others(self) -> SqlProgram[list[str]]:
         shown = yield Statement("SELECT gid::text FROM pg_prepared_xacts ORDER BY prepared", reads=True, outside=True)
         return [str(text) for (text,) in shown.rows if gids.parse(text) is None]
 
-    def limited_user(self) -> Steps[str]:
+    def limited_user(self) -> SqlProgram[str]:
         shown = yield Statement(
             "SELECT CASE WHEN rolsuper THEN '' ELSE rolname::text END FROM pg_roles WHERE rolname = current_user",
             reads=True,
@@ -102,12 +102,12 @@ class PostgreSqlChecks(Checks):
         )
         return str(shown.rows[0][0])
 
-    def preparers(self) -> Steps[dict[str, str]]:
+    def preparers(self) -> SqlProgram[dict[str, str]]:
         shown = yield Statement("SELECT gid::text, owner::text FROM pg_prepared_xacts", reads=True, outside=True)
         return {str(gid): str(owner) for gid, owner in shown.rows}
 
 
-def _rights(user: str) -> Steps[list[Finding]]:
+def _rights(user: str) -> SqlProgram[list[Finding]]:
     """Missing rights on the table of markers. Programs need SELECT and INSERT; the resolver also needs DELETE."""
     try:
         shown = yield Statement(_RIGHTS, reads=True, outside=True)

@@ -27,7 +27,7 @@ from raftcoord.databases import owners
 from raftcoord.databases.dialect import NAMING, Dialect
 from raftcoord.databases.gid import POSTGRESQL_BYTES_MAX, Gid
 from raftcoord.databases.owners import Marks, Owner
-from raftcoord.databases.steps import (
+from raftcoord.databases.programs import (
     BranchEnded,
     BranchStatus,
     CannotPrepare,
@@ -39,8 +39,8 @@ from raftcoord.databases.steps import (
     PrimaryTimeline,
     Result,
     SqlError,
+    SqlProgram,
     Statement,
-    Steps,
     Unpreparable,
     text_of,
 )
@@ -199,17 +199,17 @@ class PostgreSql(Dialect):
     def __init__(self, marker: str = _INSERT) -> None:
         self._marker = marker
 
-    def fastest(self) -> Steps[Dialect]:
+    def fastest(self) -> SqlProgram[Dialect]:
         return PostgreSql(_CALL) if (yield Statement(_HAS_PROCEDURE)).touched == 1 else self
 
-    def is_without_marks(self, error: SqlError) -> Steps[bool]:
+    def is_without_marks(self, error: SqlError) -> SqlProgram[bool]:
         yield from ()
         return error.code in TABLE_IS_MISSING
 
     def cause_of(self, error: SqlError) -> AbortCause:
         return _cause_of(error)
 
-    def begin(self, gid: Gid, *, checked: bool) -> Steps[Marks]:
+    def begin(self, gid: Gid, *, checked: bool) -> SqlProgram[Marks]:
         """Put the gid into a setting of the program's transaction. The first time on a connection, also check
         the database.
 
@@ -228,7 +228,7 @@ class PostgreSql(Dialect):
             raise _branch_error(error) from error.__cause__
         return owners.check(owners.read(named.rows), gid)
 
-    def still_seen(self) -> Steps[None]:
+    def still_seen(self) -> SqlProgram[None]:
         """Also raise Occupied after changes that show through older snapshots.
 
         These are TRUNCATE, an ALTER TABLE that rewrites the table, a new table with the same name (PostgreSQL 15
@@ -246,25 +246,25 @@ class PostgreSql(Dialect):
                 AbortCause.SERIALIZATION,
             )
 
-    def limit_idle_time(self, limit_ms: int) -> Steps[None]:
+    def limit_idle_time(self, limit_ms: int) -> SqlProgram[None]:
         """SHOW and SET are not queries, so the program can still set the isolation level after them."""
         shown = text_of((yield Statement(f"SHOW {_IDLE_TIMEOUT}", reads=True)).rows[0][0])
         unit = shown.lstrip("0123456789")
         if not 0 < int(shown.removesuffix(unit)) * _UNITS_MS[unit] <= limit_ms:
             yield Statement(f"SET LOCAL {_IDLE_TIMEOUT} = {limit_ms}")
 
-    def refuses_writes(self) -> Steps[bool]:
+    def refuses_writes(self) -> SqlProgram[bool]:
         found = yield Statement("SELECT current_setting('transaction_read_only') = 'on'", reads=True, outside=True)
         return bool(found.rows[0][0])
 
-    def can_prepare(self) -> Steps[bool]:
+    def can_prepare(self) -> SqlProgram[bool]:
         try:
             found = yield Statement("SELECT 1 WHERE current_setting('max_prepared_transactions') <> '0'")
         except SqlError as error:
             raise _branch_error(error) from error.__cause__
         return found.touched == 1
 
-    def has_only_read(self, gid: Gid) -> Steps[bool]:
+    def has_only_read(self, gid: Gid) -> SqlProgram[bool]:
         # The second query is slower, so it runs only if the first one found nothing that was written.
         try:
             found = yield Statement(f"SELECT {_in_branch(str(gid))} WHERE {_NOTHING_HERE}")
@@ -272,7 +272,7 @@ class PostgreSql(Dialect):
         except SqlError as error:
             raise _branch_error(error) from error.__cause__
 
-    def prepare(self, gid: Gid, *, marks: bool, place: str = "") -> Steps[None]:
+    def prepare(self, gid: Gid, *, marks: bool, place: str = "") -> SqlProgram[None]:
         text = str(gid)
         marker = self._marker.format(gid=text) if marks else f"SELECT {_in_branch(text, _BEFORE_PREPARE)}"
         try:
@@ -291,7 +291,7 @@ class PostgreSql(Dialect):
                 AbortCause.OTHER,
             )
 
-    def commit_one_phase(self, gid: Gid, within_s: float) -> Steps[None]:
+    def commit_one_phase(self, gid: Gid, within_s: float) -> SqlProgram[None]:
         """COMMIT, after a statement that fails unless the transaction is the branch.
 
         Deferred triggers and constraints run before, because statement_timeout does not apply to COMMIT.
@@ -305,12 +305,12 @@ class PostgreSql(Dialect):
             raise _branch_error(error) from error.__cause__
         _check_tag("COMMIT", done.tag)
 
-    def rollback(self, gid: Gid, *, touched: bool) -> Steps[None]:
+    def rollback(self, gid: Gid, *, touched: bool) -> SqlProgram[None]:
         yield Statement("ROLLBACK")  # without a transaction it is only a warning
         if touched:
             yield from self.rollback_prepared(gid)
 
-    def list_prepared(self, cluster: str | None) -> Steps[list[PreparedHere]]:
+    def list_prepared(self, cluster: str | None) -> SqlProgram[list[PreparedHere]]:
         like = gids.PREFIX if cluster is None else f"{gids.PREFIX}{checked_cluster_id(cluster)}."
         found = yield Statement(
             "SELECT gid::text, extract(epoch FROM clock_timestamp() - prepared)::float8, database::text, "
@@ -321,7 +321,7 @@ class PostgreSql(Dialect):
         read = [(gids.parse(text_of(text)), age, text_of(database), here) for text, age, database, here in found.rows]
         return [PreparedHere(gid, age, database, here) for gid, age, database, here in read if gid is not None]
 
-    def commit_prepared(self, gid: Gid) -> Steps[BranchStatus]:
+    def commit_prepared(self, gid: Gid) -> SqlProgram[BranchStatus]:
         try:
             yield from _end_prepared("COMMIT PREPARED", gid, replicated=True)
         except SqlError as error:
@@ -330,7 +330,7 @@ class PostgreSql(Dialect):
             return (yield from self.proof(gid))
         return BranchStatus.COMMITTED
 
-    def rollback_prepared(self, gid: Gid) -> Steps[BranchStatus]:
+    def rollback_prepared(self, gid: Gid) -> SqlProgram[BranchStatus]:
         try:
             yield from _end_prepared("ROLLBACK PREPARED", gid)
         except SqlError as error:
@@ -339,10 +339,10 @@ class PostgreSql(Dialect):
             return (yield from self.proof(gid))
         return BranchStatus.ABSENT
 
-    def wait_for_standby(self) -> Steps[None]:
+    def wait_for_standby(self) -> SqlProgram[None]:
         yield Statement(_WAIT_FOR_STANDBY, outside=True, replicated=True)
 
-    def timeline(self) -> Steps[PrimaryTimeline]:
+    def timeline(self) -> SqlProgram[PrimaryTimeline]:
         """A WAL file's name begins with it.
 
         The control file has it only after the first checkpoint since the promotion.
@@ -351,13 +351,13 @@ class PostgreSql(Dialect):
         ((system, number),) = (yield Statement(sql, reads=True, outside=True)).rows
         return PrimaryTimeline(text_of(system), int(text_of(number), 16))
 
-    def is_prepared(self, gid: Gid) -> Steps[bool]:
+    def is_prepared(self, gid: Gid) -> SqlProgram[bool]:
         found = yield Statement(
             f"SELECT 1 FROM pg_prepared_xacts WHERE gid = '{gid}' AND database = current_database()", outside=True
         )
         return found.touched == 1
 
-    def places(self, table: str, *, found_by_name: bool = False) -> Steps[list[str]]:
+    def places(self, table: str, *, found_by_name: bool = False) -> SqlProgram[list[str]]:
         """Earlier releases created such tables in the first schema of search_path, which differs between users."""
         visible = "NOT pg_table_is_visible(c.oid)," if found_by_name else ""
         found = yield Statement(_PLACES.format(table, visible), reads=True)
@@ -367,7 +367,7 @@ class PostgreSql(Dialect):
         """The row is selected from the result of ``first``, so it gets its defaults after that has taken its locks."""
         return (f"WITH earlier AS ({first} RETURNING 1) INSERT INTO {into} SELECT {values} FROM earlier",)
 
-    def publications(self, prefix: str, table: str = "") -> Steps[list[str]]:
+    def publications(self, prefix: str, table: str = "") -> SqlProgram[list[str]]:
         """Each query returns publications with the schema that they cover, or NULL for all."""
         queries = [
             _PUBLISHED_TABLE.format(table) if table else "SELECT pubname, NULL FROM pg_publication WHERE puballtables"
@@ -379,14 +379,14 @@ class PostgreSql(Dialect):
         wanted = prefix[:-1] or text_of(default)
         return sorted({text_of(name) for name, schema in rows if schema is None or text_of(schema) == wanted})
 
-    def configure(self, lock_wait_ms: int | None) -> Steps[str]:
+    def configure(self, lock_wait_ms: int | None) -> SqlProgram[str]:
         """Behind a pooler, a setting of the session would apply to other clients instead of this one."""
         preamble = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; "
         if text_of((yield Statement("SHOW synchronous_commit", reads=True)).rows[0][0]) in ("off", "local"):
             preamble += "SET LOCAL synchronous_commit = on; "
         return preamble if lock_wait_ms is None else f"{preamble}SET LOCAL lock_timeout = {lock_wait_ms}; "
 
-    def make_home(self) -> Steps[str]:
+    def make_home(self) -> SqlProgram[str]:
         """The schema raftcoord, or "" (the first schema of search_path) if the user may not create tables there."""
         try:
             yield from self._create_schema()
@@ -397,14 +397,14 @@ class PostgreSql(Dialect):
         allowed = yield Statement("SELECT has_schema_privilege('raftcoord', 'CREATE')", reads=True, outside=True)
         return self.home if allowed.rows[0][0] else ""
 
-    def _create_schema(self) -> Steps[None]:
+    def _create_schema(self) -> SqlProgram[None]:
         """CREATE SCHEMA IF NOT EXISTS is refused without the right to create schemas, even if this one exists."""
         found = yield Statement("SELECT to_regnamespace('raftcoord') IS NULL", reads=True, outside=True)
         if found.rows[0][0]:
             yield Statement("CREATE SCHEMA IF NOT EXISTS raftcoord", outside=True)
             yield Statement("GRANT USAGE ON SCHEMA raftcoord TO PUBLIC", outside=True)
 
-    def create_marks(self) -> Steps[None]:
+    def create_marks(self) -> SqlProgram[None]:
         """The table has its own schema, so that no search_path can hide it. Every user may write markers: gids
         cannot be guessed.
 
@@ -430,11 +430,11 @@ class PostgreSql(Dialect):
                 yield Statement(create, outside=True)
                 yield Statement("GRANT EXECUTE ON PROCEDURE raftcoord.mark(text) TO PUBLIC", outside=True)
 
-    def add_owner(self, owner: Owner) -> Steps[None]:
+    def add_owner(self, owner: Owner) -> SqlProgram[None]:
         yield Statement(f"INSERT INTO raftcoord.marks (gid) VALUES ('{owner}') ON CONFLICT DO NOTHING", outside=True)
 
 
-def _end_prepared(words: str, gid: Gid, *, replicated: bool = False) -> Steps[None]:
+def _end_prepared(words: str, gid: Gid, *, replicated: bool = False) -> SqlProgram[None]:
     """End a prepared branch. If the session's role may not do that, try it as the role that prepared the branch."""
     statement = Statement(f"{words} '{gid}'", outside=True, replicated=replicated)
     try:

@@ -20,8 +20,7 @@ from typing import Any, Final, Self
 from raftcoord.databases.options import Options
 from raftcoord.databases.postgresql import DATABASE
 from raftcoord.databases.postgresql.options import PG8000_NAMES, WANTED_SESSIONS, pg8000_arguments
-from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession, OverlappingSession
-from raftcoord.databases.steps import (
+from raftcoord.databases.programs import (
     CLOSED,
     POOLED,
     BranchEnded,
@@ -34,6 +33,7 @@ from raftcoord.databases.steps import (
     Statement,
     text_of,
 )
+from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession, OverlappingSession
 from raftcoord.databases.timeouts import CONNECT_S, shut_down, within
 from raftcoord.databases.urls import UNREADABLE, Url
 from raftcoord.errors import ConfigError

@@ -30,19 +30,19 @@ from raftcoord.databases import owners
 from raftcoord.databases.dialect import NAMING, Dialect
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Marks, Owner
-from raftcoord.databases.sqlite import file, foreign_keys, rows
-from raftcoord.databases.sqlite.foreign_keys import ForeignKey
-from raftcoord.databases.sqlite.rows import Work
-from raftcoord.databases.steps import (
+from raftcoord.databases.programs import (
     BranchEnded,
     BranchStatus,
     CannotPrepare,
     Occupied,
     PreparedHere,
     SqlError,
+    SqlProgram,
     Statement,
-    Steps,
 )
+from raftcoord.databases.sqlite import file, foreign_keys, rows
+from raftcoord.databases.sqlite.foreign_keys import ForeignKey
+from raftcoord.databases.sqlite.rows import Work
 from raftcoord.errors import AbortCause, RaftcoordError
 from raftcoord.types import checked_cluster_id
 
@@ -73,7 +73,7 @@ class Sqlite(Dialect):
     def __init__(self, work_bytes_max: int = limits.SQLITE_WORK_BYTES_MAX) -> None:
         self._work_bytes_max = work_bytes_max
 
-    def begin(self, gid: Gid, *, checked: bool) -> Steps[Marks]:
+    def begin(self, gid: Gid, *, checked: bool) -> SqlProgram[Marks]:
         """Take the write lock, create missing tables and triggers, and set the savepoint.
 
         It does not wait for the lock: the client repeats it, so that it can keep to its own timeout
@@ -116,14 +116,14 @@ class Sqlite(Dialect):
     def cause_of(self, error: SqlError) -> AbortCause:
         return _cause_of(error)
 
-    def has_only_read(self, gid: Gid) -> Steps[bool]:
+    def has_only_read(self, gid: Gid) -> SqlProgram[bool]:
         """The branch touched no row, and the savepoint exists, so the program has not committed the branch itself."""
         if (yield Statement("SELECT 1 FROM raftcoord_touched LIMIT 1", reads=True)).rows:
             return False
         yield from _to_savepoint()
         return True
 
-    def prepare(self, gid: Gid, *, marks: bool, place: str = "") -> Steps[None]:
+    def prepare(self, gid: Gid, *, marks: bool, place: str = "") -> SqlProgram[None]:
         try:
             end = yield from rows.touched()
             deferred = yield from foreign_keys.deferred()
@@ -146,7 +146,7 @@ class Sqlite(Dialect):
         except SqlError as error:
             raise _refused(error) from error.__cause__
 
-    def commit_one_phase(self, gid: Gid, within_s: float) -> Steps[None]:
+    def commit_one_phase(self, gid: Gid, within_s: float) -> SqlProgram[None]:
         """This process writes the file itself. So after an error it is certain that nothing is committed."""
         try:
             yield from _stop_recording()
@@ -158,14 +158,14 @@ class Sqlite(Dialect):
         except SqlError as error:
             raise _refused(error) from error.__cause__
 
-    def rollback(self, gid: Gid, *, touched: bool) -> Steps[None]:
+    def rollback(self, gid: Gid, *, touched: bool) -> SqlProgram[None]:
         yield from _roll_back()
         if touched and (yield from _has_tables()):
             yield from self.rollback_prepared(gid)
             if (yield Statement("SELECT 1 FROM raftcoord_open LIMIT 1", reads=True)).rows:
                 yield from _stop_recording()  # the program committed the branch itself, with what triggers had recorded
 
-    def list_prepared(self, cluster: str | None) -> Steps[list[PreparedHere]]:
+    def list_prepared(self, cluster: str | None) -> SqlProgram[list[PreparedHere]]:
         if cluster is not None:
             checked_cluster_id(cluster)
         try:
@@ -177,26 +177,26 @@ class Sqlite(Dialect):
         read = [(gids.parse(text), age) for text, age in found.rows]
         return [PreparedHere(gid, age, "main", True) for gid, age in read if gid and cluster in (None, gid.cluster)]
 
-    def commit_prepared(self, gid: Gid) -> Steps[BranchStatus]:
+    def commit_prepared(self, gid: Gid) -> SqlProgram[BranchStatus]:
         work = (yield from _work_of(gid)) if (yield from _has_tables()) else None
         if work is not None:
             yield from _unchecked(_in_transaction(_commit(gid, work)))
         return (yield from self.proof(gid))
 
-    def rollback_prepared(self, gid: Gid) -> Steps[BranchStatus]:
+    def rollback_prepared(self, gid: Gid) -> SqlProgram[BranchStatus]:
         """Delete the row that freezes the file."""
         if (yield from _has_tables()):
             yield Statement("DELETE FROM raftcoord_prepared WHERE gid = ?", (str(gid),), outside=True)
         return (yield from self.proof(gid))
 
-    def is_without_marks(self, error: SqlError) -> Steps[bool]:
+    def is_without_marks(self, error: SqlError) -> SqlProgram[bool]:
         """SQLite has no code for a missing table."""
         return not (yield from _has_tables())
 
-    def is_prepared(self, gid: Gid) -> Steps[bool]:
+    def is_prepared(self, gid: Gid) -> SqlProgram[bool]:
         return (yield from _has_tables()) and (yield from _work_of(gid)) is not None
 
-    def create_marks(self) -> Steps[None]:
+    def create_marks(self) -> SqlProgram[None]:
         """Create all tables and triggers. ``begin`` does so as well."""
         yield Statement("BEGIN IMMEDIATE", outside=True)
         try:
@@ -210,7 +210,7 @@ class Sqlite(Dialect):
             yield from _roll_back()
             raise
 
-    def add_owner(self, owner: Owner) -> Steps[None]:
+    def add_owner(self, owner: Owner) -> SqlProgram[None]:
         yield Statement(
             f"INSERT OR IGNORE INTO raftcoord_marks (gid, at) VALUES (?, {_NOW})", (str(owner),), outside=True
         )
@@ -225,37 +225,37 @@ def _refused(error: SqlError) -> CannotPrepare:
     return CannotPrepare(str(error), _cause_of(error))
 
 
-def _to_savepoint() -> Steps[None]:
+def _to_savepoint() -> SqlProgram[None]:
     try:
         yield Statement(f"ROLLBACK TO {_SAVEPOINT}")
     except SqlError:
         raise BranchEnded(_ENDED) from None
 
 
-def _roll_back() -> Steps[None]:
+def _roll_back() -> SqlProgram[None]:
     with contextlib.suppress(SqlError):  # there may be no transaction
         yield Statement("ROLLBACK")
 
 
-def _has_tables() -> Steps[bool]:
+def _has_tables() -> SqlProgram[bool]:
     found = yield Statement(
         "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = 'raftcoord_prepared'", reads=True, outside=True
     )
     return bool(found.rows)
 
 
-def _work_of(gid: Gid) -> Steps[Work | None]:
+def _work_of(gid: Gid) -> SqlProgram[Work | None]:
     found = yield Statement("SELECT work FROM raftcoord_prepared WHERE gid = ?", (str(gid),), reads=True, outside=True)
     return Work.unpack(found.rows[0][0]) if found.rows else None
 
 
-def _stop_recording() -> Steps[None]:
+def _stop_recording() -> SqlProgram[None]:
     """Stop recording, and delete the records. In the branch's transaction, so that no other connection sees them."""
     yield Statement("DELETE FROM raftcoord_open")
     yield Statement("DELETE FROM raftcoord_touched")
 
 
-def _commit(gid: Gid, work: Work) -> Steps[None]:
+def _commit(gid: Gid, work: Work) -> SqlProgram[None]:
     """The statements of a commit, inside its transaction. Does nothing if the branch has ended by now."""
     if (yield from _work_of(gid)) is None:
         return
@@ -264,13 +264,13 @@ def _commit(gid: Gid, work: Work) -> Steps[None]:
     yield Statement(f"INSERT INTO raftcoord_marks (gid, at) VALUES (?, {_NOW})", (str(gid),))
 
 
-def _try_commit(gid: Gid, deferred: Sequence[ForeignKey]) -> Steps[None]:
+def _try_commit(gid: Gid, deferred: Sequence[ForeignKey]) -> SqlProgram[None]:
     """Commit the branch and roll that back. Raises SqlError or CannotPrepare if it could not be committed."""
     work = yield from _work_of(gid)
     if work is None:
         raise CannotPrepare("it was rolled back already", AbortCause.DECIDED_ELSEWHERE)
 
-    def trial() -> Steps[None]:
+    def trial() -> SqlProgram[None]:
         checks = yield from foreign_keys.violations_before(work, deferred)
         yield from _commit(gid, work)
         yield from foreign_keys.check_after(checks)
@@ -278,18 +278,18 @@ def _try_commit(gid: Gid, deferred: Sequence[ForeignKey]) -> Steps[None]:
     yield from _unchecked(_in_transaction(trial(), end="ROLLBACK"))
 
 
-def _in_transaction(steps: Steps[None], end: str = "COMMIT") -> Steps[None]:
+def _in_transaction(program: SqlProgram[None], end: str = "COMMIT") -> SqlProgram[None]:
     yield Statement("BEGIN IMMEDIATE", outside=True)
     try:
-        yield from steps
+        yield from program
         yield Statement(end)
     except RaftcoordError:
         yield from _roll_back()
         raise
 
 
-def _unchecked(steps: Steps[None]) -> Steps[None]:
-    """Run ``steps`` with the settings ``_UNCHECKED``. SQLite ignores a change of foreign_keys inside a transaction."""
+def _unchecked(program: SqlProgram[None]) -> SqlProgram[None]:
+    """Run ``program`` with the settings ``_UNCHECKED``. SQLite ignores a change of foreign_keys inside a transaction."""
     before = []
     for setting in _UNCHECKED:
         name, _, value = setting.partition(" = ")
@@ -298,29 +298,29 @@ def _unchecked(steps: Steps[None]) -> Steps[None]:
             before.append(f"{name} = {found.rows[0][0]}")
             yield Statement(f"PRAGMA {setting}", outside=True)
     try:
-        yield from steps
+        yield from program
     except RaftcoordError:
         yield from _set(before)
         raise
     yield from _set(before)
 
 
-def _set(settings: list[str]) -> Steps[None]:
+def _set(settings: list[str]) -> SqlProgram[None]:
     for setting in settings:
         yield Statement(f"PRAGMA {setting}", outside=True)
 
 
-def _on_second_connection(steps: Steps[_T]) -> Steps[_T]:
-    """Run ``steps`` with ``Statement.apart``."""
+def _on_second_connection(program: SqlProgram[_T]) -> SqlProgram[_T]:
+    """Run ``program`` with ``Statement.apart``."""
     try:
-        statement = next(steps)
+        statement = next(program)
         while True:
             try:
                 result = yield statement._replace(apart=True)
             except RaftcoordError as error:
-                statement = steps.throw(error)
+                statement = program.throw(error)
             else:
-                statement = steps.send(result)
+                statement = program.send(result)
     except StopIteration as stop:
         returned: _T = stop.value
         return returned

@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 from urllib.parse import unquote
 
+from raftcoord.databases.programs import CannotPrepare, ConnectionLost, Result, SqlError, SqlProgram, Statement
 from raftcoord.databases.session import NO_BRANCH, DriverSession
 from raftcoord.databases.sqlite import DATABASE
 from raftcoord.databases.sqlite.recorder import Recorder
-from raftcoord.databases.steps import CannotPrepare, ConnectionLost, Result, SqlError, Statement, Steps
 from raftcoord.errors import ConfigError
 from raftcoord.types import Branch
 
@@ -83,15 +83,15 @@ class SqliteSession(DriverSession):
         session._opened = str(Path(path).absolute()), file or _file_at(path)
         return session
 
-    def run(self, steps: Steps[_T]) -> _T:
+    def run(self, program: SqlProgram[_T]) -> _T:
         """Also raise ConnectionLost if the file was replaced, for example by a backup.
 
         SQLite would use the deleted one.
         """
         if self._opened is not None and _file_at(self._opened[0]) != self._opened[1]:
-            steps.close()
+            program.close()
             raise ConnectionLost(f"the SQLite file {self._opened[0]} was replaced or deleted after it was opened")
-        return super().run(steps)
+        return super().run(program)
 
     def is_closed(self) -> bool:
         try:

@@ -19,8 +19,8 @@ import re
 from typing import Final
 
 from raftcoord.databases.database import Checks
+from raftcoord.databases.programs import CannotPrepare, Finding, SqlProgram, Statement
 from raftcoord.databases.sqlite.rows import KEY_COLUMNS_MAX, quoted, table_of
-from raftcoord.databases.steps import CannotPrepare, Finding, Statement, Steps
 
 REPLACES: Final = re.compile(r"\bREPLACE\b(?!\s*\()", re.IGNORECASE)
 """REPLACE as a conflict clause or statement, not the function replace()."""
@@ -44,7 +44,7 @@ _WAL_RESET_FIXED: Final[dict[tuple[int, ...], tuple[int, ...]]] = {(3, 50): (3, 
 """The first release without the WAL-reset bug, for older lines that got the fix. For all others it is 3.51.3."""
 
 
-def check_usable() -> Steps[None]:
+def check_usable() -> SqlProgram[None]:
     """Raise CannotPrepare unless branches can be prepared in the file, over this connection."""
     files = yield Statement("PRAGMA database_list", reads=True)
     names = {name: file for _, name, file in files.rows}
@@ -75,7 +75,7 @@ def check_usable() -> Steps[None]:
             )
 
 
-def _virtual_and_shadow_tables() -> Steps[set[str]]:
+def _virtual_and_shadow_tables() -> SqlProgram[set[str]]:
     """These get no triggers. The Recorder refuses to change them, so other writers cannot conflict with a branch."""
     if not (yield Statement(VIRTUAL_TABLES, reads=True)).rows:
         return set()
@@ -88,7 +88,7 @@ def _virtual_and_shadow_tables() -> Steps[set[str]]:
     return {name for (name,) in (yield Statement(sql, reads=True)).rows}
 
 
-def create_tables() -> Steps[None]:
+def create_tables() -> SqlProgram[None]:
     """Create the missing tables and triggers. The triggers of a renamed table are replaced."""
     for sql in _TABLES:
         yield Statement(sql)
@@ -111,7 +111,7 @@ def create_tables() -> Steps[None]:
     yield from _keep_rowids(skipped)
 
 
-def _keep_rowids(skipped: set[str]) -> Steps[None]:
+def _keep_rowids(skipped: set[str]) -> SqlProgram[None]:
     """Keep VACUUM from changing rowids, by which a prepared branch finds its rows.
 
     It changes them in tables without a primary key and without an index. So those get an index, which contains no rows
@@ -129,7 +129,7 @@ def _keep_rowids(skipped: set[str]) -> Steps[None]:
             yield Statement(f"CREATE INDEX main.{quoted(index)} ON {quoted(table)} ((1)) WHERE 0")
 
 
-def show_all_changes() -> Steps[None]:
+def show_all_changes() -> SqlProgram[None]:
     """Make SQLite run triggers for every change, or raise CannotPrepare.
 
     In the branch's transaction, before its savepoint.
@@ -160,7 +160,7 @@ def show_all_changes() -> Steps[None]:
                 )
 
 
-def _create_triggers(table: str) -> Steps[None]:
+def _create_triggers(table: str) -> SqlProgram[None]:
     for event in _EVENTS:
         trigger = quoted(f"raftcoord_freeze_{event}_{table}")
         yield Statement(
@@ -185,7 +185,7 @@ class SqliteChecks(Checks):
     version = "SELECT sqlite_version()"
     runs = "SQLite"
 
-    def check(self) -> Steps[list[Finding]]:
+    def check(self) -> SqlProgram[list[Finding]]:
         """Whether the file can be used, and whether this release of SQLite has a known bug."""
         try:
             yield from check_usable()

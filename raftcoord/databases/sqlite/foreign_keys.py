@@ -13,6 +13,7 @@ import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from raftcoord.databases.programs import CannotPrepare, SqlProgram, Statement
 from raftcoord.databases.sqlite.rows import (
     RowsChange,
     SqlTable,
@@ -26,7 +27,6 @@ from raftcoord.databases.sqlite.rows import (
     values_of,
     with_keys,
 )
-from raftcoord.databases.steps import CannotPrepare, Statement, Steps
 
 _DEFERRED: Final = re.compile(r"\bDEFERRED\b", re.IGNORECASE)
 _INTEGER: Final = re.compile("INT", re.IGNORECASE)
@@ -54,7 +54,7 @@ class ViolationCheck(NamedTuple):
     before: frozenset[tuple[Value, ...]]
 
 
-def deferred() -> Steps[list[ForeignKey]]:
+def deferred() -> SqlProgram[list[ForeignKey]]:
     """The foreign keys that a COMMIT of this connection would check. In the branch's transaction."""
     if (yield Statement("PRAGMA foreign_keys", reads=True)).rows != [(1,)]:
         return []
@@ -73,7 +73,7 @@ def deferred() -> Steps[list[ForeignKey]]:
     return list(foreign_keys.values())
 
 
-def violations_before(work: Work, foreign_keys: Sequence[ForeignKey]) -> Steps[list[ViolationCheck]]:
+def violations_before(work: Work, foreign_keys: Sequence[ForeignKey]) -> SqlProgram[list[ViolationCheck]]:
     """The checks for ``work``, with the violations that exist before it is applied."""
     checks = []
     for foreign_key in foreign_keys:
@@ -92,7 +92,7 @@ def violations_before(work: Work, foreign_keys: Sequence[ForeignKey]) -> Steps[l
     return checks
 
 
-def check_after(checks: Sequence[ViolationCheck]) -> Steps[None]:
+def check_after(checks: Sequence[ViolationCheck]) -> SqlProgram[None]:
     """Raise CannotPrepare if there are new violations, now that the work is applied."""
     for foreign_key, query, before in checks:
         if (yield from _violations(query)) - before:
@@ -102,7 +102,9 @@ def check_after(checks: Sequence[ViolationCheck]) -> Steps[None]:
             )
 
 
-def _check(foreign_key: ForeignKey, child: SqlTable, where: str, params: tuple[object, ...]) -> Steps[ViolationCheck]:
+def _check(
+    foreign_key: ForeignKey, child: SqlTable, where: str, params: tuple[object, ...]
+) -> SqlProgram[ViolationCheck]:
     """For the rows of ``child`` that match ``where``.
 
     Unary plus: SQLite compares by the parent's affinity and collation.
@@ -121,14 +123,14 @@ def _check(foreign_key: ForeignKey, child: SqlTable, where: str, params: tuple[o
     return ViolationCheck(named, query, (yield from _violations(query)))
 
 
-def _violations(query: Statement) -> Steps[frozenset[tuple[Value, ...]]]:
+def _violations(query: Statement) -> SqlProgram[frozenset[tuple[Value, ...]]]:
     found = yield query
     return frozenset(tuple(values_of(row)) for row in found.rows)
 
 
 def _removed(
     change: RowsChange, keys: list[tuple[Value, ...]], foreign_key: ForeignKey
-) -> Steps[list[tuple[Value, ...]]]:
+) -> SqlProgram[list[tuple[Value, ...]]]:
     """The values that rows of the child can refer to now, and not after the rows with ``keys`` are deleted."""
     where, params = with_keys(change.table, keys)
     names = ", ".join(stored(quoted(name)) for name in foreign_key.keys)
@@ -143,7 +145,7 @@ def _removed(
     return [values for row in read.rows if (values := tuple(values_of(row))) not in inserted]
 
 
-def _referring(foreign_key: ForeignKey, removed: list[tuple[Value, ...]]) -> Steps[tuple[str, tuple[object, ...]]]:
+def _referring(foreign_key: ForeignKey, removed: list[tuple[Value, ...]]) -> SqlProgram[tuple[str, tuple[object, ...]]]:
     """The condition for rows of the child that may refer to ``removed``: exact for integers, and otherwise all rows."""
     if len(foreign_key.columns) > 1 or not all(type(values[0]) is int for values in removed):
         return "1", ()
@@ -155,7 +157,7 @@ def _referring(foreign_key: ForeignKey, removed: list[tuple[Value, ...]]) -> Ste
     return f"c.{quoted(foreign_key.columns[0])} IN ({', '.join(texts)})", params
 
 
-def _with_keys_named(foreign_key: ForeignKey) -> Steps[ForeignKey]:
+def _with_keys_named(foreign_key: ForeignKey) -> SqlProgram[ForeignKey]:
     """With the columns of the parent's primary key in ``keys``, if it is empty."""
     if foreign_key.keys:
         return foreign_key

@@ -17,8 +17,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing
 from typing import Any, Final, Self
 
+from raftcoord.databases.programs import CannotPrepare, text_of
 from raftcoord.databases.sqlite.file import REPLACES, VIRTUAL_TABLES
-from raftcoord.databases.steps import CannotPrepare, text_of
 from raftcoord.errors import LocalProtocolError
 
 _BEFORE_FIRST_WORD: Final = re.compile(r"(?:\s|;|--[^\n]*(?:\n|$)|/\*.*?(?:\*/|$))*", re.DOTALL)

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 import msgpack
 from msgpack import ExtType
 
-from raftcoord.databases.steps import CannotPrepare, SqlError, Statement, Steps
+from raftcoord.databases.programs import CannotPrepare, SqlError, SqlProgram, Statement
 
 REPLAY_FAILED: Final = "RAFTCOORD_REPLAY"
 """The code of an SqlError that needs an operator: the prepared rows cannot be written as they were."""
@@ -124,7 +124,7 @@ class Touched(NamedTuple):
     sequence: dict[str, list[Any]] | None
 
 
-def touched() -> Steps[Touched]:
+def touched() -> SqlProgram[Touched]:
     """Read the touched rows, in the branch's transaction.
 
     Raises CannotPrepare for a table that cannot be written again.
@@ -149,7 +149,7 @@ def touched() -> Steps[Touched]:
     return Touched(tables, (yield from _sequence()))
 
 
-def work_of(end: Touched) -> Steps[Work]:
+def work_of(end: Touched) -> SqlProgram[Work]:
     """The difference between the present rows and ``end``. Called after the branch was rolled back to its savepoint."""
     changes = []
     for table, keys, after, more in end.tables:
@@ -176,7 +176,7 @@ def work_of(end: Touched) -> Steps[Work]:
     return Work(changes, [(name, end.sequence.get(name, [])) for name in sorted(names)])
 
 
-def apply(work: Work) -> Steps[None]:
+def apply(work: Work) -> SqlProgram[None]:
     """Write the rows as the branch left them, or raise SqlError; the caller then rolls back.
 
     It runs in a transaction, with foreign keys and CHECK constraints off: they were checked when the branch
@@ -195,7 +195,7 @@ def apply(work: Work) -> Steps[None]:
             yield Statement("INSERT INTO main.sqlite_sequence (name, seq) VALUES (?, ?)", (name, value))
 
 
-def _apply(change: RowsChange) -> Steps[None]:
+def _apply(change: RowsChange) -> SqlProgram[None]:
     table = change.table
     if _digest((yield from rows_with_keys(table, change.keys))) != change.before:
         raise _failed(change, "are not as they were when the branch was prepared")
@@ -234,7 +234,7 @@ def _failed(change: RowsChange, what: str) -> SqlError:
     )
 
 
-def rows_with_keys(table: SqlTable, keys: Iterable[tuple[Value, ...]]) -> Steps[set[bytes]]:
+def rows_with_keys(table: SqlTable, keys: Iterable[tuple[Value, ...]]) -> SqlProgram[set[bytes]]:
     """The existing rows with these keys, each packed as one value: first the key, then the columns, then the
     derived ones.
     """
@@ -257,7 +257,7 @@ def _digest(rows: set[bytes]) -> bytes:
     return sha256(b"".join(sorted(rows))).digest()
 
 
-def table_of(name: str) -> Steps[SqlTable]:
+def table_of(name: str) -> SqlProgram[SqlTable]:
     """The table, as the file describes it now. Raises CannotPrepare if its rows cannot be identified."""
     found = yield Statement(f"PRAGMA main.table_xinfo({quoted(name)})", reads=True)
     columns = tuple(row[1] for row in found.rows if row[6] not in (_VIRTUAL_GENERATED, _STORED_GENERATED))
@@ -289,7 +289,7 @@ def _recorded_keys(table: SqlTable) -> str:
     )
 
 
-def _touched_keys(table: SqlTable) -> Steps[list[tuple[Value, ...]]]:
+def _touched_keys(table: SqlTable) -> SqlProgram[list[tuple[Value, ...]]]:
     names = [f"o{number}" for number in range(len(table.key))]
     read = yield Statement(
         f"SELECT {', '.join(map(stored, names))} FROM ({_recorded_keys(table)})", (table.name,), reads=True
@@ -303,7 +303,7 @@ def _check_complete(table: SqlTable, is_complete: bool) -> None:
         raise CannotPrepare(f"not all rows of table {table.name!r} that it has changed could be found again")
 
 
-def _sequence() -> Steps[dict[str, list[Any]] | None]:
+def _sequence() -> SqlProgram[dict[str, list[Any]] | None]:
     """The values in sqlite_sequence by table, or None if no table of this file has AUTOINCREMENT."""
     exists = yield Statement("SELECT 1 FROM main.sqlite_master WHERE name = 'sqlite_sequence'", reads=True)
     if not exists.rows:

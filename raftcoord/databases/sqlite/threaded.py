@@ -12,10 +12,10 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Any, TypeVar
 
+from raftcoord.databases.programs import NeverSent, Result, SqlProgram, Statement
 from raftcoord.databases.session import AsyncDriverSession
 from raftcoord.databases.sqlite import DATABASE
 from raftcoord.databases.sqlite.drivers import SqliteSession
-from raftcoord.databases.steps import NeverSent, Result, Statement, Steps
 
 _T = TypeVar("_T")
 
@@ -77,8 +77,8 @@ class AiosqliteSession(AsyncDriverSession):
     async def execute(self, statement: Statement) -> Result:
         return await self._in_thread(lambda: self._inner.execute(statement))
 
-    async def run(self, steps: Steps[_T]) -> _T:
-        return await self._in_thread(lambda: self._inner.run(steps))
+    async def run(self, program: SqlProgram[_T]) -> _T:
+        return await self._in_thread(lambda: self._inner.run(program))
 
     async def clean(self) -> None:
         if _owners.get(id(self.connection), self) is self:

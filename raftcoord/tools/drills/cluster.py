@@ -24,8 +24,8 @@ from raftcoord._internal.loops import wait_until
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.transport.leader import ANY
 from raftcoord.config import Config
+from raftcoord.databases.programs import ConnectionLost
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.steps import ConnectionLost
 from raftcoord.errors import InDoubt, RaftcoordError, Unavailable
 from raftcoord.processes.certificates import prepare, with_tls
 from raftcoord.processes.commands import NODE, python

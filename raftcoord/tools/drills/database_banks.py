@@ -26,9 +26,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 from raftcoord.databases import drivers
 from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.databases.owners import Owner
+from raftcoord.databases.programs import ConnectionLost, SqlError, Statement
 from raftcoord.databases.registry import named
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import ConnectionLost, SqlError, Statement
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.tools.drills.audit import Books, Payment

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftcoord.databases import owners
-from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement
+from raftcoord.databases.programs import ConnectionLost, Result, SqlError, Statement
 from raftcoord.tools.sim.loop import Process, SimLoop
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from raftcoord.databases.mariadb.dialect import NO_SUCH_SESSION, XAER_NOTA, XAER_OUTSIDE, XAER_RMFAIL
 from raftcoord.databases.postgresql.dialect import FAILED_TRANSACTION, NEGATIVE_LENGTH, UNDEFINED_OBJECT
-from raftcoord.databases.steps import Result, SqlError
+from raftcoord.databases.programs import Result, SqlError
 from raftcoord.tools.sim.database import SimBranch, SimConnection, SimServer, done, rows, table
 
 

@@ -15,9 +15,9 @@ from raftcoord import limits
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.txn.snapshots import AsyncSnapshot
 from raftcoord.client.txn.transaction import AsyncTransaction
+from raftcoord.databases.programs import ConnectionLost, Result, SqlError, Statement
 from raftcoord.databases.registry import named
 from raftcoord.databases.session import AsyncDriverSession, BaseSession, DriverSession
-from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement
 from raftcoord.errors import Aborted, Declined, InDoubt, RaftcoordError
 from raftcoord.tools.sim.blocking import Blocking
 from raftcoord.tools.sim.database import READ, UPDATE, SimConnection

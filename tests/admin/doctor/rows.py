@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any, TypeVar
 
 from raftcoord.admin.doctor.findings import Row, Severity
-from raftcoord.databases.steps import Result, SqlError, Steps
+from raftcoord.databases.programs import Result, SqlError, SqlProgram
 
 _T = TypeVar("_T")
 
@@ -30,7 +30,7 @@ def troubles(rows: Iterable[Row]) -> list[Row]:
     return [row for row in rows if row.verdict > Severity.NOTE]
 
 
-def run(steps: Steps[_T], replies: dict[str, list[tuple[Any, ...]] | SqlError]) -> _T:
+def run(steps: SqlProgram[_T], replies: dict[str, list[tuple[Any, ...]] | SqlError]) -> _T:
     """The result of ``steps``. Each statement gets the first of ``replies`` whose key it contains, or no rows."""
     try:
         statement = next(steps)

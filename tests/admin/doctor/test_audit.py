@@ -19,8 +19,8 @@ from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.lost_range import LostRange
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
+from raftcoord.databases.programs import BranchStatus
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.steps import BranchStatus
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.participants.clusters import parts_of
 from raftcoord.participants.sqlite import SqliteParticipant

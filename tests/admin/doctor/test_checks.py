@@ -22,9 +22,9 @@ from raftcoord.api.answers import DamagePage, DamageRow
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.databases import gid as gids
 from raftcoord.databases.mariadb import checks as mariadb
+from raftcoord.databases.programs import Finding, PreparedHere, SqlError
 from raftcoord.databases.registry import named
 from raftcoord.databases.sqlite.file import may_lose_a_commit
-from raftcoord.databases.steps import Finding, PreparedHere, SqlError
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.storage.directory import kind_of

@@ -13,7 +13,7 @@ from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.mariadb.dialect import XAER_NOTA, MariaDb
 from raftcoord.databases.postgresql.dialect import PostgreSql
-from raftcoord.databases.steps import BranchStatus, SqlError, Statement
+from raftcoord.databases.programs import BranchStatus, SqlError, Statement
 from raftcoord.errors import Declined, InDoubt
 from raftcoord.node.decisions import DecideHandler
 from raftcoord.resolver.sweep import Sweep

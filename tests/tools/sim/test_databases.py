@@ -9,8 +9,8 @@ import pytest
 
 from raftcoord.databases import gid as gids
 from raftcoord.databases.owners import Owner
+from raftcoord.databases.programs import BranchEnded, BranchStatus, Holders, SqlProgram, Statement
 from raftcoord.databases.registry import named
-from raftcoord.databases.steps import BranchEnded, BranchStatus, Holders, Statement, Steps
 from raftcoord.tools.sim.database import READ, UPDATE, SimBranch, SimServer
 from raftcoord.tools.sim.database_kinds import MariaDbServer, PostgreSqlServer
 from raftcoord.tools.sim.loop import Process, SimLoop
@@ -97,10 +97,10 @@ def test_a_snapshot_shows_what_was_committed_when_it_was_taken(kind: type[SimSer
     reader = ReaderSession(bench.server.connect(process, "reader"), bench.gid.branch)
     dialect = reader.dialect
 
-    def said(sql: str) -> Steps[None]:
+    def said(sql: str) -> SqlProgram[None]:
         yield Statement(sql)
 
-    def read() -> Steps[tuple[int, int]]:
+    def read() -> SqlProgram[tuple[int, int]]:
         ((amount,),) = (yield Statement(READ)).rows
         return amount, len((yield from dialect.seen([bench.gid])))
 
@@ -164,7 +164,7 @@ def test_mariadb_loses_a_commit_in_one_phase_if_it_is_killed_within_a_second(sec
     assert ("the commit is lost" in bench.ends.told) is is_lost
 
 
-def said(sql: str) -> Steps[None]:
+def said(sql: str) -> SqlProgram[None]:
     yield Statement(sql)
 
 

@@ -10,16 +10,16 @@ from typing import Any
 
 import pytest
 
-from raftcoord.databases import steps as protocols
-from raftcoord.databases.steps import CannotPrepare, ConnectionLost, Result, SqlError, Statement, Steps
+from raftcoord.databases import programs as protocols
+from raftcoord.databases.programs import CannotPrepare, ConnectionLost, Result, SqlError, SqlProgram, Statement
 
 Execute = Callable[[Statement], Result]
-Run = Callable[[Steps[Any], Execute], Any]
+Run = Callable[[SqlProgram[Any], Execute], Any]
 
 FOUND = Result([], None, 1)
 
 
-def awaited(steps: Steps[Any], execute: Execute) -> Any:
+def awaited(steps: SqlProgram[Any], execute: Execute) -> Any:
     async def execute_later(statement: Statement) -> Result:
         await asyncio.sleep(0)
         return execute(statement)
@@ -32,7 +32,7 @@ def run(request: pytest.FixtureRequest) -> Run:
     return request.param  # type: ignore[no-any-return]
 
 
-def steps(seen: list[object]) -> Steps[int]:
+def steps(seen: list[object]) -> SqlProgram[int]:
     """A protocol of two statements. Returns the rows that they touched, and 100 for a statement that failed."""
     total = 0
     try:
@@ -121,7 +121,7 @@ def test_stop_iteration_from_a_driver_does_not_count_as_success(run: Run) -> Non
 
 
 def test_an_error_that_a_protocol_does_not_handle_is_raised(run: Run) -> None:
-    def one() -> Steps[None]:
+    def one() -> SqlProgram[None]:
         yield Statement("first")
 
     error = SqlError("1", "no")
@@ -131,7 +131,7 @@ def test_an_error_that_a_protocol_does_not_handle_is_raised(run: Run) -> None:
 
 
 def test_a_protocol_may_have_no_statement(run: Run) -> None:
-    def none() -> Steps[int]:
+    def none() -> SqlProgram[int]:
         return 5
         yield
 
