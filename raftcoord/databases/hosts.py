@@ -7,18 +7,14 @@ time, and wait for the whole connect timeout if that one hangs.
 from __future__ import annotations
 
 import random
-import re
 from typing import Final, NamedTuple
-from urllib.parse import unquote, urlsplit
 
 from raftcoord._internal.env import monotonic
+from raftcoord._internal.urls import Url
 from raftcoord.databases.options import Options
 from raftcoord.errors import ConfigError
 
 INVALID_HOST: Final = "the URL of the database cannot be read; check its host and port in cluster.yaml"
-_PARTS: Final = re.compile(r"([^/]*//(?:[^/]*@)?)([^/]*)(.*)", re.DOTALL)
-"""Scheme and login; hosts; database."""
-_HOST: Final = re.compile(r"\[(.*)\]|[^:]*", re.DOTALL)
 _WANTED: Final = "target_session_attrs"
 
 _failed_at: Final[dict[str, float]] = {}
@@ -41,30 +37,14 @@ class DatabaseHost(NamedTuple):
         _failed_at.pop(self.name, None)
 
 
-def parse_hosts(authority: str) -> list[tuple[str, int | None]]:
-    """The hosts and ports in the part of a URL between '//' and the path. Raises ValueError if one is invalid.
-
-    A host is percent-decoded, has no brackets, and is "" if it is missing. It keeps its case, which matters to a
-    password file.
-    """
-    hosts = []
-    for item in authority.rpartition("@")[2].split(","):
-        host = _HOST.match(item)
-        assert host is not None  # the pattern matches the empty string
-        hosts.append((unquote(host[0] if host[1] is None else host[1]), urlsplit(f"//{item}").port))
-    return hosts
-
-
 def in_order(base: str, options: Options) -> list[DatabaseHost]:
     """The hosts of a PostgreSQL URL in the order to try them.
 
     ``base``: the URL without its ``options``. Raises ConfigError.
     """
-    parts = _PARTS.fullmatch(base)
-    assert parts is not None, "the URL begins with scheme://"
-    login, places, database = parts.groups()
     try:
-        written = parse_hosts(places)
+        url = Url.parse(base, like_libpq=True)
+        written = url.hosts()
     except ValueError:
         raise ConfigError(INVALID_HOST) from None
     lists = {"host": [name for name, _ in written], "port": ["" if port is None else str(port) for _, port in written]}
@@ -77,11 +57,12 @@ def in_order(base: str, options: Options) -> list[DatabaseHost]:
         lists["port"] *= count
     if any(len(values) != count for values in lists.values()) or list(lists) == ["port"]:
         raise ConfigError("the options host, hostaddr and port of the database URL must have the same number of items")
+    without_hosts = f"{url.scheme}://{url.authority.removesuffix(url.host_list)}{url.path}"
 
     def host(index: int, wanted: str) -> DatabaseHost:
         own = {name: values[index] for name, values in lists.items()}
         name = f"{own.get('hostaddr') or own.get('host')}:{own.get('port') or 5432}"
-        return DatabaseHost(name, login + database + Options({**options, **own, _WANTED: wanted}).query())
+        return DatabaseHost(name, without_hosts + Options({**options, **own, _WANTED: wanted}).query())
 
     indexes = list(range(count))
     if options.choice("load_balance_hosts", {"disable": False, "random": True}):

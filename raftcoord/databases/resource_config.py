@@ -8,24 +8,16 @@ not need the credentials.
 from __future__ import annotations
 
 import os
-import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
-from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlsplit
 
 from raftcoord._internal.strict_yaml import escape, expand, holds_variable
+from raftcoord._internal.urls import Url, expanded_url
 from raftcoord.databases import registry
 from raftcoord.databases.database import Database
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.types import Branch, checked_name
-
-_ENCODED: Final = re.compile(r"(?:[A-Za-z0-9._~!$&'()*+,;=-]|%[0-9A-Fa-f]{2})*")
-"""Text that needs no encoding in a URL's user and password (RFC 3986, section 3.2.1, without ':')."""
-_DELIMITERS: Final = re.compile(r"[@/?#:]")
-_PART_LENGTH_MIN: Final = 3
-"""Shorter parts of a password are not hidden: every text contains them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +60,10 @@ class ResourceConfig:
         ``environ``: the variables; None: this process's environment. Raises ConfigError if the URL is wrong or a
         variable is not set.
         """
+        kind = registry.of_url(self.written)
+        substitute = expanded_url if kind is None or kind.place.has_login else expand
         try:
-            url = expanded_url(self.written, os.environ if environ is None else environ)
+            url = substitute(self.written, os.environ if environ is None else environ)
             what, absolute = _fault(url, self.directory)
         except ConfigError as error:
             raise self._error(str(error)) from None
@@ -92,10 +86,7 @@ class ResourceConfig:
 
     def scrub(self, text: str, environ: Mapping[str, str] | None = None) -> str:
         """Remove the password from ``text``, whole or in the parts into which a driver may have split the URL."""
-        read = urlsplit(self.url(environ))
-        for secret in sorted(_secrets(read), key=len, reverse=True):
-            text = text.replace(secret, "***")
-        return text
+        return Url.parse(self.url(environ)).scrub(text)
 
     def elsewhere(self, resources: Iterable[ResourceConfig]) -> frozenset[str]:
         """The names of those ``resources`` whose url leads to another database, or cannot be read here."""
@@ -111,47 +102,6 @@ class ResourceConfig:
 
     def _error(self, message: str) -> ConfigError:
         return ConfigError(f"{self.place}: {message}" if self.place else message)
-
-
-class _Encoded(Mapping[str, str]):
-    """Variables for a URL's user and password. Values with special characters are encoded."""
-
-    def __init__(self, environ: Mapping[str, str]) -> None:
-        self._environ = environ
-
-    def __getitem__(self, name: str) -> str:
-        value = self._environ[name]
-        return value if _ENCODED.fullmatch(value) else quote(value, safe="")
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._environ)
-
-    def __len__(self) -> int:
-        return len(self._environ)
-
-
-def expanded_url(written: str, environ: Mapping[str, str]) -> str:
-    """``written`` with the values of its variables.
-
-    Before the last '@' they are user and password, and may contain any character.
-    """
-    kind = registry.of_url(written)
-    user, at, place = written.rpartition("@") if kind is None or kind.place.has_login else ("", "", written)
-    return expand(user, _Encoded(environ)) + at + expand(place, environ)
-
-
-def _secrets(read: SplitResult) -> set[str]:
-    """The password, and options that contain one, in all forms in which a driver may show them: encoded, decoded,
-    or in parts.
-    """
-    options = [value for name, value in parse_qsl(read.query) if "pass" in name.lower()]
-    whole = {
-        text
-        for each in (read.password or "", *options)
-        for text in (each, unquote(each), quote(unquote(each), safe=""))
-    }
-    parts = {part for text in whole for part in _DELIMITERS.split(text) if len(part) >= _PART_LENGTH_MIN}
-    return (whole | parts) - {""}
 
 
 def _fault(url: str, directory: Path) -> tuple[str, str]:

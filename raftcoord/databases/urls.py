@@ -7,19 +7,17 @@ from __future__ import annotations
 
 import abc
 import os
-import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import ClassVar, Final, Self
-from urllib.parse import SplitResult, parse_qsl, quote, unquote, unquote_plus, urlsplit
+from urllib.parse import parse_qsl, quote, unquote, unquote_plus
 
-from raftcoord.databases.hosts import INVALID_HOST, DatabaseHost, in_order, parse_hosts
+from raftcoord._internal.urls import Url, lower_host, parse_host
+from raftcoord.databases.hosts import INVALID_HOST, DatabaseHost, in_order
 from raftcoord.databases.options import OPTION, Options
 from raftcoord.errors import ConfigError
 
 UNREADABLE: Final = "the URL of the database cannot be used; check the resource in cluster.yaml"
-_QUERY: Final = re.compile(r"([^/]*//(?:[^/@]*@)?[^?]*)\??(.*)", re.DOTALL)
-"""A URL before and after its '?'. As in libpq, a '?' in the password does not count."""
 _LOCATION_OPTIONS: Final = frozenset({"dbname", "host", "hostaddr", "port", "service", "unix_socket"})
 """The options of a URL that select a server or a database."""
 
@@ -93,8 +91,8 @@ class ServerPlace(Place):
 
     def read(self, url: str, directory: Path) -> tuple[str, str]:
         try:
-            read = urlsplit(url)
-            places = parse_hosts(read.netloc)
+            read = Url.parse(url)
+            places = read.hosts()
         except ValueError:
             return (
                 (
@@ -120,28 +118,30 @@ class ServerPlace(Place):
             return "names no database", ""
         if read.fragment:
             return "has a '#', which is written %23 in a URL", ""
-        return "", _canonical(read.scheme.partition("+")[0] if self.keeps_scheme else self.schemes[0], read)
+        return "", _canonical(read.scheme.lower().partition("+")[0] if self.keeps_scheme else self.schemes[0], read)
 
     def shown(self, url: str) -> str:
         """Kind, database, host and port."""
-        read = urlsplit(url)
-        places = [(host or _socket(read.query) or "this machine", port) for host, port in parse_hosts(read.netloc)]
+        read = Url.parse(url)
+        places = [(host or _socket(read.query) or "this machine", port) for host, port in read.hosts()]
         where = " or ".join(f"{host}{f':{port}' if port else ''}" for host, port in places)
         return f"{read.scheme if self.keeps_scheme else self.schemes[0]} {unquote(read.path)[1:]} at {where}"
 
     def locations(self, url: str) -> set[object]:
-        read = urlsplit(url)
+        read = Url.parse(url)
         options = frozenset(option for option in parse_qsl(read.query) if option[0] in _LOCATION_OPTIONS)
         return {
             (self.schemes[0], _normal_host(host), port or self.port, unquote(read.path), options)
-            for host, port in parse_hosts(read.netloc)
+            for host, port in read.hosts()
         }
 
     def split(self, url: str) -> tuple[str, Options]:
-        parts = _QUERY.fullmatch(url)
-        if parts is None:
-            raise ConfigError(UNREADABLE)
-        return parts[1], Options.parse(parts[2], unquote if self.several else unquote_plus)  # libpq keeps a '+'
+        try:
+            read = Url.parse(url, like_libpq=True)
+        except ValueError:
+            raise ConfigError(UNREADABLE) from None
+        base = f"{read.scheme}://{read.authority}{read.path}"
+        return base, Options.parse(read.query, unquote if self.several else unquote_plus)  # libpq keeps a '+'
 
     def hosts(self, base: str, options: Options) -> list[DatabaseHost]:
         return in_order(base, options) if self.several else super().hosts(base, options)
@@ -190,7 +190,7 @@ def _split_file(url: str, directory: Path) -> tuple[str, str]:
 
 
 @dataclass(frozen=True)
-class Url:
+class ConnectParams:
     """The parts of scheme://user:password@host:port/database?options, for drivers that do not take a URL."""
 
     user: str
@@ -204,15 +204,15 @@ class Url:
     def parse(cls, text: str, default_port: int) -> Self:
         """Raises ConfigError."""
         try:
-            read = urlsplit(text)
-            port = read.port or default_port
+            read = Url.parse(text.strip())
+            host, port = parse_host(read.host_list)
         except ValueError:
             raise ConfigError(INVALID_HOST) from None
         return cls(
-            unquote(read.username or ""),
+            unquote(read.user or ""),
             unquote(read.password or ""),
-            unquote(read.hostname or "") or "127.0.0.1",
-            port,
+            unquote(lower_host(host)) or "127.0.0.1",
+            port or default_port,
             unquote(read.path.lstrip("/")),
             Options.parse(read.query, unquote_plus),
         )
@@ -224,12 +224,12 @@ def _normal_host(host: str) -> str:
     return "127.0.0.1" if name == "localhost" else name
 
 
-def _canonical(scheme: str, read: SplitResult) -> str:
+def _canonical(scheme: str, read: Url) -> str:
     """The URL with user and password encoded.
 
     Otherwise libpq reads the password up to the first '@', and shows the rest as a host.
     """
-    user, password, place = read.username, read.password, read.netloc.rpartition("@")[2]
+    user, password, place = read.user, read.password, read.host_list
     named = "" if user is None else quote(unquote(user), safe="")
     if password is not None:
         named += ":" + quote(unquote(password), safe="")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftcoord.databases.hosts import in_order, parse_hosts
+from raftcoord._internal.urls import Url
+from raftcoord.databases.hosts import in_order
 from raftcoord.databases.options import Options
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.urls import ServerPlace
@@ -22,7 +23,7 @@ from raftcoord.types import Branch
     ],
 )
 def test_parse_hosts(authority: str, hosts: list[tuple[str, int | None]]) -> None:
-    assert parse_hosts(authority) == hosts
+    assert Url.parse(f"postgresql://{authority}/shop").hosts() == hosts
 
 
 @pytest.mark.parametrize("hosts", ["a:secret,b", "a,b:65536", "a,[::1"])

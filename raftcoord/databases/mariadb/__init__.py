@@ -20,7 +20,7 @@ from raftcoord.databases.database import (
 from raftcoord.databases.mariadb.checks import MariaDbChecks
 from raftcoord.databases.mariadb.dialect import TRANSIENT, MariaDb, MySql
 from raftcoord.databases.mariadb.server import BINARY_LOG, MariaDbRecipe, MySqlRecipe, find, find_mysql
-from raftcoord.databases.urls import ServerPlace, Url
+from raftcoord.databases.urls import ConnectParams, ServerPlace
 
 _PORT: Final = 3306
 _SESSIONS: Final = "raftcoord.databases.mariadb.drivers"
@@ -44,7 +44,7 @@ def _opened(module: Any, url: str) -> Any:
 
 
 def _connected(module: Any, url: str, database: str) -> Any:
-    read = Url.parse(url, _PORT)
+    read = ConnectParams.parse(url, _PORT)
     where = {"host": read.host, "port": read.port, "user": read.user, database: read.database}
     return module.connect(**where)
 

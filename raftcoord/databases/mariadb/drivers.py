@@ -28,7 +28,7 @@ from raftcoord.databases.session import (
     execute,
 )
 from raftcoord.databases.timeouts import CONNECT_S, borrowed, shut_down, within
-from raftcoord.databases.urls import UNREADABLE, Url
+from raftcoord.databases.urls import UNREADABLE, ConnectParams
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.types import Branch
 
@@ -123,7 +123,7 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
 
     @classmethod
     def connect(cls, url: str) -> Self:
-        read = Url.parse(url, 3306)
+        read = ConnectParams.parse(url, 3306)
         tls, given = tls_of(read.options), _arguments(read)
         try:
             made = cls(cls._open(given, tls))
@@ -539,7 +539,7 @@ class AiomysqlSession(_AsyncSession):
         return self.connection.cursor(Cursor)
 
 
-def _arguments(url: Url) -> dict[str, Any]:
+def _arguments(url: ConnectParams) -> dict[str, Any]:
     """The arguments of ``connect`` that are the same for all drivers. Raises ConfigError."""
     options = url.options
     given: dict[str, Any] = {

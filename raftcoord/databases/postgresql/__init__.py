@@ -19,7 +19,7 @@ from raftcoord.databases.database import (
 from raftcoord.databases.postgresql.checks import PostgreSqlChecks
 from raftcoord.databases.postgresql.dialect import TRANSIENT, PostgreSql
 from raftcoord.databases.postgresql.server import PostgreSqlRecipe, find
-from raftcoord.databases.urls import ServerPlace, Url
+from raftcoord.databases.urls import ConnectParams, ServerPlace
 
 _PORT: Final = 5432
 _SESSIONS: Final = "raftcoord.databases.postgresql.drivers"
@@ -58,7 +58,7 @@ def _by_url(module: Any, url: str) -> Any:
 
 
 def _by_parts(module: Any, url: str) -> Any:
-    read = Url.parse(url, _PORT)
+    read = ConnectParams.parse(url, _PORT)
     return module.connect(host=read.host, port=read.port, user=read.user, database=read.database)
 
 

@@ -35,7 +35,7 @@ from raftcoord.databases.programs import (
 )
 from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession, OverlappingSession
 from raftcoord.databases.timeouts import CONNECT_S, shut_down, within
-from raftcoord.databases.urls import UNREADABLE, Url
+from raftcoord.databases.urls import UNREADABLE, ConnectParams
 from raftcoord.errors import ConfigError
 from raftcoord.types import Branch
 
@@ -471,7 +471,7 @@ class Pg8000Session(_PostgreSqlSyncSession):
     def connect(cls, url: str) -> Self:
         import pg8000.dbapi
 
-        read = Url.parse(url, 5432)
+        read = ConnectParams.parse(url, 5432)
         wanted = read.options.choice("target_session_attrs", WANTED_SESSIONS)
         given_s = read.options.whole("connect_timeout")
         timeout_s = CONNECT_S if given_s is None else given_s or None

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from raftcoord.databases.options import Options, Tls, TlsMode
 from raftcoord.databases.timeouts import KEEPALIVE_OPTIONS
-from raftcoord.databases.urls import Url
+from raftcoord.databases.urls import ConnectParams
 
 PG8000_NAMES: Final = frozenset(
     {
@@ -35,7 +35,7 @@ WANTED_SESSIONS: Final = {
 """The SQL condition for each value of target_session_attrs."""
 
 
-def pg8000_arguments(url: Url) -> dict[str, Any]:
+def pg8000_arguments(url: ConnectParams) -> dict[str, Any]:
     """The arguments of ``pg8000.dbapi.connect``, except the timeout. Raises ConfigError."""
     options = url.options
     host = options.get("host") or url.host

@@ -10,14 +10,11 @@ from urllib.parse import quote, unquote, unquote_plus
 
 from raftcoord._internal.sanitize import sanitize
 from raftcoord._internal.strict_yaml import expand
-from raftcoord.databases.resource_config import expanded_url
+from raftcoord._internal.urls import Url, expanded_url, parse_host
 from raftcoord.errors import ConfigError
 
 log: Final = logging.getLogger("raftcoord.outbox")
 
-_PARTS: Final = re.compile(r"([^:]*)://([^/?#]*)([^?#]*)\??([^#]*)#?(.*)", re.DOTALL)
-"""urlsplit refuses a list with IPv6 addresses."""
-_HOST: Final = re.compile(r"(\[[\w:.%]+\]|[^\s:\[\]]*)(?::([0-9]{0,5}))?")
 _SECRET_OPTION: Final = re.compile(r"password|passphrase|secret|token$")
 _SPECIAL_IN_QUERY: Final = re.compile(r"[+&#\s]|%(?![0-9A-Fa-f]{2})")
 _LIST: Final = "write the scheme and the login once, as in SCHEME://USER:PASSWORD@HOST:PORT,HOST:PORT/PATH"
@@ -41,25 +38,26 @@ class BrokerUrl:
 
     def __init__(self, url: str, broker: str, *, path_has_at: bool = False) -> None:
         self._broker = broker
-        if (parts := _PARTS.fullmatch(url.strip())) is None:
+        try:
+            read = Url.parse(url.strip())
+            self.hosts = [each.strip() for each in read.host_list.split(",") if each.strip()] or [""]
+            addresses = [parse_host(each) for each in self.hosts]
+        except ValueError:
+            raise self._unreadable() from None
+        if any(port == 0 or re.search(r"\s", host) for host, port in addresses):
             raise self._unreadable()
-        self.scheme, authority, self.path, query, fragment = map(str, parts.groups())
-        self.login, _, hosts = authority.rpartition("@")
-        self.hosts = [each.strip() for each in hosts.split(",") if each.strip()] or [""]
-        for host in self.hosts:
-            if (found := _HOST.fullmatch(host)) is None or not 0 < int(found[2] or 1) < 1 << 16:
-                raise self._unreadable()
-        if len(self.hosts) > 1 and hosts.endswith(":") and self.path.startswith("//"):
+        self.scheme, self.login, self.path = read.scheme, read.login, read.path
+        if len(self.hosts) > 1 and read.host_list.endswith(":") and self.path.startswith("//"):
             raise ConfigError(f"the URL of {broker} is a list of URLs: {_LIST}")
         if re.fullmatch(r"([^@]+)(@[^@]+,\1)+", self.login):
             log.warning("the URL of %s repeats its login, so only the last host is used: %s", broker, _LIST)
         # After a '/' in a password, the beginning of the password would be looked up as a host, and logged.
-        if re.search(r"@.*(:[0-9]|/.)" if path_has_at else "@", self.path) or "@" in fragment:
+        if re.search(r"@.*(:[0-9]|/.)" if path_has_at else "@", self.path) or "@" in read.fragment:
             raise self._unreadable()
-        if fragment:
+        if read.fragment:
             log.warning("the end of the URL of %s, from '#' on, has no effect; remove it. %s", broker, _ENCODE)
         self.options: dict[str, str] = {}
-        for written, _, value in (each.partition("=") for each in query.split("&") if each):
+        for written, _, value in (each.partition("=") for each in read.query.split("&") if each):
             if "@" in (name := unquote_plus(written)):
                 raise self._unreadable()
             if not value:

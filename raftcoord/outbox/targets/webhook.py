@@ -8,8 +8,9 @@ import re
 import time
 from collections.abc import Mapping
 from typing import Final
-from urllib.parse import quote, unquote, urlsplit
+from urllib.parse import quote, unquote
 
+from raftcoord._internal.urls import Url
 from raftcoord.errors import ConfigError
 from raftcoord.outbox.interface import NotDelivered, TargetBusy
 from raftcoord.outbox.messages import OutboxMessage
@@ -50,7 +51,7 @@ class Webhook:
         self._keys = _signing_keys(secret)
         given = dict(_checked_header(*each) for each in (headers or {}).items())
         self._headers = {"Content-Type": "application/json", **given}
-        parts = urlsplit(url)
+        parts = Url.parse(url)
         values = (each.partition("=")[2] for each in parts.query.split("&"))
         text = " ".join((parts.path, parts.query, *values, *given.values()))
         words = (*text.split(), *re.split(r"[ /&=]", text))  # whole values too, because base64 contains '/'

@@ -26,11 +26,11 @@ from collections.abc import Collection, Mapping
 from email.utils import mktime_tz, parsedate_tz
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import urlsplit
 
 from raftcoord import __version__
 from raftcoord._internal.sanitize import sanitize
 from raftcoord._internal.text_files import credential, secret_in
+from raftcoord._internal.urls import Url, lower_host, parse_host
 from raftcoord.config import Address
 from raftcoord.errors import ConfigError
 from raftcoord.participants.interface import ParticipantFailed
@@ -130,7 +130,8 @@ class Service:
         self.is_signed = bool(secret)
         self._secret = secret
         self.address, self.is_tls, self._path = _parse_url(self.url, has_query)
-        self.origin = "://".join(urlsplit(self.url)[:2])
+        read = Url.parse(self.url)
+        self.origin = f"{read.scheme.lower()}://{read.host_list}"
         """The URL without its path, which can be a secret: some webhooks have a token there."""
         self._context = ssl.create_default_context() if self.is_tls else None
         self.trouble = ""
@@ -355,12 +356,13 @@ def _parse_url(url: str, has_query: bool) -> tuple[Address, bool, str]:
     shown_url = "the URL" if "@" in url else f"the URL {sanitize(url, _QUOTED_MAX)}"
     wrong = f"{'the URL of a webhook' if has_query else shown_url} cannot be read: {_WRITE}"
     try:
-        read = urlsplit(url)
-        host, port = read.hostname, read.port
+        read = Url.parse(url)
+        host, port = parse_host(read.host_list)
     except ValueError:
         raise ConfigError(wrong) from None
+    scheme = read.scheme.lower()
     if (
-        read.scheme not in ("http", "https")
+        scheme not in ("http", "https")
         or not host
         or port == 0
         or not url.isascii()
@@ -368,12 +370,12 @@ def _parse_url(url: str, has_query: bool) -> tuple[Address, bool, str]:
         or " " in url
     ):
         raise ConfigError(wrong)
-    if read.username is not None and has_query:
+    if read.user is not None and has_query:
         raise ConfigError("the URL has a user, which cannot be sent: remove it, and use --header 'Authorization: ...'")
-    if read.username is not None or read.fragment or (read.query and not has_query):
+    if read.user is not None or read.fragment or (read.query and not has_query):
         raise ConfigError(f"the URL has a user, a '?' or a '#', which cannot be sent: {_WRITE}")
     path = f"{read.path or '/'}?{read.query}" if read.query else read.path
-    return Address(host, port or {"http": 80, "https": 443}[read.scheme]), read.scheme == "https", path
+    return Address(lower_host(host), port or {"http": 80, "https": 443}[scheme]), scheme == "https", path
 
 
 def _status_error(

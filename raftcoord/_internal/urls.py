@@ -1,0 +1,104 @@
+"""The parser for the URLs of databases, brokers, webhooks and HTTP services.
+
+Unlike ``urlsplit``, it accepts a list of hosts. Each caller applies the rules of its scheme and reports its own error.
+A caller must not show a ValueError from this module, because it may quote part of a password.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final, Self
+from urllib.parse import parse_qsl, quote, unquote, urlsplit
+
+from raftcoord._internal.strict_yaml import expand
+
+_PARTS: Final = re.compile(r"([^:]*)://([^/?#]*)([^?#]*)\??([^#]*)#?(.*)", re.DOTALL)
+_LIBPQ_PARTS: Final = re.compile(r"([^:]*)://((?:[^/@]*@)?[^/?]*)([^?]*)\??(.*)()", re.DOTALL)
+_HOST: Final = re.compile(r"(?:\[([^\[\]]+)\]|([^:\[\]]*))(?::[0-9]*)?")
+_ENCODED: Final = re.compile(r"(?:[A-Za-z0-9._~!$&'()*+,;=-]|%[0-9A-Fa-f]{2})*")
+"""Text that needs no encoding in a URL's user and password (RFC 3986, section 3.2.1, without ':')."""
+_DELIMITERS: Final = re.compile(r"[@/?#:]")
+_PART_LENGTH_MIN: Final = 3
+"""Shorter parts of a password are not hidden: every text contains them."""
+
+
+@dataclass(frozen=True, repr=False)
+class Url:
+    """SCHEME://USER:PASSWORD@HOST:PORT,HOST:PORT/PATH?QUERY#FRAGMENT. Each part is kept as written, still encoded."""
+
+    scheme: str
+    authority: str
+    path: str
+    query: str
+    fragment: str
+
+    @classmethod
+    def parse(cls, text: str, *, like_libpq: bool = False) -> Self:
+        """Split ``text`` into its parts. Raises ValueError if it has no scheme.
+
+        With ``like_libpq``, the password may contain a '?', and a '#' does not begin a fragment.
+        """
+        if (parts := (_LIBPQ_PARTS if like_libpq else _PARTS).fullmatch(text)) is None:
+            raise ValueError("the URL must begin with SCHEME://")
+        return cls(*parts.groups())
+
+    @property
+    def login(self) -> str:
+        """USER:PASSWORD, or ""."""
+        return self.authority.rpartition("@")[0]
+
+    @property
+    def user(self) -> str | None:
+        return self.login.partition(":")[0] if "@" in self.authority else None
+
+    @property
+    def password(self) -> str | None:
+        return self.login.partition(":")[2] if ":" in self.login else None
+
+    @property
+    def host_list(self) -> str:
+        """HOST:PORT,HOST:PORT."""
+        return self.authority.rpartition("@")[2]
+
+    def hosts(self) -> list[tuple[str, int | None]]:
+        """Return each decoded host with its port. Raises ValueError if one is invalid."""
+        return [(unquote(host), port) for host, port in map(parse_host, self.host_list.split(","))]
+
+    def scrub(self, text: str) -> str:
+        """Replace this URL's passwords in ``text``, whether they are encoded, decoded, or split by a driver."""
+        options = [value for name, value in parse_qsl(self.query) if "pass" in name.lower()]
+        whole = {
+            form
+            for each in (self.password or "", *options)
+            for form in (each, unquote(each), quote(unquote(each), safe=""))
+        }
+        parts = {part for form in whole for part in _DELIMITERS.split(form) if len(part) >= _PART_LENGTH_MIN}
+        for secret in sorted((whole | parts) - {""}, key=len, reverse=True):
+            text = text.replace(secret, "***")
+        return text
+
+
+def parse_host(text: str) -> tuple[str, int | None]:
+    """Split one HOST:PORT. Raises ValueError if it is invalid.
+
+    The host has no brackets, and is "" if it is missing. It keeps its case, which matters to a password file.
+    """
+    if (found := _HOST.fullmatch(text)) is None:
+        raise ValueError("invalid host or port")
+    return found[1] or found[2], urlsplit(f"//{text}").port  # which checks the IPv6 address and the port's range
+
+
+def lower_host(host: str) -> str:
+    """Return ``host`` in lower case, except for an IPv6 zone or an encoded socket path, which follow a '%'."""
+    name, percent, rest = host.partition("%")
+    return name.lower() + percent + rest
+
+
+def expanded_url(written: str, environ: Mapping[str, str]) -> str:
+    """Substitute the variables in ``written``. Values in the user and password are encoded if necessary."""
+    login, at, rest = written.rpartition("@")
+    used = {name: environ[name] for name in re.findall(r"\w+", login) if name in environ}
+    encoded = {name: value if _ENCODED.fullmatch(value) else quote(value, safe="") for name, value in used.items()}
+    return expand(login, encoded) + at + expand(rest, environ)
