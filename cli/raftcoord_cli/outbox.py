@@ -148,7 +148,7 @@ def run(
     own messages. You can run several: one sends, and another takes over when it ends.
     """
     from raftcoord.outbox.serve import serve
-    from raftcoord.participants.http.service import read_secret
+    from raftcoord.rpc.http_service import read_secret
 
     by_topic = targets_by_topic(targets)
     added = headers_by_topic(headers, by_topic)

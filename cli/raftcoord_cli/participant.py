@@ -114,8 +114,8 @@ def http(
     POST /join    {"identity": ID} -> {"identity": ID, "cluster": ID}
 
     A no is {"txid": ID, "vote": "no", "reason": TEXT}. `raftcoord participant check` tests the service."""
-    from raftcoord.participants.http.service import read_secret
     from raftcoord.participants.serve import serve_http
+    from raftcoord.rpc.http_service import read_secret
 
     secret = read_secret(secret_file)
 
@@ -146,8 +146,8 @@ def check(url: str, payload: str, run: str, watch: str, secret_file: Path | None
     does not exist. It shows each broken rule with how to fix it. The exit code is then 6.
     """
     from raftcoord.participants.http.checks import check_all
-    from raftcoord.participants.http.service import read_secret, trusted
     from raftcoord.participants.http.service_under_test import ServiceUnderTest
+    from raftcoord.rpc.http_service import read_secret, trusted
 
     found = []
     with ServiceUnderTest(trusted(url, read_secret(secret_file)), payload, run, watch) as service:

@@ -54,7 +54,7 @@ def worker(
     program with Client.local, pass its directory to -c. A Django project uses `manage.py raftcoord_worker`.
     """
     from raftcoord.errors import ConfigError
-    from raftcoord.participants.http.service import read_secret
+    from raftcoord.rpc.http_service import read_secret
     from raftcoord.steps.home import Home
     from raftcoord.worker import Relays, function_names, import_application, serve
 

@@ -39,9 +39,14 @@ from __future__ import annotations
 import enum
 from typing import Final, NamedTuple
 
+from raftcoord.errors import RaftcoordError
 from raftcoord.types import TxId
 
 __all__ = ["TABLE", "Action", "Ask", "BranchState", "Rule"]
+
+
+class ParticipantFailed(RaftcoordError):
+    """A participant raised an unexpected error. The branch may or may not be prepared."""
 
 
 class BranchState(enum.Enum):

@@ -42,7 +42,7 @@ _SAVEPOINT: Final = "raftcoord_seen"
 
 
 class Dialect(abc.ABC):
-    """The protocols of one kind of database. Each is a generator of statements (programs.py), and can run on any session.
+    """The protocols of one kind of database. Each is an ``SqlProgram``, and can run on any session.
 
     The client uses ``begin`` to ``rollback`` and ``see`` to ``still_seen``; the resolver, the doctor and others
     use the rest.

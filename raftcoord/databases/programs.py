@@ -23,6 +23,12 @@ from typing import Any, Final, NamedTuple, TypeVar
 from raftcoord.databases.gid import Gid
 from raftcoord.errors import AbortCause, RaftcoordError
 
+NO_TABLE: Final = frozenset({"42P01", "3F000", "1146", "1046", "SQLITE_ERROR"})
+"""The error codes for a missing table or schema.
+
+SQLite has only a general code, which has no other cause in raftcoord's statements.
+"""
+
 
 class Statement(NamedTuple):
     """One SQL statement, and how to execute it."""

@@ -16,16 +16,10 @@ from raftcoord.databases import drivers, registry
 from raftcoord.databases.database import Database
 from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.failures import _codes
-from raftcoord.databases.programs import ConnectionLost, Result, SqlError, SqlProgram, run
+from raftcoord.databases.programs import NO_TABLE, ConnectionLost, Result, SqlError, SqlProgram, run
 from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession
 from raftcoord.databases.sqlite.recorder import Recorder
 from raftcoord.errors import LocalProtocolError
-
-NO_TABLE: Final = frozenset({"42P01", "3F000", "1146", "1046", "SQLITE_ERROR"})
-"""The error codes for a missing table or schema.
-
-SQLite has only a general code, which has no other cause in these statements.
-"""
 
 _schemas: Final[weakref.WeakKeyDictionary[Any, dict[str, str]]] = weakref.WeakKeyDictionary()
 """The schema of each table by connection, so that only the first insert reads the catalog."""

@@ -10,9 +10,9 @@ from typing import Final, NamedTuple
 from raftcoord import limits
 from raftcoord._internal.sanitize import error_for_observers, sanitize
 from raftcoord.databases import schema
-from raftcoord.databases.programs import SqlError, text_of
+from raftcoord.databases.programs import NO_TABLE, SqlError, text_of
 from raftcoord.databases.session import DriverSession, execute
-from raftcoord.outbox.messages import NO_TABLE, TABLE, error_table_statement, literal, table_in
+from raftcoord.outbox.messages import TABLE, error_table_statement, literal, table_in
 
 log: Final = logging.getLogger("raftcoord.outbox")
 

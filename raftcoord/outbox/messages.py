@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord._internal.sanitize import is_printable
+from raftcoord.databases import programs
 from raftcoord.databases.database import Database
 from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.programs import SqlError, SqlProgram, Statement, text_of
@@ -39,7 +40,7 @@ BODY_BYTES_MAX: Final = 1 << 20
 TOPICS_MAX: Final = 1_000
 """Topics that ``first_messages`` returns. It runs a query for each."""
 
-NO_TABLE: Final = connections.NO_TABLE
+NO_TABLE: Final = programs.NO_TABLE
 
 
 class OutboxMessage(NamedTuple):

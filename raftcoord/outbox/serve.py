@@ -11,12 +11,12 @@ from typing import Final
 
 from raftcoord.config import Config
 from raftcoord.databases import drivers
-from raftcoord.databases.programs import SqlError
+from raftcoord.databases.programs import NO_TABLE, SqlError
 from raftcoord.errors import ConfigError
 from raftcoord.outbox import last_errors
 from raftcoord.outbox.adapters import TIMEOUT_S, Webhook, adapter_for
 from raftcoord.outbox.inbox import ensure_inbox
-from raftcoord.outbox.messages import NO_TABLE, WaitingMessages, checked_topic, ensure_tables, waiting_in
+from raftcoord.outbox.messages import WaitingMessages, checked_topic, ensure_tables, waiting_in
 from raftcoord.outbox.relay import END_S, OutboxRelay, UnservedTopics
 from raftcoord.processes import daemon
 

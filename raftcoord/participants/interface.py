@@ -46,6 +46,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Final, NamedTuple
 
 from raftcoord._internal.user_code import run_to_end
+from raftcoord.core.participant import ParticipantFailed
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
 from raftcoord.participants.functions import check_parameters
 from raftcoord.types import Payload, TxId, Vote
@@ -76,10 +77,6 @@ class NotPrepared(LocalProtocolError):
 
 class AlreadyCommitted(LocalProtocolError):
     """``abort`` was called for a transaction that is committed here. Nothing was changed."""
-
-
-class ParticipantFailed(RaftcoordError):
-    """A participant raised an unexpected error. The branch may or may not be prepared."""
 
 
 class WrongCluster(ConfigError):

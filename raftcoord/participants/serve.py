@@ -195,7 +195,7 @@ def serve_http(
     Raises ConfigError, WrongCluster, or ServiceFailed.
     """
     from raftcoord.participants.http.participant import HttpParticipant
-    from raftcoord.participants.http.service import trusted
+    from raftcoord.rpc.http_service import trusted
 
     first, *others = load_clusters(config)
     if others:

@@ -10,8 +10,8 @@ from click.testing import CliRunner
 from raftcoord import Config, ConfigError
 from raftcoord._internal.text_files import credential, decoded
 from raftcoord.config import Address
-from raftcoord.participants.http.service import read_secret
 from raftcoord.participants.serve import accounts_of
+from raftcoord.rpc.http_service import read_secret
 from raftcoord_cli.main import main
 
 CLUSTER = """cluster: shop

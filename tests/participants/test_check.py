@@ -13,9 +13,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftcoord.participants.http.checks import OBLIGATIONS, check_all
-from raftcoord.participants.http.service import VARIABLE, Service
 from raftcoord.participants.http.service_under_test import ServiceUnderTest
 from raftcoord.processes.ports import free_ports
+from raftcoord.rpc.http_service import VARIABLE, Service
 from raftcoord_cli.main import main
 from tests.participants.shop_service import EXAMPLES, ShopService, answer, liar
 from tests.support.until import until

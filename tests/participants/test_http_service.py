@@ -21,7 +21,8 @@ import raftcoord.testing
 from raftcoord.errors import AbortCause, ConfigError, Unavailable
 from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.http.participant import AnotherState, HttpParticipant
-from raftcoord.participants.http.service import (
+from raftcoord.participants.interface import Abort, Commit, Participant, Prepare, Request
+from raftcoord.rpc.http_service import (
     ANSWER_BYTES_MAX,
     VARIABLE,
     Service,
@@ -30,7 +31,6 @@ from raftcoord.participants.http.service import (
     sign,
     trusted,
 )
-from raftcoord.participants.interface import Abort, Commit, Participant, Prepare, Request
 from raftcoord.types import TxId, Vote, VoteKind
 from tests.participants.shop_service import Connection, ShopService, answer, liar
 from tests.support.paths import ROOT

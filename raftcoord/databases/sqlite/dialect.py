@@ -289,7 +289,7 @@ def _in_transaction(program: SqlProgram[None], end: str = "COMMIT") -> SqlProgra
 
 
 def _unchecked(program: SqlProgram[None]) -> SqlProgram[None]:
-    """Run ``program`` with the settings ``_UNCHECKED``. SQLite ignores a change of foreign_keys inside a transaction."""
+    """Run ``program`` with the settings ``_UNCHECKED``. SQLite ignores a change of foreign_keys in a transaction."""
     before = []
     for setting in _UNCHECKED:
         name, _, value = setting.partition(" = ")

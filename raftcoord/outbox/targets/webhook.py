@@ -14,7 +14,7 @@ from raftcoord._internal.urls import Url
 from raftcoord.errors import ConfigError
 from raftcoord.outbox.interface import NotDelivered, TargetBusy
 from raftcoord.outbox.messages import OutboxMessage
-from raftcoord.participants.http.service import ServiceFailed, ServiceLate, trusted
+from raftcoord.rpc.http_service import ServiceFailed, ServiceLate, trusted
 
 TIMEOUT_S: Final = 60.0
 """How long a webhook has for one message by default (s)."""

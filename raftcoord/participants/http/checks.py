@@ -17,9 +17,9 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftcoord.participants.http.protocol import ServiceState, has_reason, join_service, read_vote, send_prepare
-from raftcoord.participants.http.service import CALL_S, Service, ServiceFailed
 from raftcoord.participants.http.service_under_test import ObligationBroken, ServiceUnderTest, require
 from raftcoord.participants.participant_under_test import CLUSTER
+from raftcoord.rpc.http_service import CALL_S, Service, ServiceFailed
 from raftcoord.types import Payload, TxId, VoteKind
 
 COMMITTED, ABORTED, UNKNOWN = ServiceState.COMMITTED, ServiceState.ABORTED, ServiceState.UNKNOWN

@@ -31,7 +31,6 @@ from raftcoord.participants.http.protocol import (
     request_vote,
     send_outcome,
 )
-from raftcoord.participants.http.service import CALL_S, Service, ServiceFailed
 from raftcoord.participants.interface import (
     AlreadyCommitted,
     NotPrepared,
@@ -42,6 +41,7 @@ from raftcoord.participants.interface import (
     WrongCluster,
 )
 from raftcoord.participants.pending import PreparedCache
+from raftcoord.rpc.http_service import CALL_S, Service, ServiceFailed
 from raftcoord.types import Payload, TxId, Vote, VoteKind, checked_cluster_id
 
 _log: Final = logging.getLogger("raftcoord.participants")

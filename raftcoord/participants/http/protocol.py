@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api.payloads import checked_result
 from raftcoord.errors import AbortCause, LocalProtocolError
-from raftcoord.participants.http.service import Service, ServiceFailed
+from raftcoord.rpc.http_service import Service, ServiceFailed
 from raftcoord.types import Payload, TxId, Vote, is_identity
 
 _QUOTED_MAX: Final = 200

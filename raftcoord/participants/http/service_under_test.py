@@ -28,8 +28,8 @@ from raftcoord.participants.http.protocol import (
     request_vote,
     send_outcome,
 )
-from raftcoord.participants.http.service import ANSWER_BYTES_MAX, CALL_S, Service, ServiceFailed
 from raftcoord.participants.participant_under_test import CLUSTER
+from raftcoord.rpc.http_service import ANSWER_BYTES_MAX, CALL_S, Service, ServiceFailed
 from raftcoord.types import Payload, TxId, Vote, VoteKind
 
 START_S: Final = 30.0

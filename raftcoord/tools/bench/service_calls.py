@@ -17,10 +17,10 @@ from typing import Any, Final
 
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
-from raftcoord.participants.http.service import Service
 from raftcoord.participants.serve import serve_http
 from raftcoord.processes.commands import python
 from raftcoord.processes.ports import free_ports
+from raftcoord.rpc.http_service import Service
 from raftcoord.tools.bench.measurement import BenchOptions, BenchReport, Measured, measured_on
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
 from raftcoord.types import TxId

@@ -18,9 +18,9 @@ from typing import Any, ClassVar, Final, NamedTuple, cast
 
 from raftcoord._internal.env import Env
 from raftcoord.participants.http.participant import HttpParticipant
-from raftcoord.participants.http.service import Service, ServiceFailed
 from raftcoord.participants.interface import AlreadyCommitted, NotPrepared
 from raftcoord.participants.sqlite import SqliteParticipant
+from raftcoord.rpc.http_service import Service, ServiceFailed
 from raftcoord.tools.sim.blocking import Blocking
 from raftcoord.tools.sim.loop import Process, SimLoop
 from raftcoord.types import TxId

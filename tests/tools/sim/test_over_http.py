@@ -9,9 +9,9 @@ import pytest
 
 from raftcoord.participants.http import protocol
 from raftcoord.participants.http.participant import HttpParticipant
-from raftcoord.participants.http.service import ServiceFailed
 from raftcoord.participants.interface import Prepare
 from raftcoord.participants.worker import Worker
+from raftcoord.rpc.http_service import ServiceFailed
 from raftcoord.tools.sim.over_http import settings
 from raftcoord.tools.sim.simulation import Simulation
 from raftcoord.types import Vote

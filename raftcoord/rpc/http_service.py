@@ -1,0 +1,430 @@
+"""HTTP calls to a service, with signed requests.
+
+A call returns a JSON object that came with status 200, or raises ServiceFailed, which says what happened and what to
+do. It ends by its deadline even if the service sends one byte at a time, and reads at most ANSWER_BYTES_MAX. It follows
+no redirects and ignores proxy settings. If the service has closed an idle connection, the call is sent again
+on a new one.
+
+The signature is the HMAC-SHA256 of method, path, time and body. The secret comes from a file or the environment, so
+that ``ps`` does not show it. No error or log message contains it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hmac
+import http.client
+import io
+import json
+import os
+import re
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Collection, Mapping
+from email.utils import mktime_tz, parsedate_tz
+from pathlib import Path
+from typing import Any, Final
+
+from raftcoord import __version__
+from raftcoord._internal.sanitize import sanitize
+from raftcoord._internal.text_files import credential, secret_in
+from raftcoord._internal.urls import Url, lower_host, parse_host
+from raftcoord.config import Address
+from raftcoord.core.participant import ParticipantFailed
+from raftcoord.errors import ConfigError
+from raftcoord.rpc.sockets import is_ready
+
+TIME: Final = "Raftcoord-Time"
+"""This header has the Unix time in whole seconds."""
+SIGNATURE: Final = "Raftcoord-Signature"
+"""This header has the signature in hex digits."""
+VARIABLE: Final = "RAFTCOORD_PARTICIPANT_SECRET"
+_SECRET_LENGTH_MIN: Final = 16
+_MAKE_SECRET: Final = "make one with `openssl rand -hex 32`, and give it to the service as well"
+
+ANSWER_BYTES_MAX: Final = 8 << 20
+"""Bytes of one answer (8 MiB): a list of 200,000 prepared txids fits."""
+CALL_S: Final = 10.0
+"""The timeout of a call that has no deadline (s)."""
+
+_CONNECT_S: Final = 5.0
+_QUOTED_MAX: Final = 200
+_CLOSED_BY_SERVICE: Final = (
+    http.client.RemoteDisconnected,
+    BrokenPipeError,
+    ConnectionResetError,
+    ssl.SSLEOFError,
+    ssl.SSLZeroReturnError,
+)
+"""The errors that show that the service has closed the connection."""
+_NEXT: Final = {
+    301: "give the address that it redirects to instead",
+    401: "give raftcoord and the service the same secret, and compare their clocks",
+    403: "give raftcoord and the service the same secret",
+    404: "correct its URL, or serve this path",
+    405: "serve this path with this method",
+    413: "let the service accept bodies of 1 MiB",
+    429: "exempt raftcoord's requests from the rate limit of the service",
+}
+"""The next step for each status."""
+_OTHERWISE: Final = "see the log of the service; it must answer 200 to every request that it understands"
+_NEXT_FOR_WEBHOOK: Final = {
+    **_NEXT,
+    **dict.fromkeys((401, 403), "check the secret, the --header options and the receiver's clock"),
+    429: "raise the receiver's rate limit if messages wait too long",
+}
+_OTHERWISE_FOR_WEBHOOK: Final = "see the receiver's log; any status from 200 to 299 accepts the message"
+_HTML: Final = re.compile(rb"\s*<(!doctype html|html)", re.IGNORECASE)
+_WRITE: Final = "write http://HOST:PORT/PATH, such as http://127.0.0.1:8080/tcc"
+_ALIASES: Final = {302: 301, 303: 301, 307: 301, 308: 301}
+
+
+def sign(secret: bytes, method: str, path: str, time_s: int, body: bytes) -> str:
+    """The signature of a request. ``path``: as it is sent, from the first '/' on."""
+    return hmac.digest(secret, f"{method}\n{path}\n{time_s}\n".encode() + body, "sha256").hex()
+
+
+def read_secret(file: Path | None) -> bytes:
+    """The secret in ``file``, or else in RAFTCOORD_PARTICIPANT_SECRET; b"" if there is none. Raises ConfigError."""
+    if file is None:
+        secret, where = credential(os.environ.get(VARIABLE, "")).encode(), VARIABLE
+    else:
+        try:
+            secret, where = secret_in(file.read_bytes()), str(file)
+        except OSError as error:
+            raise ConfigError(f"the secret in {file} cannot be read ({error.strerror}): {_MAKE_SECRET}") from None
+    if len(secret) < _SECRET_LENGTH_MIN and (secret or file is not None):
+        raise ConfigError(
+            f"the secret in {where} has {len(secret)} characters, at least {_SECRET_LENGTH_MIN} are needed: "
+            f"{_MAKE_SECRET}"
+        )
+    return secret
+
+
+class ServiceFailed(ParticipantFailed):
+    """The service gave no valid answer. It may or may not have carried out the request."""
+
+    was_sent = True
+    """False if the service could not be reached, so that it did not get the request."""
+    status: int | None = None
+    """The HTTP status if the request failed because of it, such as 401."""
+    retry_after_s = 0.0
+    """The pause that the service has asked for in Retry-After (s)."""
+
+
+class ServiceLate(ServiceFailed):
+    """The service did not answer in time. It may still be working on the request."""
+
+
+class Service:
+    """The service at ``url``. Any number of threads can use it; each has its own connection.
+
+    ``secret`` signs every request, unless it is b"". ``has_query``: the URL can have a query, and only ``post`` can be
+    called. Raises ConfigError for an invalid URL. ``trusted`` also checks that the connection is safe.
+    """
+
+    def __init__(self, url: str, secret: bytes, *, has_query: bool = False) -> None:
+        self.url = url if "?" in url else url.rstrip("/")
+        self.is_signed = bool(secret)
+        self._secret = secret
+        self.address, self.is_tls, self._path = _parse_url(self.url, has_query)
+        read = Url.parse(self.url)
+        self.origin = f"{read.scheme.lower()}://{read.host_list}"
+        """The URL without its path, which can be a secret: some webhooks have a token there."""
+        self._context = ssl.create_default_context() if self.is_tls else None
+        self.trouble = ""
+        """Why the last call got no answer, or ""."""
+        self._local = threading.local()
+        self._connections: set[_ServiceConnection] = set()
+        self._closed = False
+
+    def post(
+        self, body: bytes, headers: Mapping[str, str], timeout_s: float = CALL_S, hidden: Collection[str] = ()
+    ) -> None:
+        """POST ``body`` to ``url`` itself. Raises ServiceFailed unless the status is 2xx.
+
+        ``hidden``: secrets that the error must not quote. Error pages often repeat the path or a header.
+        """
+        what, path = f"POST to {self.origin}", self._path or "/"
+        status, headers_of, answer = self._call(what, "POST", path, body, headers, timeout_s)
+        if not 200 <= status < 300:
+            advice = _NEXT_FOR_WEBHOOK.get(_ALIASES.get(status, status), _OTHERWISE_FOR_WEBHOOK)
+            raise _status_error(what, status, headers_of, b"" if _HTML.match(answer) else answer, advice, hidden)
+
+    def ask(
+        self, method: str, verb: str, question: Mapping[str, Any] | None = None, timeout_s: float = CALL_S
+    ) -> dict[str, Any]:
+        """Send a request to ``url``/``verb``, and return the JSON object in the answer. Raises ServiceFailed."""
+        what = f"{method} {self.url}/{verb}"
+        body = b"" if question is None else json.dumps(question, allow_nan=False).encode()
+        headers = {"Accept": "application/json"}
+        if question is not None:
+            headers["Content-Type"] = "application/json"
+        if question and "txid" in question:
+            txid = question["txid"]
+            # With one key for all verbs, a service that caches answers by key would repeat its vote.
+            headers["Idempotency-Key"] = txid if verb == "prepare" else f"{txid}-{verb}"
+        status, headers_of, answer = self._call(what, method, f"{self._path}/{verb}", body, headers, timeout_s)
+        if status != 200:
+            raise _status_error(what, status, headers_of, answer, _NEXT.get(_ALIASES.get(status, status), _OTHERWISE))
+        return _object(what, answer)
+
+    def _call(
+        self, what: str, method: str, path: str, body: bytes, headers: Mapping[str, str], timeout_s: float
+    ) -> tuple[int, http.client.HTTPMessage, bytes]:
+        """Send a signed request, and return the status, headers and body of the answer. Raises ServiceFailed."""
+        headers = {"User-Agent": f"raftcoord/{__version__}", **headers}
+        if self._secret:
+            now_s = int(time.time())
+            headers |= {TIME: str(now_s), SIGNATURE: sign(self._secret, method, path, now_s, body)}
+        self._local.has_sent = False
+        try:
+            answer = self._exchange(method, path, body, headers, time.monotonic() + timeout_s)
+        except TimeoutError:
+            why = f"{what} was not answered within {timeout_s:.3g} s: see what the service waits for"
+            raise self._unanswered(ServiceLate, why) from None
+        except ssl.SSLCertVerificationError as error:
+            why = f"{what} failed: {error.verify_message}; renew the certificate of the service"
+            raise self._unanswered(ServiceFailed, why) from None
+        except (OSError, http.client.HTTPException) as error:
+            why = error.strerror if isinstance(error, OSError) and error.strerror else repr(error)
+            why = f"{what} failed ({sanitize(why, _QUOTED_MAX)}): start the service, or correct its URL"
+            raise self._unanswered(ServiceFailed, why) from None
+        self.trouble = ""
+        return answer
+
+    def _unanswered(self, kind: type[ServiceFailed], why: str) -> ServiceFailed:
+        self.trouble = why
+        error = kind(why)
+        error.was_sent = self._local.has_sent
+        return error
+
+    def close(self) -> None:
+        """Make running and later calls fail."""
+        self._closed = True
+        for connection in tuple(self._connections):
+            connection.shut_down()
+
+    def _exchange(
+        self, method: str, path: str, body: bytes, headers: Mapping[str, str], until: float
+    ) -> tuple[int, http.client.HTTPMessage, bytes]:
+        """Send the request on this thread's connection. If the service has closed that, send it on a new one."""
+        connection: _ServiceConnection | None = getattr(self._local, "connection", None)
+        if connection is not None and connection.has_unread_data():
+            self._drop(connection)
+        elif connection is not None:
+            try:
+                return self._send(connection, method, path, body, headers, until)
+            except _CLOSED_BY_SERVICE:
+                if self._closed:  # then ``close`` has shut it down, and not the service
+                    raise
+        connection = self._local.connection = _ServiceConnection(self.address, self._context, until)
+        self._connections.add(connection)
+        if self._closed:  # ``close`` may have run before this connection was in the set
+            connection.shut_down()
+        return self._send(connection, method, path, body, headers, until)
+
+    def _send(
+        self,
+        connection: _ServiceConnection,
+        method: str,
+        path: str,
+        body: bytes,
+        headers: Mapping[str, str],
+        until: float,
+    ) -> tuple[int, http.client.HTTPMessage, bytes]:
+        keep, self._local.has_sent = False, True
+        try:
+            status, headers_of, answer, keep = connection.exchange(method, path, body, headers, until)
+            return status, headers_of, answer
+        finally:
+            if not keep:
+                self._drop(connection)
+
+    def _drop(self, connection: _ServiceConnection) -> None:
+        self._local.connection = None
+        self._connections.discard(connection)
+        connection.close()
+
+
+def trusted(url: str, secret: bytes, *, allow_remote: bool = False, has_query: bool = False) -> Service:
+    """The service at ``url``. Raises ConfigError if another program could read the requests or answer in its place.
+
+    ``allow_remote``: the setting in cluster.yaml, which permits connections to other machines without TLS.
+    """
+    service = Service(url, secret, has_query=has_query)
+    if not service.address.loopback:
+        if not secret:
+            raise ConfigError(
+                f"{service.origin} is on another machine, and there is no secret to sign requests with: make one with "
+                "`openssl rand -hex "
+                f"32`, and give it to the service and, as {VARIABLE} or with --secret-file, to raftcoord"
+            )
+        if not service.is_tls and not allow_remote:
+            raise ConfigError(
+                f"{service.origin} is on another machine and has no TLS, so others could answer for it: use https, or "
+                "set allow_remote: true in cluster.yaml if you trust the network"
+            )
+    return service
+
+
+class _ServiceConnection:
+    def __init__(self, address: Address, context: ssl.SSLContext | None, until: float) -> None:
+        timeout_s = min(_CONNECT_S, max(until - time.monotonic(), 0.001))
+        where = (address.host, address.port, timeout_s)
+        self._connection = (
+            http.client.HTTPConnection(*where[:2], timeout=where[2])
+            if context is None
+            else http.client.HTTPSConnection(*where[:2], timeout=where[2], context=context)
+        )
+        self._connection.connect()
+        self._socket = _TimedSocket(self._connection.sock)
+        self._connection.sock = self._socket
+
+    def exchange(
+        self, method: str, path: str, body: bytes, headers: Mapping[str, str], until: float
+    ) -> tuple[int, http.client.HTTPMessage, bytes, bool]:
+        """Send a request. Returns the status, headers and body, and whether the connection can be used again."""
+        self._socket.until = until
+        self._connection.request(method, path, body or None, dict(headers))
+        response = self._connection.getresponse()
+        answer = response.read(ANSWER_BYTES_MAX + 1)
+        return response.status, response.headers, answer, response.isclosed() and not response.will_close
+
+    def has_unread_data(self) -> bool:
+        """Whether the service has closed the connection or sent a second answer, which the next call would take
+        for its own.
+        """
+        return is_ready(self._socket.connected, 0)
+
+    def shut_down(self) -> None:
+        """Make the running call fail. Can be called from another thread."""
+        with contextlib.suppress(OSError):
+            self._socket.connected.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        self._connection.close()
+
+
+class _TimedSocket:
+    """A socket for http.client with a deadline for the whole call. A socket's own timeout only limits each packet."""
+
+    def __init__(self, connected: socket.socket) -> None:
+        self.until = 0.0
+        self.connected = connected
+
+    def sendall(self, sent: bytes) -> None:
+        self.limit()
+        self.connected.sendall(sent)
+
+    def makefile(self, mode: str) -> io.BufferedReader:
+        return io.BufferedReader(_TimedReader(self, self.connected.makefile(mode, buffering=0)))  # type: ignore[call-overload]
+
+    def limit(self) -> None:
+        """Set the timeout of the next operation to the time that is left."""
+        left_s = self.until - time.monotonic()
+        if left_s <= 0:
+            raise TimeoutError
+        self.connected.settimeout(left_s)
+
+    def close(self) -> None:
+        self.connected.close()
+
+
+class _TimedReader(io.RawIOBase):
+    def __init__(self, timed: _TimedSocket, raw: io.RawIOBase) -> None:
+        self._timed = timed
+        self._raw = raw
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, into: Any) -> int | None:
+        self._timed.limit()
+        return self._raw.readinto(into)
+
+    def close(self) -> None:
+        self._raw.close()
+        super().close()
+
+
+def _parse_url(url: str, has_query: bool) -> tuple[Address, bool, str]:
+    """The address, whether it uses TLS, and the path with the query."""
+    # There may be a password before an '@', and a webhook may have a token in its path or query.
+    shown_url = "the URL" if "@" in url else f"the URL {sanitize(url, _QUOTED_MAX)}"
+    wrong = f"{'the URL of a webhook' if has_query else shown_url} cannot be read: {_WRITE}"
+    try:
+        read = Url.parse(url)
+        host, port = parse_host(read.host_list)
+    except ValueError:
+        raise ConfigError(wrong) from None
+    scheme = read.scheme.lower()
+    if (
+        scheme not in ("http", "https")
+        or not host
+        or port == 0
+        or not url.isascii()
+        or not url.isprintable()
+        or " " in url
+    ):
+        raise ConfigError(wrong)
+    if read.user is not None and has_query:
+        raise ConfigError("the URL has a user, which cannot be sent: remove it, and use --header 'Authorization: ...'")
+    if read.user is not None or read.fragment or (read.query and not has_query):
+        raise ConfigError(f"the URL has a user, a '?' or a '#', which cannot be sent: {_WRITE}")
+    path = f"{read.path or '/'}?{read.query}" if read.query else read.path
+    return Address(lower_host(host), port or {"http": 80, "https": 443}[scheme]), scheme == "https", path
+
+
+def _status_error(
+    what: str, status: int, headers: http.client.HTTPMessage, answer: bytes, advice: str, hidden: Collection[str] = ()
+) -> ServiceFailed:
+    """An error that names the status, the reason or the target of a redirect, and the next step."""
+    target = headers.get("Location")
+    quoted = f"to {target}" if target else answer.decode("utf-8", "replace")
+    for secret in sorted(hidden, key=len, reverse=True):
+        quoted = re.sub("".join(map(_escaped_forms, secret)), "***", quoted)
+    quoted = sanitize(quoted[:_QUOTED_MAX].strip(), _QUOTED_MAX)
+    reason = http.client.responses.get(status, "")
+    response = " ".join(filter(None, (str(status), reason, f"({quoted})" if quoted else "")))
+    error = ServiceFailed(f"{what} was answered {response}: {advice}")
+    error.status, error.retry_after_s = status, _retry_after_s(headers)
+    return error
+
+
+def _escaped_forms(character: str) -> str:
+    """A pattern for ``character`` as it is, after a backslash as in JSON, or percent-encoded one or more times."""
+    if character.isalnum():
+        return character
+    return rf"(?:%(?:25)*(?i:{ord(character):02x})|\\?{re.escape(character)})"
+
+
+def _retry_after_s(headers: http.client.HTTPMessage) -> float:
+    """Retry-After as seconds, or 0. A date is compared with the service's own clock, if the response has it."""
+    value = str(headers.get("Retry-After", "")).strip()
+    if re.fullmatch(r"[0-9]+(\.[0-9]+)?", value):
+        return float(value)
+    try:
+        then, now = parsedate_tz(value), parsedate_tz(str(headers.get("Date", "")))
+        return max(0.0, mktime_tz(then) - (mktime_tz(now) if now else time.time())) if then else 0.0
+    except (ValueError, OverflowError):
+        return 0.0
+
+
+def _object(what: str, answer: bytes) -> dict[str, Any]:
+    if len(answer) > ANSWER_BYTES_MAX:
+        raise ServiceFailed(
+            f"{what} was answered with more than {ANSWER_BYTES_MAX >> 20} MiB: answer only with the JSON object"
+        )
+    try:
+        made = json.loads(answer)
+    except (ValueError, RecursionError):
+        made = None
+    if not isinstance(made, dict):
+        quoted = sanitize(answer[:_QUOTED_MAX].decode("utf-8", "replace"), _QUOTED_MAX)
+        raise ServiceFailed(
+            f"{what} was answered {quoted!r}, which is not a JSON object: check which program listens at that address"
+        )
+    return made
