@@ -29,7 +29,7 @@ from tests.support.paths import ROOT, program_environment
 from tests.support.until import until
 
 DOCS = "".join((ROOT / "docs" / "guides" / page).read_text() for page in ("frameworks.md", "django.md"))
-EXAMPLES = dict(re.findall(r"^```python (\w+)\n(.*?)^```$", DOCS, re.MULTILINE | re.DOTALL))
+EXAMPLES = dict(re.findall(r"^```python (?!forms|tenants)(\w+)\n(.*?)^```$", DOCS, re.MULTILINE | re.DOTALL))
 BUYING = [name for name in EXAMPLES if name not in ("celery_submit", "alembic")]
 """Those that take 10 from alice in the billing database, and write an order."""
 
@@ -230,7 +230,8 @@ def orders(banks: Banks) -> list[tuple[object, ...]]:
 
 def test_every_block_of_the_docs_is_an_example_that_is_run() -> None:
     assert EXAMPLES.keys() == VISITS.keys()
-    assert DOCS.count("```python") == len(EXAMPLES) + 2  # tests/steps/test_fastapi.py and tests/django run those
+    # tests/steps/test_fastapi.py and tests/django run three more. The one for tenants needs django-tenants.
+    assert DOCS.count("```python") == len(EXAMPLES) + 4
 
 
 @pytest.mark.parametrize("framework", BUYING)
