@@ -1,4 +1,4 @@
-"""raftcoord commits a change in several databases and services, or in none.
+"""raftcoord commits changes atomically across several databases and services.
 
 ```python
 with raftcoord.Client.from_config("cluster.yaml") as client:
@@ -16,17 +16,17 @@ There are two ways to run a transaction:
 - `Client.submit` sends one request to each service. If the transaction is aborted, it **returns** the outcome:
   `if outcome` is true for a commit.
 
-`Client.run` and the decorator `transactional` call your function in such a block, and call it again if nothing was
-committed and another attempt can succeed. `Client.submit_many` submits many transactions at a time. `AsyncClient` has
+`Client.run` and the decorator `transactional` call your function in such a block, and retry it after a temporary
+failure. `Client.submit_many` submits transactions concurrently. `AsyncClient` has
 the same methods for asyncio. `Clusters` and `AsyncClusters` choose one of several clusters by a key.
 
 `Client.run(work, key=...)` commits a request once, however often it is repeated. `step` declares a call to an external
 service that is undone if the transaction does not commit, and `task` declares work that follows the commit.
 
-Programs must also handle two other kinds of errors, each in its own way:
+Programs must also handle two other kinds of errors:
 
-- `Unavailable` and `Overloaded`: nothing was done. Try again.
-- `InDoubt`: the transaction may be committed. Do not repeat it; ask `Client.resolve` for its outcome.
+- `Unavailable` and `Overloaded`: the request had no effect, so it is safe to retry.
+- `InDoubt`: the transaction may have committed. Do not repeat it; call `Client.resolve` to get its outcome.
 """
 
 from __future__ import annotations
@@ -62,6 +62,7 @@ from raftcoord.types import Answer, Branch, NodeName, NoOutcome, Outcome, Payloa
 
 if TYPE_CHECKING:
     from raftcoord.api.watches import OutcomesMissed, WatchedOutcome
+    from raftcoord.client.admin import Admin, AsyncAdmin
     from raftcoord.client.asynchronous import AsyncClient
     from raftcoord.client.clusters import AsyncClusters, Clusters
     from raftcoord.client.decorator import transactional
@@ -87,7 +88,9 @@ __all__ = [
     "COMMIT",
     "AbortCause",
     "Aborted",
+    "Admin",
     "Answer",
+    "AsyncAdmin",
     "AsyncAttempt",
     "AsyncClient",
     "AsyncClusters",
@@ -149,6 +152,8 @@ __all__ = [
 ]
 
 _LAZY: Final = {
+    "Admin": "raftcoord.client.admin",
+    "AsyncAdmin": "raftcoord.client.admin",
     "AsyncAttempt": "raftcoord.client.txn.retry",
     "AsyncSnapshot": "raftcoord.client.txn.snapshots",
     "AsyncTransaction": "raftcoord.client.txn.transaction",

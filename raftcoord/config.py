@@ -1,7 +1,7 @@
-"""cluster.yaml as an immutable value: the nodes, their addresses, and the timing.
+"""The cluster configuration, as read from cluster.yaml.
 
-Every ``Config`` is valid. An invalid file raises one ConfigError with file, line, the value, and what to write instead.
-Reading a file has no side effects.
+A ``Config`` is immutable, and is validated when it is created. An invalid file raises a ConfigError that gives the
+file, the line, the value and a suggested correction. Reading a file has no side effects.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Address:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Parse ``host:port``, or ``[::1]:port`` for IPv6. Raises ConfigError."""
+        """Parse ``host:port``, or ``[::1]:port`` for IPv6. Raises ConfigError if the address is invalid."""
         host, colon, port = text.rpartition(":")
         bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
         if ":" in bare and bare == host:
@@ -84,13 +84,13 @@ class Address:
 
     @property
     def loopback(self) -> bool:
-        """Whether only this machine can reach it. A host name other than localhost counts as remote."""
+        """Whether this is a loopback address. Host names other than localhost are treated as remote."""
         address = self._ip
         return self.host == "localhost" if address is None else address.is_loopback
 
     @property
     def everywhere(self) -> bool:
-        """Whether it is 0.0.0.0 or ::, a wildcard address that is valid only for listening."""
+        """Whether this is a wildcard address (0.0.0.0 or ::), which is valid only for listening."""
         address = self._ip
         return address is not None and address.is_unspecified
 
@@ -120,12 +120,14 @@ def _is_host(text: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """One node of the cluster.
+    """The configuration of one node.
 
-    ``peer``: its address for other nodes. ``client``: for clients and participants. ``http``: for health checks,
-    metrics and JSON; None: no such port. These are the addresses to which others connect. ``data_dir``: holds its
-    node.db. ``listen``: the host on which the node listens if that is a different one, such as 0.0.0.0 in a container;
-    otherwise "".
+    Attributes:
+        peer: The address that other nodes connect to.
+        client: The address that clients and participants connect to.
+        http: The address for health checks, metrics and the JSON API, or None to disable HTTP.
+        data_dir: The directory that contains the node's node.db file.
+        listen: The host to bind to, such as 0.0.0.0 in a container. If empty, the node binds to the addresses above.
     """
 
     name: NodeName
@@ -136,14 +138,15 @@ class NodeConfig:
     listen: str = ""
 
     def listens_at(self, address: Address) -> Address:
-        """Where the node listens for connections to ``address``. A loopback address stays the same."""
+        """Return the bind address for the advertised ``address``. A loopback address is returned unchanged."""
         return Address(self.listen, address.port) if self.listen and not address.loopback else address
 
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """The interval of the leader's heartbeats, and how long a node waits without one before it starts an
-    election (ms).
+    """The Raft heartbeat interval and election timeout, in milliseconds.
+
+    A node starts an election if it receives no heartbeat from the leader within the election timeout.
     """
 
     heartbeat_ms: int = 50
@@ -167,14 +170,18 @@ class Timing:
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """The cluster that a cluster.yaml describes. Creating one raises ConfigError if no cluster could run with
-    these values.
+    """The contents of a cluster.yaml file. The constructor raises ConfigError if a value is invalid.
 
-    ``cluster``: its name. ``retention_ms``: how long outcomes are kept. ``resources``: the databases in which the
-    resolver finishes transactions. ``tls``: the directory with certificates, or None. ``allow_remote``: nodes may
-    listen on other addresses than loopback without TLS. ``past_mib``: how much history for ``txn why`` each node keeps
-    on disk (MiB); 0: in memory only. ``allow_network_disk``: nodes start even if their data is on a network file
-    system. ``path``: the file that was read.
+    Attributes:
+        cluster: The cluster name.
+        retention_ms: How long outcomes are kept, in milliseconds.
+        resources: The databases in which the resolver finishes interrupted transactions.
+        tls: The certificate directory, or None if TLS is disabled.
+        allow_remote: Whether nodes may listen on non-loopback addresses without TLS.
+        past_mib: How much history each node keeps on disk for ``raftcoord txn why``, in MiB. With 0, history is kept
+            only in memory.
+        allow_network_disk: Whether nodes may store their data on a network file system.
+        path: The file that the configuration was read from.
     """
 
     cluster: str
@@ -204,9 +211,12 @@ class Config:
 
     @classmethod
     def load(cls, path: str | Path) -> Config:
-        """Read the file ``path``, or the cluster.yaml in the directory ``path``. Raises ConfigError.
+        """Read a configuration file. If ``path`` is a directory, read the cluster.yaml in it.
 
-        Relative data directories are relative to the file.
+        Relative data directories are resolved against the file's directory.
+
+        Raises:
+            ConfigError: The file is missing or invalid.
         """
         path = Path(path)
         if path.is_dir():
@@ -230,10 +240,14 @@ class Config:
 
     @classmethod
     def parse(cls, text: str, source: str | Path = "cluster.yaml", environ: Mapping[str, str] | None = None) -> Config:
-        """Parse the text of a cluster.yaml. Raises ConfigError.
+        """Parse the text of a cluster.yaml file.
 
-        ``source``: the name of the file, for messages and relative paths. ``environ``: the variables for ``${NAME}``;
-        None: those of this process.
+        Args:
+            source: The file name, used in error messages and to resolve relative paths.
+            environ: The variables to substitute for ``${NAME}``. The default is the process environment.
+
+        Raises:
+            ConfigError: The text is not a valid configuration.
         """
         path = Path(source)
         places: Places = {}
@@ -248,16 +262,16 @@ class Config:
 
     @property
     def data_dir(self) -> Path:
-        """The directory that holds the data of all nodes of this machine."""
+        """The directory that contains the data directories of all local nodes."""
         return self.nodes[0].data_dir.parent
 
     def node(self, name: str) -> NodeConfig:
-        """The node with this name. Raises ConfigError, which lists the names that exist."""
+        """Return the named node. Raises ConfigError if the name is unknown."""
         found = {node.name: node for node in self.nodes}
         return found.get(NodeName(name)) or self._no("node", name, found)
 
     def resource(self, name: str) -> ResourceConfig:
-        """The resource with this name. Raises ConfigError, which lists the names that exist."""
+        """Return the named resource. Raises ConfigError if the name is unknown."""
         found = {resource.name: resource for resource in self.resources}
         return found.get(Branch(name)) or self._no("resource", name, found)
 
@@ -266,15 +280,13 @@ class Config:
         raise ConfigError(f"there is no {kind} {name!r} in {self.path or 'the cluster'}; {listed}")
 
     def node_id(self, name: str) -> int:
-        """The id that the node gets when the cluster is created from this file: its position, from 1, among the
-        sorted names.
-        """
+        """Return the id that the node is assigned in a new cluster. Nodes are numbered from 1 in name order."""
         return sorted(node.name for node in self.nodes).index(self.node(name).name) + 1
 
     def check_founding(self) -> None:
-        """Raise ConfigError unless a new cluster can be created with this number of nodes.
+        """Raise ConfigError unless the number of nodes is valid for a new cluster.
 
-        Other numbers are valid only while members change.
+        An even number of nodes is allowed only during a membership change.
         """
         count = len(self.nodes)
         if count not in limits.NODES_ALLOWED:
@@ -284,7 +296,7 @@ class Config:
             )
 
     def to_yaml(self) -> str:
-        """The text of a cluster.yaml from which ``parse`` makes the same cluster."""
+        """Return the configuration as YAML text that ``parse`` can read back."""
         lines = [f"cluster: {_quoted(self.cluster)}", f"data_dir: {_quoted(str(self.data_dir))}", "nodes:"]
         lines += [
             f'  - {{name: "{n.name}", peer: {_quoted(str(n.peer))}, client: {_quoted(str(n.client))}'
@@ -312,9 +324,10 @@ class Config:
 
 
 def load_clusters(files: str | Path | Config | Iterable[str | Path | Config]) -> tuple[Config, ...]:
-    """Read the cluster.yaml of each cluster that one program uses. ``files``: paths or Config objects.
+    """Load the configurations of several clusters from paths or Config objects.
 
-    Raises ConfigError if there is none, or if two of them have the same name or the same node.
+    Raises:
+        ConfigError: ``files`` is empty, or two clusters share a name or a node.
     """
     given = [files] if isinstance(files, str | Path | Config) else files
     clusters = tuple(file if isinstance(file, Config) else Config.load(file) for file in given)

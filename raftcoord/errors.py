@@ -1,21 +1,23 @@
-"""Errors. They tell a program whether anything was done, and who can fix the cause.
+"""The exceptions that raftcoord raises.
 
-    Aborted       nothing was changed, on any participant
-    Refused       your own code refused the request; nothing was changed
-    Declined      one participant did nothing; the transaction in which it was called is still open
-    InDoubt       unknown: it has the txid; ask ``resolve(txid)`` later
-    Unavailable   nothing was done; try again
-    Overloaded    nothing was done; try again, more slowly
-    NotLocked     a lock was not free in time, and is not held
-    LockLost      a lock was held, and another program may hold it now
+These exceptions report what happened to a request:
 
-    ConfigError          the operator can fix it: cluster.yaml, a directory, a port
-    LocalProtocolError   the calling program: an invalid txid or name, a txid that was used twice
-    RemoteProtocolError  the other end of a connection
-    CorruptionError      the disk, or a program that wrote to it
-    StorageError         the disk: full, read-only, failing
+- ``Aborted``: the transaction was rolled back in every database and service.
+- ``Refused``: your application refused the request, and the transaction was rolled back.
+- ``Declined``: a participant voted no, but the transaction is still open.
+- ``InDoubt``: the outcome is unknown. Call ``Client.resolve`` to get it.
+- ``Unavailable``: the request had no effect and can be retried.
+- ``Overloaded``: the request had no effect and can be retried after a delay.
+- ``NotLocked``: a lock could not be acquired in time.
+- ``LockLost``: a lock was lost, and another program may hold it.
 
-Each message has one or two sentences: what happened, to which object, and what to do next.
+These exceptions report a problem that must be fixed:
+
+- ``ConfigError``: cluster.yaml, a directory or a port is misconfigured.
+- ``LocalProtocolError``: the calling program used the API incorrectly.
+- ``RemoteProtocolError``: the other end of a connection sent an invalid message.
+- ``CorruptionError``: stored data is damaged.
+- ``StorageError``: the disk is full, read-only or failing.
 """
 
 from __future__ import annotations
@@ -78,11 +80,7 @@ def _rebuilt(kind: type[RaftcoordError], args: tuple[Any, ...]) -> RaftcoordErro
 
 
 class AbortCause(enum.StrEnum):
-    """The machine-readable cause of an abort.
-
-    ``retryable`` says whether the same transaction may succeed later. The values are stored and sent over the network:
-    never change them.
-    """
+    """The machine-readable cause of an abort. The values are stored, and stay the same across releases."""
 
     VOTED_NO = "voted-no"
     """A participant voted no, for example because an item is sold out."""
@@ -91,34 +89,34 @@ class AbortCause(enum.StrEnum):
     CONNECTION_LOST = "connection-lost"
     """The connection to a participant was lost before its vote arrived."""
     PARTICIPANT_FAILED = "participant-failed"
-    """The code of a participant raised an exception. The participant's log has the traceback."""
+    """A participant raised an exception. The traceback is in the participant's log."""
     DECIDED_ELSEWHERE = "decided-elsewhere"
-    """A participant, a resolver or an operator asked for the outcome before the transaction was decided."""
+    """A participant, a resolver or an operator resolved the transaction while it was undecided, which aborted it."""
 
     DEADLOCK = "deadlock"
-    """A database, or the cluster's lock table, ended a deadlock by aborting it."""
+    """A database or the cluster aborted the transaction to break a deadlock."""
     LOCKED = "locked"
     """A wait for a lock timed out."""
     SERIALIZATION = "serialization"
-    """It could not be serialized with a concurrent transaction."""
+    """A database reported a serialization conflict with a concurrent transaction."""
     NOT_CONNECTED = "not-connected"
     """A participant was not connected, or the connection to a database was lost before the decision."""
     TIMEOUT = "timeout"
-    """It reached its timeout before the decision."""
+    """The transaction timed out before it was decided."""
     UNAVAILABLE = "unavailable"
     """No node accepted the decision, or a participant had no capacity."""
     EXHAUSTED = "exhausted"
     """A database has reached a limit, such as its number of prepared transactions. An operator can raise the limit."""
     REFUSED = "refused"
-    """A database refused to commit it, for example because of a constraint."""
+    """A database refused to commit the transaction, for example because of a constraint violation."""
     OTHER = "other"
-    """Only ``reason`` has more information."""
+    """None of the other causes applies. See ``reason`` for details."""
 
     @property
     def retryable(self) -> bool:
-        """Whether the same transaction may succeed later.
+        """Whether a retry of the transaction may succeed.
 
-        ``Client.run`` retries it, and the web integrations answer 503.
+        ``Client.run`` retries these aborts, and the web integrations respond to them with HTTP 503.
         """
         return self not in (AbortCause.VOTED_NO, AbortCause.REFUSED)
 
@@ -164,9 +162,14 @@ def code_of(reason: str) -> str | None:
 class Aborted(RaftcoordError):
     """The transaction was aborted. Its changes are rolled back in every database and service.
 
-    ``txid``: the transaction. ``reason``: a readable explanation. ``cause``: an AbortCause. ``branch``: the database or
-    service that caused the abort, or None. ``code``: the participant's code, such as ``sold-out``, or None. If a
-    database refused the transaction, ``__cause__`` is the error of its driver. To try again, start a new transaction.
+    To retry, start a new transaction. If a database refused the transaction, ``__cause__`` is the driver's exception.
+
+    Attributes:
+        txid: The transaction id.
+        reason: A human-readable explanation.
+        cause: The machine-readable AbortCause.
+        branch: The database or service that caused the abort, or None.
+        code: The participant's error code, such as ``sold-out``, or None.
     """
 
     def __init__(
@@ -197,9 +200,9 @@ class Refused(Exception):
     """
 
     code: str = "Refused"
-    """The code of the abort: 1 to 40 letters, digits, '.', '_' or '-'. The default is the name of the class."""
+    """The error code, of 1 to 40 letters, digits, '.', '_' or '-'. The default is the class name."""
     status: int = 409
-    """The HTTP status with which the web integrations answer."""
+    """The HTTP status code that the web integrations return."""
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -210,14 +213,17 @@ class Refused(Exception):
 
 
 class Declined(RaftcoordError):
-    """A participant that was called inside a transaction voted no. The transaction is still open.
+    """A participant voted no in response to ``tx.call``. The transaction is still open.
 
-    ``participant``: its name. ``reason``: why, as the participant reported it. ``txid``: the transaction. The
-    participant has kept nothing, so you can catch this exception and continue without it. If the exception leaves the
-    block, the transaction is aborted.
+    The participant has made no changes, so you can catch this exception and continue. If the exception propagates out
+    of the block, the transaction is aborted.
 
-    ``code``: the participant's code, such as ``sold-out``, or None. ``cause``: VOTED_NO, or PARTICIPANT_FAILED if the
-    participant's function raised an exception and was rolled back.
+    Attributes:
+        participant: The participant's name.
+        reason: The explanation that the participant gave.
+        txid: The transaction id.
+        code: The participant's error code, such as ``sold-out``, or None.
+        cause: VOTED_NO, or PARTICIPANT_FAILED if the participant raised an exception and was rolled back.
     """
 
     cause = AbortCause.VOTED_NO
@@ -239,10 +245,13 @@ class Declined(RaftcoordError):
 
 
 class InDoubt(RaftcoordError):
-    """The outcome of the transaction is not known yet: it may be committed.
+    """The outcome of the transaction is not known yet, so it may have committed.
 
-    Do not repeat the transaction. Ask ``Client.resolve(txid)`` for its outcome; every node can answer. ``txid``: the
-    transaction. ``why``: what went wrong.
+    Do not repeat the transaction. Call ``Client.resolve(txid)`` to get its outcome from any node.
+
+    Attributes:
+        txid: The transaction id.
+        why: A description of the failure.
     """
 
     def __init__(self, txid: TxId, why: str) -> None:
@@ -255,14 +264,14 @@ class InDoubt(RaftcoordError):
 
 
 class DecisionLost(InDoubt):
-    """The decision may have been lost with the disks of a majority of the nodes.
+    """The decision may have been lost because a majority of the nodes lost their data.
 
-    An operator must record the outcome.
+    An operator must record the outcome with ``Admin.record_outcome``.
     """
 
 
 class VoteMissing(InDoubt):
-    """A participant was called and sent no vote, so it may be prepared. ``cause``: why the vote is missing."""
+    """No vote arrived from a called participant, so it may be prepared. ``cause`` gives the reason."""
 
     def __init__(self, txid: TxId, why: str, cause: AbortCause) -> None:
         super().__init__(txid, why)
@@ -270,9 +279,9 @@ class VoteMissing(InDoubt):
 
 
 class NotKnown(RaftcoordError):
-    """The leader received a proposal and did not confirm it in time.
+    """The leader received a proposal but did not confirm it in time.
 
-    It may still be applied, so ask for the outcome.
+    The proposal may still be applied, so check the outcome before you retry.
     """
 
     def __init__(self) -> None:
@@ -282,18 +291,19 @@ class NotKnown(RaftcoordError):
 
 
 class Unavailable(RaftcoordError):
-    """No node, or no majority of the nodes, could be reached. Nothing was done, so it is safe to try again.
+    """A majority of the nodes could not be reached. The request had no effect, so it is safe to retry.
 
-    ``txid``: the transaction that the request was about, or None.
+    Attributes:
+        txid: The id of the affected transaction, or None.
     """
 
     txid: TxId | None = None
 
 
 class ParticipantUnavailable(Unavailable):
-    """A participant that was called could not take the request now, and did nothing. The transaction is still open.
+    """A participant is temporarily unable to accept a call. It made no changes, and the transaction is still open.
 
-    ``participant``: its name. ``cause`` and ``code``: as in Aborted.
+    ``participant`` is the participant's name. ``cause`` and ``code`` have the same meaning as in Aborted.
     """
 
     def __init__(self, message: str, txid: TxId, participant: str, cause: AbortCause, code: str | None = None) -> None:
@@ -305,45 +315,45 @@ class ParticipantUnavailable(Unavailable):
 
 
 class RequestInProgress(Unavailable):
-    """Another transaction with the same key is still running, so this call did nothing. Repeat it later."""
+    """Another request with the same idempotency key is still running. This call had no effect; retry it later."""
 
 
 class NotYet(Unavailable):
-    """Nothing was done, and a retry fails until an operator has done what the message says."""
+    """The request had no effect, and cannot succeed until an operator takes the action described in the message."""
 
 
 class Overloaded(RaftcoordError):
-    """A queue is full, and nothing was done. Try again after a pause."""
+    """The request was rejected because a queue is full. Retry it after a delay."""
 
 
 class NotLocked(RaftcoordError):
-    """The wait for the lock timed out. The program neither holds the lock nor waits for it."""
+    """The lock could not be acquired within the timeout. The caller has been removed from the wait queue."""
 
 
 class Deadlock(NotLocked):
-    """Several programs held locks and waited for each other.
+    """Several programs were waiting for each other's locks, and this program's wait was cancelled.
 
-    This one started last and must give up. The message names all of them.
+    The cluster cancels the wait of the program that started last. The message lists all programs involved.
 
-    Release the locks that you hold (leaving their ``with`` blocks does that), and start again. Locks that are taken
-    together with ``Client.locks`` cannot deadlock.
+    Release your locks by leaving their ``with`` blocks, and then retry. To avoid deadlocks, acquire the locks together
+    with ``Client.locks``.
     """
 
 
 class LockLost(RaftcoordError):
-    """This program held the lock and has lost it: it could not renew its lease in time, or an operator
-    released the lock.
+    """The lock was lost because its lease expired or an operator released it.
 
-    Another program may hold it now. Databases refuse late writes only if the transaction uses ``fence``.
+    Another program may now hold the lock. Databases reject writes from the former holder only if the transaction uses
+    ``fence``.
     """
 
 
 class ConfigError(RaftcoordError):
-    """cluster.yaml, a directory, a port or an option is wrong. Nothing was changed."""
+    """cluster.yaml, a directory, a port or an option is misconfigured. Nothing was changed."""
 
 
 class ProtocolError(RaftcoordError):
-    """A message or a call was invalid. The two subclasses say on which side."""
+    """The base class of LocalProtocolError and RemoteProtocolError, which report invalid calls and messages."""
 
 
 class LocalProtocolError(ProtocolError):
@@ -351,7 +361,7 @@ class LocalProtocolError(ProtocolError):
 
 
 class KeyReused(LocalProtocolError):
-    """The key was used for a request with another fingerprint. Nothing was done."""
+    """The idempotency key was already used for a different request. This call had no effect."""
 
 
 class NotTrusted(ConfigError):
@@ -359,24 +369,24 @@ class NotTrusted(ConfigError):
 
 
 class NoMember(ConfigError):
-    """A member of the cluster refused a node that is not, or no longer, a member."""
+    """A node's connection was refused because the node is not a member of the cluster."""
 
 
 class Superseded(NoMember):
-    """A node that missed the recovery of its cluster was refused by a node that took part. It must stop."""
+    """The cluster was recovered without this node, so the other nodes reject it. The node must stop."""
 
 
 class FutureTxid(LocalProtocolError):
-    """The time in a txid is ahead of the clock it was compared with, so one of the two clocks is wrong.
+    """The timestamp in a txid is in the future, which means that the sender's or the receiver's clock is wrong.
 
-    Nothing was done.
+    The request had no effect.
     """
 
 
 class ForgottenTxid(LocalProtocolError):
-    """The transaction is so old that the cluster has deleted its outcome.
+    """The transaction is older than the retention period, and the cluster has deleted its outcome.
 
-    It may have been committed. This call changed nothing. ``txid``: the transaction.
+    The transaction may have committed. This call had no effect. The ``txid`` attribute identifies the transaction.
     """
 
     def __init__(self, message: str = "", txid: TxId | None = None) -> None:
@@ -385,7 +395,10 @@ class ForgottenTxid(LocalProtocolError):
 
 
 class TxidUsed(LocalProtocolError):
-    """The txid belongs to another transaction, which may still be running. ``recorded``: its outcome, if it has one."""
+    """The txid belongs to another transaction, which may still be running.
+
+    If that transaction has been decided, the ``recorded`` attribute holds its outcome.
+    """
 
     def __init__(self, message: str, txid: TxId, recorded: tuple[Any, ...] | None = None) -> None:
         super().__init__(message)
@@ -394,7 +407,7 @@ class TxidUsed(LocalProtocolError):
 
 
 class RemoteProtocolError(ProtocolError):
-    """The other end of a connection sent something invalid. That connection is closed; others stay open."""
+    """The other end of a connection sent an invalid message. Only that connection is closed."""
 
 
 class CorruptionError(RaftcoordError):
@@ -402,11 +415,11 @@ class CorruptionError(RaftcoordError):
 
 
 class StorageError(RaftcoordError):
-    """The disk refused a write or a sync. The node stops, because the state of its files is unknown."""
+    """A disk write or sync failed. The node stops, because the state of its files is unknown."""
 
 
 class Halt(RaftcoordError):
-    """A node found an error after which it cannot continue safely, and stops. The message is for the operator."""
+    """A node stopped because it cannot continue safely after an error. The message explains the cause."""
 
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:

@@ -1,4 +1,4 @@
-"""Transactions, branches and outcomes as immutable values, which are checked when they are created."""
+"""Immutable types for transaction ids, outcomes and votes. Values are validated when they are created."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ __all__ = [
 ]
 
 NodeName = NewType("NodeName", str)
-"""A node's name in cluster.yaml: [a-z0-9-], 1 to 32 characters."""
+"""A node's name in cluster.yaml. It consists of 1 to 32 lowercase letters, digits and hyphens."""
 
 Branch = NewType("Branch", str)
-"""One participant's part of a transaction, named by the participant: [a-z0-9-], 1 to 32 characters."""
+"""The name of a database or service in a transaction. It consists of 1 to 32 lowercase letters, digits and hyphens."""
 
 _NAME: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]*[a-z0-9])?", re.ASCII)
 _HEX32: Final = re.compile(r"[0-9a-fA-F]{32}", re.ASCII)
@@ -86,7 +86,7 @@ def _short(value: object) -> str:
 
 
 class TxId(bytes):
-    """The id of a transaction: a UUIDv7 (RFC 9562) of 16 bytes, written as 32 hexadecimal digits. Ids sort by time."""
+    """A transaction id, which is a UUIDv7 (RFC 9562) written as 32 hexadecimal digits. Ids sort by creation time."""
 
     __slots__ = ()
 
@@ -101,10 +101,12 @@ class TxId(bytes):
 
     @classmethod
     def new(cls, ms: int | None = None, random_bytes: bytes | None = None) -> Self:
-        """A new id. ``ms``: Unix time in milliseconds, now if not given. ``random_bytes``: 10 bytes, random
-        if not given.
+        """Generate a new id.
 
-        Without ``random_bytes``, the ids of one process are strictly increasing.
+        Args:
+            ms: The timestamp in Unix milliseconds. The default is the current time.
+            random_bytes: The 10 bytes to use as the random part. If omitted, the ids that one process generates are
+                strictly increasing.
         """
         if random_bytes is None and ms is None:
             return _new_bytes(cls, uuid7.new())
@@ -114,10 +116,10 @@ class TxId(bytes):
 
     @classmethod
     def parse(cls, text: object) -> Self:
-        """The id from any form in which programs and databases store it. LocalProtocolError for anything else.
+        """Convert a stored id to a TxId.
 
-        Valid are 32 hexadecimal digits with or without the hyphens of a UUID, as text or ASCII bytes; a ``uuid.UUID``;
-        and the 16 bytes.
+        The value can be a ``uuid.UUID``, 16 raw bytes, or 32 hexadecimal digits as text or ASCII bytes, with or without
+        hyphens. Any other value raises LocalProtocolError.
         """
         if isinstance(text, cls):
             return text
@@ -136,7 +138,7 @@ class TxId(bytes):
 
     @property
     def ms(self) -> int:
-        """The time at which the id was created (Unix time, ms)."""
+        """The creation time of the id, in Unix milliseconds."""
         return int.from_bytes(self[:6])
 
     def __str__(self) -> str:
@@ -195,15 +197,12 @@ def first_txid_of(ms: int) -> bytes:
 
 
 class Verdict(enum.IntEnum):
-    """The decision that is proposed for a transaction.
-
-    The values are sent over the network and stored: never change them.
-    """
+    """The decision that is proposed for a transaction. The values are stored, and stay the same across releases."""
 
     ABORT = 0
-    """Undo it everywhere."""
+    """Roll back every branch of the transaction."""
     COMMIT = 1
-    """Every branch is prepared: commit it."""
+    """Commit the transaction. Every branch must already be prepared."""
 
 
 VERDICTS: Final = {int(verdict): verdict for verdict in Verdict}
@@ -211,22 +210,20 @@ VERDICTS: Final = {int(verdict): verdict for verdict in Verdict}
 
 
 class State(enum.IntEnum):
-    """The state of a transaction. The values are sent over the network: never change them.
+    """The state of a transaction. The values are part of the protocol, and stay the same across releases.
 
-    COMMITTED is true and ABORTED is false. UNDECIDED and FORGOTTEN are not outcomes, so ``if state`` raises
-    LocalProtocolError for them.
+    In a boolean context, COMMITTED is true and ABORTED is false. Testing UNDECIDED or FORGOTTEN raises
+    LocalProtocolError, because neither is an outcome.
     """
 
     ABORTED = 0
-    """Final: every branch has rolled back, or will."""
+    """Every branch has rolled back or will roll back. This state is final."""
     COMMITTED = 1
-    """Final: every branch has committed, or will."""
+    """Every branch has committed or will commit. This state is final."""
     UNDECIDED = 2
-    """It had no outcome when the node answered. It may have one now."""
+    """The transaction had not been decided when the node responded."""
     FORGOTTEN = 3
-    """Its outcome is no longer known: it is older than the retention, or its decision was lost with the disks
-    of a majority.
-    """
+    """The outcome is no longer known, because the retention period ended or a majority of the nodes lost their data."""
 
     def __str__(self) -> str:
         return self.name
@@ -239,14 +236,18 @@ class State(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The state of a transaction at the position (``term``, ``index``) of the replicated log.
+    """The state of a transaction, as returned by ``Client.status``, ``Client.outcome`` and ``Client.resolve``.
 
-    ``state`` is COMMITTED, ABORTED (both are final), UNDECIDED or FORGOTTEN. ``reason`` explains an abort or a
-    forgotten outcome. After an abort, ``branch``, ``cause`` and ``code`` are those of Outcome. FORGOTTEN has the
-    ``code`` "lost" if the decision may have been lost with the disks of the nodes.
+    An Answer is true for a commit and false for an abort. Testing it raises InDoubt if the transaction is undecided,
+    and ForgottenTxid if the outcome is no longer known. This prevents a program from mistaking either state for an
+    abort.
 
-    ``if answer`` is true for a commit and false for an abort. It raises InDoubt if the transaction is not decided yet,
-    and ForgottenTxid if its outcome was forgotten, so that a program does not mistake either for an abort.
+    ``term`` and ``index`` give the log position at which the state was read. After an abort, ``branch``, ``cause`` and
+    ``code`` have the same meaning as in Outcome.
+
+    Attributes:
+        reason: The explanation for an ABORTED or FORGOTTEN state.
+        code: In the FORGOTTEN state, "lost" means that the decision may have been lost in a cluster recovery.
     """
 
     txid: TxId
@@ -260,7 +261,7 @@ class Answer:
 
     @property
     def final(self) -> bool:
-        """Whether this is an outcome, which never changes."""
+        """Whether the state is COMMITTED or ABORTED, and therefore cannot change."""
         return self.state in (State.COMMITTED, State.ABORTED)
 
     def __bool__(self) -> bool:
@@ -275,11 +276,15 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The outcome of a transaction, as recorded in the ledger at (``term``, ``index``). It never changes.
+    """The final outcome of a transaction, which is true for a commit and false for an abort.
 
-    ``if outcome`` is true for a commit. After an abort, ``reason`` says why, and ``branch`` names the database or
-    service that caused it, or is None. ``cause`` is the machine-readable reason, or None for a commit. ``code`` is the
-    code that a participant gave with its no vote, such as ``sold-out``, or None.
+    ``term`` and ``index`` identify the log entry that recorded the outcome.
+
+    Attributes:
+        reason: A human-readable explanation of the abort.
+        branch: The database or service that caused the abort, or None.
+        cause: The machine-readable AbortCause, or None for a commit.
+        code: The error code from a participant's no vote, such as ``sold-out``, or None.
     """
 
     txid: TxId
@@ -298,7 +303,7 @@ class Outcome:
 
     @property
     def state(self) -> State:
-        """State.COMMITTED or State.ABORTED."""
+        """The outcome as a State, either COMMITTED or ABORTED."""
         return State.COMMITTED if self.committed else State.ABORTED
 
     def __bool__(self) -> bool:
@@ -312,10 +317,10 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class NoOutcome:
-    """The result of ``submit_many`` for a transaction for which ``submit`` would have raised ``error``.
+    """The result that ``submit_many`` yields when a submission fails with an exception, which is stored in ``error``.
 
-    ``if result`` is false if nothing was done. If the transaction may have been committed, ``if result`` raises
-    ``error``, so that a program does not mistake it for an abort and repeat it.
+    The result is false if the submission had no effect. If the transaction may have committed, testing the result
+    raises ``error``, so that a program does not mistake it for an abort and repeat it.
     """
 
     error: RaftcoordError
@@ -327,17 +332,17 @@ class NoOutcome:
 
 
 Payload = Any
-"""Data for a participant: None, bool, int, float, str, bytes, and lists and dicts of them.
+"""The data sent to a participant, which can be None, bool, int, float, str, bytes, or a list or dict of these.
 
-The keys of a dict are str.
+Dict keys must be strings.
 """
 
 
 class VoteKind(enum.IntEnum):
-    """The kinds of votes. The values are sent over the network: never change them."""
+    """The kind of a vote. The values are part of the protocol, and stay the same across releases."""
 
     NO = 0
-    """The branch cannot commit, and keeps nothing."""
+    """The branch cannot commit, and has discarded its changes."""
     YES = 1
     """The branch is prepared."""
     READ_ONLY = 2
@@ -353,9 +358,9 @@ class _VoteFields(NamedTuple):
 
 
 class Vote(_VoteFields):
-    """A participant's vote: ``Vote.yes()``, ``Vote.no("why")`` or ``Vote.read_only()``. ``if vote`` is false for a no.
+    """A participant's response to a prepare request.
 
-    ``cause`` and ``code`` explain a no to programs.
+    Create it with ``Vote.yes``, ``Vote.no`` or ``Vote.read_only``. Only a no vote is false in a boolean context.
     """
 
     __slots__ = ()
@@ -382,27 +387,30 @@ class Vote(_VoteFields):
 
     @classmethod
     def yes(cls, result: Payload = None) -> Vote:
-        """The participant has stored the work and can commit or abort it, even after a restart. It waits for
-        the outcome.
+        """Return a yes vote, which promises that the participant can commit or abort the work even after a restart.
 
-        ``result``: what ``tx.call`` returns, and what the later steps of a saga receive.
+        Args:
+            result: The value that ``tx.call`` returns, and that later steps of a saga can refer to.
         """
         return _YES if result is None else cls(VoteKind.YES, "", result)
 
     @classmethod
     def no(cls, reason: str, code: str | None = None, *, cause: AbortCause = AbortCause.VOTED_NO) -> Vote:
-        """The participant cannot do the work, and keeps nothing of it. The client gets ``reason``, cut at
-        500 characters.
+        """Return a no vote, which means that the participant cannot do the work and has discarded its changes.
 
-        ``code``: a machine-readable reason, such as ``sold-out``: up to 40 letters, digits, ``.``, ``_`` and ``-``.
-        ``cause``: pass ``AbortCause.UNAVAILABLE`` if the same request may succeed later; ``Client.run``
-        then retries it.
+        Args:
+            reason: The explanation for the client, truncated to 500 characters.
+            code: A machine-readable error code such as ``sold-out``, of up to 40 letters, digits, '.', '_' or '-'.
+            cause: Pass ``AbortCause.UNAVAILABLE`` for a temporary failure, so that ``Client.run`` retries the request.
         """
         return cls(VoteKind.NO, with_code(reason, code)[: limits.REASON_LENGTH_MAX], None, cause, code or None)
 
     @classmethod
     def read_only(cls) -> Vote:
-        """The participant changed nothing and holds no locks, so it does not need the outcome."""
+        """Return a read-only vote, for a participant that changed nothing and holds no locks.
+
+        The participant is not sent the outcome.
+        """
         return _READ_ONLY
 
 

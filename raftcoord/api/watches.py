@@ -17,11 +17,15 @@ from raftcoord.types import State, TxId
 
 
 class WatchedOutcome(NamedTuple):
-    """The outcome of one transaction, recorded in the log entry at (``term``, ``index``).
+    """A transaction outcome reported by ``Client.watch``.
 
-    ``state``: COMMITTED or ABORTED, or FORGOTTEN if it is now too old. ``branch``: the one that caused an abort, or "".
-    ``branches``: the databases and services that must carry it out. ``at_ms``: when it was decided (Unix time, ms), by
-    the clock of the client that proposed it.
+    ``term`` and ``index`` identify the log entry that recorded the outcome.
+
+    Attributes:
+        state: COMMITTED or ABORTED, or FORGOTTEN if the outcome is no longer retained.
+        branch: The branch that caused an abort, or an empty string.
+        branches: The databases and services that must apply the outcome.
+        at_ms: The time of the decision in Unix milliseconds, according to the client that proposed it.
     """
 
     txid: TxId
@@ -34,22 +38,22 @@ class WatchedOutcome(NamedTuple):
     index: int  # type: ignore[assignment]
 
     def to_json(self) -> dict[str, Any]:
-        """The outcome as a dict of JSON values."""
+        """Return the outcome as a JSON-serializable dict."""
         return {**self._asdict(), "txid": str(self.txid), "state": self.state.name}
 
 
 class OutcomesMissed(NamedTuple):
-    """The outcomes after log index ``after`` and up to ``upto`` are no longer in the log, because the client fell too
-    far behind.
+    """A gap in the outcomes reported by ``Client.watch``, because the watcher fell too far behind.
 
-    They are still in the ledger. Use ``resolve`` for the transactions that matter, or list them.
+    The gap starts after log index ``after`` and ends at ``upto``. The missed outcomes are still in the ledger, where
+    ``Client.resolve`` and ``Admin.transactions`` can find them.
     """
 
     after: int
     upto: int
 
     def to_json(self) -> dict[str, Any]:
-        """The gap as a dict of JSON values."""
+        """Return the gap as a JSON-serializable dict."""
         return {"missed": self._asdict()}
 
 

@@ -1,11 +1,14 @@
-"""The methods of both clients for operators: listings, membership changes and repairs."""
+"""``client.admin``: listings, membership changes and repairs.
+
+The clients inherit from these classes, because programs also call the methods on the client itself.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from abc import ABC, abstractmethod
+import inspect
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from raftcoord.api import fields, lookups, operations
 from raftcoord.api.answers import ActRow, DamagePage, DamageRow, NodeStatus, Page, ParticipantRow, Row
@@ -16,34 +19,39 @@ from raftcoord.api.locks import LockRow
 from raftcoord.api.operations import A, Operation, R
 from raftcoord.api.problems import problems_of
 from raftcoord.api.tracing import Trace
+from raftcoord.client.transport.background import BackgroundLoop
 from raftcoord.client.transport.cluster_requests import Request
 from raftcoord.client.transport.deadlines import TIMEOUT_S
 from raftcoord.client.transport.link import Link
 from raftcoord.client.transport.loop_requests import LoopRequests
 from raftcoord.client.transport.requests import as_answer
+from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.transport.thread_requests import ThreadRequests
 from raftcoord.errors import LocalProtocolError, RaftcoordError, Unavailable
 from raftcoord.rpc.dial import briefly
 from raftcoord.types import Answer, State, TxId, Verdict
 
 _T = TypeVar("_T")
+_P = ParamSpec("_P")
 
 
 class AsyncAdmin:
-    """The base class of AsyncClient."""
+    """The asynchronous version of Admin, available as ``AsyncClient.admin``."""
 
-    _requests: LoopRequests
+    def __init__(self, requests: LoopRequests) -> None:
+        self._requests = requests
 
     async def ask(self, operation: Operation[R, A], *args: Any, timeout: float = TIMEOUT_S) -> A:
-        """Ask for any operation of the table (api/operations.py), with its arguments except the timeout.
+        """For integrations: send an operation from api/operations.py to the cluster, and return the response.
 
-        Raises LocalProtocolError for invalid arguments, and Unavailable, Overloaded or InDoubt.
+        Raises LocalProtocolError for invalid arguments, and Unavailable, Overloaded or InDoubt if the request fails.
         """
         return await self._requests.executor().ask(operation, args, timeout)
 
     async def ask_each(
         self, operation: Operation[R, A], *args: Any, timeout: float = 2.0
     ) -> dict[str, A | RaftcoordError]:
-        """Ask every node for an operation. Returns each answer, or the error, by the node's name."""
+        """For integrations: send an operation to every node, and return each response or error by node name."""
         seconds = fields.seconds(timeout)
         loop = self._requests.bind()
         await asyncio.gather(*(link.destination.look_up() for link in self._requests.nodes.links if link.conn is None))
@@ -66,11 +74,16 @@ class AsyncAdmin:
         before: TxId | str | None = None,
         timeout: float = TIMEOUT_S,
     ) -> list[Row]:
-        """Recorded decisions as one node has stored them, newest first. The latest changes can be missing.
+        """List recorded transactions, newest first.
 
-        ``state``: "committed", "aborted", "open" (a branch has not acknowledged), or None for all. ``limit``: 1 to
-        1000. ``before``: only txids below this one, for the next page. ``timeout``: seconds to wait for each response.
-        Raises Unavailable.
+        The list is read from one node, so it may lack the most recent changes.
+
+        Args:
+            state: Select "committed", "aborted" or "open" transactions. A transaction is open until every branch has
+                acknowledged its outcome. By default, all transactions are listed.
+            limit: The maximum number of rows, from 1 to 1,000.
+            before: List only transactions older than this txid. Use it to fetch the next page.
+            timeout: The number of seconds to wait for each response.
         """
         wanted = operations.TRANSACTIONS.given(state, limit, before)
         rows, left, is_cut = list[Row](), wanted.limit, True
@@ -82,11 +95,15 @@ class AsyncAdmin:
         return rows
 
     async def show(self, txid: TxId | str, *, timeout: float = TIMEOUT_S) -> Row | None:
-        """The recorded decision with its branches, or None if the node has none. Raises Unavailable."""
+        """Return a transaction's recorded decision and branches, or None if the node has no record of it."""
         return await self.ask(operations.SHOW, txid, timeout=timeout)
 
     async def node_info(self, node_name: str | None = None, *, timeout: float = TIMEOUT_S) -> NodeStatus:
-        """The status of the named node, or of any. Raises Unavailable, and LocalProtocolError for an unknown name."""
+        """Return the status of the named node, or of any reachable node if no name is given.
+
+        Raises:
+            LocalProtocolError: The node name is unknown.
+        """
         if node_name is None:
             return await self.ask(operations.NODE, timeout=timeout)
         seconds = fields.seconds(timeout)
@@ -101,17 +118,24 @@ class AsyncAdmin:
         return await self._requests.executor().ask_at(link, deadline, operations.NODE)
 
     async def nodes(self, *, timeout: float = 2.0) -> dict[str, NodeStatus | RaftcoordError]:
-        """The status of each node, or the error, by the node's name (its address, if the name is not known).
+        """Return the status of every node.
 
-        ``timeout`` begins after host names were looked up, which takes up to 10 s if a name server does not answer.
+        ``timeout`` does not include host name lookups, which take up to 10 seconds if the name server is down.
+
+        Returns:
+            A dict keyed by node name, or by address if the name is unknown. The value for an unreachable node is the
+            exception that its request raised.
         """
         return await self.ask_each(operations.NODE, timeout=timeout)
 
     async def why(self, txid: TxId | str, *, timeout: float = 2.0) -> Why:
-        """Explain a transaction from the histories of all nodes: sentences, and one timeline.
+        """Explain what happened to a transaction, using the history stored on each node.
 
-        ``timeout``: seconds to wait for each node. Nodes that do not answer are named in ``unknown``. Raises
-        Unavailable if none does.
+        Returns:
+            An explanation and a merged timeline. The ``unknown`` field reports nodes that did not respond in time.
+
+        Raises:
+            Unavailable: No node responded.
         """
         checked = fields.txid(txid)
         looking = asyncio.ensure_future(self._look_up(str(checked), timeout))
@@ -145,26 +169,38 @@ class AsyncAdmin:
         return explained(checked, replies, answer, problems)
 
     async def add_node(self, node_name: str, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
-        """Add the node ``node_name`` to the cluster. It gets the ledger, and votes when it has caught up.
+        """Add a node to the cluster.
 
-        It must run, in an empty data directory and with a cluster.yaml that names the members and itself. Returns
-        ``node``, ``step``, ``by`` (the leader), ``epoch`` and ``members``. ``why``: for the audit log. The call is
-        idempotent. Raises LocalProtocolError if the change is not possible, and Unavailable if it was not done within
-        ``timeout`` seconds.
+        Start the new node first, with an empty data directory and a cluster.yaml that lists both the current members
+        and the new node. The node receives a copy of the ledger, and becomes a voter when it has caught up. The call is
+        idempotent.
+
+        Returns:
+            A dict with the keys ``node``, ``step``, ``by`` (the leader's name), ``epoch`` and ``members``.
+
+        Raises:
+            LocalProtocolError: The cluster refused the change.
+            Unavailable: The change did not complete within ``timeout`` seconds.
         """
         return await self._change_members("add", node_name, why, timeout)
 
     async def remove_node(self, node_name: str, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
-        """Remove the node ``node_name`` from the cluster. See ``add_node``. Refused if the other voters that run would
-        have no majority.
+        """Remove a node from the cluster.
+
+        The request is refused unless a majority of the remaining voters is running. The result and the exceptions are
+        the same as for ``add_node``.
         """
         return await self._change_members("remove", node_name, why, timeout)
 
     async def replace_node(self, node_name: str, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
-        """Replace the node ``node_name``, whose data is lost, by the new one that runs under its name.
+        """Replace a node that has lost its data with a new node of the same name.
 
-        The old one must be stopped, and the new one must run in an empty data directory. See ``add_node``; the result
-        also has the new ``identity``, and ``enrolled_by``, the node that was asked.
+        Stop the old node first, and start the new one with an empty data directory. The exceptions are the same as for
+        ``add_node``.
+
+        Returns:
+            The result of ``add_node``, plus ``identity`` (the new node's identity) and ``enrolled_by`` (the node that
+            made the change).
         """
         done = await self._change_members("replace", node_name, why, timeout)
         identity = next((each.get("identity", "") for each in done["members"] if each["name"] == node_name), "")
@@ -173,33 +209,48 @@ class AsyncAdmin:
     async def lower_horizon(
         self, who: str, *, after_ms: int = 0, why: str = "", timeout: float = TIMEOUT_S
     ) -> dict[str, Any]:
-        """Lower a horizon that is in the future, so that new txids are accepted again in a few minutes.
+        """Move the horizon back after an incorrect clock has moved it into the future.
 
-        Forgotten transactions stay forgotten. ``who``: your name. ``after_ms``: the latest time (Unix, ms) that the
-        clock of any client showed while the horizon was wrong, if it was ahead of the nodes. Returns ``was_ms``,
-        ``horizon_ms``, ``who`` and ``at_ms``. Raises Unavailable if a node does not run, a clock is wrong, or there
-        is no leader.
+        The horizon is the retention cutoff: the cluster refuses older txids. New txids are accepted again a few minutes
+        after this call. Outcomes that were already deleted are not restored.
+
+        Args:
+            after_ms: If a client's clock was ahead of the nodes while the horizon was wrong, the latest time that this
+                clock showed, in Unix milliseconds.
+
+        Returns:
+            A dict with the keys ``was_ms``, ``horizon_ms``, ``who`` and ``at_ms``.
+
+        Raises:
+            Unavailable: A node is down, a clock is still wrong, or the cluster has no leader.
         """
         return await self._ask_leader(operations.LOWER_HORIZON, who, after_ms, why, timeout=timeout)
 
     async def raise_version(self, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
-        """Let the cluster use the new features of the release that its leader runs. No node can go back after that.
+        """Finish an upgrade by enabling the features of the leader's release.
 
-        Returns ``was`` and ``version``, which are equal if it was done before. Raises Unavailable if a member runs an
-        earlier release than the leader or does not answer; then nothing is changed. A leader that still runs the
-        earlier release finds nothing to do, and returns equal versions too.
+        Nodes cannot be downgraded afterwards.
+
+        Returns:
+            A dict with the previous version in ``was`` and the current one in ``version``. They are equal if the
+            upgrade was already finished, or if the leader still runs the earlier release.
+
+        Raises:
+            Unavailable: A member is unreachable, or runs an earlier release than the leader. Nothing was changed.
         """
         return await self._ask_leader(operations.RAISE_VERSION, why, timeout=timeout)
 
     async def acts(self, *, limit: int = 100, before: TxId | None = None, timeout: float = TIMEOUT_S) -> list[ActRow]:
-        """The audit log of operators, newest first: who, what, when and why.
+        """List the operator actions in the audit log, newest first.
 
-        ``limit``: 1 to 1,000. ``before``: the ``key`` of the last row, for the next page. Raises Unavailable.
+        Args:
+            limit: The maximum number of rows, from 1 to 1,000.
+            before: To fetch the next page, pass the ``key`` of the last row.
         """
         return (await self.ask(operations.ACTS, limit, before, timeout=timeout)).rows
 
     async def participants(self, *, timeout: float = TIMEOUT_S) -> list[ParticipantRow]:
-        """All participants whose state the node knows, or that are connected to it, by name. Raises Unavailable."""
+        """List the participants that are registered or connected to the responding node, sorted by name."""
         page: Page[ParticipantRow] = await self.ask(operations.PARTICIPANTS, timeout=timeout)
         rows = page.rows
         while page.is_cut:
@@ -210,58 +261,79 @@ class AsyncAdmin:
     async def replace_participant(
         self, name: str, who: str, *, identity: str | None = None, why: str = "", timeout: float = TIMEOUT_S
     ) -> dict[str, Any]:
-        """Accept another state for a participant whose state is lost.
+        """Register new storage for a participant that has lost its data.
 
-        ``identity``: of the new state (32 hexadecimal digits). The default is the one that a node has refused under
-        that name, so start the participant on its new state first. ``who``: your name. Branches that were prepared in
-        the old state are recorded as damage. Returns ``name``, ``identity``, ``before``, ``who`` and ``at_ms``. The
-        call is idempotent. Raises LocalProtocolError if the old state is connected or the name is unknown, and
-        Unavailable if no other state was refused, or no node confirms the change within ``timeout`` seconds.
+        Branches that were prepared in the old storage are recorded as damaged. The call is idempotent.
+
+        Args:
+            identity: The identity of the new storage, as 32 hexadecimal digits. It can be omitted if the participant
+                has already tried to connect with its new storage and was refused.
+
+        Returns:
+            A dict with the keys ``name``, ``identity``, ``before``, ``who`` and ``at_ms``.
+
+        Raises:
+            LocalProtocolError: The name is unknown, or the participant is still connected with its old storage.
+            Unavailable: The participant has not tried to connect with new storage, or the request timed out.
         """
         return await self.ask(operations.REPLACE_PARTICIPANT, name, identity, who, why, timeout=timeout)
 
     async def forget_participant(
         self, name: str, who: str, *, why: str = "", timeout: float = TIMEOUT_S
     ) -> dict[str, Any]:
-        """Forget the state of a participant that does not exist any more. The next one of that name is accepted.
+        """Unregister a participant that no longer exists, so that a new participant can use its name.
 
-        Raises the same errors as ``replace_participant``.
+        The exceptions are the same as for ``replace_participant``.
         """
         return await self.ask(operations.FORGET_PARTICIPANT, name, who, why, timeout=timeout)
 
     async def damages(
         self, txid: TxId | str | None = None, *, limit: int = 100, timeout: float = TIMEOUT_S
     ) -> DamagePage:
-        """Damaged branches as one node has applied them, first those that are not acknowledged, newest first.
+        """List damaged branches, whose state contradicts the recorded outcome.
 
-        ``txid``: only of that transaction. ``limit``: 1 to 500. Raises Unavailable.
+        The list is read from one node. Unacknowledged entries come first, and each group is sorted newest first.
+
+        Args:
+            txid: List only the branches of this transaction.
+            limit: The maximum number of rows, from 1 to 500.
         """
         return await self.ask(operations.DAMAGES, limit, txid, timeout=timeout)
 
     async def report_damage(self, txid: TxId | str, branch: str, what: str, *, timeout: float = TIMEOUT_S) -> None:
-        """Record that ``branch`` was finished outside the protocol. The first record for a branch is kept.
+        """Record that a branch was committed or rolled back outside raftcoord.
 
-        ``what``: what happened, in 1 to 500 characters. The call is idempotent. Raises Unavailable if no node
-        confirms it within ``timeout`` seconds.
+        Only the first report for a branch is stored, so the call is idempotent.
+
+        Args:
+            what: A description of the damage, in 1 to 500 characters.
         """
         await self.ask(operations.REPORT_DAMAGE, txid, branch, what, timeout=timeout)
 
     async def acknowledge(self, txid: TxId | str, branch: str, who: str, *, timeout: float = TIMEOUT_S) -> DamageRow:
-        """Record that ``who`` has corrected the damage of ``branch``. The ledger stops waiting for that branch.
+        """Record that an operator has repaired a damaged branch.
 
-        Returns the recorded damage; ``acknowledged_by`` can be an earlier name. It stays in the list until it is older
-        than the horizon. The call is idempotent. Raises LocalProtocolError if there is no such damage, and
-        Unavailable if no node confirms it within ``timeout`` seconds.
+        The cluster stops waiting for the branch. The entry stays in ``damages`` until the retention period ends. The
+        call is idempotent.
+
+        Returns:
+            The damage record. Its ``acknowledged_by`` field names the first operator who acknowledged it.
+
+        Raises:
+            LocalProtocolError: No damage is recorded for this branch.
         """
         return await self.ask(operations.ACKNOWLEDGE, txid, branch, who, timeout=timeout)
 
     async def acknowledge_all(
         self, who: str, *, upto_ms: int, branch: str | None = None, timeout: float = TIMEOUT_S
     ) -> int:
-        """Like ``acknowledge``, for all damage that is not acknowledged. Returns the number of branches.
+        """Acknowledge all unacknowledged damage, and return the number of branches affected.
 
-        ``upto_ms``: only damage that was reported until then (Unix time, ms): the ``at_ms`` of the newest that you have
-        seen. ``branch``: only of that name. ``timeout``: for each 500 of them.
+        Args:
+            upto_ms: Ignore damage reported after this time, in Unix milliseconds. Pass the ``at_ms`` of the newest
+                entry that you have reviewed.
+            branch: Acknowledge only branches with this name.
+            timeout: The number of seconds to wait for each batch of 500 branches.
         """
         count, left = 0, 1
         while left:
@@ -272,12 +344,18 @@ class AsyncAdmin:
     async def close_branches(
         self, branches: Mapping[TxId, Sequence[str]], who: str, why: str, *, timeout: float = TIMEOUT_S
     ) -> int:
-        """Stop waiting for branches that will never come back, and free their locks. Returns how many were closed.
+        """Stop waiting for branches that are permanently unreachable, and release their locks.
 
-        ``branches``: at most 500 in all, by txid. ``who`` and ``why``: for the audit log. Outcomes do not change: a
-        branch that comes back still gets COMMIT. The call is idempotent. Raises LocalProtocolError, and closes none,
-        if a transaction is not decided or a participant is connected, and Unavailable if no node confirms it within
-        ``timeout`` seconds.
+        Outcomes do not change: a branch that reconnects still receives its COMMIT. The call is idempotent.
+
+        Args:
+            branches: The branch names for each txid, up to 500 in total.
+
+        Returns:
+            The number of branches closed.
+
+        Raises:
+            LocalProtocolError: A transaction is undecided, or a participant is still connected. No branch was closed.
         """
         return await self.ask(operations.CLOSE, branches, who, why, timeout=timeout)
 
@@ -291,11 +369,19 @@ class AsyncAdmin:
         *,
         timeout: float = TIMEOUT_S,
     ) -> Answer:
-        """Record the outcome of a transaction whose decision was lost with the disks of the nodes.
+        """Record the outcome of a transaction whose decision was lost in a cluster recovery.
 
-        ``branches``: those that are still prepared and must carry out the outcome. ``who`` and ``why``: for the audit
-        log. Returns the recorded outcome; the first one counts. The call is idempotent. Raises LocalProtocolError if
-        no decision of that time was lost, and InDoubt or Unavailable if no node confirms it within ``timeout`` seconds.
+        The call is idempotent.
+
+        Args:
+            branches: The branches that are still prepared and must apply the outcome.
+
+        Returns:
+            The recorded outcome. An outcome that was recorded earlier takes precedence over ``verdict``.
+
+        Raises:
+            LocalProtocolError: The transaction did not start in a period for which decisions were lost.
+            InDoubt: The request was sent, but no node confirmed it in time.
         """
         checked = fields.txid(txid)
         status = await self.ask(operations.RECORD_OUTCOME, checked, verdict, branches, who, why, timeout=timeout)
@@ -304,18 +390,19 @@ class AsyncAdmin:
     async def held_locks(
         self, name: str | None = None, *, limit: int = 100, timeout: float = TIMEOUT_S
     ) -> Page[LockRow]:
-        """The holders of locks and the waiting programs, earliest first: of all locks, or of ``name``.
+        """List lock holders and waiters, oldest first.
 
-        The list comes from one node, so it may be slightly out of date.
+        Pass ``name`` to list only one lock. The list is read from one node, so it may be slightly out of date.
         """
         return await self.ask(operations.LOCKS, limit, name, timeout=timeout)
 
     async def break_lock(self, name: str, who: str, why: str, *, timeout: float = TIMEOUT_S) -> None:
-        """Take a lock away from its holders, who notice it at their next renewal. ``who`` and ``why``: for
-        the audit log.
+        """Release a lock by force. Its holders detect the loss when they next renew their leases.
 
-        Raises LocalProtocolError if no program holds it. After Unavailable, check ``held_locks`` before you repeat the
-        call: it would take the lock from the next holder.
+        Raises:
+            LocalProtocolError: The lock is not held.
+            Unavailable: The request was not confirmed. Check ``held_locks`` before you retry, because a retry could
+                take the lock from its next holder.
         """
         await self.ask(operations.BREAK_LOCK, name, who, why, timeout=timeout)
 
@@ -332,223 +419,78 @@ class AsyncAdmin:
         return await self._requests.executor().ask_at(link, deadline, operation, *args)
 
 
-class Admin(ABC):
-    """The base class of Client. Its methods call those of an AsyncAdmin in a background thread."""
+def _blocking(
+    method: Callable[Concatenate[AsyncAdmin, _P], Coroutine[Any, Any, _T]],
+) -> Callable[Concatenate[Admin, _P], _T]:
+    """Return the synchronous version of ``method``, with the same parameters and docstring."""
 
-    @property
-    @abstractmethod
-    def _admin(self) -> AsyncAdmin: ...
+    def call(self: Admin, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        bound = getattr(self._client, method.__name__)  # a subclass of AsyncClient may override it
+        return self._run(lambda: bound(*args, **kwargs))
 
-    @abstractmethod
-    def _request(self, request: Request[_T]) -> _T:
-        """Run a request in the calling thread."""
+    # With functools.wraps, Mock(spec=Client) would follow __wrapped__ and treat the method as asynchronous.
+    call.__name__, call.__qualname__ = method.__name__, f"Admin.{method.__name__}"
+    call.__doc__, call.__annotations__ = method.__doc__, method.__annotations__
+    vars(call)["__signature__"] = inspect.signature(method)
+    return call
 
-    @abstractmethod
-    def _run(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
-        """Run a call of the asynchronous client in the background thread, and wait for its result."""
+
+class Admin:
+    """The operator methods, available as ``client.admin``.
+
+    Each method can also be called directly on the client: ``client.nodes()`` is the same as ``client.admin.nodes()``.
+
+    These parameters have the same meaning in every method:
+
+    - ``timeout`` is the number of seconds to wait. If no node responds in time, the method raises Unavailable.
+    - ``who`` and ``why`` are the operator's name and the reason for a change. They are recorded in the audit log.
+
+    Example:
+        for row in client.admin.transactions("aborted", limit=10):
+            print(row["txid"], row["reason"])
+    """
+
+    def __init__(self, client: AsyncAdmin, requests: ThreadRequests, background: BackgroundLoop) -> None:
+        self._client = client
+        self._requests = requests
+        self._background = background
 
     def ask(self, operation: Operation[R, A], *args: Any, timeout: float = TIMEOUT_S) -> A:
-        """Ask for any operation of the table (api/operations.py), with its arguments except the timeout.
+        """For integrations: send an operation from api/operations.py to the cluster, and return the response.
 
-        Raises LocalProtocolError for invalid arguments, and Unavailable, Overloaded or InDoubt.
+        Raises LocalProtocolError for invalid arguments, and Unavailable, Overloaded or InDoubt if the request fails.
         """
         return self._request(lambda executor: executor.ask(operation, args, timeout))
 
-    def ask_each(self, operation: Operation[R, A], *args: Any, timeout: float = 2.0) -> dict[str, A | RaftcoordError]:
-        """Ask every node for an operation. Returns each answer, or the error, by the node's name."""
-        return self._run(lambda: self._admin.ask_each(operation, *args, timeout=timeout))
+    ask_each = _blocking(AsyncAdmin.ask_each)
+    transactions = _blocking(AsyncAdmin.transactions)
+    show = _blocking(AsyncAdmin.show)
+    node_info = _blocking(AsyncAdmin.node_info)
+    nodes = _blocking(AsyncAdmin.nodes)
+    why = _blocking(AsyncAdmin.why)
+    add_node = _blocking(AsyncAdmin.add_node)
+    remove_node = _blocking(AsyncAdmin.remove_node)
+    replace_node = _blocking(AsyncAdmin.replace_node)
+    lower_horizon = _blocking(AsyncAdmin.lower_horizon)
+    raise_version = _blocking(AsyncAdmin.raise_version)
+    acts = _blocking(AsyncAdmin.acts)
+    participants = _blocking(AsyncAdmin.participants)
+    replace_participant = _blocking(AsyncAdmin.replace_participant)
+    forget_participant = _blocking(AsyncAdmin.forget_participant)
+    damages = _blocking(AsyncAdmin.damages)
+    report_damage = _blocking(AsyncAdmin.report_damage)
+    acknowledge = _blocking(AsyncAdmin.acknowledge)
+    acknowledge_all = _blocking(AsyncAdmin.acknowledge_all)
+    close_branches = _blocking(AsyncAdmin.close_branches)
+    record_outcome = _blocking(AsyncAdmin.record_outcome)
+    held_locks = _blocking(AsyncAdmin.held_locks)
+    break_lock = _blocking(AsyncAdmin.break_lock)
 
-    def transactions(
-        self,
-        state: State | str | None = None,
-        *,
-        limit: int = 100,
-        before: TxId | str | None = None,
-        timeout: float = TIMEOUT_S,
-    ) -> list[Row]:
-        """Recorded decisions as one node has stored them, newest first. The latest changes can be missing.
+    def _request(self, request: Request[_T]) -> _T:
+        """Run a request in the calling thread."""
+        return run_now(self._requests.send(request))
 
-        ``state``: "committed", "aborted", "open" (a branch has not acknowledged), or None for all. ``limit``: 1 to
-        1000. ``before``: only txids below this one, for the next page. ``timeout``: seconds to wait for each response.
-        Raises Unavailable.
-        """
-        return self._run(lambda: self._admin.transactions(state, limit=limit, before=before, timeout=timeout))
-
-    def show(self, txid: TxId | str, *, timeout: float = TIMEOUT_S) -> Row | None:
-        """The recorded decision with its branches, or None if the node has none. Raises Unavailable."""
-        return self._run(lambda: self._admin.show(txid, timeout=timeout))
-
-    def node_info(self, node_name: str | None = None, *, timeout: float = TIMEOUT_S) -> NodeStatus:
-        """The status of the named node, or of any. Raises Unavailable, and LocalProtocolError for an unknown name."""
-        return self._run(lambda: self._admin.node_info(node_name, timeout=timeout))
-
-    def nodes(self, *, timeout: float = 2.0) -> dict[str, NodeStatus | RaftcoordError]:
-        """The status of each node, or the error, by the node's name (its address, if the name is not known).
-
-        ``timeout`` begins after host names were looked up, which takes up to 10 s if a name server does not answer.
-        """
-        return self._run(lambda: self._admin.nodes(timeout=timeout))
-
-    def why(self, txid: TxId | str, *, timeout: float = 2.0) -> Why:
-        """Explain a transaction from the histories of all nodes: sentences, and one timeline.
-
-        ``timeout``: seconds to wait for each node. Nodes that do not answer are named in ``unknown``. Raises
-        Unavailable if none does.
-        """
-        return self._run(lambda: self._admin.why(txid, timeout=timeout))
-
-    def add_node(self, node_name: str, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
-        """Add the node ``node_name`` to the cluster. It gets the ledger, and votes when it has caught up.
-
-        It must run, in an empty data directory and with a cluster.yaml that names the members and itself. Returns
-        ``node``, ``step``, ``by`` (the leader), ``epoch`` and ``members``. ``why``: for the audit log. The call is
-        idempotent. Raises LocalProtocolError if the change is not possible, and Unavailable if it was not done within
-        ``timeout`` seconds.
-        """
-        return self._run(lambda: self._admin.add_node(node_name, why=why, timeout=timeout))
-
-    def remove_node(self, node_name: str, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
-        """Remove the node ``node_name`` from the cluster. See ``add_node``. Refused if the other voters that run would
-        have no majority.
-        """
-        return self._run(lambda: self._admin.remove_node(node_name, why=why, timeout=timeout))
-
-    def replace_node(self, node_name: str, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
-        """Replace the node ``node_name``, whose data is lost, by the new one that runs under its name.
-
-        The old one must be stopped, and the new one must run in an empty data directory. See ``add_node``; the result
-        also has the new ``identity``, and ``enrolled_by``, the node that was asked.
-        """
-        return self._run(lambda: self._admin.replace_node(node_name, why=why, timeout=timeout))
-
-    def lower_horizon(
-        self, who: str, *, after_ms: int = 0, why: str = "", timeout: float = TIMEOUT_S
-    ) -> dict[str, Any]:
-        """Lower a horizon that is in the future, so that new txids are accepted again in a few minutes.
-
-        Forgotten transactions stay forgotten. ``who``: your name. ``after_ms``: the latest time (Unix, ms) that the
-        clock of any client showed while the horizon was wrong, if it was ahead of the nodes. Returns ``was_ms``,
-        ``horizon_ms``, ``who`` and ``at_ms``. Raises Unavailable if a node does not run, a clock is wrong, or there
-        is no leader.
-        """
-        return self._run(lambda: self._admin.lower_horizon(who, after_ms=after_ms, why=why, timeout=timeout))
-
-    def raise_version(self, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
-        """Let the cluster use the new features of the release that its leader runs. No node can go back after that.
-
-        Returns ``was`` and ``version``, which are equal if it was done before. Raises Unavailable if a member runs an
-        earlier release than the leader or does not answer; then nothing is changed. A leader that still runs the
-        earlier release finds nothing to do, and returns equal versions too.
-        """
-        return self._run(lambda: self._admin.raise_version(why=why, timeout=timeout))
-
-    def acts(self, *, limit: int = 100, before: TxId | None = None, timeout: float = TIMEOUT_S) -> list[ActRow]:
-        """The audit log of operators, newest first: who, what, when and why.
-
-        ``limit``: 1 to 1,000. ``before``: the ``key`` of the last row, for the next page. Raises Unavailable.
-        """
-        return self._run(lambda: self._admin.acts(limit=limit, before=before, timeout=timeout))
-
-    def participants(self, *, timeout: float = TIMEOUT_S) -> list[ParticipantRow]:
-        """All participants whose state the node knows, or that are connected to it, by name. Raises Unavailable."""
-        return self._run(lambda: self._admin.participants(timeout=timeout))
-
-    def replace_participant(
-        self, name: str, who: str, *, identity: str | None = None, why: str = "", timeout: float = TIMEOUT_S
-    ) -> dict[str, Any]:
-        """Accept another state for a participant whose state is lost.
-
-        ``identity``: of the new state (32 hexadecimal digits). The default is the one that a node has refused under
-        that name, so start the participant on its new state first. ``who``: your name. Branches that were prepared in
-        the old state are recorded as damage. Returns ``name``, ``identity``, ``before``, ``who`` and ``at_ms``. The
-        call is idempotent. Raises LocalProtocolError if the old state is connected or the name is unknown, and
-        Unavailable if no other state was refused, or no node confirms the change within ``timeout`` seconds.
-        """
-        return self._run(
-            lambda: self._admin.replace_participant(name, who, identity=identity, why=why, timeout=timeout)
-        )
-
-    def forget_participant(self, name: str, who: str, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
-        """Forget the state of a participant that does not exist any more. The next one of that name is accepted.
-
-        Raises the same errors as ``replace_participant``.
-        """
-        return self._run(lambda: self._admin.forget_participant(name, who, why=why, timeout=timeout))
-
-    def damages(self, txid: TxId | str | None = None, *, limit: int = 100, timeout: float = TIMEOUT_S) -> DamagePage:
-        """Damaged branches as one node has applied them, first those that are not acknowledged, newest first.
-
-        ``txid``: only of that transaction. ``limit``: 1 to 500. Raises Unavailable.
-        """
-        return self._run(lambda: self._admin.damages(txid, limit=limit, timeout=timeout))
-
-    def report_damage(self, txid: TxId | str, branch: str, what: str, *, timeout: float = TIMEOUT_S) -> None:
-        """Record that ``branch`` was finished outside the protocol. The first record for a branch is kept.
-
-        ``what``: what happened, in 1 to 500 characters. The call is idempotent. Raises Unavailable if no node
-        confirms it within ``timeout`` seconds.
-        """
-        return self._run(lambda: self._admin.report_damage(txid, branch, what, timeout=timeout))
-
-    def acknowledge(self, txid: TxId | str, branch: str, who: str, *, timeout: float = TIMEOUT_S) -> DamageRow:
-        """Record that ``who`` has corrected the damage of ``branch``. The ledger stops waiting for that branch.
-
-        Returns the recorded damage; ``acknowledged_by`` can be an earlier name. It stays in the list until it is older
-        than the horizon. The call is idempotent. Raises LocalProtocolError if there is no such damage, and
-        Unavailable if no node confirms it within ``timeout`` seconds.
-        """
-        return self._run(lambda: self._admin.acknowledge(txid, branch, who, timeout=timeout))
-
-    def acknowledge_all(self, who: str, *, upto_ms: int, branch: str | None = None, timeout: float = TIMEOUT_S) -> int:
-        """Like ``acknowledge``, for all damage that is not acknowledged. Returns the number of branches.
-
-        ``upto_ms``: only damage that was reported until then (Unix time, ms): the ``at_ms`` of the newest that you have
-        seen. ``branch``: only of that name. ``timeout``: for each 500 of them.
-        """
-        return self._run(lambda: self._admin.acknowledge_all(who, upto_ms=upto_ms, branch=branch, timeout=timeout))
-
-    def close_branches(
-        self, branches: Mapping[TxId, Sequence[str]], who: str, why: str, *, timeout: float = TIMEOUT_S
-    ) -> int:
-        """Stop waiting for branches that will never come back, and free their locks. Returns how many were closed.
-
-        ``branches``: at most 500 in all, by txid. ``who`` and ``why``: for the audit log. Outcomes do not change: a
-        branch that comes back still gets COMMIT. The call is idempotent. Raises LocalProtocolError, and closes none,
-        if a transaction is not decided or a participant is connected, and Unavailable if no node confirms it within
-        ``timeout`` seconds.
-        """
-        return self._run(lambda: self._admin.close_branches(branches, who, why, timeout=timeout))
-
-    def record_outcome(
-        self,
-        txid: TxId | str,
-        verdict: Verdict,
-        branches: Sequence[str],
-        who: str,
-        why: str,
-        *,
-        timeout: float = TIMEOUT_S,
-    ) -> Answer:
-        """Record the outcome of a transaction whose decision was lost with the disks of the nodes.
-
-        ``branches``: those that are still prepared and must carry out the outcome. ``who`` and ``why``: for the audit
-        log. Returns the recorded outcome; the first one counts. The call is idempotent. Raises LocalProtocolError if
-        no decision of that time was lost, and InDoubt or Unavailable if no node confirms it within ``timeout`` seconds.
-        """
-        return self._run(lambda: self._admin.record_outcome(txid, verdict, branches, who, why, timeout=timeout))
-
-    def held_locks(self, name: str | None = None, *, limit: int = 100, timeout: float = TIMEOUT_S) -> Page[LockRow]:
-        """The holders of locks and the waiting programs, earliest first: of all locks, or of ``name``.
-
-        The list comes from one node, so it may be slightly out of date.
-        """
-        return self._run(lambda: self._admin.held_locks(name, limit=limit, timeout=timeout))
-
-    def break_lock(self, name: str, who: str, why: str, *, timeout: float = TIMEOUT_S) -> None:
-        """Take a lock away from its holders, who notice it at their next renewal. ``who`` and ``why``: for
-        the audit log.
-
-        Raises LocalProtocolError if no program holds it. After Unavailable, check ``held_locks`` before you repeat the
-        call: it would take the lock from the next holder.
-        """
-        return self._run(lambda: self._admin.break_lock(name, who, why, timeout=timeout))
+    def _run(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+        """Run a call of the asynchronous client in the background thread, and wait for its result."""
+        self._requests.check_usable()
+        return self._background.run(call)

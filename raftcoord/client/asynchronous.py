@@ -8,6 +8,7 @@ import sys
 import weakref
 from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
+from functools import cached_property
 from importlib import import_module
 from pathlib import Path
 from types import MappingProxyType
@@ -89,13 +90,14 @@ def _with_urls(resources: Iterable[ResourceConfig], urls: Mapping[str, str]) -> 
 
 
 class AsyncClient(AsyncAdmin):
-    """A client of one cluster. Create it with ``from_config`` or ``from_addresses``, and use it in one event loop.
+    """The asyncio version of Client.
 
+    Each client must be used in a single event loop. Use it with ``async with``, or call ``await client.close()`` when
+    you are done.
+
+    Example:
         async with AsyncClient.from_config("cluster.yaml") as client:
             outcome = await client.submit({"stock": {"name": "tea", "amount": 1}})
-
-    ``async with`` closes it; otherwise call ``await client.close()``. A txid can be a TxId or 32 hexadecimal digits.
-    Every method raises LocalProtocolError for invalid arguments, before anything is sent.
     """
 
     def __init__(
@@ -114,15 +116,15 @@ class AsyncClient(AsyncAdmin):
     ) -> None:
         """Create a client. Most programs call ``from_config`` or ``from_addresses`` instead.
 
-        ``cluster_name``, ``cluster_id``: reject nodes that belong to a different cluster. ``source``: where the
-        expected id came from.
+        See ``from_config`` for ``name``, ``grace`` and ``prefer``.
 
-        ``name``: identifies this program in node logs and lock listings; the default is its script and process id.
-        ``env``: the real or simulated environment. ``resources``: the names that ``enlist`` accepts, because a resolver
-        monitors them. If empty, any name is accepted. ``grace``: how many seconds (0 to 600) after a transaction's
-        timeout the client keeps trying to get and apply the outcome. ``prefer``: "leader" sends requests to the leader,
-        and spreads them over all nodes while it is overloaded. "any" uses one random node. Both fail over to other
-        nodes. ``keyring``: the client's credentials, or None for a cluster without TLS.
+        Args:
+            cluster_name: If set, nodes that report a different cluster name are rejected.
+            cluster_id: If set, nodes that report a different cluster id are rejected.
+            source: The origin of ``cluster_id``, shown in error messages.
+            env: A simulated environment to use instead of the real one.
+            resources: The database names that ``enlist`` accepts. If empty, any name is accepted.
+            keyring: The client's credentials, or None for a cluster without TLS.
         """
         if not endpoints:
             raise ConfigError("the client has no address; pass at least one node's host:port")
@@ -139,15 +141,22 @@ class AsyncClient(AsyncAdmin):
             env=env or Env.real(),
             is_simulated=env is not None,
         )
-        self._requests = LoopRequests(settings)
+        super().__init__(LoopRequests(settings))
         self._side_channel = SideChannel(settings, self._requests.nodes)
         self._locking = ClientLocks(self.ask, settings.env, settings.name)
         self.events = Observers(self._requests.time)
-        """The observers of the transactions that this client decides (raftcoord/telemetry/events.py)."""
+        """The observers that receive events from this client's transactions. They are called in the thread that runs
+        the transaction.
+        """
+
+    @cached_property
+    def admin(self) -> AsyncAdmin:
+        """The operator methods for listings, membership changes and repairs. See AsyncAdmin for the list."""
+        return AsyncAdmin(self._requests)
 
     @property
     def resources(self) -> frozenset[str]:
-        """The names under which connections can be enlisted. If it is empty, any name is allowed."""
+        """The database names that ``enlist`` accepts. If the set is empty, any name is accepted."""
         return self._settings.resources
 
     @resources.setter
@@ -178,19 +187,29 @@ class AsyncClient(AsyncAdmin):
         undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
         key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
     ) -> Self:
-        """Create a client from the path to a cluster.yaml, or from a Config. Raises ConfigError.
+        """Create a client from a cluster.yaml file.
 
-        ``name``: identifies this program in errors, logs and `raftcoord lock ls`. The default is its script and
-        process: ``shipping.py (4711)``. ``grace``: how many seconds after a transaction's timeout the client keeps
-        trying to get and apply the outcome. ``prefer``: "leader", or "any" to stay with a node that is chosen at
-        random. ``credentials``: for a cluster with TLS, the file with this program's certificate or token. The default
-        is the file that RAFTCOORD_CREDENTIALS names, or one next to the certificates of cluster.yaml.
+        Args:
+            config: The path to the file, or a Config.
+            name: The name of this program in errors, logs and lock listings. The default is the script name and process
+                id, such as ``shipping.py (4711)``.
+            grace: How many seconds (0 to 600) after a transaction's timeout the client keeps trying to get and apply
+                the outcome.
+            prefer: With "leader", requests go to the leader unless it is overloaded. With "any", they go to one
+                randomly chosen node. In both modes, the client fails over to other nodes.
+            credentials: The file with this program's certificate or token, if the cluster uses TLS. By default, the
+                client uses the file named by RAFTCOORD_CREDENTIALS, or looks in the cluster's certificate directory.
+            resources: Database URLs by resource name. They override the URLs in cluster.yaml when the client stores
+                idempotency keys, steps and tasks.
+            home: The name of the home database, which stores idempotency keys, steps and tasks. The default is the
+                first resource. Reordering the resources later does not change the home database.
+            worker: Whether to run compensations and tasks in background threads of this process.
+            undo_after: How many seconds after a transaction's timeout a crashed program's steps are undone. Until then,
+                a retry can reuse their results.
+            key_ttl: How many seconds an idempotency key is kept. The default is 7 days.
 
-        ``resources``: URLs of databases by name, which replace those of cluster.yaml for keys, steps and tasks.
-        ``home``: the resource that stores these. The default is the first one, and it stays the home if they are
-        reordered. ``worker``: run undos and tasks in threads of this process. ``undo_after``: how many seconds after
-        the transaction's timeout a retry can still reuse a crashed program's step. ``key_ttl``: the seconds for which a
-        key is kept, by default 7 days.
+        Raises:
+            ConfigError: The configuration is missing or invalid.
         """
         from raftcoord.config import Config  # it brings PyYAML, which a client by addresses does not need
         from raftcoord.storage.files import founded_in
@@ -228,9 +247,12 @@ class AsyncClient(AsyncAdmin):
         undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
         key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
     ) -> Self:
-        """Create a client from the nodes' client addresses, each written as ``host:port``. Raises ConfigError.
+        """Create a client from the nodes' client addresses, each written as ``host:port``.
 
-        The other arguments are those of ``from_config``.
+        The other arguments are the same as for ``from_config``.
+
+        Raises:
+            ConfigError: An address is invalid, or no address was given.
         """
         from raftcoord.config import Address
 
@@ -272,7 +294,7 @@ class AsyncClient(AsyncAdmin):
     ) -> Self:
         """See Client.local.
 
-        It takes up to a few seconds when it has to start the node: call it before the event loop runs.
+        Starting the node blocks for up to a few seconds, so call this method before you start the event loop.
         """
         portable.require_unix("the node that Client.local starts")
         from raftcoord.processes.autostart import ensure_running
@@ -299,7 +321,10 @@ class AsyncClient(AsyncAdmin):
         await self.close()
 
     async def close(self) -> None:
-        """Close all connections. Open calls end at once, as InDoubt if they may have been carried out."""
+        """Close all connections.
+
+        Calls in progress raise InDoubt if they may have taken effect, and Unavailable otherwise.
+        """
         requests = self._requests
         if requests.loop is not None and requests.loop.is_closed():  # nothing of this client runs any more
             requests.loop = None
@@ -331,25 +356,32 @@ class AsyncClient(AsyncAdmin):
         wait: str = "decided",
         locks: Iterable[str] = (),
     ) -> Outcome:
-        """Run a transaction over the participants in ``payloads``, and return the recorded outcome.
+        """Run a transaction that sends one request to each participant.
 
-            outcome = await client.submit({"stock": {"name": "tea", "amount": 1}, "billing": {"cents": 300}})
+        Args:
+            payloads: The request for each participant, keyed by participant name.
+            timeout: The number of seconds (0.001 to 600) after which an undecided transaction is aborted.
+            txid: Your own transaction id, which makes the call safe to repeat, for example after a crash. The
+                transaction runs once, and each call returns its outcome. To retry after an abort, use a new txid.
+            wait: With "decided", the call returns when the outcome is recorded. With "completed", it also waits up to
+                ``timeout`` for every participant to apply the outcome.
+            locks: The names of up to 64 locks to hold until every participant has applied the outcome. The transaction
+                is aborted if a lock cannot be acquired in time, or if the caller already holds it. ``Outcome.reason``
+                then names the holder. In payloads, ``{"$lock": "token"}`` is replaced by the fencing token.
+
+        Returns:
+            The recorded outcome, which is true for a commit and false for an abort.
+
+        Raises:
+            InDoubt: The outcome is still unknown ``grace`` seconds after the timeout.
+            Unavailable: The cluster could not be reached. The transaction was not started.
+            Overloaded: The cluster is at capacity. The transaction was not started.
+            LocalProtocolError: ``txid`` was already used with different payloads.
+
+        Example:
+            outcome = await client.submit({"stock": {"name": "tea", "amount": 1}, "payments": {"cents": 300}})
             if not outcome:
                 print(outcome.cause, outcome.reason)
-
-        ``timeout``: seconds (0.001 to 600) until an undecided transaction is aborted. ``wait``: "decided", or
-        "completed" to return after every participant has carried out the outcome, or when ``timeout`` has passed.
-
-        ``txid``: pass your own id to be able to submit the same transaction again, for example after a crash. It runs
-        once, and each call returns the recorded outcome. Other payloads under that txid raise LocalProtocolError. An
-        aborted transaction needs a new txid.
-
-        ``locks``: names of up to 64 locks that the transaction holds until every participant has carried out the
-        outcome. If one is not free in time, or this task holds it, the transaction is aborted, and ``Outcome.reason``
-        names the holder. In payloads ``{"$lock": "token"}`` is replaced by their fencing token.
-
-        Raises InDoubt if the outcome is not known within the client's ``grace`` after ``timeout``, and Unavailable or
-        Overloaded if nothing was attempted.
         """
         warn_inside(self, "submit")
         executor, wanted = self._requests.executor(), self._locking.of_transaction(locks)
@@ -366,16 +398,20 @@ class AsyncClient(AsyncAdmin):
         txid: TxId | str | None = None,
         wait: str = "decided",
     ) -> Outcome:
-        """Like ``submit``, but one participant after another, in the order of ``steps``. Each does its work at once.
+        """Run a saga, which calls participants in order and compensates for their work if one fails.
 
-            await client.saga(
-                {"trips": {"guest": "alice"}, "flights": {"trip": {"$result": "trips.number"}}}, timeout=30
-            )
+        Each participant applies its change immediately. If one votes no or does not respond, the earlier participants
+        undo their changes. See ``submit`` for ``txid``, the result and the exceptions.
 
-        If a step votes no or does not respond, the earlier steps undo their work. ``{"$result": "trips.number"}`` is
-        replaced by the ``number`` that the step of ``trips`` returned.
+        Args:
+            steps: The request for each participant, in calling order. A request can refer to an earlier result:
+                ``{"$result": "trips.number"}`` is replaced by the ``number`` field that ``trips`` returned.
+            timeout: The time limit for the whole saga, in seconds.
+            wait: With "completed", the call also waits for any compensations to finish.
 
-        ``timeout``: seconds for all steps together. ``wait``: "completed" also waits for any compensations.
+        Example:
+            steps = {"trips": {"guest": "alice"}, "flights": {"trip": {"$result": "trips.number"}}}
+            outcome = await client.saga(steps, timeout=30)
         """
         warn_inside(self, "saga")
         return await self._requests.executor().submit(steps, timeout, txid, wait, self.grace, operations.SAGA)
@@ -388,48 +424,68 @@ class AsyncClient(AsyncAdmin):
         timeout: float = TIMEOUT_S,
         wait: str = "decided",
     ) -> AsyncIterator[Outcome | NoOutcome]:
-        """Submit many transactions, ``concurrency`` (1 to 1000) at a time. Yields what ``submit`` returns or
-        raises, in order.
+        """Submit many transactions concurrently, and yield their results in input order.
 
-            async for result in client.submit_many({"stock": {"name": name, "amount": 1}} for name in names):
+        The input is consumed lazily. If you stop iterating early, up to ``concurrency`` transactions may still commit
+        without being reported.
+
+        Args:
+            transactions: Items of the form ``payloads``, ``(txid, payloads)`` or ``(txid, payloads, locks)``. A list of
+                steps is run as a saga. Supply your own txids to make the batch safe to repeat after a crash.
+            concurrency: The maximum number of transactions in progress, from 1 to 1,000.
+
+        Yields:
+            An Outcome for each transaction, or a NoOutcome if ``submit`` would have raised an exception.
+
+        Example:
+            batch = [{"stock": {"name": name, "amount": 1}} for name in ("tea", "coffee")]
+            async for result in client.submit_many(batch):
                 print(bool(result))
-
-        Each item is ``payloads``, ``(txid, payloads)`` or ``(txid, payloads, locks)``. A list of steps is a saga. With
-        your own txids you can submit the same batch again after a crash.
-
-        The iterable is consumed lazily. If you stop before the end, up to ``concurrency`` transactions
-        may be decided without a result.
         """
         return Submissions(self, self._locking, concurrency, timeout, wait).results(transactions)
 
     async def status(self, txid: TxId | str, *, timeout: float = TIMEOUT_S) -> Answer:
-        """The state of a transaction: COMMITTED, ABORTED, UNDECIDED, or FORGOTTEN (older than the horizon).
+        """Return the current state of a transaction without affecting it.
 
-        Changes nothing. Raises Unavailable if no node answers within ``timeout`` seconds.
+        The state is COMMITTED, ABORTED, UNDECIDED, or FORGOTTEN if the transaction is older than the retention period.
+
+        Raises:
+            Unavailable: No node responded within ``timeout`` seconds.
         """
         return await self._requests.executor().status(txid, timeout)
 
     async def outcome(self, txid: TxId | str, *, timeout: float = TIMEOUT_S) -> Answer:
-        """Wait until a transaction is decided, by any program. Changes nothing.
+        """Wait until a transaction is decided, and return its state.
 
-        Returns UNDECIDED after ``timeout`` seconds (0.001 to 600). Raises Unavailable if no node answers.
+        The transaction can belong to any program, and waiting does not affect it. If there is no decision within
+        ``timeout`` seconds (0.001 to 600), the returned state is UNDECIDED.
+
+        Raises:
+            Unavailable: No node responded.
         """
         return await self._requests.executor().outcome(txid, timeout)
 
     async def watch(
         self, prefix: str = "", *, after: int | None = None
     ) -> AsyncIterator[WatchedOutcome | OutcomesMissed]:
-        """Yield every outcome as it is recorded, of all transactions or of those whose txid begins with ``prefix``.
+        """Yield transaction outcomes as they are recorded.
 
-            async for seen in client.watch():
-                print(seen)
+        Args:
+            prefix: Watch only transactions whose txid begins with this string.
+            after: The log index after which to start. By default, only new outcomes are reported. Several outcomes can
+                share an index, so to resume, pass the last ``index`` minus 1 and expect duplicates. If you have not
+                received an outcome yet, resume from the ``applied_index`` that ``admin.node_info()`` reports.
 
-        ``after``: the log index after which to begin. Several outcomes can have the same ``index``, so continue after
-        the last ``index`` minus 1; you may then receive duplicates. Without it, watching begins now.
+        Yields:
+            A WatchedOutcome for each transaction. Nodes keep only the last few thousand log entries, so a watcher that
+            falls further behind receives an OutcomesMissed.
 
-        The nodes keep their newest few thousand log entries. If older ones are needed, an OutcomesMissed is yielded.
-        Raises Unavailable if no node answers for 30 s. If you have not received an outcome yet, resume from the
-        ``applied_index`` of ``node_info()``.
+        Raises:
+            Unavailable: No node responded for 30 seconds.
+
+        Example:
+            async for event in client.watch():
+                print(event)
         """
         watched = WatchPosition(after)
         while True:
@@ -439,12 +495,21 @@ class AsyncClient(AsyncAdmin):
                 yield each
 
     async def resolve(self, txid: TxId | str, *, branch: str | None = None, timeout: float = TIMEOUT_S) -> Answer:
-        """The final outcome of a transaction. If it is undecided, this call aborts it.
+        """Return the final outcome of a transaction, aborting the transaction if it is undecided.
 
-        Returns COMMITTED or ABORTED, or FORGOTTEN if the transaction is finished and older than the horizon. With
-        ``branch``, returns the outcome for that prepared branch: ABORTED if the COMMIT omits it or has been forgotten,
-        and FORGOTTEN if damage was recorded for it. Raises InDoubt if no node confirms the outcome within ``timeout``
-        seconds, and Unavailable if no node could be asked.
+        Call this method after InDoubt to find out whether the transaction committed.
+
+        Args:
+            branch: Return the outcome that this prepared branch must apply. The state is ABORTED if the commit did not
+                include the branch or is no longer retained, and FORGOTTEN if the branch is recorded as damaged.
+
+        Returns:
+            An Answer with the state COMMITTED or ABORTED, or FORGOTTEN if the transaction is finished and older than
+            the retention period.
+
+        Raises:
+            InDoubt: No node confirmed the outcome within ``timeout`` seconds.
+            Unavailable: No node could be reached.
         """
         return await self._requests.executor().resolve(txid, branch, timeout)
 
@@ -460,17 +525,23 @@ class AsyncClient(AsyncAdmin):
         branch: str | None = None,
         code: str | None = None,
     ) -> Outcome:
-        """Propose the outcome of a transaction that the caller coordinates. The first proposal wins.
+        """Propose the outcome of a transaction that you coordinate yourself.
 
-        Returns the recorded outcome, which can differ from ``verdict``. ``branches``: those that must carry it out;
-        report them with ``complete``. ``reason``, ``cause``, ``branch`` and ``code`` explain an abort, as in Outcome.
-        The call can be repeated with the same txid, even after InDoubt.
+        The cluster records only the first proposal for a txid, so the call is safe to repeat, even after InDoubt. If a
+        subclass overrides this method, transaction blocks use the override for their decisions.
 
-        Raises Unavailable or Overloaded if nothing was attempted within ``timeout`` seconds, and InDoubt if no node
-        confirms the outcome within the client's ``grace`` after that. Raises LocalProtocolError if a COMMIT with other
-        branches is recorded, or the txid is older than the horizon.
+        Args:
+            branches: The branches that must apply the outcome. Call ``complete`` when they have applied it.
+            reason: The explanation for an abort. It is stored in the Outcome with ``cause``, ``branch`` and ``code``.
 
-        If you override this method, transaction blocks call it for their decisions.
+        Returns:
+            The recorded outcome, which may differ from ``verdict``.
+
+        Raises:
+            Unavailable: No node accepted the proposal within ``timeout`` seconds. Nothing was recorded.
+            Overloaded: The cluster is at capacity. Nothing was recorded.
+            InDoubt: The outcome is still unknown ``grace`` seconds after the timeout.
+            LocalProtocolError: The txid was committed with different branches, or is older than the retention period.
         """
         return await self._requests.executor().decide(
             txid, verdict, branches, reason, timeout, self.grace, cause, branch, code
@@ -479,29 +550,35 @@ class AsyncClient(AsyncAdmin):
     async def complete(
         self, txid: TxId | str, branches: Iterable[str] | None = None, *, timeout: float = TIMEOUT_S
     ) -> None:
-        """Report that ``branches`` (None: all) have carried out the outcome, so that it can be forgotten later.
+        """Report that branches have applied the outcome, so that the cluster can eventually delete its record.
 
-        The call is idempotent. Raises Unavailable if no node confirms it within ``timeout`` seconds.
+        If ``branches`` is None, all branches are reported. The call is idempotent.
+
+        Raises:
+            Unavailable: No node confirmed the report within ``timeout`` seconds.
         """
         await self.ask(operations.COMPLETE, txid, branches, timeout=timeout)
 
     def transaction(
         self, *, timeout: float = TIMEOUT_S, locks: Iterable[str] = (), wait: str = "decided"
     ) -> AsyncTransaction:
-        """A transaction over your database connections, and participants that you call.
+        """Return a context manager that runs one transaction across databases and services.
 
-            async with client.transaction(timeout=10) as tx:
-                orders = await tx.enlist(connection, "orders")
+        The transaction commits at the end of the block, and rolls back if the block raises an exception.
+
+        Args:
+            timeout: The number of seconds (0.001 to 600) after which an undecided transaction is aborted, counted from
+                this call.
+            locks: The names of up to 64 locks to hold until all databases have applied the outcome. If a lock cannot be
+                acquired, entering the block raises NotLocked or Deadlock.
+            wait: With "completed", the block waits up to ``timeout`` for every called participant to apply the outcome.
+                With "decided", participants apply it in the background.
+
+        Example:
+            async with client.transaction(timeout=30) as tx:
+                db = await tx.enlist(shop, "shop")  # shop is an open sqlite3 connection
                 parcel = await tx.call("warehouse", {"item": "tea"})
-                await orders.execute("INSERT INTO orders (parcel) VALUES ($1)", parcel["id"])
-
-        ``timeout``: seconds (0.001 to 600) from here until the transaction is aborted if it is not decided.
-
-        ``locks``: names of up to 64 locks that the transaction holds until all databases have carried out the outcome.
-        If one is not free in time, the block raises NotLocked or Deadlock before it begins.
-
-        ``wait``: "decided", or "completed" to end the block after every called participant has carried out the outcome,
-        or when ``timeout`` has passed.
+                db.execute("INSERT INTO orders (parcel) VALUES (?)", [parcel["number"]])
         """
         warn_inside(self, "transaction")
         from raftcoord.client.txn.transaction import AsyncTransaction
@@ -509,15 +586,23 @@ class AsyncClient(AsyncAdmin):
         return AsyncTransaction(self, timeout, self._locking.of_transaction(locks), wait)
 
     def snapshot(self, *, timeout: float = TIMEOUT_S, **connections: Any) -> AsyncSnapshot:
-        """Read several databases at one moment: each transaction is visible in all of them or in none.
+        """Return a context manager for a consistent read across several databases.
 
-            async with client.snapshot(billing=pg, orders=my):
-                ...
+        Inside the block, each transaction is visible either in all of the databases or in none of them.
 
-        ``connections``: keyword arguments named after their resources. They are read-only inside the block.
-        ``timeout``: seconds (0.001 to 600) until the block begins. Raises Unavailable if the databases did not agree in
-        that time, or at the end of the block if a table was truncated or replaced during it: then read
-        everything again.
+        Args:
+            timeout: The number of seconds (0.001 to 600) to wait for a consistent snapshot.
+            connections: The connections, as keyword arguments named after their resources. They are read-only inside
+                the block.
+
+        Raises:
+            Unavailable: No consistent snapshot was found in time, or a table was truncated or replaced during the
+                block. Repeat the whole block.
+
+        Example:
+            async with client.snapshot(shop=shop, billing=billing):  # two sqlite3 connections
+                orders = shop.execute("SELECT count(*) FROM orders").fetchone()
+                invoices = billing.execute("SELECT count(*) FROM invoices").fetchone()
         """
         self._requests.bind()
         from raftcoord.client.txn.snapshots import AsyncSnapshot
@@ -535,27 +620,38 @@ class AsyncClient(AsyncAdmin):
         scope: str = "",
         fingerprint: object = None,
     ) -> _T:
-        """Call ``work(tx)`` in a transaction, and again in a new one if nothing was committed. Returns the result
-        of ``work``.
+        """Call ``work(tx)`` in a transaction, retrying after temporary failures.
 
+        The client retries after an abort with a retryable ``cause``, after Unavailable or Overloaded, and after a
+        database deadlock, serialization failure or lock timeout. An in-doubt transaction is resolved before it is
+        retried. Other exceptions propagate, as does the exception from the last attempt.
+
+        Before each retry, changes on enlisted connections and calls to participants are rolled back. Side effects
+        outside the transaction are not undone. The delay between attempts grows from 50 milliseconds to 2 seconds.
+
+        Args:
+            attempts: The maximum number of attempts.
+            timeout: The time limit for each attempt, in seconds.
+            wait: Either "decided" or "completed", as for ``transaction``.
+            key: An idempotency key of 1 to 255 characters. The work commits only once, and concurrent or later calls
+                with this key return the stored result, even after InDoubt. The result must have a type that ``tx.step``
+                can store. Reusing a key with a different function logs a warning.
+            scope: A namespace for the key, such as a user id.
+            fingerprint: A value that describes the request, such as its parameters. It is used to detect a key that is
+                reused for a different request.
+
+        Returns:
+            The return value of ``work``.
+
+        Raises:
+            KeyReused: The key was already used with a different fingerprint.
+
+        Example:
             async def buy(tx):
-                billing = await tx.borrow(pool.acquire(), "billing")
-                await billing.execute("UPDATE accounts SET amount = amount - 10")
+                db = await tx.enlist(shop, "shop")  # shop is an open sqlite3 connection
+                db.execute("UPDATE stock SET amount = amount - 1 WHERE item = 'tea'")
 
-            await client.run(buy, timeout=10)
-
-        It retries after an abort whose ``cause`` is retryable, after Unavailable and Overloaded, and after a deadlock,
-        serialization failure or lock timeout of a database. An in-doubt transaction is resolved first. Other
-        errors propagate, as does the error of the last attempt.
-
-        Work on enlisted connections and calls of participants are undone before the next attempt; other work is not.
-        ``attempts``: the maximum number of attempts. ``timeout`` and ``wait``: as in ``transaction``, for each attempt.
-        The pauses grow from 50 ms to 2 s.
-
-        ``key``: an idempotency key of 1 to 255 characters. The work is committed once, and every repeat returns the
-        stored result, even a concurrent one or one after InDoubt. The result must be storable, as for ``tx.step``.
-        ``scope``: separates the keys of different users. ``fingerprint``: any storable value that describes the
-        request; a repeat with another one raises KeyReused. A repeat with another function logs a warning.
+            await client.run(buy, key="order-4711", timeout=30)
         """
         warn_inside(self, "run")
         self._requests.bind()
@@ -566,41 +662,49 @@ class AsyncClient(AsyncAdmin):
         return await retry.run_async(self, work, attempts, timeout, wait, request)
 
     async def admit(self, txid: TxId, timeout: float) -> str:
-        """The cluster's id.
+        """For integrations: check that a transaction can begin with ``txid``, and return the cluster id.
 
-        Raises Unavailable, FutureTxid or ForgottenTxid if no transaction can begin under ``txid``.
+        Raises Unavailable, FutureTxid or ForgottenTxid if the check fails.
         """
         return await self._requests.executor().admit(txid, timeout)
 
     async def pause_commits(self, reader: str, branches: tuple[str, ...]) -> None:
-        """Ask the nodes for a short pause of commits over two or more of ``branches``; without branches it ends."""
+        """For integrations: briefly pause commits that span two or more of ``branches``. Pass none to resume."""
         await self._requests.executor().pause_commits(reader, branches)
 
     async def cluster_id(self, *, timeout: float = TIMEOUT_S) -> str:
-        """The cluster's id: 16 hexadecimal digits. Raises Unavailable if no node answers within ``timeout`` seconds."""
+        """Return the cluster id as 16 hexadecimal digits.
+
+        Raises:
+            Unavailable: No node responded within ``timeout`` seconds.
+        """
         return await self._requests.executor().cluster_id(timeout)
 
     def lock(
         self, name: str, *, timeout: float = TIMEOUT_S, ttl: float = TTL_S, shared: bool = False, wound: bool = False
     ) -> AsyncLock:
-        """A lock that one program in the whole cluster holds at a time.
+        """Return a cluster-wide lock, which is acquired when you enter its block.
 
-            async with client.lock("order:4711", timeout=5, ttl=10) as lock:
-                ...
+        Waiters acquire the lock in request order. The client renews the lock's lease in the background.
 
-        ``timeout``: seconds (0.001 to 600) to wait before NotLocked is raised. Programs get the lock in the order in
-        which they asked. ``ttl``: seconds (1 to 600) after which others get it if this program dies or stalls. Until
-        then it is renewed in the background. ``shared``: hold it together with other programs that ask for a shared
-        lock.
+        A program that stalls for longer than ``ttl`` loses the lock. ``lock.lost`` then becomes true, and
+        ``lock.token``, ``lock.check()`` and leaving the block raise LockLost. A paused virtual machine may not detect
+        the loss, so protect your writes with ``tx.fence``.
 
-        A program that stalls for longer than ``ttl`` loses the lock. Then ``lock.lost`` is true, and
-        ``lock.token``, ``lock.check()`` and the end of the block raise LockLost. A paused virtual machine may not
-        detect that, so protect your data with a fence (``tx.fence``).
+        Args:
+            timeout: The number of seconds (0.001 to 600) to wait for the lock.
+            ttl: The lease duration in seconds (1 to 600). If the holder crashes, the lock is released after this time.
+            shared: Whether to acquire the lock in shared mode, which allows other shared holders.
+            wound: Whether to preempt a holder that started later and also set ``wound``. That holder detects the loss
+                only when it next renews its lease, so use ``tx.fence``.
 
-        ``wound``: take the lock from a task that began later and also uses ``wound``. That holder detects the loss only
-        at its next renewal, so use a fence.
+        Raises:
+            NotLocked: The lock was not acquired within ``timeout`` seconds.
+            Deadlock: Several callers are waiting for each other's locks, and this caller started last.
 
-        Raises Deadlock if tasks wait for each other's locks and this one began last.
+        Example:
+            async with client.lock("order:4711", timeout=30, ttl=10) as lock:
+                print(lock.token)
         """
         return AsyncLock(self._locking, (name,), shared, timeout, ttl, wound)
 
@@ -613,7 +717,10 @@ class AsyncClient(AsyncAdmin):
         shared: bool = False,
         wound: bool = False,
     ) -> AsyncLock:
-        """Several locks (1 to 64) at once, all or none, with one token. This cannot cause a deadlock. See ``lock``."""
+        """Return a lock that acquires 1 to 64 names atomically, with a single fencing token.
+
+        Acquiring locks together avoids deadlocks between them. The other arguments are the same as for ``lock``.
+        """
         return AsyncLock(self._locking, names, shared, timeout, ttl, wound)
 
     def _services(self) -> ClientServices:

@@ -47,26 +47,30 @@ class _Clients(Generic[_C]):
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names of the clusters, in the order of the files."""
+        """The cluster names, in the order in which their configuration files were given."""
         return tuple(self._configs)
 
     def name_for(self, key: str) -> str:
-        """The name of the cluster to which ``key`` belongs. Store it with a txid that you may have to ask for later."""
+        """Return the name of the cluster that ``key`` maps to.
+
+        Store this name with the txid if you may need to look up the outcome later.
+        """
         if type(key) is not str or not key:
             raise LocalProtocolError(f"the key is {key!r:.60}; give a text that is not empty, such as 'order-4711'")
         text = normalize("NFC", key).encode("utf-8", "surrogatepass")
         return max(self._configs, key=lambda name: blake2b(name.encode() + b" " + text, digest_size=16).digest())
 
     def for_key(self, key: str) -> _C:
-        """The client of the cluster to which ``key`` belongs. The same key always gives the same cluster.
+        """Return the client for the cluster that ``key`` maps to.
 
-        If you add a cluster, it takes over its share of the keys, and no key moves between the others. A transaction
-        stays in the cluster that ran it: ask there for its outcome (see ``name_for`` and ``named``).
+        The mapping is deterministic. Adding a cluster moves some keys to the new cluster, but moves none between
+        existing clusters. Outcomes stay in the cluster that ran the transaction, so use ``name_for`` and ``named`` to
+        look them up later.
         """
         return self.named(self.name_for(key))
 
     def named(self, cluster: str) -> _C:
-        """The client of the cluster with this name. Raises ConfigError if none of the files has it."""
+        """Return the client for the named cluster. Raises ConfigError if the name is unknown."""
         client = self._clients.get(cluster)
         return holding(self._lock, lambda: self._open(cluster)) if client is None else client
 
@@ -94,23 +98,25 @@ class _Clients(Generic[_C]):
 
 
 class Clusters(_Clients[Client]):
-    """Clients of several clusters, for any number of threads.
+    """A set of clients that distributes keys over several clusters.
 
+    The object is thread-safe. Each client is opened on first use. To close the clients, use ``with`` or call ``close``.
+
+    Example:
         with Clusters(["east.yaml", "west.yaml"]) as clusters:
             client = clusters.for_key("order-4711")
-            with client.transaction() as tx:
-                ...
-
-    Each client is opened when it is first used. ``with`` closes them; otherwise call ``clusters.close()``.
     """
 
     def __init__(
         self, files: Iterable[str | Path | Config], *, name: str = "", grace: float = GRACE_S, prefer: str = LEADER
     ) -> None:
-        """``files``: the cluster.yaml of each cluster, or the Config read from it. The others: see
-        ``Client.from_config``.
+        """Read the configuration of each cluster. See ``Client.from_config`` for the keyword arguments.
 
-        Raises ConfigError if a file is missing or invalid, or if two are for clusters of the same name.
+        Args:
+            files: A cluster.yaml path or a Config for each cluster.
+
+        Raises:
+            ConfigError: A file is missing or invalid, or two clusters have the same name.
         """
         super().__init__(files, partial(Client.from_config, name=name, grace=grace, prefer=prefer))
 
@@ -121,27 +127,34 @@ class Clusters(_Clients[Client]):
         self.close()
 
     def close(self) -> None:
-        """Close all clients. Open calls in other threads end as InDoubt or Unavailable."""
+        """Close all clients. Calls in progress raise InDoubt or Unavailable."""
         with ExitStack() as ends:
             for client in self._end():
                 ends.callback(client.close)
 
 
 class AsyncClusters(_Clients[AsyncClient]):
-    """Asynchronous clients of several clusters, for one event loop.
+    """A set of clients that distributes keys over several clusters.
 
+    It must be used in a single event loop. Each client is opened on first use. To close the clients, use ``async with``
+    or call ``close``.
+
+    Example:
         async with AsyncClusters(["east.yaml", "west.yaml"]) as clusters:
             client = clusters.for_key("order-4711")
-            async with client.transaction() as tx:
-                ...
-
-    Each client is opened when it is first used. ``async with`` closes them; otherwise call ``await clusters.close()``.
     """
 
     def __init__(
         self, files: Iterable[str | Path | Config], *, name: str = "", grace: float = GRACE_S, prefer: str = LEADER
     ) -> None:
-        """As for ``Clusters``."""
+        """Read the configuration of each cluster. See ``Client.from_config`` for the keyword arguments.
+
+        Args:
+            files: A cluster.yaml path or a Config for each cluster.
+
+        Raises:
+            ConfigError: A file is missing or invalid, or two clusters have the same name.
+        """
         super().__init__(files, partial(AsyncClient.from_config, name=name, grace=grace, prefer=prefer))
 
     async def __aenter__(self) -> Self:
@@ -151,7 +164,7 @@ class AsyncClusters(_Clients[AsyncClient]):
         await self.close()
 
     async def close(self) -> None:
-        """Close all clients. Open calls end at once, as InDoubt if they may have been carried out."""
+        """Close all clients. Calls in progress raise InDoubt or Unavailable."""
         async with AsyncExitStack() as ends:
             for client in self._end():
                 ends.push_async_callback(client.close)

@@ -63,18 +63,21 @@ def transactional(
     wait: str = DECIDED,
     key: Callable[..., str | int | UUID | None] | None = None,
 ) -> Any:
-    """Run a function in a transaction, and again if nothing was committed and another attempt can succeed.
+    """Decorate a function so that it runs in a transaction and is retried after temporary failures.
 
-        @transactional
+    The caller passes a Client as the first argument, and the function receives the transaction instead. For a coroutine
+    function, pass an AsyncClient and await the result. See ``Client.run`` for ``attempts``, ``timeout`` and ``wait``.
+
+    Args:
+        key: A function that computes an idempotency key from the remaining arguments, such as ``lambda order:
+            order.id``. If a different function has already used the key, the call raises KeyReused.
+
+    Example:
+        @transactional(attempts=3)
         def buy(tx, item):
-            ...
+            return tx.call("warehouse", {"item": item})
 
-        buy(client, "tea")
-
-    The caller passes a Client, and the function receives the transaction in its place. A coroutine function takes an
-    AsyncClient and is awaited. With options: ``@transactional(attempts=3)``; they are those of AsyncClient.run.
-    ``key``: a function that computes the key from the caller's arguments, such as ``lambda order: order.id``. If
-    another function has used the same key, the call raises KeyReused.
+        parcel = buy(client, "tea")
     """
     if key is not None and not callable(key):
         raise LocalProtocolError("key must be a function of the arguments, because each request needs its own key")

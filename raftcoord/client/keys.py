@@ -25,13 +25,17 @@ _MS_MAX: Final = (1 << 48) - 1
 
 
 def txid_for(key: str, created_ms: int, attempt: int = 0) -> TxId:
-    """The txid for a piece of work that must run once, however often it is submitted.
+    """Derive a txid from a key, so that the same work runs only once even if it is submitted repeatedly.
 
-        order.txid = txid_for(f"pay order {order.id}", created_ms=order.created_ms)
+    Args:
+        key: A string that identifies the work uniquely within the cluster.
+        created_ms: The stored creation time of the key, in Unix milliseconds. Do not pass the current time: a retry
+            would get a different txid, and the work would run twice.
+        attempt: The attempt number, starting at 0. Increment it to retry after an abort.
 
-    ``key``: names this work, and no other work of the cluster. ``created_ms``: when the key was made (Unix time, ms),
-    stored with it. Do not pass the present time: after a restart that would give another txid, and the work would run
-    twice. ``attempt``: 0 at first. If the outcome is an abort and you want to try again, add 1.
+    Example:
+        txid = txid_for(f"pay order {order.id}", created_ms=order.created_ms)
+        outcome = client.submit({"payments": {"cents": 300}}, txid=txid)
     """
     if type(key) is not str or not key:
         raise LocalProtocolError(f"the key {key!r:.60} is not a text; give one that names the work")

@@ -46,7 +46,7 @@ Ask = Callable[..., Coroutine[Any, Any, Any]]
 
 
 class AsyncLock:
-    """One lock, or several that are taken together. Use ``async with``, or call ``acquire`` and ``release``."""
+    """The asynchronous version of Lock. Use it with ``async with``, or await ``acquire`` and ``release``."""
 
     def __init__(
         self, locking: ClientLocks, names: Iterable[str], shared: bool, timeout: float, ttl: float, wound: bool
@@ -69,13 +69,13 @@ class AsyncLock:
 
     @property
     def token(self) -> int:
-        """The fencing token: each later holder of the lock gets a larger one. Raises LockLost if the lock is lost."""
+        """The fencing token, a number that increases with each new holder. Raises LockLost if the lock was lost."""
         self.check()
         return self._token
 
     @property
     def lost(self) -> bool:
-        """Whether the lock was lost, so that another program may hold it."""
+        """Whether the lock was lost, in which case another program may hold it."""
         return bool(self._token) and (bool(self._why) or self._is_of_parent or self._locking.now() >= self._until)
 
     @property
@@ -84,7 +84,7 @@ class AsyncLock:
         return os.getpid() != self._pid
 
     def check(self) -> None:
-        """Raise LockLost if the lock is lost, and LocalProtocolError if it was never taken."""
+        """Raise LockLost if the lock was lost, or LocalProtocolError if it was never acquired."""
         if not self._token:
             raise LocalProtocolError(f"the lock {', '.join(self.names)} is not held; take it with `with`")
         if self._is_of_parent:
@@ -98,9 +98,11 @@ class AsyncLock:
         return LockLost(f"the lock {', '.join(self.names)} is lost, and another program may hold it: {why}")
 
     async def acquire(self, flow: LockOwner | None = None) -> Self:
-        """Wait for the lock. Raises NotLocked if that takes longer than its timeout, and Deadlock.
+        """Acquire the lock, waiting if necessary. ``flow`` identifies the waiter, and defaults to the current task.
 
-        ``flow``: the thread or task that waits; None: the running task.
+        Raises:
+            NotLocked: The lock was not acquired within its timeout.
+            Deadlock: The wait was cancelled to break a deadlock.
         """
         if self._number:
             raise LocalProtocolError(f"the lock {', '.join(self.names)} is in use; make another one with client.lock()")
@@ -173,7 +175,7 @@ class AsyncLock:
 
     @property
     def held(self) -> bool:
-        """Whether it was taken, and not released."""
+        """Whether the lock has been acquired and not yet released."""
         return bool(self._token)
 
     async def __aenter__(self) -> Self:
@@ -431,9 +433,10 @@ _Call = Callable[[], Coroutine[Any, Any, Any]]
 
 
 class Lock(OneProcess):
-    """As AsyncLock, without ``await``.
+    """A cluster-wide lock, as returned by ``Client.lock`` and ``Client.locks``.
 
-    Any thread may use it. Deadlocks are detected between the threads that take locks.
+    Use it as a context manager, or call ``acquire`` and ``release``. Any thread can use the lock. Deadlock detection
+    treats the acquiring thread as the holder.
     """
 
     def __init__(self, lock: AsyncLock, run: Callable[[_Call], Any]) -> None:
@@ -448,20 +451,25 @@ class Lock(OneProcess):
 
     @property
     def token(self) -> int:
-        """See AsyncLock."""
+        """The fencing token, a number that increases with each new holder. Raises LockLost if the lock was lost."""
         return self._lock.token
 
     @property
     def lost(self) -> bool:
-        """See AsyncLock."""
+        """Whether the lock was lost, in which case another program may hold it."""
         return self._lock.lost
 
     def check(self) -> None:
-        """See AsyncLock."""
+        """Raise LockLost if the lock was lost, or LocalProtocolError if it was never acquired."""
         self._lock.check()
 
     def acquire(self) -> Self:
-        """See AsyncLock."""
+        """Acquire the lock, waiting if necessary.
+
+        Raises:
+            NotLocked: The lock was not acquired within its timeout.
+            Deadlock: The wait was cancelled to break a deadlock.
+        """
         flow, taken = flow_of_thread(), list[AsyncLock]()
 
         async def take() -> None:
@@ -475,7 +483,7 @@ class Lock(OneProcess):
         return self
 
     def release(self) -> None:
-        """See AsyncLock."""
+        """Release the lock. Raises LockLost if another program may have acquired it."""
         self._run_whole(self._lock.release, self._lock.release)
 
     def __enter__(self) -> Self:

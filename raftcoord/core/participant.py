@@ -1,11 +1,11 @@
-"""The rules of a participant: what a branch does with each request in each of its states.
+"""The participant state machine, which defines how a branch handles each request in each state.
 
-This module only decides. It touches no file, clock or lock. A branch is in one of five states:
+This module performs no I/O. A branch is in one of five states:
 
-    UNKNOWN     there is no record, and none can have been deleted
-    PREPARED    it voted yes, durably. Only a commit or an abort ends this state, not a timeout and not a restart
-    COMMITTED   its changes are permanent. The record stays for the retention, so that a repeated request finds it
-    ABORTED     it was rolled back, or refused in advance (a tombstone). The record stays for the retention
+    UNKNOWN     there is no record, and the txid is too recent for its record to have been deleted
+    PREPARED    the yes vote is stored durably. This state survives timeouts and restarts
+    COMMITTED   the changes are permanent. The record is kept for the retention period to detect duplicates
+    ABORTED     the branch was rolled back, or has a tombstone. The record is kept for the retention period
     EXPIRED     there is no record, and the txid is so old that its record may have been deleted
 
                        prepare             commit               abort
@@ -15,7 +15,9 @@ This module only decides. It touches no file, clock or lock. A branch is in one 
         ABORTED        refuse              raise NotPrepared    done already
         EXPIRED        refuse              raise NotPrepared    leave a tombstone
 
-The reasons, where they are not obvious:
+A tombstone records an abort that arrived before its prepare request, so that the late request is refused.
+
+Theory of operation. The less obvious rules have these reasons:
 
 - UNKNOWN, prepare: only a yes vote is recorded. A no or a read-only vote leaves nothing behind, so the state
   stays UNKNOWN.
@@ -50,16 +52,16 @@ class ParticipantFailed(RaftcoordError):
 
 
 class BranchState(enum.Enum):
-    """The state of one txid at a participant."""
+    """The state of a transaction at one participant."""
 
     UNKNOWN = "unknown"
-    """There is no record, and none can have been deleted."""
+    """There is no record, and the txid is too recent for its record to have been deleted."""
     PREPARED = "prepared"
-    """It voted yes, durably. Only a commit or an abort ends this state."""
+    """The yes vote is stored durably. Only a commit or an abort ends this state."""
     COMMITTED = "committed"
-    """Its changes are permanent."""
+    """The branch's changes are permanent."""
     ABORTED = "aborted"
-    """It was rolled back, or refused in advance."""
+    """The branch was rolled back, or was aborted before its prepare request arrived."""
     EXPIRED = "expired"
     """There is no record, and the txid is so old that its record may have been deleted."""
 
@@ -79,11 +81,11 @@ class Action(enum.Enum):
     """The participant's action. Every change of state must be durable before the participant answers."""
 
     VOTE = "decide a vote"
-    """Try the payload. On a yes, record it and enter the next state; otherwise keep the state."""
+    """Vote on the payload. A yes vote is recorded and prepares the branch; other votes leave the state unchanged."""
     VOTE_AGAIN = "vote as before"
-    """Vote yes if this payload is the prepared one, else no. Nothing changes."""
+    """Vote yes if the payload matches the prepared payload, and no otherwise. The state does not change."""
     REFUSE = "refuse"
-    """Vote no, with the text of ``refusal``."""
+    """Vote no, because the transaction has already finished or is too old."""
     COMMIT = "commit it"
     """Make the prepared changes permanent."""
     UNDO = "undo it"
@@ -91,15 +93,15 @@ class Action(enum.Enum):
     TOMBSTONE = "leave a tombstone"
     """Record the abort, so that a late prepare request is refused."""
     DONE = "done already"
-    """Acknowledge. Nothing changes."""
+    """Acknowledge the request without changing the state."""
     NOT_PREPARED = "raise NotPrepared"
-    """Raise NotPrepared. Nothing changes."""
+    """Raise NotPrepared without changing the state."""
     ALREADY_COMMITTED = "raise AlreadyCommitted"
-    """Raise AlreadyCommitted. Nothing changes."""
+    """Raise AlreadyCommitted without changing the state."""
 
 
 class Rule(NamedTuple):
-    """An action, and the state after it."""
+    """The action to take for a request, and the resulting state."""
 
     action: Action
     next: BranchState

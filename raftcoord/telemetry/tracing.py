@@ -31,10 +31,12 @@ _NO_MORE: Final[Mapping[str, Any]] = {}
 
 
 def context_of(txid: TxId) -> Any:
-    """The trace of a transaction as an OpenTelemetry context, for participants that create spans: pass it to
-    ``start_span``.
+    """Return the OpenTelemetry context of a transaction's trace.
 
-    ConfigError if OpenTelemetry is not installed.
+    A participant can pass the context to ``start_span`` to add its own spans to the trace.
+
+    Raises:
+        ConfigError: OpenTelemetry is not installed.
     """
     try:
         from opentelemetry import trace

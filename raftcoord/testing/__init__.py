@@ -1,11 +1,7 @@
-"""A cluster of one node for the tests of your program, in the process that runs them.
+"""An in-process, single-node cluster for testing your application.
 
-    with raftcoord.testing.cluster() as cluster, cluster.client() as client:
-        cluster.fail_next("after-decision")
-        ...  # the outcome of the next transaction is in doubt
-
-It is the real node with a real ledger, and real clients over TCP. For pytest there are fixtures:
-``raftcoord.testing.plugin``.
+The cluster runs a real node, and clients connect to it over TCP. ``raftcoord.testing.plugin`` provides pytest fixtures
+for it.
 """
 
 from __future__ import annotations
@@ -32,11 +28,19 @@ _NONE: Final[Mapping[str, str]] = MappingProxyType({})
 
 @contextmanager
 def cluster(resources: Mapping[str, str] = _NONE) -> Iterator[OneNodeCluster]:
-    """A running cluster. It stops at the end of the block, and its data is deleted.
+    """Run a test cluster for the duration of a ``with`` block, and delete its data afterwards.
 
-    ``resources``: the URLs of databases, by the names of their branches. The tables for their markers are created, and
-    a resolver finishes branches that programs leave prepared. Raises ConfigError or Unavailable if a database
-    cannot take part.
+    Args:
+        resources: Database URLs by resource name. The cluster creates the marker table in each database, and runs a
+            resolver that finishes abandoned branches.
+
+    Raises:
+        ConfigError: A database is not configured correctly for raftcoord.
+        Unavailable: A database cannot be reached.
+
+    Example:
+        with raftcoord.testing.cluster() as cluster, cluster.client() as client:
+            cluster.fail_next("after-decision")  # the next transaction raises InDoubt
     """
     require_unix("the node of a test cluster")
     from raftcoord.testing.one_node import OneNodeCluster

@@ -61,10 +61,10 @@ _T = TypeVar("_T")
 
 
 class OneNodeCluster:
-    """The cluster that ``raftcoord.testing.cluster()`` returns.
+    """The test cluster that ``raftcoord.testing.cluster()`` returns.
 
-    ``config``: for programs that create their own client with ``from_config``. ``config.path``: the same as a
-    cluster.yaml.
+    Attributes:
+        config: The configuration to pass to ``Client.from_config``. ``config.path`` is the path to its cluster.yaml.
     """
 
     config: Config
@@ -94,23 +94,24 @@ class OneNodeCluster:
         return [str(node.client) for node in self.config.nodes]
 
     def client(self, **options: Any) -> Client:
-        """Create a client that is closed when the cluster stops. ``options``: those of Client.from_config."""
+        """Create a client that is closed when the cluster stops. ``options`` are passed to ``Client.from_config``."""
         return self._open.enter_context(Client(self.async_client(**options)))
 
     def async_client(self, **options: Any) -> AsyncClient:
-        """A new client for one event loop. Close it there."""
+        """Create an AsyncClient. You must close it in the event loop that uses it."""
         self._check_open()
         client = AsyncClient.from_config(self.config, **{"name": "test", **options})
         client._settings.around_home_commit = self._relay.failing_commit
         return client
 
     def serve(self, participant: Participant | Callable[[], Participant] | str, name: str) -> None:
-        """Serve ``participant`` as ``name`` until the cluster is closed, or until you serve another one
-        under this name.
+        """Connect a participant to the cluster as ``name``, and wait until it is ready.
 
-        It is connected when this returns, so each test can use a participant with its own state. A string is the URL of
-        a service on this machine, as for ``raftcoord participant http``. If you pass a factory, the cluster also closes
-        the participant when it stops.
+        Any participant with the same name is replaced, so each test can start with fresh state.
+
+        Args:
+            participant: A Participant, a factory that returns one, or the URL of a local HTTP service. A participant
+                created by a factory is closed when the cluster stops.
         """
         self._check_here()
         if isinstance(participant, str):
@@ -124,22 +125,23 @@ class OneNodeCluster:
         self._do(self._admit(cast("Participant", participant), name))
 
     def fail_next(self, when: str) -> None:
-        """Make the next transaction fail when it asks for its decision. Later ones work as usual.
+        """Make the next transaction fail when it requests its decision.
 
-        "before-decision": the node refuses the decision. ``submit`` raises Unavailable at once, and a transaction over
-        databases raises Aborted. Nothing was changed.
+        Each call affects one transaction. ``when`` selects the failure:
 
-        "after-decision": the decision is recorded, and the response is lost. The client raises InDoubt at once, and
-        ``resolve`` returns the outcome.
+        - "before-decision": the node refuses the decision, and nothing is committed. ``submit`` raises Unavailable
+          immediately, and a database transaction raises Aborted.
+        - "after-decision": the decision is recorded, but the response is lost. The client raises InDoubt immediately,
+          and ``resolve`` returns the outcome.
 
-        If you call it twice, the next two transactions fail. Raises LocalProtocolError for any other name.
+        Any other value raises LocalProtocolError.
         """
         self._check_here()
         self._relay.planned.append(fault_of(when))
 
     @contextmanager
     def unreachable(self) -> Iterator[None]:
-        """Inside the block no node answers clients, as if the network were cut or all nodes were down.
+        """Make the cluster unreachable for clients for the duration of a ``with`` block.
 
         Transactions that start in the block raise Unavailable after their timeout. Participants stay connected.
         """
@@ -151,12 +153,12 @@ class OneNodeCluster:
             self._relay.is_away = False
 
     def heal(self) -> None:
-        """Cancel planned faults that have not happened yet."""
+        """Cancel any pending failures that were scheduled with ``fail_next``."""
         self._relay.planned.clear()
 
     @property
     def messages(self) -> list[OutboxMessage]:
-        """The committed messages that wait in the outboxes of all resources, except those from before ``reset``."""
+        """Return the unsent outbox messages that were committed in any resource since the last ``reset``."""
         return [message for message in self._all_messages() if message.id not in self._earlier_messages]
 
     def _all_messages(self) -> list[OutboxMessage]:
@@ -167,9 +169,10 @@ class OneNodeCluster:
         return list(found.values())
 
     def reset(self) -> None:
-        """Prepare for the next test: ``heal``, finish prepared branches, and forget keys, steps, tasks and messages.
+        """Cancel scheduled failures, finish prepared branches, and discard keys, steps, tasks and messages.
 
-        The fixtures call it. Without it, two tests with the same key would get the same result.
+        The pytest fixtures call this method between tests. Otherwise, a test that reuses an idempotency key would get
+        an earlier test's result.
         """
         self._check_open()
         self.heal()
@@ -195,9 +198,10 @@ class OneNodeCluster:
             )
 
     def settle(self) -> None:
-        """Wait until databases and participants have carried out every outcome, then run all undos and tasks at once.
+        """Wait until every outcome has been applied, and then run all pending compensations and tasks.
 
-        Raises Unavailable if that is not possible, for example because an undo or task raises an exception.
+        Raises:
+            Unavailable: Some work could not be finished, for example because a task raised an exception.
         """
         self._check_open()
         self._finish_databases()

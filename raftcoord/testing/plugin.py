@@ -1,8 +1,6 @@
-"""Fixtures for pytest, which finds them automatically where raftcoord is installed.
+"""pytest fixtures, which are registered automatically when raftcoord is installed.
 
-    def test_an_order_in_doubt_is_asked_for(raftcoord_cluster): ...
-
-The cluster is imported by the first test that uses it, so other test runs are not slowed down.
+The cluster code is imported on first use, so the plugin does not slow down unrelated tests.
 """
 
 from __future__ import annotations
@@ -31,20 +29,20 @@ __all__ = [
 
 @pytest.fixture(scope="session")
 def raftcoord_resources() -> Mapping[str, str]:
-    """The URLs of the databases of your tests, by the names of their branches. Override it in your conftest.py."""
+    """Provide the test database URLs by resource name. Override this fixture in your conftest.py."""
     return {}
 
 
 @pytest.fixture(scope="session")
 def raftcoord_session_cluster(raftcoord_resources: Mapping[str, str]) -> Iterator[OneNodeCluster]:
-    """One cluster for all tests, for fixtures with the scope "session"."""
+    """Provide the cluster that all tests share. Use it in session-scoped fixtures."""
     with testing.cluster(raftcoord_resources) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def raftcoord_cluster(raftcoord_session_cluster: OneNodeCluster) -> Iterator[OneNodeCluster]:
-    """The same cluster for one test. After the test, its planned faults, keys, steps and tasks are dropped."""
+    """Provide the shared cluster, and discard its scheduled failures, keys, steps and tasks after the test."""
     yield raftcoord_session_cluster
     with suppress(ConfigError, Unavailable):  # the test may have removed or stopped its databases
         raftcoord_session_cluster.reset()
@@ -52,14 +50,17 @@ def raftcoord_cluster(raftcoord_session_cluster: OneNodeCluster) -> Iterator[One
 
 @pytest.fixture
 def raftcoord_client(raftcoord_cluster: OneNodeCluster) -> Iterator[Client]:
-    """A synchronous client of the cluster, which is closed after the test."""
+    """Provide a Client for the test cluster, and close it after the test."""
     with raftcoord_cluster.client() as client:
         yield client
 
 
 @pytest.fixture
 def raftcoord_django(transactional_db: None) -> Iterator[OneNodeCluster]:
-    """With pytest-django: a cluster for the test databases, which ``raftcoord.django.atomic`` uses in this test."""
+    """Provide a cluster for Django's test databases, and make ``raftcoord.django.atomic`` use it.
+
+    This fixture requires pytest-django.
+    """
     from raftcoord.django.testing import cluster
 
     with cluster() as made:

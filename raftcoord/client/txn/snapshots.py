@@ -257,7 +257,7 @@ def checked(connections: Mapping[str, Any], resources: frozenset[str]) -> dict[B
 
 
 class Snapshot:
-    """Reads several databases as of one moment. ``Client.snapshot()`` makes it; use it with ``with``, in one thread."""
+    """A consistent view of several databases, as returned by ``Client.snapshot``. Use it in a single thread."""
 
     def __init__(
         self, client: BlockClient, connections: Mapping[str, Any], timeout: float, lost_until_ms: Callable[[], int]
@@ -280,7 +280,10 @@ class Snapshot:
 
 
 class AsyncSnapshot:
-    """As Snapshot, with ``async with``, in one task. It accepts asynchronous connections and those of sqlite3."""
+    """The asynchronous version of Snapshot.
+
+    Use it with ``async with`` in a single task. It accepts asynchronous connections and sqlite3 connections.
+    """
 
     def __init__(
         self, client: BlockClient, connections: Mapping[str, Any], timeout: float, lost_until_ms: Callable[[], int]

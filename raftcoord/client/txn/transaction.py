@@ -38,19 +38,22 @@ _P = ParamSpec("_P")
 
 
 class Transaction(TransactionBlock):
-    """One transaction over your database connections and services. ``Client.transaction()`` makes it.
+    """A transaction across databases and services, as returned by ``Client.transaction``.
 
-        with client.transaction() as tx:
-            tx.enlist(shop, "shop")
-            shop.execute("UPDATE stock SET amount = amount - 1 WHERE item = 'tea'")
-            parcel = tx.call("parcels", {"item": "tea", "to": "alice"})
+    Use it as a context manager in a single thread. The transaction commits at the end of the block. If the block raises
+    an exception, the transaction is rolled back and the exception propagates.
 
-    Use it with ``with``, in one thread. When the block ends, everything is committed; otherwise ``with`` raises Aborted
-    (nothing is committed) or InDoubt (ask ``Client.resolve(tx.txid)``). If an exception leaves the block, everything is
-    rolled back and the exception is raised.
+    After the block, ``outcome`` holds the recorded outcome. It is None if the cluster did not need to record one,
+    because at most one database took part.
 
-    ``txid``: its id. ``outcome``: what the ledger has recorded; None if there was nothing to record, because no
-    database or only one took part.
+    Raises:
+        Aborted: The commit failed, and all changes are rolled back.
+        InDoubt: The outcome is unknown. Call ``client.resolve(tx.txid)`` to get it.
+
+    Example:
+        with client.transaction(timeout=30) as tx:
+            tx.enlist(shop, "shop").execute("UPDATE stock SET amount = amount - 1 WHERE item = 'tea'")
+            tx.enlist(billing, "billing").execute("INSERT INTO invoices (cents) VALUES (950)")
     """
 
     def __init__(
@@ -79,14 +82,23 @@ class Transaction(TransactionBlock):
         return self
 
     def enlist(self, connection: _T, branch: str) -> _T:
-        """Add a database connection to the transaction, and return the connection to use inside the block.
+        """Add a database connection to the transaction.
 
-        ``branch`` is the database's name under ``resources`` in cluster.yaml. The connection must be open and outside
-        of a transaction. Autocommit is suspended during the block. Do not commit or roll back the connection yourself.
-        For sqlite3, you must use the returned wrapper; other connections are returned unchanged.
+        Autocommit is suspended during the block. Do not commit or roll back the connection yourself. If this method
+        raises an exception, the database is unchanged.
 
-        If the database is not set up or cannot be reached, it raises LocalProtocolError, ConfigError or Unavailable,
-        and nothing was changed.
+        Args:
+            connection: An open connection that is not in a transaction.
+            branch: The database's name under ``resources`` in cluster.yaml.
+
+        Returns:
+            The connection to use inside the block. For sqlite3, you must use the returned wrapper; other connections
+            are returned unchanged.
+
+        Raises:
+            LocalProtocolError: The connection or the name cannot be used in this transaction.
+            ConfigError: The database is not set up for raftcoord.
+            Unavailable: The database or the cluster cannot be reached.
         """
         name = self._check_enlistment(connection, branch)
         session = drivers.session(connection, name)
@@ -95,35 +107,46 @@ class Transaction(TransactionBlock):
         return enlisted
 
     def call(self, participant: str, payload: Payload, timeout: float | None = None) -> Payload:
-        """Send ``payload`` to ``participant`` as part of this transaction, and return its result.
+        """Send ``payload`` to a participant as part of this transaction, and return its result.
 
-        The participant is prepared when this returns, and receives the outcome even if this program dies. Call each
-        participant only once. ``timeout`` is in seconds, and defaults to the remaining time of the block.
+        When the call returns, the participant is prepared, and receives the outcome even if this program crashes. Each
+        participant can be called only once per transaction. Rolling back to a savepoint immediately aborts the calls
+        made after it.
 
-        Raises Declined if the participant votes no, and Unavailable or Overloaded if it was not reached. In these cases
-        it has reserved nothing, and the block can continue. Raises Aborted if its response is lost; the block can then
-        only be aborted. Rolling back to a savepoint immediately aborts the calls made after it.
+        Args:
+            timeout: The number of seconds to wait for the vote. The default is the transaction's remaining time.
+
+        Raises:
+            Declined: The participant voted no. It has reserved nothing, and the transaction can continue.
+            Unavailable: The participant could not be reached. The transaction can continue.
+            Overloaded: The request was rejected because a queue is full. The transaction can continue.
+            Aborted: The response was lost, so the transaction can no longer commit.
         """
         self._check_open()
         return self._io.drive(self._coordinator.call(participant, payload, timeout))
 
     def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        """Call a function that is decorated with ``@raftcoord.step``, and return its result.
+        """Call a function decorated with ``@raftcoord.step``, and return its result.
 
-        It is undone if the transaction does not commit, if a savepoint around it is rolled back, or if it raises an
-        exception other than a refusal. A retry of the request reuses the earlier call if the arguments and the steps
-        before it are the same. Raises Aborted, before or after the call, if the transaction can no longer commit.
+        The step is undone if the transaction does not commit, if an enclosing savepoint is rolled back, or if the step
+        raises an exception other than a refusal. A retried request reuses the earlier result if the arguments and the
+        preceding steps are the same.
 
-        The arguments and the result are stored in the home database until then. They can be plain values, Decimal,
-        UUID, dates and times, enums, dataclasses, named tuples and pydantic models, up to 64 KiB.
+        The arguments and the result are stored in the home database, so that the step can be undone after a crash. They
+        can contain plain values, Decimal, UUID, dates and times, enums, dataclasses, named tuples and pydantic models,
+        up to 64 KiB.
+
+        Raises:
+            Aborted: The transaction can no longer commit. This is checked both before and after the call.
         """
         result: _T = self._io.drive(self._step(step, args, kwargs))
         return result
 
     def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
-        """Have a worker call a function that is decorated with ``@raftcoord.task``, if this transaction commits.
+        """Schedule a function decorated with ``@raftcoord.task`` to run if this transaction commits.
 
-        It runs at least once, even if this program dies. The arguments are stored as for ``step``.
+        A worker runs the task at least once, even if this program crashes. The arguments can have the same types as for
+        ``step``.
         """
         home = self._home_for_work()
         row = home.add_task(task, args, kwargs)
@@ -140,11 +163,11 @@ class Transaction(TransactionBlock):
 
     @contextmanager
     def savepoint(self) -> Iterator[None]:
-        """A block inside the transaction. If an exception leaves it, its work is undone in every database, and the
-        exception is raised.
+        """Return a context manager that sets a savepoint in every enlisted database.
 
-        A connection that was enlisted inside stays in the transaction. If one of the databases cannot undo the work,
-        the whole transaction is aborted.
+        If the block raises an exception, its work is rolled back and the exception propagates. A connection enlisted
+        inside the block stays in the transaction. If a database cannot roll back to the savepoint, the whole
+        transaction is aborted.
         """
         self._check_open()
         savepoints = self._coordinator.savepoints
@@ -158,14 +181,21 @@ class Transaction(TransactionBlock):
         self._io.drive(savepoints.release(name))
 
     def fence(self, branch: str, lock: Lock | None = None) -> None:
-        """Refuse this transaction if a later holder of ``lock`` has already written to the database ``branch``.
+        """Prevent this transaction from committing if a later holder of the lock has written to the database.
 
-        A lock does not stop a program that lost it without noticing. With a fence, the database remembers the newest
-        holder's number and raises LockLost for older ones. Nothing of the transaction is then committed.
+        A program can lose a lock without detecting it, for example during a long pause. To guard against this, the
+        database stores the highest fencing token and rejects lower ones. Transactions that use the same fence run one
+        at a time.
 
-        ``lock``: an exclusive lock, not a shared one. None: all locks that this transaction holds. Call ``fence``
-        before you read what you will change, and outside of savepoints. ``raftcoord lock init`` creates the table that
-        it needs. Transactions with the same fence run one after another.
+        Call this method outside any savepoint, before you read the data that you intend to change. Create the fence
+        table once with ``raftcoord lock init``.
+
+        Args:
+            branch: The name of an enlisted database.
+            lock: An exclusive lock. By default, all locks that the transaction holds are checked.
+
+        Raises:
+            LockLost: A later holder has written to the database. The transaction cannot commit.
         """
         self._io.drive(self._fence(branch, lock))
 
@@ -196,11 +226,11 @@ class Transaction(TransactionBlock):
 
 
 class AsyncTransaction(TransactionBlock):
-    """One transaction over asynchronous connections. ``AsyncClient.transaction()`` makes it; use it with
-    ``async with``. Tasks inside the block can run steps concurrently, and must end before the block does.
+    """The asynchronous version of Transaction, as returned by ``AsyncClient.transaction``.
 
-    It works as Transaction does, with ``await tx.enlist(...)``. A connection of sqlite3 may take part too; it blocks
-    the event loop while it works.
+    Use it with ``async with``, and await its methods. Tasks started inside the block can run steps concurrently, but
+    must finish before the block ends. A sqlite3 connection can also be enlisted, but its statements block the event
+    loop.
     """
 
     def __init__(
@@ -241,7 +271,7 @@ class AsyncTransaction(TransactionBlock):
 
     @tracked("tx")
     async def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        """See Transaction.step. A plain function runs in a thread."""
+        """See Transaction.step. A synchronous step function runs in a separate thread."""
         result: _T = await self._io.drive(self._step(step, args, kwargs))
         return result
 
@@ -261,7 +291,8 @@ class AsyncTransaction(TransactionBlock):
     async def savepoint(self) -> AsyncIterator[None]:
         """See Transaction.savepoint.
 
-        If it is rolled back after a task from outside has used the transaction, the commit raises LocalProtocolError.
+        If a task outside the savepoint uses the transaction and the savepoint is then rolled back, the commit raises
+        LocalProtocolError.
         """
         savepoints, operations = self._coordinator.savepoints, self._operations
         async with operations.turn:
