@@ -1,10 +1,10 @@
 """Builds the API reference from the docstrings, as HTML pages with a search that works offline.
 
     python docs/reference/build.py DIRECTORY    (scripts/docs finds a suitable Python)
-    python docs/reference/build.py --markdown   (prints api.md)
+    python docs/reference/build.py --markdown   (prints the Markdown pages as a JSON object)
 
-pdoc makes the pages. This script selects the public modules, and replaces references such as "See Session.txid." by the
-text that they refer to, so that each page is complete.
+pdoc makes one HTML page per module in modules.toml. There, references such as "See Session.txid." are replaced by the
+text that they refer to. The Markdown version has one page per subject in subjects.toml, and shows each text once.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import ast
 import enum
 import inspect
+import json
 import re
 import sys
 import textwrap
@@ -26,7 +27,13 @@ import pdoc
 from pdoc import doc, render
 
 MODULES = tomllib.loads(Path(__file__).with_name("modules.toml").read_text(encoding="utf-8"))["public"]
+_SUBJECTS = tomllib.loads(Path(__file__).with_name("subjects.toml").read_text(encoding="utf-8"))
 
+_Section = tuple[doc.Module, list[doc.Doc[Any]]]
+
+_GENERATED = "<!-- Generated from the docstrings by docs/reference/build.py. Do not edit. -->"
+_MAIN_NAMES = 2
+_SECTION = re.compile(r"^(Args|Attributes|Returns|Yields|Raises|Example):((?:\n+    .*)+)", re.MULTILINE)
 _LINE_LENGTH = 100
 _NAMED_TUPLE = re.compile(r"Alias for field number \d+")
 _FORWARD = re.compile(
@@ -37,7 +44,7 @@ _SEE = re.compile(r"See (\w+(?:\.\w+)*)\.(?=\s|$)")
 _MADE_FOR_YOU = frozenset(
     (
         *("Transaction", "AsyncTransaction", "Snapshot", "AsyncSnapshot", "Attempt", "AsyncAttempt"),
-        *("Lock", "AsyncLock"),
+        *("Lock", "AsyncLock", "Admin", "AsyncAdmin"),
         *("DataManager", "OneNodeCluster"),
     )
 )
@@ -63,6 +70,10 @@ def without_await(text: str) -> str:
 def main(directory: Path) -> None:
     """Write the pages to ``directory``. The first one is index.html."""
     modules = _modules()
+    for module in modules.values():
+        _fill_in(module, modules["raftcoord"])
+        for each in (module, *_names(module), *(member for owner in _classes(module) for member in owner.own_members)):
+            each.docstring = _as_markdown(each.docstring)
     here = Path(__file__).parent
     render.configure(docformat="markdown", show_source=False, template_directory=here)
     for name, module in modules.items():
@@ -73,42 +84,132 @@ def main(directory: Path) -> None:
     (directory / "search.js").write_text(render.search_index(modules), encoding="utf-8")
 
 
-def markdown() -> str:
-    """The whole reference as one Markdown page."""
-    parts = [
-        "# Python API",
-        "Generated from the docstrings; do not edit. `scripts/docs` builds an HTML version with a search.",
-        "\n".join(f"- [{name}](#module-{name.replace('.', '')})" for name in MODULES),
-    ]
-    first_module: dict[tuple[str, str], str] = {}
-    for name, module in _modules().items():
-        parts += [f"## Module {name}", module.docstring]
-        repeated, entries = [], []
-        for member in module.flattened_own_members:
-            if first_module.setdefault(member.taken_from, name) == name:
-                entries += _entry(member, f"### {member.name}")
-            else:
-                repeated.append(f"`{first_module[member.taken_from]}.{member.name}`")
-        parts += [f"Also exports {', '.join(repeated)}." if repeated else "", *entries]
+def markdown() -> dict[str, str]:
+    """Return the Markdown pages by name: the index "api", and "api/SUBJECT" for each subject."""
+    modules = _modules()
+    root = modules["raftcoord"]
+    subjects = {name: _sections(page["contents"], modules) for name, page in _SUBJECTS["pages"].items()}
+    homes = _assign_remaining_names(subjects)
+    if missing := [each.name for module in modules.values() for each in _names(module) if _id(each) not in homes]:
+        sys.exit(f"no page lists {', '.join(missing)}; add the names or their module to subjects.toml")
+
+    def link(member: doc.Doc[Any]) -> str:
+        return f"[`{member.name}`]({homes[_id(member)]}.md#{member.name.lower()})"
+
+    pages, rows = {}, ["| Subject | Purpose | Main names |", "| --- | --- | --- |"]
+    for name, sections in subjects.items():
+        title, summary = _SUBJECTS["pages"][name]["title"], _SUBJECTS["pages"][name]["summary"]
+        parts = [f"# {title}", _GENERATED, f"{summary} See the [index](../api.md) for other subjects."]
+        for module, members in sections:
+            parts.append(f"## Module {module.fullname}")
+            if module is not root:
+                shown = set(map(_id, members))
+                elsewhere = ", ".join(link(each) for each in _names(module) if _id(each) not in shown)
+                parts += [_as_markdown(module.docstring), elsewhere and f"This module also exports {elsewhere}."]
+            for member in members:
+                twin = modules[member.modulename].get(member.name.removeprefix("Async"))
+                repeated = _repeated_members(member, twin)
+                parts += _entry(member, f"### {member.name}")
+                if twin is not None and repeated:
+                    parts += [f"These members are documented under {link(twin)}:", _by_kind(repeated)]
+                for each in _members(member):
+                    if each not in repeated:
+                        parts += _entry(each, f"#### `{member.name}.{each.name}`")
+        pages[f"api/{name}"] = _page(parts)
+        main_names = [f"`{each.name}`" for _, members in sections for each in members][:_MAIN_NAMES]
+        rows.append(f"| [{title}](api/{name}.md) | {summary} | {', '.join(main_names)} |")
+    about = "[Concepts](../guides/concepts.md) defines the terms. `scripts/docs` builds a searchable HTML version."
+    return {"api": _page(["# Python API", _GENERATED, "\n".join(rows), about, "## Overview", root.docstring]), **pages}
+
+
+def _page(parts: list[str]) -> str:
     return "\n\n".join(part.strip("\n") for part in parts if part) + "\n"
 
 
-def _entry(member: doc.Doc[Any], heading: str) -> Iterator[str]:
-    yield heading
-    if declaration := _declaration(member):
-        yield f"```python\n{declaration}\n```"
-    yield member.docstring
-    if isinstance(member, doc.Class):
-        for each in member.own_members:
-            is_constructor = each.name == "__init__" and _declaration(each)
-            if is_constructor or (not each.name.startswith("_") and (each.docstring or _declaration(each))):
-                yield from _entry(each, f"#### `{member.name}.{each.name}`")
+def _sections(contents: list[str], modules: dict[str, doc.Module]) -> list[_Section]:
+    """Return the sections of a page, with the names that subjects.toml lists explicitly."""
+    sections: list[_Section] = [] if contents[0] in modules else [(modules["raftcoord"], [])]
+    for entry in contents:
+        if entry in modules:
+            sections.append((modules[entry], []))
+        else:
+            module, _, name = entry.rpartition(":")
+            sections[-1][1].append(modules[module or "raftcoord"].members[name])
+    return sections
+
+
+def _assign_remaining_names(subjects: dict[str, list[_Section]]) -> dict[object, str]:
+    """Add each unlisted name to the first section whose module exports it. Return the page of every name."""
+    sections = [(page, *section) for page, each in subjects.items() for section in each]
+    homes = {_id(member): page for page, _, members in sections for member in members}
+    for page, module, members in sections:
+        for member in _names(module) if module.fullname != "raftcoord" else ():
+            if _id(member) not in homes:
+                homes[_id(member)] = page
+                members.append(member)
+    return homes
+
+
+def _names(module: doc.Module) -> list[doc.Doc[Any]]:
+    return list(module.members.values())
+
+
+def _id(member: doc.Doc[Any]) -> object:
+    """Identify a name, whichever module exports it."""
+    return member.name, id(getattr(sys.modules[member.modulename], member.name))
+
+
+def _members(owner: doc.Doc[Any] | None) -> Iterator[doc.Doc[Any]]:
+    for each in owner.own_members if isinstance(owner, doc.Class) else ():
+        is_constructor = each.name == "__init__" and _declaration(each)
+        if is_constructor or (not each.name.startswith("_") and (each.docstring or _declaration(each))):
+            yield each
+
+
+def _repeated_members(shown: doc.Doc[Any], twin: doc.Doc[Any] | None) -> list[doc.Doc[Any]]:
+    """Return the members of an asynchronous class whose text adds nothing to that of its synchronous ``twin``."""
+    texts = {each.name: each.docstring for each in _members(twin) if twin is not shown}
+    return [
+        each
+        for each in _members(shown)
+        if each.name in texts and (_SEE.fullmatch(each.docstring) or without_await(each.docstring) == texts[each.name])
+    ]
+
+
+def _by_kind(members: list[doc.Doc[Any]]) -> str:
+    kinds: dict[str, list[str]] = {}
+    for each in members:
+        is_awaited = isinstance(each, doc.Function) and inspect.iscoroutinefunction(inspect.unwrap(each.obj))
+        kinds.setdefault("Coroutines" if is_awaited else "Other members", []).append(f"`{each.name}`")
+    return "\n".join(f"- {kind}: {', '.join(names)}" for kind, names in sorted(kinds.items()))
+
+
+def _entry(member: doc.Doc[Any], heading: str) -> list[str]:
+    declaration = _declaration(member)
+    return [heading, declaration and f"```python\n{declaration}\n```", _as_markdown(member.docstring)]
+
+
+def _as_markdown(docstring: str) -> str:
+    """Convert sections such as "Args:", which Markdown would run together as one paragraph."""
+
+    def convert(section: re.Match[str]) -> str:
+        title, body = section[1], textwrap.dedent(section[2]).strip()
+        if title == "Example" and not body.startswith("```"):
+            body = f"```python\n{body}\n```"
+        elif title in ("Args", "Attributes", "Raises"):
+            body = re.sub(r"^(\S[^:\n]*):", r"- `\1`:", body, flags=re.MULTILINE).replace("\n    ", "\n  ")
+        return f"**{title}**\n\n{body}"
+
+    return _SECTION.sub(convert, docstring)
 
 
 def _declaration(member: doc.Doc[Any]) -> str:
     """The signature or the fields as written. ``inspect.signature`` prints types differently in each Python."""
     if not isinstance(member, doc.Function | doc.Class):
         return ""
+    if member.qualname.startswith("Admin."):  # derived from AsyncAdmin, so it has no source of its own
+        method = getattr(import_module("raftcoord").AsyncAdmin, member.name)
+        return without_await(_declaration(doc.Function(member.modulename, member.name, method, member.taken_from)))
     try:
         if not member.obj.__module__.startswith("raftcoord"):
             return ""
@@ -117,7 +218,7 @@ def _declaration(member: doc.Doc[Any]) -> str:
         return ""
     if isinstance(node, ast.ClassDef):
         fields = [each for each in node.body if isinstance(each, ast.Assign | ast.AnnAssign)]
-        node.body = [each for each in fields if not ast.unparse(each).startswith("_")]
+        node.body = [each for each in fields if not re.match(r"_|\w+ = _blocking\(", ast.unparse(each))]
         return ast.unparse(node).removesuffix(":")
     if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
         return ""
@@ -149,8 +250,10 @@ def _signature(node: ast.FunctionDef | ast.AsyncFunctionDef, function: Any) -> s
 def _modules() -> dict[str, doc.Module]:
     warnings.filterwarnings("ignore", "Error parsing type annotation")  # pdoc then shows the annotation as written
     modules = {name: _module(name) for name in MODULES}
-    for module in modules.values():
-        _fill_in(module, modules["raftcoord"])
+    classes = [each for module in modules.values() for each in _classes(module)]
+    documented = {each.taken_from for each in classes}
+    for each in classes:
+        _take_in(each, documented)
     return modules
 
 
@@ -159,14 +262,13 @@ def _module(name: str) -> doc.Module:
     for each in imported.__all__:
         setattr(imported, each, getattr(imported, each))  # pdoc does not see names that are imported at first use
     module = doc.Module(imported)
+    module.members = {key: each for key, each in module.members.items() if key not in _SUBJECTS["hooks"]}
     if name == "raftcoord":
         module.members = dict(sorted(module.members.items(), key=_rank))
     if name in _VARIABLES_FROM:
         origin = doc.Module(import_module(_VARIABLES_FROM[name]))
         for alias in module.variables:
             alias.docstring = alias.docstring or getattr(origin.get(alias.name), "docstring", "")
-    for each in _classes(module):
-        _take_in(each)
     module.docstring = module.docstring.partition("\n\nTheory of operation.")[
         0
     ]  # the rest is for developers of raftcoord
@@ -184,19 +286,25 @@ def _classes(module: doc.Module) -> Iterator[doc.Class]:
     return (each for each in module.flattened_own_members if isinstance(each, doc.Class))
 
 
-def _take_in(shown: doc.Class) -> None:
+def _take_in(shown: doc.Class, documented: set[tuple[str, str]]) -> None:
     """Show members inherited from an undocumented class of raftcoord as members of the class itself."""
     members = list(shown.own_members)
-    for (module, _), inherited in shown.inherited_members.items():
-        if module.startswith("raftcoord.") and module not in MODULES:
+    public_bases = [base for base in shown.obj.__mro__[1:] if (base.__module__, base.__qualname__) in documented]
+    covered = {(each.__module__, each.__qualname__) for base in public_bases for each in base.__mro__}
+    for (module, name), inherited in shown.inherited_members.items():
+        if module.startswith("raftcoord.") and module not in MODULES and (module, name) not in covered:
             members += inherited
     for member in members:
         if member.name == "__init__" and (not shown.obj.__init__.__doc__ or issubclass(shown.obj, tuple)):
             member.docstring = ""  # pdoc uses the docstring of a base class, or Python's text for every NamedTuple
+    first = _SUBJECTS["first"].get(shown.name.removeprefix("Async"), [])
+    members.sort(key=lambda member: first.index(member.name) if member.name in first else len(first))
     shown.own_members = [member for member in members if _is_shown(shown, member)]
 
 
 def _is_shown(shown: doc.Class, member: doc.Doc[object]) -> bool:
+    if member.docstring.startswith("For integrations") or f"{shown.name}.{member.name}" in _SUBJECTS["hooks"]:
+        return False
     if isinstance(member, doc.Variable):  # the constructor shows all fields, so keep only those with a description
         says_more = member.docstring and not _NAMED_TUPLE.fullmatch(member.docstring)
         return issubclass(shown.obj, enum.Enum) or (bool(says_more) and member.name not in _OF_SQLALCHEMY)
@@ -219,7 +327,7 @@ if __name__ == "__main__":
     if len(sys.argv) != 2:
         sys.exit("usage: python docs/reference/build.py DIRECTORY | --markdown")
     if sys.argv[1] == "--markdown":
-        sys.stdout.write(markdown())
+        json.dump(markdown(), sys.stdout)
     else:
         main(Path(sys.argv[1]))
         print(f"{sys.argv[1]}/index.html (pdoc {pdoc.__version__})")

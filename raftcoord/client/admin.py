@@ -425,7 +425,8 @@ def _blocking(
     """Return the synchronous version of ``method``, with the same parameters and docstring."""
 
     def call(self: Admin, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        bound = getattr(self._client, method.__name__)  # a subclass of AsyncClient may override it
+        # Looked up by name, because a subclass of AsyncClient may override the method.
+        bound: Callable[_P, Coroutine[Any, Any, _T]] = getattr(self._client, method.__name__)
         return self._run(lambda: bound(*args, **kwargs))
 
     # With functools.wraps, Mock(spec=Client) would follow __wrapped__ and treat the method as asynchronous.

@@ -93,7 +93,8 @@ class AsyncClient(AsyncAdmin):
     """The asyncio version of Client.
 
     Each client must be used in a single event loop. Use it with ``async with``, or call ``await client.close()`` when
-    you are done.
+    you are done. Use ``async with`` for transactions, snapshots and locks, and ``async for`` with ``submit_many`` and
+    ``watch``.
 
     Example:
         async with AsyncClient.from_config("cluster.yaml") as client:

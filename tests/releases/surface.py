@@ -107,8 +107,8 @@ def _resolves(reference: str) -> bool:
 def _inspect(checkout: Path, exported: dict[str, list[str]]) -> dict[str, Any]:
     """The record of the release in ``checkout``, which must be first on the module path."""
     pages = [checkout / "README.md", *checkout.glob("docs/**/*.md"), *checkout.glob("docs/examples/**/*.py")]
-    # "names" covers api.md, whose docstrings also mention private modules.
-    text = "\n".join(page.read_text(encoding="utf-8") for page in pages if page.name != "api.md")
+    # "names" covers the API reference, whose docstrings also mention private modules.
+    text = "\n".join(page.read_text(encoding="utf-8") for page in pages if "api" not in (page.stem, page.parent.name))
     project = tomllib.loads((checkout / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     groups = [project["scripts"], *project.get("entry-points", {}).values()]
     entry_points = [target for group in groups for target in group.values()]

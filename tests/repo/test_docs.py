@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import json
 import os
 import re
 import shlex
@@ -28,7 +29,7 @@ from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.tools.drills.catalog import DRILLS
 from raftcoord_cli.main import main
 from tests.support.command_page import command_page
-from tests.support.pages import GENERATED, PAGES, README, check_generated
+from tests.support.pages import API_PAGES, GENERATED, PAGES, README, check_generated
 from tests.support.paths import ROOT
 from tests.support.until import until
 
@@ -162,9 +163,18 @@ def test_the_page_of_commands_is_made_from_the_commands() -> None:
 
 
 @pytest.mark.slow("it imports every public module and its framework")
-def test_the_api_page_is_made_from_the_docstrings() -> None:
+def test_the_api_reference_is_made_from_the_docstrings() -> None:
     command = [sys.executable, "-X", "utf8", str(ROOT / "docs" / "reference" / "build.py"), "--markdown"]
-    check_generated("api", subprocess.check_output(command, encoding="utf-8", env=environment(), timeout=120))
+    pages = json.loads(subprocess.check_output(command, env=environment(), timeout=120))
+    for name, text in pages.items():
+        check_generated(name, text)
+    assert [page for page in API_PAGES if f"api/{page.stem}" not in pages] == [], "delete these pages"
+
+
+def test_the_api_reference_omits_hooks_and_formats_every_section() -> None:
+    text = "".join(page.read_text(encoding="utf-8") for page in API_PAGES)
+    assert re.findall(r"For integrations|mark_calls|enlist_session|^(?:Args|Returns|Raises|Example):", text, re.M) == []
+    assert re.findall(r"^#### `(\w+)\.(?:lower_horizon|submit)`", text, re.M) == ["Admin", "Client"]
 
 
 def test_the_documented_limits_are_correct() -> None:

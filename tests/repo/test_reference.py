@@ -54,7 +54,9 @@ def bare(page: Path) -> Iterator[str]:
 
 @pytest.mark.parametrize("module", tomllib.loads(BUILD.with_name("modules.toml").read_text())["public"])
 def test_every_public_name_is_on_its_page(pages: Path, module: str) -> None:
-    assert set(import_module(module).__all__) <= entries(pages / f"{module.replace('.', '/')}.html").keys()
+    hooks = tomllib.loads(BUILD.with_name("subjects.toml").read_text())["hooks"]
+    public = set(import_module(module).__all__) - set(hooks)
+    assert public <= entries(pages / f"{module.replace('.', '/')}.html").keys()
 
 
 def test_no_text_only_repeats_its_name(pages: Path) -> None:
@@ -68,7 +70,7 @@ def test_the_synchronous_client_has_the_texts_of_the_asynchronous_one(pages: Pat
     said = entries(pages / "raftcoord.html")
     assert "seconds (0.001 to 600)" in said["Client.submit"]
     assert not [name for name, text in said.items() if text.strip().startswith("See ")]
-    assert 'with client.lock("order:4711"' in said["Client.lock"]
+    assert 'withclient.lock("order:4711"' in said["Client.lock"].replace(" ", "")
     awaited = [name for name, text in said.items() if re.search(r"\b(async|await) ", text)]
     assert not [name for name in awaited if name.startswith(("Client.", "Attempt.", "Transaction.", "Lock."))]
 

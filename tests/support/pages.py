@@ -9,7 +9,11 @@ from typing import Any, Final
 from tests.support.paths import ROOT
 
 README: Final = ROOT / "README.md"
-GENERATED: Final = tuple(ROOT / "docs" / "reference" / f"{name}.md" for name in ("api", "commands", "metrics", "roles"))
+API_PAGES: Final = tuple(sorted((ROOT / "docs" / "reference" / "api").glob("*.md")))
+GENERATED: Final = (
+    *(ROOT / "docs" / "reference" / f"{name}.md" for name in ("api", "commands", "metrics", "roles")),
+    *API_PAGES,
+)
 PAGES: Final = (README, *(page for page in sorted((ROOT / "docs").rglob("*.md")) if page not in GENERATED))
 
 

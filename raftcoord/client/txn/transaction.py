@@ -323,7 +323,7 @@ class AsyncTransaction(TransactionBlock):
         await self._io.drive(self._fence(branch, lock))
 
     async def enlist_session(self, session: AsyncDriverSession) -> None:
-        """See Transaction.enlist_session."""
+        """For integrations: see Transaction.enlist_session."""
         self._check_enlistment(session.connection, session.branch)
         await self._io.drive(self._enlist(session))
 

@@ -1,0 +1,42 @@
+"""The operator methods are available on ``client.admin`` and on the client itself."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from raftcoord import ABORT, Admin, AsyncAdmin, AsyncClient, Client, LocalProtocolError, TxId, testing
+
+METHODS = [name for name in vars(AsyncAdmin) if not name.startswith("_")]
+
+
+def test_every_method_has_the_same_signature_and_docstring_everywhere() -> None:
+    for name in METHODS:
+        original = getattr(AsyncAdmin, name)
+        for owner in (Admin, Client, AsyncClient):
+            method = getattr(owner, name)
+            assert (inspect.signature(method), method.__doc__) == (inspect.signature(original), original.__doc__)
+            assert inspect.iscoroutinefunction(method) is (owner is AsyncClient)
+
+
+def test_a_mock_of_the_synchronous_client_has_synchronous_methods() -> None:
+    assert not isinstance(Mock(spec=Client).nodes, AsyncMock)
+
+
+def test_admin_returns_the_same_rows_as_the_client_and_closes_with_it() -> None:
+    async def show() -> object:
+        async with cluster.async_client() as client:
+            return await client.admin.show(txid, timeout=60)
+
+    txid = TxId.new()
+    with testing.cluster() as cluster, cluster.client() as client:
+        client.decide(txid, ABORT, timeout=60)
+        row = client.admin.show(txid, timeout=60)
+        assert row is not None
+        assert row == client.show(txid=txid, timeout=60) == asyncio.run(show())
+    assert not hasattr(client.admin, "submit")
+    with pytest.raises(LocalProtocolError, match="this client is closed"):
+        client.admin.nodes()
