@@ -33,6 +33,8 @@ class LoopThread:
     def _reset(self) -> None:
         self._starting = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._inner: LoopThread | None = None
+        """For synchronous code that a coroutine calls: it blocks this loop, and can call ``run`` again."""
         self._calls: set[asyncio.Task[Any]] = set()
         self._ended: Future[None] = Future()
         """Done when the event loop has stopped. A call that began at that moment has no other way to end."""
@@ -42,6 +44,9 @@ class LoopThread:
 
         Raises concurrent.futures.CancelledError if it is cancelled or the loop stops.
         """
+        if self._loop is not None and self._loop is asyncio._get_running_loop():
+            self._inner = self._inner or LoopThread(self._name)
+            return self._inner.run(work)
         result: Future[Any] = Future()
         with self._starting:
             if self._is_stopping:
@@ -63,6 +68,8 @@ class LoopThread:
 
     def stop(self) -> None:
         """Cancel all tasks and end the thread."""
+        if self._inner is not None:
+            self._inner.stop()
         if self._loop is not None:
             self.run(self._cancel(asyncio.all_tasks))
         with self._starting:

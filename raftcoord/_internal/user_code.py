@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import dis
 import inspect
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
@@ -65,8 +66,8 @@ def awaiting_with(runner: Runner) -> Iterator[None]:
 
 
 def run_in(loop: asyncio.AbstractEventLoop | None, work: Coroutine[Any, Any, Any]) -> Any:
-    """Await ``work`` in ``loop`` if that runs. The caller must not be in the thread of that loop."""
-    if loop is None or not loop.is_running():
+    """Await ``work`` in ``loop`` if that runs in another thread, and otherwise in the loop of the process."""
+    if loop is None or not loop.is_running() or loop is asyncio._get_running_loop():
         return _own_loop.run(work)
     return asyncio.run_coroutine_threadsafe(work, loop).result()
 
@@ -166,6 +167,16 @@ def check_signature(function: object, parameters: Sequence[str], keywords: Seque
             f"raftcoord calls {name} with ({expected}), which does not fit its parameters "
             f"({', '.join(signature.parameters)}): {error}"
         ) from None
+
+
+def ignores_first_argument(function: Callable[..., Any]) -> bool:
+    """Whether the code of ``function`` certainly never reads its first parameter."""
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    if not inspect.iscode(code) or code.co_argcount <= (position := int(inspect.ismethod(function))):
+        return False
+    name = code.co_varnames[position]
+    used = (each.argval for each in dis.get_instructions(code))
+    return not any(name in each if isinstance(each, tuple) else each == name for each in used)
 
 
 def name_of(function: object) -> str:

@@ -78,6 +78,13 @@ class BaseSession(abc.ABC):
         """
         return False
 
+    def has_ended(self) -> bool:
+        """In a branch: whether its transaction has ended, so that the next statement may commit by itself.
+
+        Not needed for MariaDB, which refuses COMMIT and ROLLBACK in a branch.
+        """
+        return False
+
     def is_idle(self) -> bool:
         """Whether ``check_fit``, ``enter`` and ``clean`` would send nothing now, and so need no time limit."""
         return False

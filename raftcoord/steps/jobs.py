@@ -187,6 +187,8 @@ class Jobs:
     def fail(self, job: Job, error: str, **columns: Value) -> None:
         """Record a failure of a leased row, and end its lease."""
         pause_ms = backoff(job.failures, limits.JOB_RETRY_MS_MIN, limits.JOB_RETRY_MS_MAX)
+        # The attempts of a retry skip the pauses, so many failures do not prove a long outage.
+        pause_ms = min(pause_ms, limits.JOB_RETRY_MS_MIN + max(0, self._now_ms() - job.at_ms))
         self.update(
             self.unchanged(job),
             owner="",

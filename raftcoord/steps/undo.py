@@ -96,6 +96,13 @@ class Undoer:
         The steps of the txids ``attempts`` lose their grace period. Those that a duplicate has taken over keep it.
         """
         jobs = [job for job in self._steps.unfinished_of(request) if job.id in ids]
+        if len(jobs) > 1:  # one undo may hang, and a worker must then continue with the others
+            idle, soon_ms = (
+                [job.id for job in jobs if not self._is_running(job)],
+                self._store.now_ms() + limits.JOB_LEASE_MS,
+            )
+            ours = self._steps.table.where(id=idle, owner=attempts, state=UNFINISHED)
+            self._steps.update(f"{ours} AND due_ms > {soon_ms}", due_ms=soon_ms)
         if left := [job.id for job in self._in_order(jobs, lambda job: not job.was_tried) if not self._is_running(job)]:
             ours = self._steps.table.where(id=left, owner=attempts, state=UNFINISHED)
             self._steps.update(ours, due_ms=self._store.now_ms())
@@ -252,7 +259,21 @@ class Undoer:
             ) from error
         if result is UNKNOWN:
             self._not_found(job, now_ms, max(job.settled_ms, job.at_ms + step._key_lifetime_ms))
+        elif step._lookup is not None and not is_forced and user_code.ignores_first_argument(step._lookup):
+            self._check_only_call(job)
         return result
+
+    def _check_only_call(self, job: Job) -> None:
+        """A lookup that searches by an order's number also finds the effect of the customer's retry."""
+        where = self._steps.table.where
+        standing = where(name=job.name, state=(JobState.OPEN, JobState.COMMITTED))
+        for similar in (where(**job.request.columns()), f"id > '{job.id}' AND {where(digest=job.digest)}"):
+            for other in self._steps.select(f"{similar} AND {standing} LIMIT 1", has_values=False):
+                raise _NeedsOperator(
+                    f"its lookup does not use the key, so it may have found the effect of step {other.id}. Make the "
+                    "lookup search by key and use `raftcoord job retry`, or check the provider's records and use "
+                    "`raftcoord job give-up`"
+                )
 
     def _not_found(self, job: Job, asked_ms: int, last_ms: int) -> None:
         """A program that was only paused can store a result at any moment. Then the row must stay."""

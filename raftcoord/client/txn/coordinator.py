@@ -99,6 +99,8 @@ from raftcoord.types import Branch, Outcome, Payload, State, TxId, Verdict, chec
 
 _T = TypeVar("_T")
 
+_ENDED_INSIDE: Final = "its transaction was ended inside the block; use tx.savepoint() instead of a commit or rollback"
+
 _POLL_S_MIN: Final = 0.002
 _POLL_S_MAX: Final = 0.05
 """Pause before a branch begins again in a database that another transaction uses (s)."""
@@ -397,6 +399,8 @@ class ClientCoordinator:
         self._rollback_only.begin(interrupted)
         branch.session.taken_back()
         try:
+            if branch.session.has_ended():
+                raise BranchEnded(_ENDED_INSIDE)
             result = await self._io.run(branch.session, steps)
         except BRANCH_ERRORS as error:
             self._rollback_only.set(error, branch)
@@ -421,6 +425,8 @@ class ClientCoordinator:
                 raise self.aborted("its connection is closed", branch.gid.branch, AbortCause.NOT_CONNECTED)
             if branch.session.is_failed():
                 raise self.aborted("one of its statements has failed", branch.gid.branch)
+            if branch.session.has_ended():
+                raise self._reason(BranchEnded(_ENDED_INSIDE), branch)
 
     def check_in_time(self) -> None:
         """Raise TookTooLong if the application has used up the time of the transaction."""

@@ -246,7 +246,7 @@ class HomeBranch:
     async def branch_begun(self, branch: Enlisted) -> None:
         store = self.request.home.opened
         if store is not None and branch.gid.branch == store.resource.name:
-            await self._set_up(store, branch)
+            await self._set_up(store, branch, self._rows)
 
     async def before_prepare(self) -> None:
         request, coordinator = self.request, self._coordinator
@@ -301,7 +301,7 @@ class HomeBranch:
         store = await self._open()
         if self._branch is None:
             if (branch := self._coordinator.branch_named(store.resource.name)) is not None:
-                await self._set_up(store, branch)
+                await self._set_up(store, branch, ())  # a savepoint may be open that is newer than the rows
             else:
                 await self._enlist_own(store)
         return store
@@ -323,8 +323,8 @@ class HomeBranch:
                 else:
                     session.close()
 
-    async def _set_up(self, store: Store, branch: Enlisted) -> None:
-        """Verify the home's branch, and write the key and the earlier rows."""
+    async def _set_up(self, store: Store, branch: Enlisted, rows: Iterable[Row]) -> None:
+        """Verify the home's branch, and write the key and ``rows``."""
         if branch.facts.home is not store:
             is_same_kind = branch.session.database.name == store.database.name
             identity = await self._coordinator.run_in(branch, identity_of(store)) if is_same_kind else ""
@@ -338,7 +338,7 @@ class HomeBranch:
         if self.request.has_key:
             await self._coordinator.limit_idle_time()
             await self._insert_key(store, branch)
-        await self._write(branch, self._rows)
+        await self._write(branch, rows)
         self._branch = branch
 
     async def _insert_key(self, store: Store, branch: Enlisted) -> None:

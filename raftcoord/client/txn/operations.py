@@ -33,8 +33,8 @@ ENDED: Final = (
     "block ends, for example with asyncio.TaskGroup"
 )
 _SHARED_SAVEPOINT: Final = (
-    "a savepoint was rolled back while another task was working in the same transaction, which would also undo that "
-    "task's work; run the savepoint before or after the other tasks. Nothing was committed"
+    "a savepoint was rolled back while another task or thread was working in the same transaction, which would also "
+    "undo that work; run the savepoint before or after it. Nothing was committed"
 )
 
 

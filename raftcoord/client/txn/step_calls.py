@@ -30,7 +30,7 @@ from raftcoord.client.txn.operations import ENDED
 from raftcoord.databases.steps import ConnectionLost, SqlError
 from raftcoord.errors import LocalProtocolError, Unavailable
 from raftcoord.steps import context, values
-from raftcoord.steps.functions import STEPS, Step, step_arguments
+from raftcoord.steps.functions import STEPS, Step, is_strict, step_arguments
 from raftcoord.steps.jobs import IN_LINE, Job, error_text
 from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNFINISHED, JobState
@@ -231,8 +231,8 @@ class StepCalls:
         """Undo ``jobs`` before a call of ``step``. Raises Unavailable if one of them prevents that call."""
         if not jobs:
             return
-        known, is_strict = self._request.known, step is not None and step._is_strict
-        required = {job.id for job in jobs if job.id in self._earlier or is_strict or known[job.id].step._is_strict}
+        known, needs_all = self._request.known, step is not None and step._is_strict
+        required = {job.id for job in jobs if job.id in self._earlier or needs_all or known[job.id].step._is_strict}
         for job in jobs:
             if job.state is JobState.OPEN:
                 await self._home.claim_for_undo(job.id)
@@ -341,7 +341,7 @@ class StepCalls:
 
 def _may_have_effect(job: Job) -> bool:
     """Whether a new call should wait for the undo of ``job``."""
-    return job.state in (JobState.OPEN, JobState.UNDOING) and not job.has_only_failed
+    return job.state in (JobState.OPEN, JobState.UNDOING) and (is_strict(job.source) or not job.has_only_failed)
 
 
 async def _call_here(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -169,16 +169,23 @@ class Transaction(TransactionBlock):
         inside the block stays in the transaction. If a database cannot roll back to the savepoint, the whole
         transaction is aborted.
         """
+        savepoints, operations = self._coordinator.savepoints, self._operations
         self._check_open()
-        savepoints = self._coordinator.savepoints
-        name = self._io.drive(savepoints.set())
+        with operations.turn:
+            name = self._io.drive(savepoints.set())
+            scope = operations.savepoint_set()
         try:
+            scope.enter()
             yield
         except BaseException:
-            if not self._io.is_child():
-                self._io.drive(savepoints.rollback_to(name))
+            scope.is_rolled_back = True
             raise
-        self._io.drive(savepoints.release(name))
+        finally:
+            scope.leave()
+            if not (scope.is_rolled_back and self._io.is_child()):
+                with operations.turn:
+                    operations.savepoint_ended(scope, is_rolled_back=scope.is_rolled_back)
+                    self._io.drive((savepoints.rollback_to if scope.is_rolled_back else savepoints.release)(name))
 
     def fence(self, branch: str, lock: Lock | None = None) -> None:
         """Prevent this transaction from committing if a later holder of the lock has written to the database.

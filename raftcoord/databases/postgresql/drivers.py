@@ -144,6 +144,9 @@ class _PostgreSqlBase(BaseSession):
         if self.is_closed() and not self.is_broken():
             raise BranchEnded(CLOSED)
 
+    def has_ended(self) -> bool:
+        return not self.is_closed() and not self.is_in_transaction()
+
     def was_closed_here(self) -> bool:
         return not self.is_broken()
 
@@ -396,6 +399,9 @@ class Psycopg2Session(_PostgreSqlSyncSession):
     def is_in_transaction(self) -> bool:
         return bool(self.connection.status != _READY or self.connection.get_transaction_status() != _IDLE)
 
+    def has_ended(self) -> bool:
+        return not self.is_closed() and self.connection.get_transaction_status() == _IDLE
+
     def clean(self) -> None:
         if self.connection.status != _READY and self.connection.get_transaction_status() == _IDLE:
             self._execute(Statement("BEGIN"))
@@ -567,6 +573,9 @@ class AsyncpgSession(AsyncDriverSession):
 
     def is_in_transaction(self) -> bool:
         return bool(self.connection.is_in_transaction())
+
+    def has_ended(self) -> bool:
+        return not self.is_closed() and not self.is_in_transaction()
 
     def hang_up(self) -> None:
         self.connection.terminate()

@@ -1,0 +1,127 @@
+"""Application code that breaks a rule of the guide still loses no money."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+import raftcoord
+from raftcoord import LocalProtocolError, RaftcoordError, Unavailable
+from tests.databases.connections import Made, connected
+from tests.steps.provider import CardDeclined, Provider, async_charge, charge, confirm, fail_once, refund, throw
+from tests.steps.shop import SQLITE, Shop, buy
+from tests.support.until import until
+
+
+@SQLITE
+@pytest.mark.parametrize("retry", [("k", "amex"), ("new", "visa"), None])
+def test_lookup_that_ignores_the_key_does_not_refund_the_retry(shop: Shop, provider: Provider, retry: Any) -> None:
+    debit = raftcoord.step(name=f"by-order-{retry and retry[0]}")(charge.function)
+    debit.undo(refund)
+    debit.lookup(lambda key, card, cents: "charge-1" if provider.paid else None)
+    fail_once(provider.hooks if retry else provider.after, "charge", OSError())
+    with suppress(OSError):
+        shop.client.run(lambda tx: tx.step(debit, "visa", 950), key="k", timeout=60)
+    if retry:
+        shop.client.run(lambda tx: tx.step(debit, retry[1], 950), key=retry[0], timeout=60)
+    assert ([job.state for job in shop.run_worker()], provider.paid) == ((["held"], [950]) if retry else ([], []))
+
+
+@SQLITE
+def test_savepoint_refuses_to_take_back_the_step_of_another_thread(shop: Shop, provider: Provider) -> None:
+    def work(tx: Any) -> None:
+        with ThreadPoolExecutor() as pool, suppress(KeyError), tx.savepoint():
+            raise KeyError(pool.submit(tx.step, charge, "visa", 950).result())
+        shop.spend(tx, "stock")
+
+    with pytest.raises(LocalProtocolError, match="thread"):
+        shop.client.run(work, timeout=60)
+    assert (shop.spent, provider.paid) == ((0, 0), [])
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "pg8000", "pymysql", "sqlite3"], indirect=True)
+def test_rollback_inside_the_block_commits_no_key_step_or_task(shop: Shop, provider: Provider) -> None:
+    def work(tx: Any) -> None:
+        connection = shop.spend(tx)
+        for sql in ("ROLLBACK", "INSERT OR ROLLBACK INTO accounts SELECT * FROM accounts")[: 1 + bool(shop.store.file)]:
+            with suppress(Exception):  # some drivers refuse it
+                connection.cursor().execute(sql)
+        with suppress(RaftcoordError):
+            tx.step(charge, "visa", 950)
+        tx.after_commit(confirm, 1)
+
+    with suppress(RaftcoordError):
+        shop.client.run(work, key="k", timeout=60)
+    assert shop.run_worker() == []
+    assert [len(provider.paid), len(provider.mails), len(shop.store.keys(request_key="k"))] == [shop.spent[0]] * 3
+
+
+@pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
+async def test_later_savepoint_keeps_a_task_that_was_not_awaited(shop: Shop, provider: Provider, driver: Made) -> None:
+    async with (
+        shop.async_client() as client,
+        connected(driver, shop.orders) as orders,
+        client.transaction(timeout=60) as tx,
+    ):
+        await tx.enlist(orders, "orders")
+        tx.after_commit(confirm, 1)
+        with suppress(CardDeclined):
+            async with orders.transaction():
+                await tx.step(charge, "declined", 1)
+    assert (shop.run_worker(), list(provider.mails.values())) == ([], [1])
+
+
+@SQLITE
+def test_asynchronous_task_can_run_an_asynchronous_step_with_a_blocking_client(shop: Shop, provider: Provider) -> None:
+    @raftcoord.task(name="renews")
+    async def renew(key: str) -> None:
+        shop.client.run(lambda tx: tx.step(async_charge, "visa", 950), key=key, timeout=60)
+
+    shop.new_client(worker=True).run(lambda tx: tx.after_commit(renew), timeout=60)
+    until(lambda: shop.store.tasks.select("state = 'done'"), "the task")
+    assert provider.paid == [950]
+
+
+@SQLITE
+def test_strict_step_with_an_unknown_result_blocks_the_next_call(shop: Shop, provider: Provider) -> None:
+    grant = raftcoord.step(name="strict-grant", strict_order=True)(charge.function)
+    grant.undo(refund)
+    provider.after["charge"] = lambda: throw(OSError)
+
+    def work(tx: Any) -> None:
+        with suppress(OSError):
+            tx.step(grant, "gold", 2)
+        tx.step(grant, "basic", 1)
+
+    with pytest.raises(Unavailable):
+        shop.client.run(work, attempts=1, timeout=60)
+    assert provider.paid == [2]
+
+
+@SQLITE
+def test_undo_that_hangs_in_the_request_delays_the_refund_for_seconds(shop: Shop, provider: Provider) -> None:
+    hangs, may_end = threading.Event(), threading.Event()
+    ship = raftcoord.step(name="hangs-in-request")(lambda key: 1)
+    ship.undo(lambda key, label: hangs.is_set() or (hangs.set(), may_end.wait(60)))
+    with ThreadPoolExecutor() as pool:
+        pool.submit(shop.client.run, lambda tx: (tx.step(charge, "v", 5), tx.step(ship), throw(KeyError)), timeout=600)
+        assert hangs.wait(60)
+        shop.pass_time(16)
+        paid = provider.paid
+        may_end.set()
+    assert paid == []
+
+
+@SQLITE
+def test_retries_during_a_short_outage_do_not_postpone_the_refund(shop: Shop, provider: Provider) -> None:
+    provider.hooks["refund"] = lambda: throw(OSError)
+    buy(shop, KeyError)
+    with pytest.raises(Unavailable):
+        buy(shop)
+    (job,) = shop.steps()
+    assert job.failures > 5
+    assert job.due_ms - job.changed_ms <= 1_000 + job.changed_ms - job.at_ms
