@@ -37,7 +37,7 @@ _HOST_LENGTH_MAX: Final = 253
 _EXAMPLES: Final = {
     "cluster": "'cluster: demo'",
     "data_dir": "'data_dir: data'",
-    "nodes": "'nodes:' and below it one '- {name: n1, peer: 127.0.0.1:7401, client: 127.0.0.1:7501}' for each node",
+    "nodes": "'nodes:' followed by one '- {name: n1, peer: 127.0.0.1:7401, client: 127.0.0.1:7501}' for each node",
     "name": "'name: n1'",
     "peer": "'peer: 127.0.0.1:7401'",
     "client": "'client: 127.0.0.1:7501'",
@@ -47,7 +47,7 @@ _EXAMPLES: Final = {
     "listen": "'listen: 0.0.0.0'",
     "past_mib": "'past_mib: 64'",
     "tls": "'tls: certs'",
-    "resources": "'resources:' and below it one '- {name: billing, url: ...}' for each database",
+    "resources": "'resources:' followed by one '- {name: billing, url: ...}' for each database",
     "url": "'url: postgresql://USER:${PASSWORD}@HOST:5432/DATABASE'",
 }
 
@@ -77,9 +77,11 @@ class Address:
         if not colon or not _is_host(bare):
             raise ConfigError(f"{text!r} is not an address; write host:port, such as 127.0.0.1:7401")
         if not (port.isascii() and port.isdigit() and len(port) <= 5 and 1 <= int(port) <= 65_535):
-            raise ConfigError(f"{text!r} has no port from 1 to 65535; write host:port, such as 127.0.0.1:7401")
+            raise ConfigError(f"{text!r} must have a port from 1 to 65535; write host:port, such as 127.0.0.1:7401")
         if len(text) > limits.ADDRESS_LENGTH_MAX:
-            raise ConfigError(f"an address of {len(text)} characters; write host:port, such as 127.0.0.1:7401")
+            raise ConfigError(
+                f"the address is too long ({len(text)} characters); write host:port, such as 127.0.0.1:7401"
+            )
         return cls(bare, int(port))
 
     @property
@@ -157,12 +159,14 @@ class Timing:
         least = limits.ELECTION_HEARTBEATS_MIN * self.heartbeat_ms
         if not limits.HEARTBEAT_MS_MIN <= self.heartbeat_ms <= limits.HEARTBEAT_MS_MAX:
             bounds = f"{limits.HEARTBEAT_MS_MIN} to {limits.HEARTBEAT_MS_MAX}"
-            raise _Fault(f"heartbeat_ms is {self.heartbeat_ms}; write {bounds} (ms)", "timing", "heartbeat_ms")
+            raise _Fault(
+                f"heartbeat_ms must be in the range {bounds}, got {self.heartbeat_ms}", "timing", "heartbeat_ms"
+            )
         if not least <= self.election_ms_min < self.election_ms_max <= limits.ELECTION_MS_MAX:
             raise _Fault(
-                f"election_ms is [{self.election_ms_min}, {self.election_ms_max}]; write the shortest and the longest "
-                f"wait, the first at least {least} ({limits.ELECTION_HEARTBEATS_MIN} heartbeats), the second longer "
-                f"and at most {limits.ELECTION_MS_MAX}",
+                f"election_ms must be [min, max] with {least} <= min < max <= {limits.ELECTION_MS_MAX}, got "
+                f"[{self.election_ms_min}, {self.election_ms_max}]; min must cover {limits.ELECTION_HEARTBEATS_MIN} "
+                "heartbeats",
                 "timing",
                 "election_ms",
             )
@@ -203,11 +207,11 @@ class Config:
         _check_addresses(self.nodes, self.allow_remote or self.tls is not None, self.tls is not None)
         if not self.retention_ms_min <= self.retention_ms <= limits.RETENTION_MS_MAX:
             bounds = f"{self.retention_ms_min / HOUR_MS:g} to {limits.RETENTION_MS_MAX / HOUR_MS:g}"
-            what = f"retention_hours is {self.retention_ms / HOUR_MS:g}; write {bounds} (hours)"
+            what = f"retention_hours must be in the range {bounds}, got {self.retention_ms / HOUR_MS:g}"
             raise _Fault(what, "retention_hours")
         if self.past_mib and not limits.PAST_MIB_MIN <= self.past_mib <= limits.PAST_MIB_MAX:
             bounds = f"{limits.PAST_MIB_MIN} to {limits.PAST_MIB_MAX}"
-            raise _Fault(f"past_mib is {self.past_mib}; write {bounds} (MiB), or leave it out", "past_mib")
+            raise _Fault(f"past_mib must be in the range {bounds} or omitted, got {self.past_mib}", "past_mib")
 
     @classmethod
     def load(cls, path: str | Path) -> Config:
@@ -227,15 +231,19 @@ class Config:
         except FileNotFoundError:
             where = "" if path.is_absolute() else f" in {Path.cwd()}"
             raise ConfigError(
-                f"there is no file {path}{where}. Give your cluster.yaml with -c PATH. For Client.local or Django, "
-                "give the data directory, such as -c raftcoord-data. To create a cluster here, run: raftcoord init"
+                f"there is no file {path}{where}. Specify your cluster.yaml with -c PATH. For Client.local or "
+                "Django, specify the data directory, such as -c raftcoord-data. To create a cluster here, run: "
+                "raftcoord init"
             ) from None
         except OSError as error:
             raise ConfigError(
-                f"{path} cannot be read: {error.strerror}; make it readable, or give another file"
+                f"{path} cannot be read: {error.strerror}; make it readable, or specify another file"
             ) from None
         if len(raw) > limits.CONFIG_BYTES_MAX:
-            raise ConfigError(f"{path} has more than {limits.CONFIG_BYTES_MAX} bytes; a cluster.yaml has a few hundred")
+            raise ConfigError(
+                f"{path} has more than {limits.CONFIG_BYTES_MAX} bytes, which is too large for a cluster.yaml; check "
+                "the path"
+            )
         return cls.parse(decoded(raw, path), path)
 
     @classmethod
@@ -276,7 +284,9 @@ class Config:
         return found.get(Branch(name)) or self._no("resource", name, found)
 
     def _no(self, kind: str, name: str, known: Collection[str]) -> NoReturn:
-        listed = f"its {kind}s are {', '.join(known)}{did_you_mean(name, known)}" if known else f"it names no {kind}s"
+        listed = (
+            f"its {kind}s are {', '.join(known)}{did_you_mean(name, known)}" if known else (f"no {kind}s are defined")
+        )
         raise ConfigError(f"there is no {kind} {name!r} in {self.path or 'the cluster'}; {listed}")
 
     def node_id(self, name: str) -> int:
@@ -291,8 +301,8 @@ class Config:
         count = len(self.nodes)
         if count not in limits.NODES_ALLOWED:
             raise ConfigError(
-                f"a cluster cannot be created with {count} nodes; write {count - 1} or {count + 1}; an even number "
-                "tolerates no more failures than one node less"
+                f"a cluster cannot be created with {count} nodes; use {count - 1} or {count + 1}. An even number of "
+                "nodes tolerates no more failures than the next smaller odd number"
             )
 
     def to_yaml(self) -> str:
@@ -332,7 +342,7 @@ def load_clusters(files: str | Path | Config | Iterable[str | Path | Config]) ->
     given = [files] if isinstance(files, str | Path | Config) else files
     clusters = tuple(file if isinstance(file, Config) else Config.load(file) for file in given)
     if not clusters:
-        raise ConfigError("no cluster was named; give the cluster.yaml of at least one")
+        raise ConfigError("no cluster was specified; pass at least one cluster.yaml")
     seen: dict[str | tuple[str, int], Config] = {}
     for config in clusters:
         own: list[str | tuple[str, int]] = [config.cluster, *(_endpoint(node.client) for node in config.nodes)]
@@ -343,7 +353,7 @@ def load_clusters(files: str | Path | Config | Iterable[str | Path | Config]) ->
                     f"{files_shown} describe two clusters with the name {config.cluster!r}; create the new one with "
                     "another name: raftcoord init --name NAME"
                 )
-            raise ConfigError(f"{files_shown} describe the same cluster; name it once")
+            raise ConfigError(f"{files_shown} describe the same cluster; list it only once")
         seen |= dict.fromkeys(own, config)
     return clusters
 
@@ -373,7 +383,9 @@ def _check_name(value: str, what: str, *where: str | int) -> None:
 
 def _check_nodes(nodes: tuple[NodeConfig, ...]) -> None:
     if not 1 <= len(nodes) <= limits.MEMBERS_MAX:
-        raise _Fault(f"{len(nodes)} nodes; write 3 or 5 (a cluster has 1 to {limits.MEMBERS_MAX})", "nodes")
+        raise _Fault(
+            f"a cluster must have 1 to {limits.MEMBERS_MAX} nodes, got {len(nodes)}; 3 or 5 are recommended", "nodes"
+        )
     seen: set[str] = set()
     for index, node in enumerate(nodes):
         _check_name(node.name, "node", "nodes", index, "name")
@@ -389,11 +401,13 @@ def _check_nodes(nodes: tuple[NodeConfig, ...]) -> None:
 
 def _check_resources(resources: tuple[ResourceConfig, ...]) -> None:
     if len(resources) > limits.RESOURCES_MAX:
-        raise _Fault(f"{len(resources)} resources; at most {limits.RESOURCES_MAX} are allowed", "resources")
+        raise _Fault(f"at most {limits.RESOURCES_MAX} resources are allowed, got {len(resources)}", "resources")
     for index, resource in enumerate(resources):
         resource.check()
         if resource.name in [other.name for other in resources[:index]]:
-            raise _Fault(f"two resources are called {resource.name!r}; give each its own", "resources", index, "name")
+            raise _Fault(
+                f"two resources are called {resource.name!r}; give each its own name", "resources", index, "name"
+            )
 
 
 def _addresses(nodes: tuple[NodeConfig, ...]) -> Iterator[tuple[int, str, Address]]:
@@ -416,23 +430,23 @@ def _check_addresses(nodes: tuple[NodeConfig, ...], allow_remote: bool, has_tls:
         here = f"{kind} of node {nodes[index].name!r}"
         other = seen.setdefault(_endpoint(address), here) if address.port else here  # 0: the system chooses one
         if other != here:
-            raise _Fault(f"{address} is the {other} already; give every port of a node its own number", *place)
+            raise _Fault(f"{address} is already used as the {other}; choose a different port", *place)
         if kind == "http" and not address.loopback and not has_tls:
             raise _Fault(
-                f"{address} can be reached from other machines; without TLS, HTTP must stay on this machine: "
-                "write 127.0.0.1",
+                f"{address} can be reached from other machines, but HTTP without TLS requires a loopback address; "
+                "use 127.0.0.1",
                 *place,
             )
         if address.everywhere:
             raise _Fault(
-                f"{address} cannot be dialled by the other nodes; write the address that they reach, and "
-                f"'listen: {_in_yaml(address.host)}' if the node is to listen on all addresses",
+                f"{address} is a wildcard address that other nodes cannot connect to; use a reachable address, and "
+                f"add 'listen: {_in_yaml(address.host)}' to listen on all addresses",
                 *place,
             )
         if not address.loopback and not allow_remote:
             raise _Fault(
-                f"{address} can be reached from other machines, and there is no TLS: write 127.0.0.1, let raftcoord up "
-                "--tls add it, or accept it with 'allow_remote: true' at the top level",
+                f"{address} can be reached from other machines, but TLS is not enabled; use 127.0.0.1, enable TLS "
+                "with `raftcoord up --tls`, or set 'allow_remote: true' at the top level",
                 *place,
             )
 
@@ -493,7 +507,9 @@ def _directory(value: Value, base: Path) -> Path:
     try:
         return (base / Path(value.text()).expanduser()).absolute()
     except RuntimeError:
-        raise value.error(f"{value.text()!r} names the home of an unknown user; write a path") from None
+        raise value.error(
+            f"{value.text()!r} refers to the home directory of an unknown user; use a full path"
+        ) from None
 
 
 def _retention_ms(value: Value) -> int:
@@ -511,7 +527,9 @@ def _address(value: Value) -> Address:
 def _host(value: Value) -> str:
     text = value.text("0.0.0.0")
     if not _is_host(text):
-        raise value.error(f'{text!r} is not a host; write one without its port, such as 0.0.0.0 or "::"')
+        raise value.error(
+            f'{text!r} is not a host; use a host name or IP address without a port, such as 0.0.0.0 or "::"'
+        )
     return text
 
 
@@ -527,7 +545,7 @@ def _timing(value: Value, places: Places) -> Timing:
         bounds = keys["election_ms"].sequence("election_ms")
         if len(bounds) != 2:
             raise keys["election_ms"].error(
-                "election_ms must be a list of two: the shortest and the longest wait, [300, 600]"
+                "election_ms must be a list of two values, the minimum and maximum timeout, such as [300, 600]"
             )
         read["election_ms_min"], read["election_ms_max"] = (
             bound.integer(1, limits.ELECTION_MS_MAX, "milliseconds") for bound in bounds

@@ -256,8 +256,8 @@ class InDoubt(RaftcoordError):
 
     def __init__(self, txid: TxId, why: str) -> None:
         super().__init__(
-            f"the outcome of transaction {txid} is in doubt: {why}. "
-            f"Do not repeat it; ask for its outcome: raftcoord txn resolve {txid}"
+            f"the outcome of transaction {txid} is in doubt: {why}. Do not repeat it; get its outcome with: "
+            f"raftcoord txn resolve {txid}"
         )
         self.txid = txid
         self.why = why

@@ -57,8 +57,8 @@ def checked_name(value: object, what: str) -> str:
     """``value`` if it is a valid name. Otherwise LocalProtocolError, which describes valid names."""
     if not isinstance(value, str) or len(value) > limits.NAME_LENGTH_MAX or _NAME.fullmatch(value) is None:
         raise LocalProtocolError(
-            f"{what} {_short(value)} is not a name: use 1 to {limits.NAME_LENGTH_MAX} characters of a-z, 0-9 and '-', "
-            "with a letter or digit first and last"
+            f"{what} {_short(value)} is not a name: use 1 to {limits.NAME_LENGTH_MAX} characters of a-z, 0-9 and "
+            "'-', starting and ending with a letter or digit"
         )
     return value
 
@@ -71,7 +71,7 @@ def checked_branch(value: object) -> Branch:
 def checked_cluster_id(value: object) -> str:
     """``value`` as a cluster id (16 hex digits), or LocalProtocolError."""
     if not isinstance(value, str) or _CLUSTER.fullmatch(value) is None:
-        raise LocalProtocolError(f"{_short(value)} is not a cluster id: 16 lower-case hex digits")
+        raise LocalProtocolError(f"{_short(value)} is not a cluster id: expected 16 lower-case hex digits")
     return value
 
 
@@ -268,9 +268,7 @@ class Answer:
         if self.state is State.UNDECIDED:
             raise InDoubt(self.txid, f"it was not decided as of term {self.term}, index {self.index}")
         if self.state is State.FORGOTTEN:
-            raise ForgottenTxid(
-                f"whether transaction {self.txid} was committed is no longer known: {self.reason}", self.txid
-            )
+            raise ForgottenTxid(f"the outcome of transaction {self.txid} is no longer known: {self.reason}", self.txid)
         return self.state is State.COMMITTED
 
 

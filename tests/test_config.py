@@ -64,11 +64,9 @@ def test_up_to_seven_nodes_are_a_cluster(count: int) -> None:
     assert len(Config.parse(nodes(count)).nodes) == count
 
 
-@pytest.mark.parametrize(("count", "advice"), [(2, "write 1 or 3"), (4, "write 3 or 5"), (6, "write 5 or 7")])
+@pytest.mark.parametrize(("count", "advice"), [(2, "use 1 or 3"), (4, "use 3 or 5"), (6, "use 5 or 7")])
 def test_a_cluster_cannot_be_created_with_an_even_number_of_nodes(count: int, advice: str) -> None:
-    with pytest.raises(
-        ConfigError, match=f"cannot be created with {count} nodes; {advice}; an even number tolerates no more"
-    ):
+    with pytest.raises(ConfigError, match=f"cannot be created with {count} nodes; {advice}. An even number"):
         Config.parse(nodes(count)).check_founding()
 
 
@@ -78,8 +76,8 @@ def test_a_cluster_can_be_created_with_an_odd_number_of_nodes(count: int) -> Non
 
 
 def test_nine_nodes_and_zero_nodes_are_refused() -> None:
-    assert "9 nodes; write 3 or 5 (a cluster has 1 to 7)" in refused(nodes(9))
-    assert "0 nodes; write 3 or 5" in refused("cluster: demo\ndata_dir: data\nnodes: []\n")
+    assert "must have 1 to 7 nodes, got 9" in refused(nodes(9))
+    assert "got 0; 3 or 5" in refused("cluster: demo\ndata_dir: data\nnodes: []\n")
 
 
 def test_node_ids_follow_the_names_and_not_the_lines() -> None:
@@ -116,19 +114,19 @@ def test_an_unknown_node_gets_the_list_of_names() -> None:
         ("data_dir: data", 'data_dir: "da\\0ta"', 2, "control character"),
         ("name: n2", "name: n1", 5, "two nodes are called 'n1'"),
         ("name: n2", "name: N2", 5, "node 'N2' is not a name"),
-        ("127.0.0.1:7402", "127.0.0.1:7401", 5, "127.0.0.1:7401 is the peer of node 'n1' already"),
-        ("127.0.0.1:7402", "localhost:7401", 5, "localhost:7401 is the peer of node 'n1' already"),
-        ("127.0.0.1:7502", "127.0.0.1:7402", 5, "127.0.0.1:7402 is the peer of node 'n2' already"),
+        ("127.0.0.1:7402", "127.0.0.1:7401", 5, "127.0.0.1:7401 is already used as the peer of node 'n1'"),
+        ("127.0.0.1:7402", "localhost:7401", 5, "localhost:7401 is already used as the peer of node 'n1'"),
+        ("127.0.0.1:7502", "127.0.0.1:7402", 5, "127.0.0.1:7402 is already used as the peer of node 'n2'"),
         ("127.0.0.1:7402", "7402", 5, "'7402' is not an address; write host:port"),
         ('"127.0.0.1:7402"', "7402", 5, "c.yaml:5: 'peer' must be text, and is '7402'; write it like 127.0.0.1:7401"),
-        ("127.0.0.1:7402", "127.0.0.1:0", 5, "no port from 1 to 65535"),
-        ("127.0.0.1:7402", "127.0.0.1:65536", 5, "no port from 1 to 65535"),
-        ("127.0.0.1:7402", "127.0.0.1:" + "9" * 5000, 5, "no port from 1 to 65535"),
+        ("127.0.0.1:7402", "127.0.0.1:0", 5, "a port from 1 to 65535"),
+        ("127.0.0.1:7402", "127.0.0.1:65536", 5, "a port from 1 to 65535"),
+        ("127.0.0.1:7402", "127.0.0.1:" + "9" * 5000, 5, "a port from 1 to 65535"),
         ("127.0.0.1:7402", "::1:7402", 5, "is not an address; write an IPv6 address in brackets"),
         ("127.0.0.1:7402", "10.0.0.7:7402", 5, "can be reached from other machines"),
         ("127.0.0.1:7402", "db.example:7402", 5, "'allow_remote: true'"),
-        ("127.0.0.1:7402", "0.0.0.0:7402", 5, "'listen: 0.0.0.0' if the node is to listen on all addresses"),
-        ("127.0.0.1:7402", "[::]:7402", 5, "'listen: \"::\"' if the node is to listen on all addresses"),
+        ("127.0.0.1:7402", "0.0.0.0:7402", 5, "'listen: 0.0.0.0' to listen on all addresses"),
+        ("127.0.0.1:7402", "[::]:7402", 5, "'listen: \"::\"' to listen on all addresses"),
         ("data_dir: data", 'data_dir: "\\U00110000"', 2, "out of bounds"),
         ("data_dir: data", 'data_dir: "\\UFFFFFFFF"', 2, "out of bounds"),
         *(
@@ -159,7 +157,7 @@ def test_each_wrong_line_is_named_with_what_to_write(old: str, new: str, line: i
         ("timing: {heartbeat_ms: true}", "and is 'true'"),
         ("timing: {election_ms: 300}", "'election_ms' must be a list, and is '300'"),
         ("timing: {election_ms: [300]}", "must be a list of two"),
-        ("timing: {election_ms: [600, 300]}", "election_ms is [600, 300]"),
+        ("timing: {election_ms: [600, 300]}", "got [600, 300]"),
         ("past_mib: 15", "'past_mib' must be an integer of MiB from 16 to 1024"),
         ("past_mib: 1025", "'past_mib' must be an integer of MiB from 16 to 1024"),
         ("past_mib: 64MB", "'past_mib' must be an integer of MiB"),
@@ -210,7 +208,7 @@ def test_with_tls_any_address_may_be_used_and_a_node_may_listen_elsewhere() -> N
     assert first.listens_at(Address("127.0.0.1", 7601)) == Address("127.0.0.1", 7601)
     assert Config.parse(text, "/etc/raftcoord/c.yaml").tls == Path("/etc/raftcoord/certs")
     without = nodes(3).replace('127.0.0.1:7501"', '127.0.0.1:7501", http: "10.0.0.7:7601"')
-    assert "without TLS, HTTP must stay on this machine" in refused(without)
+    assert "HTTP without TLS requires a loopback address" in refused(without)
     assert "'0.0.0.0:1' is not a host" in refused(
         nodes(3).replace('127.0.0.1:7501"', '127.0.0.1:7501", listen: "0.0.0.0:1"')
     )
@@ -264,9 +262,9 @@ def test_a_long_document_is_refused_at_the_line_that_exceeds_the_limit(monkeypat
 
 
 def test_a_missing_unreadable_or_too_long_file_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"there is no file .*absent\.yaml\. Give your cluster"):
+    with pytest.raises(ConfigError, match=r"there is no file .*absent\.yaml\. Specify your cluster"):
         Config.load(tmp_path / "absent.yaml")
-    with pytest.raises(ConfigError, match=r"there is no file .*cluster\.yaml\. Give your cluster"):
+    with pytest.raises(ConfigError, match=r"there is no file .*cluster\.yaml\. Specify your cluster"):
         Config.load(tmp_path)  # a directory stands for the cluster.yaml in it
     file = tmp_path / "c.yaml"
     file.write_bytes(GOOD.encode() + b"#" * (limits.CONFIG_BYTES_MAX - len(GOOD)))
@@ -297,7 +295,7 @@ def test_a_config_made_in_code_is_checked_as_a_file_is(tmp_path: Path) -> None:
     elsewhere = NodeConfig(NodeName("n1"), node.peer, node.client, tmp_path / "other")
     with pytest.raises(ConfigError, match="outside the cluster's data_dir"):
         Config("demo", (elsewhere,))
-    with pytest.raises(ConfigError, match="past_mib is 1; write 16 to 1024"):
+    with pytest.raises(ConfigError, match="past_mib must be in the range 16 to 1024 or omitted, got 1"):
         Config("demo", (node,), past_mib=1)
 
 
@@ -382,7 +380,7 @@ def test_resources_are_named_databases() -> None:
         ConfigError, match=r"there is no resource 'stock' in cluster\.yaml; its resources are ledger, orders"
     ):
         config.resource("stock")
-    with pytest.raises(ConfigError, match=r"there is no resource 'stock' in cluster\.yaml; it names no resources$"):
+    with pytest.raises(ConfigError, match=r"there is no resource 'stock' in cluster\.yaml; no resources are defined$"):
         Config.parse(GOOD).resource("stock")
 
 
@@ -465,7 +463,7 @@ def test_an_invalid_resource_is_reported_without_its_password(row: str, line: in
 
 def test_two_resources_of_one_name_are_refused() -> None:
     message = refused(resources(f"{{name: ledger, url: '{PG}'}}", f"{{name: ledger, url: '{MY}'}}"))
-    assert message == "c.yaml:9: two resources are called 'ledger'; give each its own"
+    assert message == "c.yaml:9: two resources are called 'ledger'; give each its own name"
 
 
 def test_the_number_of_resources_is_limited() -> None:

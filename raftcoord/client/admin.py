@@ -114,7 +114,7 @@ class AsyncAdmin:
         link = self._requests.nodes.named(node_name)
         if link is None:
             names = ", ".join(sorted(link.node or str(link) for link in self._requests.nodes.links))
-            raise LocalProtocolError(f"no node that answers is called {node_name!r}; the nodes are {names}")
+            raise LocalProtocolError(f"no reachable node is named {node_name!r}; the nodes are {names}")
         return await self._requests.executor().ask_at(link, deadline, operations.NODE)
 
     async def nodes(self, *, timeout: float = 2.0) -> dict[str, NodeStatus | RaftcoordError]:
@@ -153,7 +153,9 @@ class AsyncAdmin:
         traces = [each for each in replies.values() if isinstance(each, Trace)]
         if not traces:
             each = "; ".join(f"{name}: {briefly(str(error))}" for name, error in replies.items())
-            raise Unavailable(f"no node answers ({each}). `raftcoord status` shows which nodes are down: start them")
+            raise Unavailable(
+                f"no node is reachable ({each}). Run `raftcoord status` to see which nodes are down, and start them"
+            )
         is_finished = any(
             trace.row and trace.row["state"] is not State.UNDECIDED and not trace.row["outstanding"] for trace in traces
         )
@@ -415,7 +417,7 @@ class AsyncAdmin:
         leader = leader_among(await self.nodes(timeout=min(timeout, 2.0)))
         link = None if leader is None else self._requests.nodes.named(leader.name)
         if link is None:
-            raise Unavailable("there is no leader, so nothing was changed; start the nodes that do not run")
+            raise Unavailable("there is no leader, so nothing was changed; start the nodes that are down")
         return await self._requests.executor().ask_at(link, deadline, operation, *args)
 
 

@@ -84,7 +84,7 @@ def _with_urls(resources: Iterable[ResourceConfig], urls: Mapping[str, str]) -> 
     from raftcoord.databases.resource_config import ResourceConfig
 
     if not isinstance(urls, Mapping):
-        raise LocalProtocolError('give the resources as a mapping of names to URLs: {"orders": "postgresql://..."}')
+        raise LocalProtocolError('resources must be a mapping of names to URLs, such as {"orders": "postgresql://..."}')
     given = {name: ResourceConfig.of_program(name, url) for name, url in urls.items()}
     return list(({str(each.name): each for each in resources} | given).values())
 
@@ -330,7 +330,7 @@ class AsyncClient(AsyncAdmin):
         if requests.loop is not None and requests.loop.is_closed():  # nothing of this client runs any more
             requests.loop = None
         if requests.loop not in (None, asyncio.get_running_loop()):
-            raise LocalProtocolError("this client belongs to another event loop; close it there")
+            raise LocalProtocolError("this client belongs to another event loop; close it in that loop")
         async with AsyncExitStack() as ends:  # each runs, even if the one before was cancelled
             ends.push_async_callback(requests.close)
             ends.callback(self._side_channel.close)

@@ -56,7 +56,7 @@ class Submissions:
     def __init__(self, client: Submitter, locks: ClientLocks, concurrency: int, timeout: float, wait: str) -> None:
         if type(concurrency) is not int or not 1 <= concurrency <= CONCURRENCY_MAX:
             raise LocalProtocolError(
-                f"concurrency is {concurrency!r:.60}; give a whole number from 1 to {CONCURRENCY_MAX}"
+                f"concurrency must be an integer from 1 to {CONCURRENCY_MAX}, got {concurrency!r:.60}"
             )
         self._client = client
         self._locks = locks
@@ -115,7 +115,7 @@ class Submissions:
         try:
             if named and isinstance(payloads, list):
                 raise LocalProtocolError(
-                    "a saga holds no locks; take them around it, with client.locks(), and wait until it is completed"
+                    "a saga cannot hold locks; run it inside a client.locks() block with wait='completed'"
                 )
             if named:
                 self._locks.work_for(flow, named["locks"])

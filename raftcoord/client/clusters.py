@@ -56,7 +56,7 @@ class _Clients(Generic[_C]):
         Store this name with the txid if you may need to look up the outcome later.
         """
         if type(key) is not str or not key:
-            raise LocalProtocolError(f"the key is {key!r:.60}; give a text that is not empty, such as 'order-4711'")
+            raise LocalProtocolError(f"key must be a non-empty string such as 'order-4711', got {key!r:.60}")
         text = normalize("NFC", key).encode("utf-8", "surrogatepass")
         return max(self._configs, key=lambda name: blake2b(name.encode() + b" " + text, digest_size=16).digest())
 
@@ -76,10 +76,10 @@ class _Clients(Generic[_C]):
 
     def _open(self, cluster: str) -> _C:
         if self._closed:
-            raise LocalProtocolError("these clients are closed; make new ones")
+            raise LocalProtocolError("these clients are closed; create new ones")
         if cluster not in self._configs:
             raise ConfigError(
-                f"there is no cluster {cluster!r}; there are "
+                f"there is no cluster {cluster!r}; the clusters are "
                 f"{', '.join(self._configs)}{did_you_mean(cluster, self._configs)}"
             )
         if cluster not in self._clients:

@@ -38,9 +38,11 @@ def txid_for(key: str, created_ms: int, attempt: int = 0) -> TxId:
         outcome = client.submit({"payments": {"cents": 300}}, txid=txid)
     """
     if type(key) is not str or not key:
-        raise LocalProtocolError(f"the key {key!r:.60} is not a text; give one that names the work")
+        raise LocalProtocolError(f"key must be a non-empty string that identifies the work, got {key!r:.60}")
     if type(created_ms) is not int or not _MS_MIN <= created_ms <= _MS_MAX:
-        raise LocalProtocolError(f"created_ms is {created_ms!r:.60}; give the Unix time of the key in milliseconds")
+        raise LocalProtocolError(
+            f"created_ms must be the key's creation time in Unix milliseconds, got {created_ms!r:.60}"
+        )
     if type(attempt) is not int or attempt < 0:
-        raise LocalProtocolError(f"attempt is {attempt!r:.60}; give a whole number from 0 on")
+        raise LocalProtocolError(f"attempt must be a non-negative integer, got {attempt!r:.60}")
     return TxId.new(created_ms, sha256(f"{attempt} {key}".encode("utf-8", "surrogatepass")).digest()[:10])

@@ -86,12 +86,14 @@ class AsyncLock:
     def check(self) -> None:
         """Raise LockLost if the lock was lost, or LocalProtocolError if it was never acquired."""
         if not self._token:
-            raise LocalProtocolError(f"the lock {', '.join(self.names)} is not held; take it with `with`")
+            raise LocalProtocolError(f"the lock {', '.join(self.names)} is not held; acquire it in a `with` block")
         if self._is_of_parent:
-            raise self._lost("it was taken before a fork, and only the parent process holds it; take it in the child")
+            raise self._lost(
+                "it was acquired before a fork, and only the parent process holds it; acquire it again in the child"
+            )
         if self.lost:
             raise self._lost(
-                self._why or "its lease was not renewed in time, because this program or the cluster stood still"
+                self._why or "its lease was not renewed in time, because this program or the cluster stalled"
             )
 
     def _lost(self, why: str) -> LockLost:
@@ -105,7 +107,9 @@ class AsyncLock:
             Deadlock: The wait was cancelled to break a deadlock.
         """
         if self._number:
-            raise LocalProtocolError(f"the lock {', '.join(self.names)} is in use; make another one with client.lock()")
+            raise LocalProtocolError(
+                f"the lock {', '.join(self.names)} is in use; create another lock object with client.lock()"
+            )
         lease, now, flow = self._lease, self._locking.now, flow or self._locking.flow()
         deadline = now() + self._timeout
         while not self._token:
@@ -127,7 +131,7 @@ class AsyncLock:
             if answer.state == TicketState.DEADLOCK:
                 raise Deadlock(f"deadlock over {names}: {answer.why}; release your locks and try again")
             if answer.state == TicketState.WAITING:
-                raise NotLocked(f"the lock {names} was not free in {self._timeout:g} s: {answer.why}")
+                raise NotLocked(f"the lock {names} could not be acquired within {self._timeout:g} s: {answer.why}")
         return self
 
     async def _wait(self, flow: LockOwner, deadline: float) -> LockAnswer:
@@ -227,9 +231,7 @@ class _Lease:
         if (
             taken := len(self._locks) + len(self._parting)
         ) >= limits.LOCK_TICKETS_MAX:  # more do not fit into a renewal
-            raise Overloaded(
-                f"this client holds {taken} locks or waits for them, which is the limit; release some first"
-            )
+            raise Overloaded(f"this client is at its limit of {taken} held or pending locks; release some first")
         self.id = self.id or self._locking.env.rng.randbytes(16).hex()
         self._next += 1
         self._locks[self._next - 1] = lock
@@ -308,7 +310,7 @@ class _Lease:
     def check_open(self) -> None:
         """Raise Unavailable if the client is closed."""
         if self._is_closed:
-            raise Unavailable("this client was closed while it waited for a lock, and does not hold it") from None
+            raise Unavailable("this client was closed while waiting for a lock; the lock was not acquired") from None
 
     async def close(self) -> None:
         """Clear the tickets that wait, for at most _CLOSE_S.
@@ -388,7 +390,7 @@ class ClientLocks:
         """The lease for locks with this ttl (s)."""
         low, high = limits.LOCK_TTL_MS_MIN / 1000, limits.LOCK_TTL_MS_MAX / 1000
         if type(ttl) not in (int, float) or not low <= ttl <= high:
-            raise LocalProtocolError(f"ttl {ttl!r}: give seconds, a number from {low:g} to {high:g}")
+            raise LocalProtocolError(f"ttl must be a number of seconds from {low:g} to {high:g}, got {ttl!r}")
         ttl_ms = fields.milliseconds(ttl)
         return self._leases.get(ttl_ms) or self._leases.setdefault(ttl_ms, _Lease(self, ttl_ms))  # from any thread
 
@@ -396,7 +398,7 @@ class ClientLocks:
         """The flow of the running task."""
         task = asyncio.current_task()
         if task is None:
-            raise LocalProtocolError("take a lock in a task of the event loop")
+            raise LocalProtocolError("an asynchronous lock must be acquired inside an asyncio task")
         return self._flows.setdefault(task, LockOwner(self.new_number()))
 
     def of_transaction(self, names: Iterable[str], flow: LockOwner | None = None) -> TransactionLocks | None:

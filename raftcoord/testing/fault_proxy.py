@@ -39,7 +39,7 @@ def fault_of(name: str) -> DecisionFault:
         return DecisionFault(name)
     except ValueError:
         known = " or ".join(repr(str(fault)) for fault in DecisionFault)
-        raise LocalProtocolError(f"there is no fault {name!r:.60}; give {known}") from None
+        raise LocalProtocolError(f"the fault must be {known}, got {name!r:.60}") from None
 
 
 class Relay:

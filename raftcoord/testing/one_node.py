@@ -194,7 +194,7 @@ class OneNodeCluster:
 
         if not await loops.wait_until(lambda: not busy(), _SETTLE_S):
             raise Unavailable(
-                f"after {_SETTLE_S:g} s, {', '.join(busy())} has not carried out every outcome; its log has the reason"
+                f"after {_SETTLE_S:g} s, {', '.join(busy())} has not applied every outcome; see its log for the reason"
             )
 
     def settle(self) -> None:
@@ -211,7 +211,7 @@ class OneNodeCluster:
             with closing(Home(self.config.resources, resource.name)) as home:
                 if left := StepWorker(home).run_pending():
                     reasons = "; ".join(f"{job.name}: {job.last_error or 'it has not run'}" for job in left)
-                    raise Unavailable(f"undos or tasks are unfinished ({reasons})")
+                    raise Unavailable(f"compensations or tasks are unfinished ({reasons})")
 
     # -- how it runs --------------------------------------------------------------------------------------------------
 
@@ -268,13 +268,15 @@ class OneNodeCluster:
 
     def _check_open(self) -> None:
         if self._is_closed:
-            raise LocalProtocolError("this cluster is closed; make a new one with raftcoord.testing.cluster()")
+            raise LocalProtocolError("this cluster is closed; create a new one with raftcoord.testing.cluster()")
 
     def _check_here(self) -> None:
         """For methods that act on the node's thread, which a forked child does not have."""
         self._check_open()
         if os.getpid() != self._pid:
-            raise LocalProtocolError("this cluster runs in the process that forked this one; call this method there")
+            raise LocalProtocolError(
+                "this cluster runs in the parent process; call this method in the parent, not in a forked child"
+            )
 
     def _do(self, work: Coroutine[Any, Any, _T]) -> _T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()

@@ -154,7 +154,7 @@ def test_nodes_of_another_cluster_are_not_mistaken_for_ours(site: Site, tmp_path
     (tmp_path / "shop.yaml").write_text(site.config.path.read_text().replace("cluster: 'demo'", "cluster: 'shop'"))
     stranger = Shell(Config.load(tmp_path / "shop.yaml"))
     assert {node["why"] for node in stranger.json("status", code=5)["nodes"]} == {
-        "it is a node of cluster 'demo', not of 'shop'; check the addresses"
+        "the node belongs to cluster 'demo', not 'shop'; check the addresses"
     }
     stdin = {"branches": {"bank-a": add(1)}}
     assert "nothing was changed" in stranger.refusal("submit", "-", "--timeout", "0.5", stdin=stdin, code=5)

@@ -185,7 +185,7 @@ def test_a_cluster_that_cannot_be_reached_is_unavailable_and_nothing_was_attempt
 @pytest.mark.parametrize("command", [("ls",), ("why", str(TXID))])
 def test_a_stopped_cluster_is_named_with_the_command_that_helps(config: str, command: tuple[str, ...]) -> None:
     says = refusal("txn", *command, "-c", config, code=5)
-    assert "`raftcoord status` shows which nodes are down: start them" in says
+    assert "`raftcoord status` to see which nodes are down, and start them" in says
     assert says.count("127.0.0.1") <= 3, "each address once"
     assert says.count("Connection refused") == 3
 

@@ -60,7 +60,7 @@ WRONG: dict[str, tuple[str, dict[str, Any], str]] = {
         "list of names",
     ),
     "a bad branch": ("complete", {"txid": TxId.new(), "branches": ["a", "-"]}, "branch '-' is not a name"),
-    "a commit with a reason": ("decide", {"txid": TxId.new(), "verdict": COMMIT, "reason": "x"}, "no reason"),
+    "a commit with a reason": ("decide", {"txid": TxId.new(), "verdict": COMMIT, "reason": "x"}, "must be omitted"),
     "a reason that is too long": ("decide", {"txid": TxId.new(), "verdict": ABORT, "reason": "x" * 501}, "at most 500"),
     "a limit of zero": ("transactions", {"limit": 0}, "from 1 to 1000"),
     "a limit past the bound": ("transactions", {"limit": 1001}, "from 1 to 1000"),

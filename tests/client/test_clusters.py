@@ -62,11 +62,11 @@ def test_wrong_files_keys_and_names_get_an_error_that_says_what_to_do(tmp_path: 
     by_name = tmp_path / "by_name.yaml"
     by_name.write_text(east.read_text().replace("127.0.0.1", "localhost"))
     for given, words in (
-        ([], "give the cluster.yaml of at least one"),
-        ([east, east], "describe the same cluster; name it once"),
-        ([Config.load(east)] * 2, "describe the same cluster; name it once"),
-        ([east, renamed], "describe the same cluster; name it once"),
-        ([east, by_name], "describe the same cluster; name it once"),
+        ([], "pass at least one cluster.yaml"),
+        ([east, east], "describe the same cluster; list it only once"),
+        ([Config.load(east)] * 2, "describe the same cluster; list it only once"),
+        ([east, renamed], "describe the same cluster; list it only once"),
+        ([east, by_name], "describe the same cluster; list it only once"),
         ([east, namesake], "two clusters with the name 'east'; create the new one with another name"),
         ([east, tmp_path / "none.yaml"], "there is no file"),
     ):
@@ -74,12 +74,12 @@ def test_wrong_files_keys_and_names_get_an_error_that_says_what_to_do(tmp_path: 
             Clusters(given)
     with Clusters([east, west]) as clusters:
         with pytest.raises(
-            ConfigError, match=r"there is no cluster 'eats'; there are east, west; did you mean 'east'\?"
+            ConfigError, match=r"there is no cluster 'eats'; the clusters are east, west; did you mean 'east'\?"
         ):
             clusters.named("eats")
-        with pytest.raises(LocalProtocolError, match="the key is 4711; give a text"):
+        with pytest.raises(LocalProtocolError, match="string such as 'order-4711', got 4711"):
             clusters.for_key(4711)  # type: ignore[arg-type]
-        with pytest.raises(LocalProtocolError, match="the key is ''; give a text that is not empty"):
+        with pytest.raises(LocalProtocolError, match="key must be a non-empty string"):
             clusters.for_key("")
     with pytest.raises(LocalProtocolError, match="closed"):
         clusters.for_key("order-4711")

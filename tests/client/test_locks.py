@@ -93,7 +93,7 @@ def test_waiter_gets_the_lock_as_soon_as_it_is_free(client: Client) -> None:
 
 
 def test_shared_ones_go_together_and_do_not_overtake(client: Client) -> None:
-    others = pytest.raises(NotLocked, match=r"was not free in 0\.1 s: book is held by worker")
+    others = pytest.raises(NotLocked, match=r"could not be acquired within 0\.1 s: book is held by worker")
     with client.lock("book", shared=True), client.lock("book", shared=True), others:
         threaded(lambda: client.lock("book", timeout=0.1).acquire())
     assert client.held_locks("book").rows == []
@@ -130,7 +130,7 @@ def test_closing_the_client_ends_its_wait_for_a_lock(cluster: OneNodeCluster, cl
         waiting = threads.submit(other.lock("busy", timeout=60, ttl=600).acquire)
         until(lambda: len(client.held_locks("busy").rows) == 2, "the other one waits")
         other.close()
-        with pytest.raises(Unavailable, match="this client was closed while it waited"):
+        with pytest.raises(Unavailable, match="this client was closed while waiting"):
             waiting.result()
         assert len(client.held_locks("busy").rows) == 1
 
@@ -480,7 +480,7 @@ def test_wrong_input_is_refused_before_anything_is_sent(client: Client) -> None:
             client.lock("a", ttl=ttl)  # type: ignore[arg-type]
     with pytest.raises(LocalProtocolError, match="not held"):
         _ = client.lock("a").token
-    with client.transaction() as tx, pytest.raises(LocalProtocolError, match="'a' is not a lock: give the one that"):
+    with client.transaction() as tx, pytest.raises(LocalProtocolError, match="'a' is not a lock; pass the object"):
         tx.fence("orders", "a")  # type: ignore[arg-type]
     with pytest.raises(LocalProtocolError, match="limit '1': give a number from 1 to 1000"):
         client.held_locks(limit="1")  # type: ignore[arg-type]

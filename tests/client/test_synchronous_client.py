@@ -110,7 +110,7 @@ def test_an_asynchronous_client_is_not_closed_from_another_loop() -> None:
         client = AsyncClient.from_addresses([node.address])
         for _ in range(2):
             assert runner.run(client.decide(TxId.new(), COMMIT)).committed
-            with pytest.raises(LocalProtocolError, match="belongs to another event loop; close it there"):
+            with pytest.raises(LocalProtocolError, match="belongs to another event loop; close it in that loop"):
                 asyncio.run(client.close())
         runner.run(client.close())
 
@@ -124,7 +124,7 @@ def test_a_fork_makes_it_a_clear_error() -> None:
             try:
                 client.status(TxId.new())
             except LocalProtocolError as error:
-                code = 0 if "fork" in str(error) and "make a new one" in str(error) else 2
+                code = 0 if "fork" in str(error) and "create a new one" in str(error) else 2
             finally:
                 client.close()
                 os._exit(code)
@@ -349,7 +349,7 @@ def test_a_name_that_takes_long_to_look_up_is_waited_for_no_longer_than_the_time
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     with Client.from_addresses(["far.example:1"]) as client:
-        with pytest.raises(Unavailable, match="its host name has not been found yet"):
+        with pytest.raises(Unavailable, match="the host name has not been resolved yet"):
             client.status(TxId.new(), timeout=0.05)
         found.set()
 

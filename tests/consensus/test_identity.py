@@ -156,7 +156,7 @@ def test_a_hello_that_says_less_is_refused(wrong: dict[str, Any]) -> None:
 @pytest.mark.parametrize("address", ["", "h", "h:0", "h:99999", "h h:1", "\x1b[2J:1"])
 def test_an_address_that_nobody_could_dial_is_refused(address: str) -> None:
     """It would be replicated, and each node would dial it."""
-    with pytest.raises(ConfigError, match=r"is not an address|has no port"):
+    with pytest.raises(ConfigError, match=r"is not an address|must have a port"):
         parse_introduction(HELLO | {"addresses": ["h:1", address]})
 
 

@@ -313,7 +313,7 @@ def test_a_node_whose_cluster_is_not_founded_says_whom_it_waits_for(tmp_path: Pa
         await cluster.start("n1", "n2", config=only(cluster.config, "n1", "n2", "n3"))
         await async_until(lambda: cluster.link("n1", "n2")["up"], "the link")
         why = of_no_cluster({"peers": cluster.nodes["n1"].peers_status()})
-        assert why.startswith("its cluster has not been founded yet: it has not met n3, and")
+        assert why.startswith("the cluster has not formed yet: this node is waiting for n3, because")
 
     run(tmp_path, test, nodes=3)
 

@@ -70,7 +70,7 @@ class TestSynchronous:
             given = tx.enlist(connection, "bank")
             for each in (connection, given):
                 with pytest.raises(
-                    LocalProtocolError, match=r"enlisted already, as branch 'bank'.*enlist each"
+                    LocalProtocolError, match=r"already enlisted as branch 'bank'.*enlist each"
                 ) as twice:
                     tx.enlist(each, "other")
                 sentence(twice.value)
@@ -198,7 +198,7 @@ class TestAsynchronous:
             with pytest.raises(LocalProtocolError, match="is not a name"):
                 await tx.enlist(connection, "Bank")
             given = await tx.enlist(connection, "bank")
-            with pytest.raises(LocalProtocolError, match="enlisted already, as branch 'bank'"):
+            with pytest.raises(LocalProtocolError, match="already enlisted as branch 'bank'"):
                 await tx.enlist(connection, "other")
             await add(given, 1)
         assert bank.balance() == 101

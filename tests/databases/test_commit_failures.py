@@ -199,7 +199,7 @@ def test_a_decision_that_no_node_accepted_is_rolled_back(world: World) -> None:
         raise Unavailable("nothing was attempted")
 
     world.client.before = refused
-    with pytest.raises(Aborted, match="no node took the decision"):
+    with pytest.raises(Aborted, match="no node accepted the decision"):
         world.transfer()
     assert world.balances() == (100, 100)
     assert not world.ledger.prepared()
@@ -236,7 +236,7 @@ def test_a_timeout_before_the_decision_aborts(world: World) -> None:
             world.orders.add(tx.enlist(world.my, "orders"), 1)
             time.sleep(0.35)
 
-    with pytest.raises(Aborted, match=r"the timeout of 0.3 s had passed"):
+    with pytest.raises(Aborted, match=r"the timeout of 0.3 s expired"):
         block()
     assert world.balances() == (100, 100)
 
@@ -254,7 +254,7 @@ def test_a_block_without_branches_does_nothing(world: World) -> None:
 def test_the_same_connection_or_name_cannot_be_enlisted_twice(world: World) -> None:
     with world.client.transaction() as tx:
         tx.enlist(world.pg, "ledger")
-        with pytest.raises(LocalProtocolError, match="enlisted already, as branch 'ledger'"):
+        with pytest.raises(LocalProtocolError, match="already enlisted as branch 'ledger'"):
             tx.enlist(world.pg, "other")
         with pytest.raises(LocalProtocolError, match="a branch 'ledger' is already enlisted"):
             tx.enlist(world.my, "ledger")

@@ -68,7 +68,7 @@ def test_an_earlier_holder_of_the_lock_changes_nothing(client: Client, fenced: B
         work(client, connection, first, 1)
         work(client, connection, first, 10)
         work(client, connection, second, 100)
-        with pytest.raises(LockLost, match="nothing of this transaction is committed"):
+        with pytest.raises(LockLost, match="the transaction was not committed"):
             work(client, connection, first, 1000)
         work(client, connection, second, 10000)
         with pytest.raises(Aborted, match="a later holder"):
@@ -109,7 +109,7 @@ def test_a_program_that_continues_after_an_interrupted_fence_commits_nothing(
     with contextlib.closing(driver[1](fenced)) as connection:
         work(client, connection, second, 1)
         monkeypatch.setattr(block_fences, "moved", interrupted)
-        with pytest.raises(Aborted, match="was interrupted"):
+        with pytest.raises(Aborted, match="interrupted"):
             goes_on()
     assert fenced.balance() == 101
 
@@ -171,7 +171,7 @@ def test_a_fence_that_a_rollback_to_a_savepoint_undoes_commits_nothing(
             asyncio.run(add(ours, 10))
 
     with contextlib.closing(driver[1](fenced)) as connection, contextlib.closing(driver[1](fenced)) as other:
-        with pytest.raises(Aborted, match="taken back by a rollback inside the block"):
+        with pytest.raises(Aborted, match="the fence was rolled back"):
             overtaken()
         assert fenced.balance() == (1100 if driver[0] == "psycopg" else 100)
 
@@ -246,7 +246,7 @@ def test_a_program_that_lost_the_lock_and_took_it_again_must_start_a_new_transac
             tx.fence("bank", first)
             tx.fence("bank", second)
 
-    with contextlib.closing(driver[1](fenced)) as connection, pytest.raises(LockLost, match="was given up or lost"):
+    with contextlib.closing(driver[1](fenced)) as connection, pytest.raises(LockLost, match="was released or lost"):
         twice()
     assert fenced.balance() == 100
 

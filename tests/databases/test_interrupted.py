@@ -344,7 +344,7 @@ async def test_cancelled_twice_leaves_no_connection_open_and_keeps_the_txid(
         task.cancel()
         with pytest.raises(asyncio.CancelledError) as raised:
             await task
-        assert any(f"transaction {tx.txid}: whether it is committed" in note for note in raised.value.__notes__)
+        assert any(f"transaction {tx.txid}: the outcome is unknown" in note for note in raised.value.__notes__)
     monkeypatch.undo()
     for connection in connections:
         assert drivers.session(connection, Branch("bank")).is_closed()

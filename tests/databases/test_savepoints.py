@@ -112,7 +112,7 @@ def test_an_interrupted_savepoint_aborts_all(
                 with tx.savepoint():  # it succeeds, but does not repair the interrupted one
                     pass
 
-    with pytest.raises(Aborted, match="a savepoint of it was interrupted"):
+    with pytest.raises(Aborted, match="a savepoint operation was interrupted"):
         block(client.transaction())
     assert (pg.balance(), my.balance()) == (100, 100)
 

@@ -293,7 +293,7 @@ def test_a_transaction_whose_decision_is_lost_is_not_shown_on_one_side_only(pair
         paid.run(paid.dialect.commit_prepared_here(gid))
         paid.close()
         leave(pair[1], nodes.gid("orders", txid), 10)
-        with pytest.raises(Unavailable, match=rf"{txid} is committed in ledger, and not yet in orders"):
+        with pytest.raises(Unavailable, match=rf"{txid} is committed in ledger, but not yet in orders"):
             read(nodes.client, pair, timeout=0.3)
         nodes.client.record_outcome(txid, Verdict.COMMIT, ["orders"], "ann", "the ledger has it")
         with pytest.raises(Unavailable, match=str(txid)):
@@ -433,7 +433,9 @@ def test_a_connection_lost_after_the_last_read_is_unavailable(pair: tuple[Bank, 
             amount(ledger)
             pair[0].sql(f"SELECT pg_terminate_backend({ledger.info.backend_pid})")
 
-    with pytest.raises(Unavailable, match="'ledger' could not be checked at its end; read everything again"):
+    with pytest.raises(
+        Unavailable, match="'ledger' could not be validated at the end of the block; read everything again"
+    ):
         block()
     orders.close()
 
@@ -447,7 +449,7 @@ def say_sum(connection: Any) -> Any:
 def test_bad_input_is_refused_and_changes_nothing(pair: tuple[Bank, Bank], nodes: Nodes, second: SqliteBank) -> None:
     client, (first, other), third = nodes.client, (bank.connect() for bank in pair), second.connect()
     for connections, kind, text in (
-        ({"ledger": first}, LocalProtocolError, "two databases or more"),
+        ({"ledger": first}, LocalProtocolError, "at least two databases"),
         ({"ledger": first, "orders": first}, LocalProtocolError, "under two names"),
         ({"ledger": first, "Orders": other}, LocalProtocolError, "Orders"),
         ({"ledger": first, "orders": 7}, LocalProtocolError, "not a supported connection"),

@@ -77,7 +77,7 @@ def test_an_earlier_holder_cannot_use_a_fence_in_another_schema(
     assert tables(bank, "rc_fences") == [*(made or ["raftcoord"])]
     with connected(bank, "north") as holder, connected(bank, "south") as late:
         work(client, holder, 9)
-        with pytest.raises(LockLost, match=r"token 9, and this one has 8"):
+        with pytest.raises(LockLost, match=r"token 9; this transaction has token 8"):
             work(client, late, 8)
         work(client, late, 10)
     assert bank.balance() == 102

@@ -93,7 +93,7 @@ def test_the_transaction_of_a_program_that_dies_is_aborted_after_its_timeout(cli
 async def test_a_recovered_cluster_that_starts_no_transactions_says_so() -> None:
     """The error must not claim that another client has the lock."""
     with running(LostRange(1, 0, int(time.time() * 1000) + 60_000)) as nodes:
-        refused = "just recovered, and begins new transactions in"
+        refused = "just recovered and will accept new transactions in"
 
         def is_said() -> bool:
             """A busy node may not answer in time. That is Unavailable too."""

@@ -145,7 +145,7 @@ def test_fence_commits_with_the_block_and_undoing_it_ends_the_block(client: Clie
     with client.lock("alice") as lock:
         block(lock)
         for alias in BRANCHES:
-            with pytest.raises(Aborted, match="taken back by a rollback inside the block"):
+            with pytest.raises(Aborted, match="the fence was rolled back"):
                 block(lock, alias)
     assert site.balances() == (90, 110)
 

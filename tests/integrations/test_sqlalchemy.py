@@ -414,7 +414,7 @@ def test_a_name_that_cluster_yaml_does_not_know_is_refused(shop: Shop, config: C
     path.write_text(config.to_yaml() + f"resources:\n  - {{name: ledger, url: '{shop.ledger.url}'}}\n")
     with Client.from_config(path) as named, shop.sessions(named, engines)() as session:
         session.add(spongebob())
-        with pytest.raises(ConfigError, match=r"names no resource 'orders', .* its resources are ledger"):
+        with pytest.raises(ConfigError, match=r"defines no resource 'orders', .* the resources are ledger"):
             session.commit()
     assert shop.rows() == (0, 0)
 
@@ -563,7 +563,7 @@ def test_a_late_holder_of_a_lock_commits_nothing_by_any_of_its_engines(
         session.add(row[name]())
     assert (session.outcome is None) is (name == "ledger"), "only PostgreSQL commits without the nodes"
     before = shop.rows()
-    with pytest.raises(LockLost, match="nothing of this transaction is committed"):
+    with pytest.raises(LockLost, match="the transaction was not committed"):
         work(first)
     with made() as session:
         with contextlib.suppress(LockLost):
@@ -583,7 +583,7 @@ def test_a_fence_inside_a_rolled_back_savepoint_does_not_count(shop: Shop, made:
         with contextlib.suppress(ZeroDivisionError), session.begin_nested():
             session.fence("ledger", tokens[1])
             raise ZeroDivisionError
-        with pytest.raises(Aborted, match="taken back by a rollback"):
+        with pytest.raises(Aborted, match="the fence was rolled back"):
             session.commit()
     assert shop.rows() == (0, 0)
 

@@ -151,7 +151,7 @@ def test_a_file_that_is_no_database_ends_it_at_once(refusing: int, tmp_path: Pat
 
 
 def test_a_wrong_setup_is_found_before_the_database_is_needed() -> None:
-    with pytest.raises(ConfigError, match="no cluster was named"):
+    with pytest.raises(ConfigError, match="no cluster was specified"):
         serving.run(lambda: pytest.fail("the participant was created"), "seats", [])
 
 

@@ -531,7 +531,7 @@ def test_a_block_continues_after_a_call_of_a_service_that_is_down(tmp_path: Path
         cluster.serve(spare, "spare")
         down.shop.stop()
         with client.transaction(timeout=120, wait="completed") as tx:
-            with pytest.raises(Unavailable, match=r"did nothing.*start the service"):
+            with pytest.raises(Unavailable, match=r"made no changes.*start the service"):
                 tx.call("down", TEA)
             tx.call("spare", TEA)
     spare.shop.stop()

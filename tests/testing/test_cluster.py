@@ -152,7 +152,7 @@ def test_a_forked_child_uses_the_cluster_and_does_not_end_it() -> None:
     done = subprocess.run([sys.executable, "-c", FORKED], capture_output=True, text=True, timeout=120, check=True)
     of_child, refused, of_parent, left = done.stdout.splitlines()
     assert of_child == "ABORTED"
-    assert "runs in the process that forked this one" in refused
+    assert "runs in the parent process" in refused
     assert of_parent == "ABORTED True"
     assert left == "False"
 
@@ -162,7 +162,7 @@ def test_a_cluster_that_is_closed_says_so() -> None:
         pass
     serve, away = partial(cluster.serve, None, "bank"), cluster.unreachable().__enter__  # type: ignore[arg-type]
     for use in (cluster.client, cluster.async_client, cluster.settle, cluster.__enter__, serve, away):
-        with pytest.raises(LocalProtocolError, match="closed; make a new one"):
+        with pytest.raises(LocalProtocolError, match="closed; create a new one"):
             use()
 
 
@@ -312,7 +312,7 @@ def test_a_halted_node_stops_answering_and_fails_the_test() -> None:
 
 
 def test_an_unknown_fault_is_refused(cluster: OneNodeCluster) -> None:
-    with pytest.raises(LocalProtocolError, match="give 'before-decision' or 'after-decision'"):
+    with pytest.raises(LocalProtocolError, match="must be 'before-decision' or 'after-decision'"):
         cluster.fail_next("sometimes")
 
 

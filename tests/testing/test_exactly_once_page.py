@@ -47,13 +47,13 @@ def test_another_key_time_or_attempt_gives_another_txid() -> None:
 @pytest.mark.parametrize(
     ("wrong", "shown"),
     [
-        (("", EARLY), "the key ''"),
-        ((17, EARLY), "the key 17"),
-        (("a", EARLY + 0.5), "created_ms is 100000000000.5"),
-        (("a", 1 << 48), "created_ms is 281474976710656"),
-        (("a", 1_750_000_000), "created_ms is 1750000000;"),  # seconds: the nodes would soon forget such a txid
-        (("a", EARLY, -1), "attempt is -1"),
-        (("a", EARLY, True), "attempt is True"),
+        (("", EARLY), "key must be .*, got ''"),
+        ((17, EARLY), "key must be .*, got 17"),
+        (("a", EARLY + 0.5), "milliseconds, got 100000000000.5"),
+        (("a", 1 << 48), "milliseconds, got 281474976710656"),
+        (("a", 1_750_000_000), "milliseconds, got 1750000000$"),  # seconds: the nodes would soon forget such a txid
+        (("a", EARLY, -1), "non-negative integer, got -1"),
+        (("a", EARLY, True), "non-negative integer, got True"),
     ],
 )
 def test_an_invalid_key_time_or_attempt_is_refused(wrong: Any, shown: str) -> None:

@@ -49,7 +49,7 @@ class BackgroundLoop:
     def _begin(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> Future[_T]:
         loop = None if self._closed else self._started()
         if loop is None or self._closed:
-            raise LocalProtocolError("this client is closed; make a new one")
+            raise LocalProtocolError("this client is closed; create a new one")
         return asyncio.run_coroutine_threadsafe(call(), loop)
 
     def close(self) -> None:

@@ -74,8 +74,8 @@ class Call(Generic[A]):
         if version < DIGESTS and self._digest_at is not None:
             if len(params) > self._digest_at + 1:
                 raise NotYet(
-                    "a node runs an earlier release without locks, and nothing was attempted; install the same "
-                    "release on every node, and then run `raftcoord upgrade`"
+                    "a node runs an earlier release that does not support locks, so nothing was attempted; install "
+                    "the same release on every node, and then run `raftcoord upgrade`"
                 )
             params = params[: self._digest_at]
         if version < CAUSES and self.operation is DECIDE:
@@ -205,7 +205,9 @@ class Failover:
         """Raise InDoubt if a decide that may have been carried out is answered with FORGOTTEN."""
         if self._call.operation is DECIDE and type(result) is list and result[:1] == [State.FORGOTTEN]:
             assert self._call.txid is not None
-            raise InDoubt(self._call.txid, "it may have been decided, and is older than what the cluster remembers")
+            raise InDoubt(
+                self._call.txid, "the transaction may have been decided, but it is older than the retention period"
+            )
 
     async def _try(self, link: Link, left: int) -> Any:
         """One try. ``left``: links left in this round, which share the remaining time."""
@@ -218,7 +220,9 @@ class Failover:
         now = self._time()
         share = share_of(self._call, self._deadline - now, left)
         if share == 0.0:
-            why = self._why.get(str(link), "the connection came too late")  # an earlier reason is more useful
+            why = self._why.get(
+                str(link), "the connection was established after the deadline"
+            )  # an earlier reason is more useful
             return RpcError(codes.UNAVAILABLE, why)
         call = self._call
         return await link.put(
@@ -246,21 +250,25 @@ class Failover:
         each = _listed(self._why) or "the client is closed"
         is_closed = any(link.closed for link in self._links)
         if self.fate_unknown and self._call.txid is not None:
-            ended = "this client was closed before a node told it" if is_closed else "no node could tell it in time"
+            ended = (
+                "this client was closed before a node reported the outcome"
+                if is_closed
+                else ("no node reported the outcome in time")
+            )
             # Refusals are left out, because their "nothing was attempted" is not true of the transaction.
             hint = "" if is_closed else f"; {self._advice() or '`raftcoord status` shows which nodes are down'}"
             return InDoubt(self._call.txid, f"{ended} ({_listed(self._doubts)}){hint}")
         # An operator's request may have been carried out, and so may an earlier request with this txid.
         sure = "" if self._call.txid is None else ", and nothing was changed by this request"
         if is_closed:
-            return Unavailable(f"this client was closed before a node answered{sure} ({each}); make a new one")
+            return Unavailable(f"this client was closed before a node answered{sure} ({each}); create a new one")
         if self._overloaded:
-            return Overloaded(f"the nodes are overloaded{sure} ({each}); try again more slowly")
+            return Overloaded(f"the nodes are overloaded{sure} ({each}); retry after a delay")
         if advice := self._advice():
-            return Unavailable(f"no node could do it in time{sure} ({each}); {advice}")
+            return Unavailable(f"no node completed the request in time{sure} ({each}); {advice}")
         return Unavailable(
-            f"no node could do it in time{sure} ({each}). `raftcoord status` shows which nodes are down: start them. "
-            "If a majority runs, try again with more time"
+            f"no node completed the request in time{sure} ({each}). Run `raftcoord status` to see which nodes are "
+            "down, and start them. If a majority is running, retry with a longer timeout"
         )
 
 

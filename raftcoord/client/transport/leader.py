@@ -30,7 +30,7 @@ ANY: Final = "any"
 def is_following(prefer: object) -> bool:
     """Whether ``prefer`` is LEADER. Raises LocalProtocolError if it is neither LEADER nor ANY."""
     if prefer not in (LEADER, ANY):
-        raise LocalProtocolError(f"prefer is {prefer!r:.60}; give {LEADER!r} or {ANY!r}")
+        raise LocalProtocolError(f"prefer must be {LEADER!r} or {ANY!r}, got {prefer!r:.60}")
     return prefer == LEADER
 
 

@@ -100,7 +100,8 @@ class Link(ABC):
         node = hello.get("node")
         if self.endpoint.node and node != self.endpoint.node:
             raise ConfigError(
-                f"node {node!r} answers there, not {self.endpoint.node!r}; check the addresses in cluster.yaml"
+                f"this address belongs to node {node!r}, not {self.endpoint.node!r}; check the addresses in "
+                "cluster.yaml"
             )
         self._cluster.check(hello.get("cluster_name"), hello.get("cluster"))
         if conn.closed:
@@ -183,9 +184,9 @@ class Link(ABC):
             # the reason of an earlier try is more useful than that of an unfinished one
             if self.conn is None and self.why == NOT_TRIED:
                 self.why = (
-                    "its host name has not been found yet; does the name server of this machine answer?"
+                    "the host name has not been resolved yet; check this machine's name server"
                     if self.destination.is_looking_up
-                    else "it did not take the connection in time"
+                    else "the connection attempt timed out"
                 )
         conn = self.conn
         if conn is not None and self.ready is None and not any_cluster:
@@ -200,7 +201,7 @@ class Link(ABC):
         ):  # the reason of an earlier try is more useful than that of an unfinished one
             return
         if isinstance(reply, RpcError) or not isinstance(reply, dict):
-            self.why = reply.message if isinstance(reply, RpcError) else "it does not say which cluster it is of"
+            self.why = reply.message if isinstance(reply, RpcError) else "the node did not report a cluster id"
             return
         try:
             self._cluster.check(reply.get("cluster_name"), reply.get("cluster"))
@@ -228,5 +229,11 @@ def of_no_cluster(status: dict[str, Any]) -> str:
         if link.get("expelled") is True:
             return sanitize(link.get("why"))
     if awaited := ", ".join(name for name, link in links.items() if link.get("awaited")):
-        return f"its cluster has not been founded yet: it has not met {awaited}, and all must have met each other once"
-    return "its cluster has not been founded yet: no leader has been elected; raftcoord status says who waits for whom"
+        return (
+            f"the cluster has not formed yet: this node is waiting for {awaited}, because all nodes must connect to "
+            "each other on first start"
+        )
+    return (
+        "the cluster has not formed yet: no leader has been elected; run `raftcoord status` to see which nodes are "
+        "missing"
+    )

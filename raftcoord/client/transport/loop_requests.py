@@ -51,9 +51,9 @@ class LoopRequests(ClusterRequests):
         if self.loop is loop:
             return loop
         if self._is_closed:
-            raise LocalProtocolError("this client is closed; make a new one")
+            raise LocalProtocolError("this client is closed; create a new one")
         if self.loop is not None:
-            raise LocalProtocolError("this client belongs to another event loop; make one for each loop")
+            raise LocalProtocolError("this client belongs to another event loop; create one client for each loop")
         self.loop = loop
         if settings.supervisor is not None:
             settings.supervisor.start()  # the client may have been made before a fork

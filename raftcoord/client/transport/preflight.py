@@ -45,7 +45,7 @@ async def admit(nodes: Nodes, txid: TxId, timeout: float) -> str:
         if wrong is not None:
             raise wrong
         if any(link.closed for link in nodes.links):
-            raise Unavailable("this client was closed before the transaction had begun; make a new one")
+            raise Unavailable("this client was closed before the transaction started; create a new one")
         if nodes.runtime.time() + _PAUSE_S >= deadline:
             # The last round may have had no time for an answer.
             raise _unavailable(earlier or refusals, nodes.advice())
@@ -70,21 +70,23 @@ async def _probe(link: Link, txid: TxId, deadline: float, runtime: Runtime) -> L
         return Unavailable(f"{link}: {link.why}")
     info = await link.put(conn, NODE.method, (), deadline)
     if not isinstance(info, dict):
-        return Unavailable(f"{link}: {info.message if isinstance(info, RpcError) else 'it does not say how it is'}")
+        return Unavailable(
+            f"{link}: {info.message if isinstance(info, RpcError) else 'the node did not report its status'}"
+        )
     link.learn_clock(info, runtime.time())
     if not info.get("leader"):
-        return Unavailable(f"{link}: it sees no leader")
+        return Unavailable(f"{link}: the node has no leader")
     wall_ms, horizon_ms = info.get("wall_ms"), info.get("horizon_ms")
     if type(wall_ms) is int and txid.ms > wall_ms + link.clocks.future_ms_max:
         return FutureTxid(
-            f"the clock of this machine is {(txid.ms - wall_ms) // 1000} s ahead of that of node {link}, and at most "
-            f"{link.clocks.future_ms_max // 1000} s are allowed; nothing was begun: correct the clock that is wrong "
-            "(raftcoord doctor)"
+            f"this machine's clock is {(txid.ms - wall_ms) // 1000} s ahead of node {link}, and at most "
+            f"{link.clocks.future_ms_max // 1000} s are allowed; the transaction was not started. Run `raftcoord "
+            "doctor` to find the incorrect clock"
         )
     if type(horizon_ms) is int and txid.ms < horizon_ms and (await _is_forgotten(link, conn, txid, deadline)):
         return ForgottenTxid(
-            f"the txid {txid} is older than the horizon of node {link}, so nothing can be decided under it; nothing "
-            "was begun: correct the clock that is wrong (raftcoord doctor)"
+            f"the txid {txid} is older than the horizon (the retention cutoff) of node {link}, so the transaction "
+            "was not started. Run `raftcoord doctor` to find the incorrect clock"
         )
     if txid.ms < link.lost_until_ms:
         return _too_early(link, txid, wall_ms if type(wall_ms) is int else txid.ms)
@@ -95,11 +97,11 @@ def _too_early(link: Link, txid: TxId, wall_ms: int) -> RaftcoordError:
     """Why nothing can begin under it in a cluster that was recovered."""
     if wall_ms < link.lost_until_ms:
         left_s = (link.lost_until_ms - wall_ms) // 1000 + 1
-        return Unavailable(f"{link}: the cluster was just recovered, and begins new transactions in {left_s} s")
+        return Unavailable(f"{link}: the cluster was just recovered and will accept new transactions in {left_s} s")
     return ForgottenTxid(
-        f"the txid {txid} is older than the recovery of the cluster, and the clock of this machine is "
-        f"{(wall_ms - txid.ms) // 1000} s behind that of node {link}; nothing was begun: correct the clock that is "
-        "wrong (raftcoord doctor)"
+        f"the txid {txid} is older than the recovery of the cluster, and this machine's clock is "
+        f"{(wall_ms - txid.ms) // 1000} s behind node {link}; the transaction was not started. Run `raftcoord "
+        "doctor` to find the incorrect clock"
     )
 
 
@@ -111,5 +113,5 @@ async def _is_forgotten(link: Link, conn: Any, txid: TxId, deadline: float) -> b
 
 def _unavailable(refusals: list[RaftcoordError], advice: str) -> Unavailable:
     each = "; ".join(dict.fromkeys(map(str, refusals)))
-    advice = advice or "try again when a majority of the nodes runs: raftcoord doctor shows which do not"
-    return Unavailable(f"no node could decide a transaction now, and nothing was begun ({each}); {advice}")
+    advice = advice or "retry when a majority of the nodes is running; `raftcoord doctor` shows which nodes are down"
+    return Unavailable(f"no node is ready to record a decision, so the transaction was not started ({each}); {advice}")

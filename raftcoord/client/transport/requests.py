@@ -42,12 +42,12 @@ _ASK_S: Final = 1.0
 """Extra time to read the outcome of a txid that was submitted before (s)."""
 _PAUSE_ASK_S: Final = 0.1
 """How long to wait for the nodes if a reader needs a pause of the commits, which takes about as long (s)."""
-_OLDER: Final = "it is older than what the cluster remembers"
+_OLDER: Final = "the transaction is older than the retention period"
 
 
 RECOVERED: Final = (
-    "nothing was attempted: the cluster was just recovered, and begins new transactions a few minutes later; or the "
-    "clock of this machine is behind (raftcoord doctor). Try again"
+    "nothing was attempted: either the cluster was just recovered, or this machine's clock is behind. Retry in a "
+    "few minutes, or check the clocks with `raftcoord doctor`"
 )
 
 
@@ -105,7 +105,7 @@ class RequestExecutor:
         except (Unavailable, Overloaded):
             answer = None  # this request did nothing, and the earlier one may have
         if answer is None or answer.state is State.UNDECIDED:
-            raise InDoubt(txid, "it was submitted before, and its outcome is not known yet")
+            raise InDoubt(txid, "the transaction was already submitted, and its outcome is not known yet")
         return await self._if_same(operation, request, until + _ASK_S)
 
     async def _if_same(self, operation: Operation[Any, TxnStatus], request: Any, until: float) -> TxnStatus:
@@ -116,7 +116,7 @@ class RequestExecutor:
         try:
             return await self._answer(operation, request, until)
         except (Unavailable, Overloaded, FateUnknown):
-            why = "its txid has an outcome, and no node told in time whether that is of the same payloads"
+            why = "the txid already has an outcome, but no node confirmed in time that the payloads match"
             raise InDoubt(request.txid, why) from None
 
     async def status(self, txid: TxId | str, timeout: float) -> Answer:
@@ -157,9 +157,9 @@ class RequestExecutor:
         code: str | None = None,
     ) -> Outcome:
         if verdict is Verdict.ABORT:
-            reason = "the caller decided so" if reason == "" else reason
+            reason = "aborted by the caller" if reason == "" else reason
         elif reason and verdict is Verdict.COMMIT:
-            raise LocalProtocolError(f"a commit has no reason, and {str(reason)[:60]!r} was given; leave it out")
+            raise LocalProtocolError(f"reason must be omitted for a commit, got {str(reason)[:60]!r}")
         seconds = fields.seconds(timeout)
         why = (cause, branch, code) if cause or branch or code else ()
         request = operations.DECIDE.given(txid, verdict, branches, reason, fields.milliseconds(seconds), *why)
@@ -198,7 +198,7 @@ class RequestExecutor:
         if not self._nodes.cluster.id:
             await self.ask(_FOUNDED, (), timeout)
         if not self._nodes.cluster.id:
-            raise Unavailable("no node has told the cluster's id; try again when a majority of the nodes runs")
+            raise Unavailable("no node reported the cluster id; retry when a majority of the nodes is running")
         return self._nodes.cluster.id
 
     async def ask(self, operation: Operation[R, A], args: tuple[Any, ...], timeout: float) -> A:
@@ -215,8 +215,8 @@ class RequestExecutor:
             if operation.settles:
                 raise _in_doubt(request, lost) from None
             raise Unavailable(
-                f"whether it was done is not known: {lost.link} was asked ({lost}); look, and ask again "
-                "only if it was not"
+                f"the request was sent to {lost.link}, but its result is unknown ({lost}); check whether it took "
+                "effect before you retry"
             ) from None
 
     async def ask_at(self, link: Link, deadline: float, operation: Operation[R, A], *args: Any) -> A:
@@ -228,7 +228,11 @@ class RequestExecutor:
         reply = await link.put(conn, call.method, call.params(0.0, link.version), deadline)
         if isinstance(reply, RpcError):
             is_unknown = not operation.reads and reply.code in (codes.SILENT.code, codes.CONNECTION_LOST)
-            advice = "; it may have been done: check with `raftcoord status` before you repeat it" if is_unknown else ""
+            advice = (
+                "; the request may have taken effect: check with `raftcoord status` before you repeat it"
+                if is_unknown
+                else ""
+            )
             raise Unavailable(f"{link}: {reply.message}{advice}")
         return operation.answer.read(reply)
 
@@ -314,9 +318,9 @@ def _outcome(txid: TxId, status: TxnStatus) -> Outcome:
     """The outcome of a settled transaction. Raises ForgottenTxid if it is neither COMMITTED nor ABORTED."""
     if status.state is State.FORGOTTEN:
         raise ForgottenTxid(
-            f"txid {txid} is older than what the cluster remembers: nothing was recorded, and an earlier outcome is no "
-            "longer known; use a new txid only if you know that it was not committed. If this txid is new, run "
-            "raftcoord doctor",
+            f"txid {txid} is older than the retention period: nothing was recorded, and any earlier outcome is no "
+            "longer known. Use a new txid only if you know that the transaction did not commit. If this txid is "
+            "new, run `raftcoord doctor` to check the clocks",
             txid,
         )
     return Outcome(

@@ -68,6 +68,7 @@ class OneProcess:
         """Raise LocalProtocolError in a forked child."""
         if self.is_child():
             raise LocalProtocolError(
-                "this block was begun before a fork, in another process, whose connections these are; nothing was said "
-                "to them. Fork outside of the block, or end the child inside it with os._exit()"
+                "this block was entered before a fork, and its connections belong to the parent process; nothing "
+                "was sent on them. Fork outside the block, or end the child with os._exit() before it leaves the "
+                "block"
             )

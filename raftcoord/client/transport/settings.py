@@ -54,18 +54,18 @@ class ClusterIdentity:
         same thread.
         """
         if self.name and name != self.name:
-            raise ConfigError(f"it is a node of cluster {name!r}, not of {self.name!r}; check the addresses")
+            raise ConfigError(f"the node belongs to cluster {name!r}, not {self.name!r}; check the addresses")
         if not isinstance(cluster_id, str):
-            raise ConfigError("its hello has no cluster id; use the same raftcoord release on both ends")
+            raise ConfigError("the node's handshake has no cluster id; use the same raftcoord release on both ends")
         if cluster_id and cluster_id != self._ids.setdefault(_OURS, cluster_id):
             if self._source:
                 raise ConfigError(
-                    f"it is a node of another cluster of that name: its id is {cluster_id}, and the data in "
-                    f"{self._source} is of {self.id}; correct the addresses in cluster.yaml, or move that "
+                    f"the node belongs to another cluster with the same name: its id is {cluster_id}, but the data "
+                    f"in {self._source} belongs to {self.id}; correct the addresses in cluster.yaml, or move that "
                     "directory away"
                 )
             raise ConfigError(
-                f"its cluster has the id {cluster_id}, and that of the other nodes {self.id}; check the addresses"
+                f"the node reports cluster id {cluster_id}, but the other nodes report {self.id}; check the addresses"
             )
 
 

@@ -64,12 +64,15 @@ class ThreadRequests(ClusterRequests):
         """Raise LocalProtocolError after a fork, after ``stop``, and in the client's background thread."""
         if self.is_forked():
             raise LocalProtocolError(
-                "this client was made before a fork, in another process; make a new one in this process"
+                "this client was created before a fork and belongs to the parent process; create a new one in this "
+                "process"
             )
         if self._is_closed:
-            raise LocalProtocolError("this client is closed; make a new one")
+            raise LocalProtocolError("this client is closed; create a new one")
         if self._background.thread is not None and threading.current_thread() is self._background.thread:
-            raise LocalProtocolError("the synchronous client is used from its own thread; use AsyncClient there")
+            raise LocalProtocolError(
+                "the synchronous client cannot be called from its own thread; use AsyncClient in that thread"
+            )
 
     def complete_later(self, txid: TxId, branches: tuple[str, ...]) -> None:
         """Report in the background that ``branches`` have committed."""

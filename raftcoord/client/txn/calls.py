@@ -90,7 +90,10 @@ class Calls:
         """Allow only a rollback if a call has no vote: it was interrupted, or another task still waits for it."""
         if self.unsure:
             name = self.unsure[0]
-            reason = f"the call of participant {name!r} was interrupted or has not ended, and it may have prepared"
+            reason = (
+                f"the call to participant {name!r} was interrupted or is still running, so the participant may have "
+                "prepared"
+            )
             self._abort(reason, name, AbortCause.NO_ANSWER)
 
     def _abort(self, reason: str, branch: str | None, cause: AbortCause, code: str | None = None) -> Aborted:
@@ -112,7 +115,7 @@ class Calls:
                 "begin a new transaction"
             )
         if left <= 0:
-            raise Aborted(self._txid, "its timeout had passed before the call", name, AbortCause.TIMEOUT)
+            raise Aborted(self._txid, "the transaction timed out before the call", name, AbortCause.TIMEOUT)
         patience_s = left if timeout is None else min(left, seconds(timeout))
         self.called.add(name)
         self.unsure.append(name)
@@ -120,7 +123,7 @@ class Calls:
             vote = await self._vote(name, payload, patience_s, left)
         except InDoubt as error:
             cause = error.cause if isinstance(error, VoteMissing) else AbortCause.CONNECTION_LOST
-            reason = f"{error.why}; it may have prepared, so this transaction can only be aborted"
+            reason = f"{error.why}; the participant may have prepared, so this transaction can only be aborted"
             raise self._abort(reason, name, cause) from None
         except RaftcoordError as error:
             self.unsure.remove(name)  # it was not asked
@@ -137,7 +140,7 @@ class Calls:
             return vote.result
         if vote.cause in _DECLINED or not vote.cause.retryable:
             raise Declined(name, vote.reason, self._txid, vote.cause, vote.code)
-        message = f"participant {name!r} did nothing: {vote.reason}"
+        message = f"participant {name!r} could not accept the call and made no changes: {vote.reason}"
         raise ParticipantUnavailable(message, self._txid, name, vote.cause, vote.code)
 
     async def _vote(self, name: str, payload: Payload, patience_s: float, left: float) -> Vote:

@@ -121,12 +121,14 @@ _log: Final = logging.getLogger("raftcoord.client")
 class CommitStage(enum.Enum):
     """How far the commit has come, in the words of the note that an interrupting exception gets."""
 
-    OPEN = "it is not committed, and the resolver rolls back its prepared branches"
-    COMMITTING_ALONE = "only branch {branch!r} was to commit, and may or may not be committed; look there"
+    OPEN = "not committed; the resolver will roll back its prepared branches"
+    COMMITTING_ALONE = (
+        "the commit of its only writing branch, {branch!r}, was interrupted; check that database for the outcome"
+    )
     COMMITTED_ALONE = "it is committed"
-    PROPOSED = "whether it is committed is not known; resolve it, which tells"
-    ABORTED = "it is aborted, and the resolver rolls back its prepared branches"
-    COMMITTED = "it is committed, and the resolver finishes the other branches"
+    PROPOSED = "the outcome is unknown; call resolve() to get it"
+    ABORTED = "aborted; the resolver will roll back its prepared branches"
+    COMMITTED = "it is committed, and the resolver will finish the remaining branches"
 
 
 class TookTooLong(Aborted):
@@ -290,8 +292,8 @@ class ClientCoordinator:
         if self._resources and name not in self._resources:
             names = ", ".join(sorted(self._resources))
             raise ConfigError(
-                f"cluster.yaml names no resource {name!r}, so no resolver would finish that branch after a crash; its "
-                f"resources are {names}"
+                f"cluster.yaml defines no resource {name!r}, so no resolver would finish that branch after a crash; "
+                f"the resources are {names}"
             )
         if self.is_over:
             raise LocalProtocolError("this transaction is over; begin a new one")
@@ -301,7 +303,7 @@ class ClientCoordinator:
         for each in self._branches:
             if connection in (each.session.connection, each.session.given):
                 raise LocalProtocolError(
-                    f"this connection is enlisted already, as branch {each.gid.branch!r}; enlist each connection once"
+                    f"this connection is already enlisted as branch {each.gid.branch!r}; enlist each connection once"
                 )
             if each.gid.branch == name and not each.is_internal:
                 raise LocalProtocolError(f"a branch {name!r} is already enlisted; give each connection its own name")
@@ -395,7 +397,7 @@ class ClientCoordinator:
         """Run a protocol in a branch. If it fails or is interrupted, the transaction can only be rolled back."""
         if self._has_closed or branch.ended:  # the statement would run in autocommit
             raise LocalProtocolError(ENDED)
-        interrupted = CannotPrepare("a statement of raftcoord was interrupted", AbortCause.OTHER)
+        interrupted = CannotPrepare("an internal raftcoord statement was interrupted", AbortCause.OTHER)
         self._rollback_only.begin(interrupted)
         branch.session.taken_back()
         try:
@@ -419,7 +421,7 @@ class ClientCoordinator:
         if (failure := self._rollback_only.failure(is_final=not self.operations.turn.is_foreign)) is not None:
             raise self._reason(failure.error, failure.branch)
         if self.left() <= 0:
-            raise self.aborted(f"its timeout of {self.timeout:g} s had passed", cause=AbortCause.TIMEOUT)
+            raise self.aborted(f"the timeout of {self.timeout:g} s expired", cause=AbortCause.TIMEOUT)
         for branch in () if self.operations.turn.is_foreign else self._branches:
             if not branch.session.freezes and branch.session.is_closed():
                 raise self.aborted("its connection is closed", branch.gid.branch, AbortCause.NOT_CONNECTED)
@@ -431,8 +433,8 @@ class ClientCoordinator:
     def check_in_time(self) -> None:
         """Raise TookTooLong if the application has used up the time of the transaction."""
         if (late_s := -self.left()) >= 0:
-            took = f"the function took {self.timeout + late_s:.3g} s, and the timeout is {self.timeout:.3g} s"
-            raise TookTooLong(self._txid, f"{took}; give it more with timeout=...", cause=AbortCause.TIMEOUT)
+            took = f"the function took {self.timeout + late_s:.3g} s, but the timeout is {self.timeout:.3g} s"
+            raise TookTooLong(self._txid, f"{took}; raise the limit with timeout=...", cause=AbortCause.TIMEOUT)
 
     async def discard(self, branch: Enlisted) -> None:
         """Roll one branch back, and continue without it."""
@@ -453,8 +455,8 @@ class ClientCoordinator:
             await self._begin(session, gid, checked=True)
         if not marks:
             raise NotSetUp(
-                "the database of this connection has no marker table: connect to the right database, or create the "
-                f"table with: raftcoord resource init {session.branch}"
+                "this connection's database has no marker table: connect to the right database, or create the table "
+                f"with: raftcoord resource init {session.branch}"
             )
         if place is None:
             place = await self._io.run(session, session.dialect.place())
@@ -495,7 +497,7 @@ class ClientCoordinator:
             raise LocalProtocolError("this transaction is over; begin a new one")
         if participant in self._resources or participant in [branch.gid.branch for branch in self._branches]:
             raise LocalProtocolError(
-                f"{participant!r} is a database and no participant: enlist a connection to it, and work on that"
+                f"{participant!r} is a database, not a participant; use enlist() with a connection to it"
             )
         self._check_room()
         self._must_record = True  # the participant asks the nodes for the outcome, so it has to be recorded
@@ -526,7 +528,7 @@ class ClientCoordinator:
         branch = next((each for each in self._branches if each.gid.branch == name and not self.is_over), None)
         if branch is None:
             raise LocalProtocolError(
-                f"no branch {str(name)[:60]!r} is enlisted here; enlist its connection before its fence"
+                f"no branch {str(name)[:60]!r} is enlisted; enlist its connection before calling fence()"
             )
         self._fences = self._fences or Fences(self._io, self._txid, self._rollback_only)
         try:
@@ -534,7 +536,7 @@ class ClientCoordinator:
                 await self._fences.pass_fence(branch, lock, held.token)
         except LockLost as error:
             self._rollback_only.set(CannotPrepare(str(error), AbortCause.LOCKED), branch)
-            raise LockLost(f"{error}; nothing of this transaction is committed") from None
+            raise LockLost(f"{error}; the transaction was not committed") from None
         except BRANCH_ERRORS as error:
             self._rollback_only.set(error, branch)
             raise self._reason(error, branch) from error.__cause__
@@ -741,9 +743,9 @@ class ClientCoordinator:
             if isinstance(error, NeverSent):
                 raise self._reason(error, branch) from None
             raise ConnectionLost(
-                f"{error}. Branch {branch.gid.branch!r} was the only one to commit, and its database has received the "
-                f"COMMIT. Look there in {patience_s:.1f} s whether it has. (A transaction whose txid is read inside "
-                "the block is decided by the nodes, and can be resolved)"
+                f"{error}. COMMIT was sent to {branch.gid.branch!r}, the only branch with changes. Wait "
+                f"{patience_s:.1f} s, then check that database for the outcome. To make such a transaction "
+                "resolvable by the cluster, read tx.txid inside the block"
             ) from None
         except BRANCH_ERRORS as error:
             await self._roll_back_all()
@@ -786,7 +788,7 @@ class ClientCoordinator:
         except (Unavailable, Overloaded, FutureTxid, ForgottenTxid) as error:  # it was certainly not proposed
             self._stage = CommitStage.OPEN
             await self._roll_back_all()
-            why = f"no node took the decision, and it was rolled back: {error}"
+            why = f"no node accepted the decision, so the transaction was rolled back: {error}"
             self._why = AbortReason(why, AbortCause.UNAVAILABLE)
             raise self.aborted(why, cause=AbortCause.UNAVAILABLE) from None
         except InDoubt:
@@ -917,8 +919,8 @@ class ClientCoordinator:
             await self._io.sleep(_POLL_S_MAX if waiting else 0)
         if waiting:
             _log.warning(
-                "transaction %s is decided, but %s had not carried out the outcome at its timeout; see "
-                "raftcoord txn why %s",
+                "transaction %s is decided, but %s did not apply the outcome before the timeout; see raftcoord txn "
+                "why %s",
                 self._txid,
                 ", ".join(sorted(waiting)),
                 self._txid,
@@ -964,7 +966,7 @@ class ClientCoordinator:
     def _check_time(self) -> None:
         if self.left() <= 0:
             raise CannotPrepare(
-                f"the timeout of {self.timeout:g} s had passed before it was decided", AbortCause.TIMEOUT
+                f"the timeout of {self.timeout:g} s expired before the transaction was decided", AbortCause.TIMEOUT
             )
 
     def _reason(self, error: RaftcoordError, branch: Enlisted | None) -> RaftcoordError:
@@ -976,11 +978,11 @@ class ClientCoordinator:
             return ConfigError(f"branch {name!r} cannot be prepared, so nothing was committed: {error}")
         if isinstance(error, BranchEnded):
             return LocalProtocolError(
-                f"branch {name!r} of {self._name()}: {error}. The other branches were rolled back; what the block "
-                "itself has committed stands"
+                f"branch {name!r} of {self._name()}: {error}. The other branches were rolled back; changes that the "
+                "block committed directly remain committed"
             )
         if isinstance(error, ConnectionLost) and self._idle_limit_ms and self.left() <= 0:
-            return self.aborted(f"its timeout of {self.timeout:g} s had passed: {error}", name, AbortCause.TIMEOUT)
+            return self.aborted(f"the timeout of {self.timeout:g} s expired: {error}", name, AbortCause.TIMEOUT)
         if isinstance(error, ConnectionLost):
             return self.aborted(
                 f"{error}. Nothing was committed; try the transaction again", name, AbortCause.NOT_CONNECTED

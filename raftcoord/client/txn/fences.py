@@ -12,9 +12,7 @@ from raftcoord.databases.steps import CannotPrepare
 from raftcoord.errors import LockLost
 from raftcoord.types import TxId
 
-_TAKEN_BACK: Final = (
-    "its fence was taken back by a rollback inside the block, or was interrupted; pass it before any savepoint"
-)
+_TAKEN_BACK: Final = "the fence was rolled back or interrupted; call fence() before setting any savepoint"
 
 
 class Fences:
@@ -34,7 +32,7 @@ class Fences:
         passed = self._tokens.setdefault(branch, {})
         if lock in passed:
             if passed[lock] != token:
-                raise LockLost(f"the lock {lock!r} was given up or lost after this transaction had passed its fence")
+                raise LockLost(f"the lock {lock!r} was released or lost after this transaction called fence()")
             return
         passed[lock] = token
         name, database = branch.gid.branch, branch.session.database
@@ -43,7 +41,8 @@ class Fences:
         newest = await self._io.run(branch.session, moved(database, lock, token, self._mark, self._schemas[branch]))
         if newest > token:
             raise LockLost(
-                f"a later holder of the lock {lock!r} has worked in {name} (token {newest}, and this one has {token})"
+                f"a later holder of the lock {lock!r} has written to {name} (token {newest}; this transaction has "
+                f"token {token})"
             )
 
     async def verify(self) -> None:

@@ -228,7 +228,7 @@ class LoopIO(BlockIO):
 
     async def restore(self, session: Any) -> None:
         if session in self._hung_up:
-            raise ConnectionLost("the connection was closed, because an answer took too long")
+            raise ConnectionLost("the connection was closed because the database did not respond in time")
         with nullcontext() if session.is_idle() else self._time_limit(session):
             await _awaited(session, session.clean())
 

@@ -47,7 +47,7 @@ def names_of(held: HeldLocks) -> tuple[str, ...]:
     """The names of the locks. Raises LocalProtocolError if ``held`` is not a lock."""
     if not hasattr(held, "names"):
         raise LocalProtocolError(
-            f"{repr(held)[:80]} is not a lock: give the one that `with client.lock(...) as lock` made"
+            f"{repr(held)[:80]} is not a lock; pass the object from `with client.lock(...) as lock`"
         )
     return held.names
 
@@ -97,9 +97,15 @@ class TransactionLocks:
                 case TicketState.WAITING if left() > 0:
                     continue
                 case TicketState.WAITING:
-                    raise NotLocked(f"the lock {called} was not free in time, and nothing was begun: {answer.why}")
+                    raise NotLocked(
+                        f"the lock {called} could not be acquired in time, so the transaction was not started: "
+                        f"{answer.why}"
+                    )
                 case TicketState.DEADLOCK:
                     raise Deadlock(
-                        f"deadlock over {called}: {answer.why}; nothing was begun; release your locks and try again"
+                        f"deadlock over {called}: {answer.why}; the transaction was not started. Release your locks "
+                        "and try again"
                     )
-            raise NotLocked(f"the lock {called} was not had, and nothing was begun: {answer.why}")
+            raise NotLocked(
+                f"the lock {called} could not be acquired, so the transaction was not started: {answer.why}"
+            )

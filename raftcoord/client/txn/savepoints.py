@@ -13,7 +13,7 @@ from raftcoord.databases.steps import CannotPrepare, Statement, Steps
 from raftcoord.errors import AbortCause
 
 _INTERRUPTED: Final = CannotPrepare(
-    "a savepoint of it was interrupted, so that the branches may not agree", AbortCause.OTHER
+    "a savepoint operation was interrupted, so the branches may be inconsistent", AbortCause.OTHER
 )
 """Never raised: the coordinator creates the exception from it."""
 

@@ -133,9 +133,10 @@ class SnapshotCoordinator:
             pause = backoff(repeats, _PAUSE_S_MIN, _PAUSE_S_MAX)
             if self.left() <= pause:
                 raise Unavailable(
-                    f"{', '.join(self._names)} did not agree at any moment of {self._timeout:g} s, and nothing was "
-                    f"read: {why}. If it is always the same transaction, `raftcoord txn why` shows the reason. If not, "
-                    "there are too many commits at a time: try again with a longer timeout"
+                    f"no consistent snapshot of {', '.join(self._names)} was found within {self._timeout:g} s, so "
+                    f"nothing was read: {why}. If the same transaction is reported each time, inspect it with "
+                    "`raftcoord txn why`. Otherwise, there are too many concurrent commits; retry with a longer "
+                    "timeout"
                 )
             if torn == torn_before:
                 await self._io.sleep(pause)
@@ -154,7 +155,7 @@ class SnapshotCoordinator:
             await self._see(session)
         since: WatchPage = await self._in_flight(open_before.upto)
         if since.after != open_before.upto:
-            return None, "the nodes do not have all decisions of that time any more"
+            return None, "the nodes no longer have all decisions from that period"
         for outcome in (*open_before.outcomes, *since.outcomes):
             names = self._names if outcome.state is State.FORGOTTEN else outcome.branches
             wanted.setdefault(outcome.txid, set()).update(names)
@@ -199,7 +200,7 @@ class SnapshotCoordinator:
             missing = names.intersection(self._names).difference(shown[txid])
             if shown[txid] and missing:
                 where, not_there = ", ".join(shown[txid]), ", ".join(sorted(missing))
-                return txid, f"transaction {txid} is committed in {where}, and not yet in {not_there}"
+                return txid, f"transaction {txid} is committed in {where}, but not yet in {not_there}"
         return None, ""
 
     async def _finish(self) -> None:
@@ -212,16 +213,18 @@ class SnapshotCoordinator:
             except BranchEnded:
                 ended.append(session.branch)
             except Occupied as error:
-                torn = refusal(error, f"the snapshot of {session.branch!r} did not last")
+                torn = refusal(error, f"the snapshot of {session.branch!r} became invalid during the block")
             except BRANCH_ERRORS as error:
                 torn = refusal(
-                    error, f"the snapshot of {session.branch!r} could not be checked at its end; read everything again"
+                    error,
+                    f"the snapshot of {session.branch!r} could not be validated at the end of the block; read "
+                    "everything again",
                 )
             await self._io.clean(session)
         if ended:
             raise LocalProtocolError(
-                f"the snapshot of {', '.join(ended)} was ended inside the block, by commit() or rollback(): what was "
-                "read there afterwards is of another moment. Leave that to the block"
+                f"the snapshot of {', '.join(ended)} was ended inside the block by commit() or rollback(), so later "
+                "reads may be inconsistent. Remove that call"
             )
         if torn is not None:
             raise torn
@@ -244,15 +247,17 @@ def checked(connections: Mapping[str, Any], resources: frozenset[str]) -> dict[B
     """
     if len(connections) < 2:
         raise LocalProtocolError(
-            "a snapshot needs two databases or more, each by the name of its resource: snapshot(billing=..., "
-            "orders=...). For one database use a transaction with REPEATABLE READ"
+            "a snapshot needs at least two databases, passed by resource name: snapshot(billing=..., orders=...). "
+            "For one database, use a transaction with REPEATABLE READ"
         )
     if len({id(connection) for connection in connections.values()}) < len(connections):
-        raise LocalProtocolError("one connection was given under two names; give each resource its own")
+        raise LocalProtocolError(
+            "one connection was passed under two names; use a separate connection for each resource"
+        )
     for name in connections:
         if resources and name not in resources:
             names = ", ".join(sorted(resources))
-            raise ConfigError(f"cluster.yaml names no resource {name!r}; its resources are {names}")
+            raise ConfigError(f"cluster.yaml defines no resource {name!r}; the resources are {names}")
     return {checked_branch(name): connection for name, connection in connections.items()}
 
 

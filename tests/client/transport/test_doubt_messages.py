@@ -41,7 +41,7 @@ def test_a_refusal_to_compare_the_payloads_of_a_decided_txid_is_not_quoted(clien
         async with cluster(3) as nodes, client_of(nodes) as client:
             for node in nodes:
                 node.answers.update({"submit": submit, "await": committed()})
-            with pytest.raises(InDoubt, match="its txid has an outcome") as raised:
+            with pytest.raises(InDoubt, match="the txid already has an outcome") as raised:
                 await client.submit({"bank": "pay"}, txid=txid, timeout=0.3)
         assert "nothing was" not in str(raised.value)
         assert "try again" not in str(raised.value)

@@ -485,7 +485,7 @@ def test_a_lock_is_not_broken_twice(first: object) -> None:
         async with asynchronous_client_of(nodes, nodes[0]) as client:
             error = await caught(client.break_lock("backup", "ann", "its host is gone"))
             assert isinstance(error, Unavailable)
-            assert "whether it was done is not known" in str(error)
+            assert "its result is unknown" in str(error)
         assert [node.methods.count("break_lock") for node in nodes] == [1, 0, 0]
 
     on_cluster(script)
@@ -528,7 +528,7 @@ def test_forgotten_is_an_answer_and_not_an_outcome(client_of: ClientOf) -> None:
                 assert not answer.final
             error = await caught(client.decide(txid, COMMIT))
             assert isinstance(error, LocalProtocolError)
-            assert "use a new txid only if" in str(error)
+            assert "Use a new txid only if" in str(error)
             assert "raftcoord doctor" in str(error)
             assert isinstance(await caught(client.submit({"bank-a": []}, txid=txid)), InDoubt)
 
@@ -578,7 +578,7 @@ def test_a_node_of_another_cluster_is_never_asked(client_of: ClientOf) -> None:
             waiting = asyncio.ensure_future(caught(client.submit({"bank-a": []}, timeout=0.5)))
             error = await waiting
             assert isinstance(error, InDoubt)
-            assert "the id 00000000000000bb" in str(error)
+            assert "cluster id 00000000000000bb" in str(error)
         assert "resolve" not in foreign.methods
 
     on_cluster(script, 2)
@@ -623,7 +623,7 @@ def test_a_node_without_a_cluster_id_is_asked_for_it_first(client_of: ClientOf) 
             assert (await client.node_info())["node"] == "n1"
             error = await caught(client.decide(TxId.new(), COMMIT, timeout=0.5))
             assert isinstance(error, Unavailable)
-            assert "not been founded" in str(error)
+            assert "not formed" in str(error)
             assert "decide" not in n1.methods
             n1.cluster = CLUSTER
             assert (await client.decide(TxId.new(), COMMIT)).committed
@@ -636,8 +636,8 @@ def test_a_node_of_another_name_or_cluster_name_is_refused() -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         (n1,) = nodes
         for endpoint, cluster_name, says in (
-            (link.NodeAddress("127.0.0.1", n1.port, "n2"), "demo", "node 'n1' answers there, not 'n2'"),
-            (link.NodeAddress("127.0.0.1", n1.port), "prod", "of cluster 'demo', not of 'prod'"),
+            (link.NodeAddress("127.0.0.1", n1.port, "n2"), "demo", "belongs to node 'n1', not 'n2'"),
+            (link.NodeAddress("127.0.0.1", n1.port), "prod", "to cluster 'demo', not 'prod'"),
         ):
             async with AsyncClient([endpoint], cluster_name=cluster_name) as client:
                 error = await caught(client.status(TxId.new(), timeout=1.0))
@@ -766,7 +766,7 @@ def test_a_lost_answer_to_raise_version_is_not_reported_as_nothing_done() -> Non
         nodes[0].answers["node"] = {**nodes[0].info(), "role": "leader", "term": 1}
         nodes[0].answers["raise_version"] = HANG_UP
         async with asynchronous_client_of(nodes, nodes[0]) as client:
-            with pytest.raises(Unavailable, match="may have been done"):
+            with pytest.raises(Unavailable, match="may have taken effect"):
                 await client.raise_version()
 
     on_cluster(script)

@@ -248,5 +248,5 @@ def test_prefer_any_keeps_the_first_node_and_gets_no_hints(client_of: ClientOf) 
 @pytest.mark.parametrize("prefer", ["Leader", "", None, 1, ["leader"]])
 @pytest.mark.parametrize("make", [AsyncClient.from_addresses, Client.from_addresses])
 def test_another_preference_is_refused(make: Callable[..., object], prefer: object) -> None:
-    with pytest.raises(LocalProtocolError, match="give 'leader' or 'any'"):
+    with pytest.raises(LocalProtocolError, match="must be 'leader' or 'any'"):
         make(["127.0.0.1:1"], prefer=prefer)

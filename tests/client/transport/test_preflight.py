@@ -91,7 +91,7 @@ def test_a_program_whose_clock_is_an_hour_ahead_begins_nothing(on_nodes: OnNodes
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:
             node.ahead_ms = -HOUR_MS
-        with pytest.raises(FutureTxid, match=r"the clock of this machine is 3\d\d\d s ahead"):
+        with pytest.raises(FutureTxid, match=r"this machine's clock is 3\d\d\d s ahead"):
             await client.admit(TxId.new(), 5)
 
     on_nodes(script)
@@ -124,8 +124,8 @@ def test_a_node_whose_clock_is_half_an_hour_behind_does_not_stop_a_program(on_no
 @pytest.mark.parametrize(
     ("until_ms", "error", "why"),
     [
-        (300_000, Unavailable, r"begins new transactions in (300|301) s"),
-        (-1_000, ForgottenTxid, "clock .* is 60 s behind"),
+        (300_000, Unavailable, r"will accept new transactions in (300|301) s"),
+        (-1_000, ForgottenTxid, "clock is 60 s behind"),
     ],
 )
 def test_admit_refuses_a_txid_that_cannot_be_decided_after_a_recovery(
@@ -200,7 +200,7 @@ def test_nothing_begins_while_no_node_could_decide_it(on_nodes: OnNodes, how: st
             elif how == "down":
                 await node.stop()
         client._requests.nodes.failing = True
-        with took(0.4, 0.5), pytest.raises(Unavailable, match="nothing was begun"):
+        with took(0.4, 0.5), pytest.raises(Unavailable, match="the transaction was not started"):
             await client.admit(TxId.new(), 5)
 
     on_nodes(script)
@@ -382,7 +382,7 @@ def test_the_error_names_the_cause_even_if_the_last_round_runs_out_of_time(
         for node in nodes:
             node.leader = None
             node.answers["node"] = in_turn(node.answers["node"], SILENCE)
-        with pytest.raises(Unavailable, match="it sees no leader"):
+        with pytest.raises(Unavailable, match="the node has no leader"):
             await client.admit(TxId.new(), 5)
 
     on_nodes(script)

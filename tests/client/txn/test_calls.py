@@ -165,7 +165,7 @@ def test_after_a_call_that_was_cancelled_the_transaction_can_only_be_aborted(
             await asyncio.wait([call])
             shop.warehouse.may_answer.set()
 
-    with pytest.raises(Aborted, match="the call of participant 'warehouse' was interrupted"):
+    with pytest.raises(Aborted, match="the call to participant 'warehouse' was interrupted"):
         asyncio.run(give_up_early())
     until(lambda: len(shop.warehouse.prepared()) == 0 and shop.books() == ([], []), "the late parcel is taken back", 10)
 
@@ -183,7 +183,7 @@ def test_a_call_that_ends_after_its_savepoint_was_undone_is_not_committed(cluste
             shop.warehouse.may_answer.set()
             await call
 
-    with pytest.raises(Aborted, match="has not ended"):
+    with pytest.raises(Aborted, match="is still running"):
         asyncio.run(undo_early())
     until(lambda: len(shop.warehouse.prepared()) == 0 and shop.books() == ([], []), "the parcel is taken back", 10)
 
@@ -284,7 +284,7 @@ def test_a_savepoint_of_the_package_transaction_takes_its_call_back(client: Clie
     ("wrong", "what"),
     [
         (lambda tx: (tx.call("warehouse", {"item": "tea"}), tx.call("warehouse", {})), "into one payload"),
-        (lambda tx: tx.call("orders", {}), "is a database and no participant"),
+        (lambda tx: tx.call("orders", {}), "is a database, not a participant"),
         (lambda tx: tx.call("warehouse", {1: 2}), "key"),
         (
             lambda tx: tx.call("warehouse", {"at": timedelta(1)}),

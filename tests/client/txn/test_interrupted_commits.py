@@ -99,7 +99,7 @@ def test_interrupted_while_it_is_rolled_back_all_are_closed_and_the_note_says_so
     course = Course("abc", at=1, closing=times)
     with pytest.raises(KeyboardInterrupt) as raised:
         course.drive(course.coordinator.abandon(), KeyboardInterrupt())
-    assert any("it is not committed" in note for note in raised.value.__notes__)
+    assert any("not committed;" in note for note in raised.value.__notes__)
     for session in course.sessions:
         assert len(course.endings(session)) == 1
 
@@ -111,14 +111,14 @@ def truth(course: Course) -> str:
     if course.is_local:
         committing = [step for step in course.done if step.what == "commit_one_phase"]
         if not committing or committing[0].session.branch in course.reading:
-            return "it is not committed"
-        return "may or may not be committed" if interrupted is committing[0] else "it is committed"
+            return "not committed;"
+        return "check that database" if interrupted is committing[0] else "it is committed"
     if not proposed:
-        return "it is not committed"
+        return "not committed;"
     if interrupted is proposed[0]:
-        return "is not known; resolve it"
+        return "is unknown; call resolve"
     outcome = course.coordinator.outcome
-    return "it is committed" if outcome is not None and outcome.committed else "it is aborted"
+    return "it is committed" if outcome is not None and outcome.committed else "aborted;"
 
 
 def test_the_courses_have_every_kind_of_step() -> None:
@@ -170,14 +170,14 @@ def check_note(course: Course, note: str) -> None:
         step.what == "commit_one_phase" and step.session.branch not in course.reading for step in course.done
     )
     outcome = course.coordinator.outcome
-    if "is not known" in note or "may or may not" in note:
+    if "is unknown" in note or "check that database" in note:
         return  # true at any time
-    if "it is not committed" in note:
+    if "not committed;" in note:
         assert not is_proposed
         assert not is_committed
     elif "it is committed" in note:
         assert is_committed or (outcome is not None and outcome.committed)
-    elif "it is aborted" in note:
+    elif "aborted;" in note:
         assert outcome is not None
         assert not outcome.committed
 
@@ -225,7 +225,7 @@ class Refusing(Course):
 @pytest.mark.parametrize("error", [FutureTxid("a clock"), ForgottenTxid("a clock"), Unavailable("x"), Overloaded("x")])
 def test_a_definite_refusal_of_the_decision_is_an_abort_and_rolls_back(error: RaftcoordError) -> None:
     course = Refusing(error)
-    with pytest.raises(Aborted, match="no node took the decision"):
+    with pytest.raises(Aborted, match="no node accepted the decision"):
         course.drive(course.coordinator.commit())
     assert [step.session for step in course.done if step.what == "rollback"] == course.sessions
 
@@ -285,5 +285,5 @@ def test_ctrl_c_between_calls_and_branches_of_a_savepoint_ends_the_transaction(
     name = run_now(savepoints.set())
     with pytest.raises(KeyboardInterrupt):
         run_now(savepoints.rollback_to(name))
-    with pytest.raises(Aborted, match="a savepoint of it was interrupted"):
+    with pytest.raises(Aborted, match="a savepoint operation was interrupted"):
         run_now(coordinator.commit())

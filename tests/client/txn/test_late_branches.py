@@ -42,12 +42,12 @@ def commit(*, slow: str, seconds: float, before: float = 0.0, overlap: bool = Fa
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("slow", NAMES)
 def test_the_branch_that_took_the_time_is_named_and_not_the_next(slow: str, overlap: bool) -> None:
-    with pytest.raises(Aborted, match="the timeout of 10 s had passed") as raised:
+    with pytest.raises(Aborted, match="the timeout of 10 s expired") as raised:
         commit(slow=slow, seconds=10.0, overlap=overlap)
     assert raised.value.branch == slow
 
 
 def test_no_branch_is_named_for_what_the_block_has_spent() -> None:
-    with pytest.raises(Aborted, match="the timeout of 10 s had passed") as raised:
+    with pytest.raises(Aborted, match="the timeout of 10 s expired") as raised:
         commit(slow="", seconds=0.0, before=10.0)
     assert raised.value.branch is None

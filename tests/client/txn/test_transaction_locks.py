@@ -111,7 +111,7 @@ def test_lock_held_by_the_same_thread_is_an_immediate_deadlock(client: Client, s
         outcome = client.submit({"bank": ADD}, locks=["order"], timeout=60)
         assert "deadlock over order" in outcome.reason
         assert "of worker waits for order, and holds it" in outcome.reason
-        with pytest.raises(Deadlock, match="nothing was begun"), client.transaction(locks=["order"], timeout=60):
+        with pytest.raises(Deadlock, match="was not started"), client.transaction(locks=["order"], timeout=60):
             pass
 
 
@@ -204,7 +204,7 @@ def test_one_of_many_that_wants_what_its_own_task_holds_is_aborted_at_once(
 def test_a_node_that_knows_no_locks_is_asked_nothing() -> None:
     given = operations.SUBMIT.given(TxId.new(), {"a": 1}, 1000, "decided")
     assert len(Call(operations.SUBMIT, given).params(1.0, 3)) == 4
-    with pytest.raises(Unavailable, match="without locks, and nothing was attempted"):
+    with pytest.raises(Unavailable, match="support locks, so nothing was attempted"):
         Call(operations.SUBMIT, given._replace(locks=("a",))).params(1.0, 3)
 
 
@@ -241,5 +241,5 @@ def test_a_resolved_one_frees_its_locks_when_all_have_heard_of_it(client: Client
             outcome = pool.submit(lambda: client.submit({"bank": ADD}, locks=["gate"], txid=txid, timeout=60))
             until(lambda: any(row.txid for row in client.held_locks("gate").rows), "the transaction holds the lock")
             client.decide(txid, ABORT)
-            assert outcome.result().reason == "the caller decided so"
+            assert outcome.result().reason == "aborted by the caller"
         assert len(client.held_locks("gate").rows) == 1
