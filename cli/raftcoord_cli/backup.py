@@ -23,15 +23,13 @@ _PERMANENT = "The old nodes must never be started again."
 
 @click.command()
 @click.argument("file", type=FILE)
-@click.option(
-    "--node", help="The node whose data is copied. [default: the one on this machine with the most recent ledger]"
-)
+@click.option("--node", help="The node to back up. [default: the local node with the most recent ledger]")
 @with_cluster
 def backup(file: Path, node: str | None, config: Config, output: Output) -> None:
     """Back up the ledger to FILE while the cluster runs.
 
-    Run it on the machine of a node, as the user who runs that node. FILE holds every decision up to one entry of the
-    log, with checksums. `raftcoord restore` creates a cluster from it.
+    Run this command on a node's machine, as the user who runs that node. FILE contains every decision up to a given log
+    entry, with checksums. `raftcoord restore` creates a cluster from it.
     """
     from raftcoord.admin.backup import archive
 
@@ -39,7 +37,7 @@ def backup(file: Path, node: str | None, config: Config, output: Output) -> None
     made, newest_ms = archive.write(source.directory, file)
     if not source.runs:
         click.echo(
-            f"node {made.node} does not run: what the cluster has decided since it stopped is not in this backup",
+            f"node {made.node} is not running, so this backup lacks any decisions made since it stopped",
             err=True,
         )
     entry, size_mb = f"up to entry {made.index} of term {made.term}", file.stat().st_size / 1e6
@@ -62,7 +60,8 @@ def _source(name: str | None, config: Config) -> Source:
         return inspect_node(config.node(name).data_dir)
     if not (here := _directories_here(config)):
         raise ConfigError(
-            f"no node of {config.path} has its data on this machine. Run this on the machine of a node that was started"
+            f"no node in {config.path} has data on this machine. Run this command on a machine where a node has been "
+            "started"
         )
     found = []
     for directory in here:
@@ -73,7 +72,7 @@ def _source(name: str | None, config: Config) -> Source:
                 raise
             click.echo(f"left out: {error}", err=True)
     if not found:
-        raise ConfigError("no node has data here that can be read; run this on the machine of another one")
+        raise ConfigError("no readable node data was found on this machine; run this command on another node's machine")
     return max(found)
 
 
@@ -104,16 +103,16 @@ _with_ahead = click.option(
     type=Number(0, 300),
     default=300.0,
     help=(
-        "How far the clock of a program may have been ahead, in seconds. New transactions begin after that. "
-        "[default: 300]"
+        "The most that any client's clock may have been ahead, in seconds. New transactions are accepted after this "
+        "delay. [default: 300]"
     ),
 )
 
 
 @click.command()
 @click.argument("file", type=FILE)
-@click.option("--node", help="The node that gets the data. [default: the first one in cluster.yaml]")
-@click.option("--check", is_flag=True, help="Check FILE and show its contents; change nothing.")
+@click.option("--node", help="The node that receives the data. [default: the first one in cluster.yaml]")
+@click.option("--check", is_flag=True, help="Check FILE and show its contents without restoring it.")
 @_with_ahead
 @with_yes
 @with_cluster
@@ -122,7 +121,7 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
 
     Use this if the data of all nodes is lost. If one node still has its data, use `raftcoord recover`.
 
-    One node gets the data, and the others are added to it. Decisions made after the backup are lost. The affected
+    The backup is restored to one node; you then add the others. Decisions made after the backup are lost. The affected
     transactions have no outcome until an operator records one (raftcoord txn record).
     """
     from raftcoord.admin.backup import archive, recovery
@@ -140,7 +139,8 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
         output.progress(what)
         if left := _directories_here(config):
             click.echo(
-                f"{left[0]} has a node's data, which may be more recent: raftcoord recover --check shows it", err=True
+                f"{left[0]} contains node data that may be more recent; inspect it with: raftcoord recover --check",
+                err=True,
             )
         confirm(f"start a new cluster from this backup on node {name}? Later decisions are lost. {_PERMANENT}", yes)
         _must_be_down(config)
@@ -152,7 +152,7 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
 
 @click.command()
 @click.argument("directories", nargs=-1, type=click.Path(path_type=Path, file_okay=False))
-@click.option("--check", is_flag=True, help="Show the state of each disk; change nothing.")
+@click.option("--check", is_flag=True, help="Show the state of each disk without changing anything.")
 @_with_ahead
 @with_yes
 @with_cluster
@@ -161,11 +161,12 @@ def recover(
 ) -> None:
     """Continue after a majority of the nodes has lost its data permanently.
 
-    DIRECTORIES are the remaining data directories, copied to this machine. The default is those of cluster.yaml. Give
-    all of them: the cluster is started again from the newest data. One node gets it, and the others are added.
+    DIRECTORIES are the remaining data directories, copied to this machine. The default is the directories in
+    cluster.yaml. Specify all of them, because the cluster restarts from the newest data. That data is copied to one
+    node; you then add the others.
 
-    Decisions that only the lost nodes had are lost. The affected transactions have no outcome until an operator records
-    one (raftcoord txn record).
+    Decisions stored only on the lost nodes cannot be recovered. The affected transactions have no outcome until an
+    operator records one (raftcoord txn record).
     """
     from raftcoord.admin.backup import recovery, survivors
 
@@ -173,9 +174,9 @@ def recover(
     best = survivors.latest(found)
     if here := survivors.majority(found, best):
         click.echo(
-            f"a majority of the nodes has its data here: {', '.join(here)}. If it is unchanged since they stopped, and "
-            "the cluster was not recovered or restored since, start only these nodes, and nothing is lost. "
-            "Otherwise continue",
+            f"a majority of the nodes has its data here: {', '.join(here)}. If the data has not changed since these "
+            "nodes stopped, and the cluster was not recovered or restored since, start only these nodes; nothing will "
+            "be lost. Otherwise, continue with the recovery",
             err=True,
         )
     if check:
@@ -187,7 +188,7 @@ def recover(
         knows = f"node {each.node} in {each.directory} has entries up to {each.last.index} of term {each.last.term}"
         output.progress(f"{knows}{', the latest' if each is best else ''}")
     name = best.node if best.node in [node.name for node in config.nodes] else config.nodes[0].name
-    lost = "Decisions that only the lost nodes had are lost."
+    lost = "Decisions stored only on the lost nodes cannot be recovered."
     confirm(f"start a new cluster on node {name} with the data of node {best.node}? {lost} {_PERMANENT}", yes)
     _must_be_down(config)
     target = config.node(name).data_dir
@@ -213,7 +214,7 @@ def _surveyed(directories: tuple[Path, ...], config: Config) -> list[Survivor]:
             click.echo(f"left out: {error}", err=True)  # on stderr, even with -o json
     if not found:
         raise ConfigError(
-            "no node has left data that can be read; give the directories, or take a backup: raftcoord restore FILE"
+            "no readable node data was found; specify the data directories, or restore a backup: raftcoord restore FILE"
         )
     return found
 
@@ -223,8 +224,8 @@ def _must_be_ours(cluster_name: str, config: Config) -> None:
 
     if cluster_name != config.cluster:
         raise ConfigError(
-            f"this is the data of cluster {cluster_name!r}, and {config.path} describes {config.cluster!r}; "
-            "nothing was changed"
+            f"the data belongs to cluster {cluster_name!r}, but {config.path} describes {config.cluster!r}; nothing "
+            "was changed"
         )
 
 
@@ -238,9 +239,9 @@ def _must_be_down(config: Config) -> None:
 
     if running := running_nodes(config):
         raise ConfigError(
-            f"the cluster runs (the ports of {', '.join(running)} are in use), and nothing was changed. If a majority "
-            "of the nodes can be started with its data, do that, and nothing is lost. Otherwise stop the others first, "
-            "and run this again"
+            f"the cluster is running (the ports of {', '.join(running)} are in use); nothing was changed. If a "
+            "majority of the nodes still have their data, start them; nothing will be lost. Otherwise, stop the "
+            "running nodes and try again"
         )
 
 
@@ -266,7 +267,7 @@ def _tell(made: RecoveredCluster, uncertain: tuple[Decide, ...], config: Config,
     others = [node.name for node in config.nodes if node.name != made.node]
     lines = []
     if uncertain:  # first, because there may be thousands after a power failure
-        lines.append("These outcomes were proposed last. They, or others, may have been recorded:")
+        lines.append("These are the last proposed outcomes. The recorded outcomes may differ:")
         lines += [f"  {each.txid} {_outcome(each)} {', '.join(each.branches)}".rstrip() for each in uncertain]
     lines.append(f"Node {made.node} is now the only node of the cluster.")
     if made.moved is not None:
@@ -276,17 +277,17 @@ def _tell(made: RecoveredCluster, uncertain: tuple[Decide, ...], config: Config,
     if others:
         lines.append("The data directories of the added nodes must be empty: move old files away.")
     lines.append(
-        f"A transaction that is older than {when(made.gap.until_ms)} and has no outcome gets none by itself. Check its "
-        "other branches, then record it: raftcoord txn record"
+        f"Transactions older than {when(made.gap.until_ms)} that have no outcome are not resolved automatically. "
+        "Check their other branches, then record each outcome: raftcoord txn record"
     )
     lines.append(
-        f"New transactions begin at {when(made.gap.until_ms)}. Until then a txid may be older than the recovery, from "
-        "a clock that was ahead (--ahead)."
+        f"New transactions begin at {when(made.gap.until_ms)}. An earlier txid could have been created before the "
+        "recovery by a client whose clock was ahead (--ahead)."
     )
     if config.resources:
         lines.append(
             "If the original cluster still runs, remove 'resources' from this cluster.yaml before you start a node. "
-            "Both have the same id, so this one would roll back branches of the original."
+            "Both clusters have the same id, so this one would roll back the original's branches."
         )
     value = {
         "node": made.node,

@@ -34,12 +34,12 @@ def _seconds(what: str) -> Callable[[Function], Function]:
 
 _SECONDS: Final = _seconds("Duration of each measurement. [default: 5]")
 _NODES: Final = click.option("--nodes", type=int, help="Number of nodes: 1, 3, 5 or 7. [default: 3]")
-_TLS: Final = click.option("--tls", is_flag=True, default=None, help="Use TLS; needs the extra 'tls'.")
+_TLS: Final = click.option("--tls", is_flag=True, default=None, help="Use TLS; needs the 'tls' extra.")
 _DELAY: Final = click.option(
     "--delay",
     "delay_ms",
     type=Number(0),
-    help="Milliseconds that a message between two nodes takes, as if they were far apart. [default: 0]",
+    help="Simulated network delay between nodes, in milliseconds. [default: 0]",
 )
 _with_measurement = with_options(
     click.option(
@@ -61,7 +61,7 @@ def bench() -> None:
     "-c",
     "--config",
     type=click.Path(),
-    help="Measure this running cluster. Without it: a throwaway cluster on this machine.",
+    help="Measure this running cluster instead of a temporary local one.",
 )
 @_DELAY
 @_with_measurement
@@ -69,18 +69,16 @@ def bench() -> None:
 def decide(config: Path | None, output: Output, **given: Any) -> None:
     """Measure single decisions.
 
-    They go through the leader and, one at a time, through a follower.
+    Decisions are sent through the leader and, one at a time, through a follower.
 
-    CPU us: the processor time of a decision in microseconds, for all processes together, and then for each kind. For a
-    running cluster it is shown if `raftcoord up` or `node start` has started all of its nodes on this machine.
+    CPU us: the CPU time of a decision in microseconds, in total and by process type. For a running cluster this column
+    is shown only if `raftcoord up` or `node start` has started all of its nodes on this machine.
     """
     from raftcoord.config import Config
     from raftcoord.tools.bench import cluster
 
     if config is not None and any(given[name] is not None for name in ("nodes", "tls", "delay_ms")):
-        raise click.UsageError(
-            "--nodes, --tls and --delay are for a throwaway cluster: they cannot be combined with -c"
-        )
+        raise click.UsageError("--nodes, --tls and --delay apply to a temporary cluster and cannot be combined with -c")
     running = None if config is None else Config.load(config)
     _finish(cluster.decide(_options(given), running, lambda measured: _tell(output, measured)), output)
 
@@ -90,25 +88,24 @@ def decide(config: Path | None, output: Output, **given: Any) -> None:
     "--rate",
     "rate_per_s",
     type=Number(1),
-    help="Transactions per second of each cluster, instead of a number in flight.",
+    help="Run each cluster at this many transactions per second, instead of at a fixed concurrency.",
 )
 @_with_measurement
 @with_output
 def clusters(output: Output, **given: Any) -> None:
     """Compare 1, 2 and 4 clusters side by side.
 
-    All of them run on this machine. With --rate each cluster does the same work in each case, so that a transaction
-    costs the same as long as the machine has enough cores. Without it the same number of transactions is in flight in
-    each case, spread over the clusters. Lower concurrency means smaller batches, and therefore a higher cost per
-    transaction.
+    All clusters run on this machine. With --rate, the load per cluster is fixed, so the cost of a transaction stays
+    constant as long as the machine has enough cores. Otherwise, a fixed number of concurrent transactions is spread
+    over the clusters. Lower concurrency means smaller batches, and therefore a higher cost per transaction.
 
-    CPU us: the processor time of a transaction over two databases in microseconds, without that of the databases: for
-    all processes together, and then for each kind.
+    CPU us: the CPU time of a transaction over two databases in microseconds, excluding the database servers, in total
+    and by process type.
     """
     from raftcoord.tools.bench import cluster
 
     if given["rate_per_s"] is not None and given["in_flight"]:
-        raise click.UsageError("--rate and --in-flight cannot be combined; give one of them")
+        raise click.UsageError("--rate and --in-flight cannot be combined; use only one of them")
     _finish(cluster.clusters(_options(given), lambda measured: _tell(output, measured)), output)
 
 
@@ -117,14 +114,14 @@ def clusters(output: Output, **given: Any) -> None:
 @click.option(
     "--prefer",
     type=click.Choice(("leader", "any")),
-    help="The node that is asked: the leader, as clients do, or all in turn. [default: leader]",
+    help="Send requests to the leader, as clients do, or to all nodes in turn. [default: leader]",
 )
 @with_output
 def transfer(output: Output, **given: Any) -> None:
     """Measure transactions over two SQLite participants.
 
-    They run on a temporary cluster. CPU us: the processor time of a transaction in microseconds, for all processes
-    together, and then for each kind.
+    The transactions run on a temporary cluster. CPU us: the CPU time of a transaction in microseconds, in total and by
+    process type.
     """
     from raftcoord.tools.bench import cluster
 
@@ -137,8 +134,8 @@ def transfer(output: Output, **given: Any) -> None:
 def locks(output: Output, **given: Any) -> None:
     """Measure locks.
 
-    The asynchronous client takes and releases them on a temporary cluster. CPU us: the processor time of both in
-    microseconds, for all processes together, and then for each kind.
+    The asynchronous client acquires and releases locks on a temporary cluster. CPU us: the CPU time of one acquire and
+    release in microseconds, in total and by process type.
     """
     from raftcoord.tools.bench import cluster
 
@@ -149,10 +146,10 @@ def locks(output: Output, **given: Any) -> None:
 @with_options(_TLS, _NODES, _SECONDS)
 @with_output
 def calls(output: Output, **given: Any) -> None:
-    """Measure the call of a service inside a transaction.
+    """Measure service calls inside a transaction.
 
-    It makes one call at a time on a temporary cluster. The service answers over HTTP at once and stores nothing. For
-    comparison the same request is sent to it directly, without raftcoord.
+    The benchmark makes one call at a time on a temporary cluster. The service responds over HTTP immediately and stores
+    nothing. For comparison the same request is sent to it directly, without raftcoord.
     """
     from raftcoord.tools.bench import service_calls
 
@@ -161,15 +158,15 @@ def calls(output: Output, **given: Any) -> None:
 
 @bench.command()
 @click.option("--nodes", type=int, help="Number of nodes: 3, 5 or 7. [default: 3]")
-@_seconds("How long, at most 60. [default: 5]")
+@_seconds("Duration in seconds, at most 60. [default: 5]")
 @with_output
 def hops(output: Output, **given: Any) -> None:
     """Show where the time of a single decision goes.
 
-    It follows decisions, one at a time, from the client to the leader, to a follower, into its journal and back. The
-    nodes of the temporary cluster note the times, which makes each decision some microseconds longer.
+    The benchmark traces decisions, one at a time, from the client to the leader, to a follower, into its journal and
+    back. The nodes of the temporary cluster record timestamps, which adds a few microseconds to each decision.
 
-    p50 us, p90 us: half of the decisions, and 9 of 10, took no longer for this step (microseconds).
+    p50 us, p90 us: the median and 90th percentile of the stage's duration, in microseconds.
     """
     from raftcoord.tools.bench.hops import hops
 
@@ -181,14 +178,19 @@ def hops(output: Output, **given: Any) -> None:
 @click.option(
     "--pairs",
     multiple=True,
-    help="postgresql, mariadb, mixed or mysql: two servers each. Repeatable. [default: the first three]",
-)
-@click.option("--driver", help="Such as psycopg2, asyncpg, mysql-connector or sqlalchemy. [default: psycopg, PyMySQL]")
-@click.option(
-    "--workers", type=int, multiple=True, help="Threads or tasks that transfer. Repeatable. [default: 1, 8, 32]"
+    help="The pair of servers to use: postgresql, mariadb, mixed or mysql. Repeatable. [default: the first three]",
 )
 @click.option(
-    "--processes", type=click.IntRange(1), help="How many processes share the threads. [default: one for each core]"
+    "--driver",
+    help="The driver to use, such as psycopg2, asyncpg, mysql-connector or sqlalchemy. [default: psycopg, PyMySQL]",
+)
+@click.option(
+    "--workers", type=int, multiple=True, help="Number of concurrent threads or tasks. Repeatable. [default: 1, 8, 32]"
+)
+@click.option(
+    "--processes",
+    type=click.IntRange(1),
+    help="Number of processes to spread the threads over. [default: one per core]",
 )
 @_seconds("Seconds to measure each kind of transfer. [default: 6]")
 @_NODES
@@ -197,23 +199,23 @@ def databases(output: Output, **given: Any) -> None:
     """Compare coordinated and plain transfers between two databases.
 
     A transfer is an UPDATE of an account and an INSERT of the payment, in both databases. The servers run in temporary
-    directories with their syncs on, next to a temporary cluster.
+    directories with fsync enabled, next to a temporary cluster.
 
     plain: these statements, PREPARE in both, then COMMIT PREPARED in both (XA for MariaDB), as raw SQL. No decision is
     recorded.
 
     coordinated: the same statements in `with client.transaction()`.
 
-    The same threads and connections do both, alternating about every second. Afterwards the
-    balances, payments and prepared transactions are checked.
+    The same threads and connections run both variants, alternating about every second. Afterwards the balances,
+    payments and prepared transactions are checked.
 
-    ratio: coordinated transfers/s divided by plain ones, while the nodes share the cores; the range is that of
-    single turns.
+    ratio: coordinated transfers/s divided by plain ones, while the nodes share the cores; the range covers the
+    individual rounds.
 
-    without nodes: the same from the processor time of clients and databases only, as if the nodes ran on
+    without nodes: the same ratio, computed from the CPU time of clients and databases only, as if the nodes ran on
     other machines.
 
-    round trips: to one database for one transfer, including the UPDATE and the INSERT.
+    round trips: the number per database and transfer, including the UPDATE and the INSERT.
     """
     from raftcoord.tools.bench import databases
 
@@ -225,14 +227,14 @@ def databases(output: Output, **given: Any) -> None:
 @bench.command()
 @click.option("--kills", type=click.IntRange(1), help="Number of leader kills. [default: 20]")
 @click.option("--nodes", type=int, help="3, 5 or 7. [default: 3]")
-@click.option("--seed", type=int, help="Chooses the orders and the times of the kills. [default: 1]")
+@click.option("--seed", type=int, help="Random seed for the orders and the kill times. [default: 1]")
 @_DELAY
 @with_output
 def failover(output: Output, **given: Any) -> int:
-    """Measure how long clients wait after the leader was killed.
+    """Measure how long clients wait after the leader is killed.
 
-    It is the time from the kill to the first commit of the next leader, under load. In the end all outcomes are
-    checked. Exit code 6: a promise was broken.
+    The wait is measured from the kill to the first commit of the next leader, under load. All outcomes are checked at
+    the end. Exit code 6: a promise was broken.
     """
     from raftcoord.tools.bench import cluster
 
@@ -251,18 +253,20 @@ def _quantity(ctx: click.Context, parameter: click.Parameter, value: str | None)
 
 
 @bench.command()
-@click.option("--decisions", metavar="NUMBER", callback=_quantity, help="How many: 1k to 100M. [default: 1M]")
+@click.option(
+    "--decisions", metavar="NUMBER", callback=_quantity, help="Number of decisions, from 1k to 100M. [default: 1M]"
+)
 @click.option("--nodes", type=int, help="3, 5 or 7. [default: 3]")
 @with_output
 def growth(output: Output, **given: Any) -> int:
-    """Fill a ledger, restart a node, copy the ledger to an emptied one.
+    """Fill a ledger, then measure a node's restart and replacement.
 
-    The temporary cluster is in the temporary directory (TMPDIR chooses the disk). At ten points during the run, the
+    The temporary cluster is in the temporary directory (TMPDIR selects the disk). At ten points during the run, the
     command shows the rate, and the memory and disk space of each node: one figure for n1, one for n2, and so on. per
     million: the growth since the ledger was empty, for each million decisions.
 
-    Then one node is killed and started again. Finally it is killed and started without its data, which it gets from the
-    leader. A client makes decisions all the time and reports its longest pause.
+    Then one node is killed and started again. Finally it is killed and started without its data, which it then copies
+    from the leader. A client makes decisions throughout and reports its longest pause.
 
     Ctrl-C shows the figures so far, and removes all processes and files. Exit code 130.
     """
@@ -283,27 +287,28 @@ def growth(output: Output, **given: Any) -> int:
     "targets",
     metavar="URL",
     multiple=True,
-    help="A broker for tests, such as kafka://127.0.0.1:9092. Repeatable. [default: a throwaway Redis and NATS]",
+    help="The URL of a test broker, such as kafka://127.0.0.1:9092. Repeatable. [default: temporary Redis and NATS "
+    "servers]",
 )
 @click.option(
     "--messages",
     metavar="NUMBER",
     multiple=True,
     callback=lambda ctx, parameter, values: tuple(_quantity(ctx, parameter, each) for each in values),
-    help="Waiting messages, at most 1M. Repeatable. [default: 20k]",
+    help="Number of queued messages, at most 1M. Repeatable. [default: 20k]",
 )
-@click.option("--keys", type=click.IntRange(1), help="Different keys. [default: one per message]")
-@click.option("--pairs", type=click.IntRange(1, 100), help="Pairs of measurements. [default: 3]")
+@click.option("--keys", type=click.IntRange(1), help="Number of distinct keys. [default: one per message]")
+@click.option("--pairs", type=click.IntRange(1, 100), help="Number of measurement pairs. [default: 3]")
 @with_output
 def outbox(output: Output, **given: Any) -> None:
     """Compare the outbox relay with a plain loop that sends batches.
 
     Both send 200-byte messages from a temporary PostgreSQL server to a temporary topic, in alternating order.
 
-    batched: the same client library reads 500 messages, sends them, waits for all and deletes them. It handles no
-    failures.
+    batched: the same client library reads 500 messages, sends them, waits for all acknowledgements and deletes them,
+    without error handling.
 
-    ratio: the relay's rate divided by that rate, as the median of the pairs.
+    ratio: the relay's rate divided by the batched rate, as the median of the pairs.
     """
     from raftcoord.tools.bench.outbox import RelayRate, outbox
 
@@ -344,10 +349,10 @@ def _growth_table(report: GrowthReport) -> PrintedTable:
 def _after_growth(report: GrowthReport) -> Iterator[str]:
     for back, what in ((report.restart, "started again"), (report.copy, "emptied and replaced")):
         if back is not None:
-            pause = f"the longest pause of a client was {back.longest_pause_s:.2f} s"
-            yield f"{back.node}, {what}, took part after {back.seconds:,.1f} s; {pause}"
+            pause = f"the longest client pause was {back.longest_pause_s:.2f} s"
+            yield f"{back.node}, {what}, rejoined after {back.seconds:,.1f} s; {pause}"
     if report.interrupted:
-        yield "interrupted; what was started is stopped, and its files are removed"
+        yield "interrupted; the benchmark's processes were stopped and its files removed"
 
 
 def _given(options: dict[str, Any]) -> dict[str, Any]:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftcoord.tls.listing import CredentialsRow
 
 _LOOK_S: Final = 3.0
-_RELOAD: Final = "make the node reload it: kill -HUP its process"
+_RELOAD: Final = "reload the node with kill -HUP"
 
 
 @click.group(cls=Commands)
@@ -30,9 +30,9 @@ def certs() -> None:
 @certs.command()
 @with_cluster
 def init(config: Config, output: Output) -> None:
-    """Create an authority, and issue certificates for the nodes and for you.
+    """Create a certificate authority, and issue certificates for the nodes and for you.
 
-    If cluster.yaml has no line 'tls: certs', it is added. Existing certificates are kept, unless they expire
+    The line 'tls: certs' is added to cluster.yaml if it is missing. Existing certificates are kept, unless they expire
     within 30 days.
     """
     from raftcoord.processes.certificates import authority_of, prepare, with_tls
@@ -44,11 +44,12 @@ def init(config: Config, output: Output) -> None:
     written = "\n".join(f"  {path}" for path in issued)
     output.result(
         {"directory": str(config.tls), "issued": [str(path) for path in issued]},
-        f"issued {counted(len(issued), 'certificate')}:\n{written}\n"
-        f"{config.tls}/authority.pem can issue more: keep it only on the machine where you do that\n"
+        f"issued {counted(len(issued), 'certificate')}:\n"
+        f"{written}\n"
+        f"{config.tls}/authority.pem can issue more certificates; keep it only on the machine where you issue them\n"
         "next: raftcoord up -d; for a program: raftcoord certs issue client:NAME"
         if issued
-        else f"{config.tls} has all that is needed; {changes}",
+        else f"{config.tls} already contains all required certificates; {changes}",
     )
 
 
@@ -62,11 +63,11 @@ def issue(who: tuple[str, ...], days: int, token: bool, config: Config, output: 
 
     \b
     node:NAME              a node of cluster.yaml
-    client:NAME            a program: it submits and decides transactions
-    participant:NAME       a participant: it votes under this name
+    client:NAME            a program that submits and decides transactions
+    participant:NAME       a participant that votes under this name
     resolver:RESOURCE      the resolver of that database
     operator:NAME          a person, who can also change the cluster
-    observer:NAME          reads only: a dashboard, Prometheus
+    observer:NAME          read-only access, as for Prometheus
     """
     from raftcoord.errors import LocalProtocolError
     from raftcoord.processes.certificates import authority_of, hosts_of
@@ -78,7 +79,7 @@ def issue(who: tuple[str, ...], days: int, token: bool, config: Config, output: 
             config.node(each.name)
             if token:
                 raise LocalProtocolError(
-                    f"{each} needs a certificate: nodes take no token from each other. Leave --token out"
+                    f"{each} needs a certificate, because nodes do not accept tokens from each other; omit --token"
                 )
     authority = authority_of(config)
     if token:
@@ -89,21 +90,22 @@ def issue(who: tuple[str, ...], days: int, token: bool, config: Config, output: 
     written = "\n".join(f"issued {path}" for path in issued)
     output.result(
         {"issued": [str(path) for path in issued]},
-        f"{written}\nThe file contains a secret, and everything that its owner needs. For a program, set "
+        f"{written}\n"
+        "The file contains the complete credentials, so keep it secret. For a program, set "
         f"RAFTCOORD_CREDENTIALS=FILE{told}",
     )
 
 
 @certs.command()
 @click.argument("who", nargs=-1, required=True)
-@click.option("--older", is_flag=True, help="Only the certificates that WHO had before the newest one.")
+@click.option("--older", is_flag=True, help="Revoke only the older certificates of WHO, and keep the newest.")
 @with_cluster
 def revoke(who: tuple[str, ...], older: bool, config: Config, output: Output) -> None:
     """Revoke the certificates and the token of WHO, such as client:shop.
 
-    The nodes end the connections that use them after they have read the files again.
+    Each node closes connections that use the revoked credentials when it reloads its files.
 
-    To replace a certificate without a pause, issue a new one, copy it to its place, and then revoke the --older ones.
+    To replace a certificate without downtime, issue a new one, install it, and then revoke the --older ones.
     """
     from raftcoord.processes.certificates import authority_of
     from raftcoord.tls.issued import REVOKED, TOKENS
@@ -149,8 +151,7 @@ def rotate(yes: bool, config: Config, output: Output) -> None:
     """Replace the certificate authority in three steps.
 
     Each run performs the next step: (1) all processes trust both authorities, (2) the new one issues all certificates,
-    (3) the old one is not trusted any more. After each step, copy the files to their machines, and let every
-    node read them.
+    (3) the old one is no longer trusted. After each step, copy the files to their machines, and reload every node.
     """
     from raftcoord.processes.certificates import authority_of
 
@@ -158,7 +159,11 @@ def rotate(yes: bool, config: Config, output: Output) -> None:
     number = authority.next_step
     if number > 1:
         silent = _must_be_ready(config, authority)
-        asked = f" {', '.join(silent)} did not answer, and must have them, too." if silent else ""
+        asked = (
+            (f" {', '.join(silent)} did not respond; make sure that the files are installed there too.")
+            if silent
+            else ""
+        )
         confirm(
             f"Step {number} of 3. Do all programs and participants have the files of step {number - 1}?{asked}", yes
         )
@@ -167,8 +172,9 @@ def rotate(yes: bool, config: Config, output: Output) -> None:
     files = "\n".join(f"  {path}" for path in step.written)
     output.result(
         {"step": step.number, "written": [str(path) for path in step.written]},
-        f"step {step.number} of 3: {what}\n{files}\ncopy each to where it is "
-        f"used{_reloaded(config) or f'; then {_RELOAD}'}"
+        f"step {step.number} of 3: {what}\n"
+        f"{files}\n"
+        f"copy each file to the machine that uses it{_reloaded(config) or f'; then {_RELOAD}'}"
         + ("" if step.number == 3 else "\nthen: raftcoord certs rotate"),
     )
 
@@ -186,15 +192,15 @@ def _must_be_ready(config: Config, authority: Authority) -> list[str]:
     if late:
         files = ", ".join(f"node.{name}.pem" for name in late)
         raise LocalProtocolError(
-            f"{', '.join(late)} would be cut off, and nothing was changed: copy {files} there, and {_RELOAD}; then "
-            "run this again"
+            f"{', '.join(late)} would be cut off, so nothing was changed; copy {files} there, and {_RELOAD}; then run "
+            "this again"
         )
     return [name for name in told if name not in found]
 
 
 _STEPS: Final = (
-    "these files trust both authorities now, the old one and the new one",
-    "these certificates were issued again, by the new authority",
+    "these files now trust both the old and the new authority",
+    "these certificates were reissued by the new authority",
     "these files trust only the new authority; delete the old one",
 )
 
@@ -212,7 +218,7 @@ def _directory(config: Config) -> Path:
 
     if config.tls is None:
         raise ConfigError(
-            f"{config.path} has no certificates. To create them and to switch on TLS, run: raftcoord certs init"
+            f"{config.path} has no certificates. To create them and enable TLS, run: raftcoord certs init"
         )
     return config.tls
 

@@ -32,7 +32,7 @@ _COLOURS: Final = ("cyan", "yellow", "green", "magenta", "blue", "bright_cyan", 
 )
 @click.option("--name", default="", help="The cluster's name: a-z, 0-9 and '-'. [default: the directory name]")
 @click.option(
-    "--http", is_flag=True, help="Give each node a port for health, metrics and JSON; needs the extra 'http'."
+    "--http", is_flag=True, help="Give each node a port for health, metrics and JSON; needs the 'http' extra."
 )
 @click.option("--force", is_flag=True, help="Replace an existing file.")
 @click.option(
@@ -65,7 +65,7 @@ def init(nodes: str, name: str, http: bool, force: bool, path: Path, output: Out
 @click.command()
 @click.option("-d", "--detach", is_flag=True, help="Return as soon as there is a leader; stop the nodes with down.")
 @click.option(
-    "--tls", is_flag=True, help="Encrypt every connection: issue the certificates that are missing or expire soon."
+    "--tls", is_flag=True, help="Encrypt every connection, and issue any certificates that are missing or expire soon."
 )
 @with_cluster
 def up(detach: bool, tls: bool, config: Config, output: Output) -> int:
@@ -168,15 +168,15 @@ def status(config: Config, output: Output) -> int:
 
 
 @click.command()
-@click.option("--every", type=Number(0.1, 60), default=0.5, show_default=True, help="Seconds between two updates.")
+@click.option("--every", type=Number(0.1, 60), default=0.5, show_default=True, help="Seconds between updates.")
 @click.option("-n", "--count", type=click.IntRange(1), help="Stop after this many updates.")
 @with_cluster
 def top(every: float, count: int | None, config: Config, output: Output) -> None:
     """Show the nodes and their transactions live.
 
-    Keys: s sorts by newest or longest waiting, p pauses, up and down choose a transaction, enter explains it, q quits.
+    Keys: s sorts by newest or longest waiting, p pauses, up and down select a transaction, enter explains it, q quits.
 
-    Without a terminal, and with -o json, it prints once, or as many times as you specify with -n.
+    Without a terminal or with -o json, the command prints once, or as many times as you specify with -n.
     """
     import asyncio
 

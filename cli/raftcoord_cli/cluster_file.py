@@ -94,9 +94,11 @@ def write_new(path: Path, nodes: int, cluster: str = "", *, http: bool = False, 
     try:
         _write(path, text, force)
     except FileExistsError:
-        raise ConfigError(f"{path} exists and was not changed; --force replaces it, -c writes another file") from None
+        raise ConfigError(
+            f"{path} exists and was not changed; use --force to replace it, or -c to write another file"
+        ) from None
     except OSError as error:
-        raise ConfigError(f"{path} cannot be written: {error.strerror}; choose another with -c") from None
+        raise ConfigError(f"{path} cannot be written: {error.strerror}; choose another file with -c") from None
     return config
 
 

@@ -29,13 +29,15 @@ def _files(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...
     for each in given:
         name, separator, file = each.partition("=")
         if not (name and separator and file):
-            raise click.BadParameter(f"{each!r}: give NAME=FILE, such as bank-a=/var/lib/bank/bank-a.db")
+            raise click.BadParameter(f"{each!r} must have the form NAME=FILE, such as bank-a=/var/lib/bank/bank-a.db")
         found[name] = Path(file)
     return found
 
 
 @click.command()
-@click.option("--audit", is_flag=True, help="Compare databases and participants with the ledger instead.")
+@click.option(
+    "--audit", is_flag=True, help="Compare databases and participants with the ledger instead of running the checks."
+)
 @click.option(
     "--participant",
     "files",
@@ -48,15 +50,15 @@ def _files(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...
 def doctor(audit: bool, files: dict[str, Path], config: Config, output: Output) -> int:
     """Find problems with nodes, databases, clocks and disks, and show how to fix them.
 
-    It checks every node and resource of cluster.yaml, and changes nothing. Run it on each machine that has a node,
-    because it can check only local data directories. It takes 15 s at most.
+    The command checks every node and resource in cluster.yaml, and changes nothing. Run it on each machine that has a
+    node, because it can check only local data directories. It takes 15 s at most.
 
     --audit compares every transaction in the ledger with the databases, while they are in use. Run it after a
     recovery, or after a database was restored from a backup.
 
     \b
     Exit code: 0  no errors; there may be warnings
-               2  wrong setup, or prepared branches without a resolver
+               2  invalid setup, or prepared branches without a resolver
                5  a node or a resource cannot be reached, or there is no leader
                6  a damaged branch is not acknowledged, or --audit has found
                   a contradiction
@@ -85,7 +87,7 @@ def doctor(audit: bool, files: dict[str, Path], config: Config, output: Output) 
 
 @click.command("audit-log")
 @click.option(
-    "--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="Maximum rows, newest first."
+    "--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="Maximum number of rows, newest first."
 )
 @with_cluster
 def audit_log(limit: int, config: Config, output: Output) -> None:
@@ -101,7 +103,7 @@ def audit_log(limit: int, config: Config, output: Output) -> None:
 
 @click.group(cls=Commands)
 def horizon() -> None:
-    """Correct the horizon: older transactions are forgotten."""
+    """Correct the horizon, the time before which outcomes are forgotten."""
 
 
 @horizon.command()
@@ -109,30 +111,29 @@ def horizon() -> None:
 @click.option(
     "--after",
     type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z"]),
-    help=(
-        "The latest time that the clock of any machine with programs showed, if one was ahead: "
-        "2026-01-31T12:00:00+0000."
-    ),
+    help=("If a client's clock was ahead, the latest time that it showed, such as 2026-01-31T12:00:00+0000."),
 )
-@click.option("--say", metavar="SENTENCE", default="", help=f"Confirms that you know the consequences: '{SENTENCE}'.")
+@click.option(
+    "--say", metavar="SENTENCE", default="", help=f"Confirm that you accept the consequences by passing '{SENTENCE}'."
+)
 @with_why
 @with_cluster
 def lower(who: str, after: object, say: str, why: str, config: Config, output: Output) -> None:
-    """Lower a horizon in the future, so that new transactions are accepted.
+    """Lower a horizon that is in the future and blocks new transactions.
 
-    Forgotten outcomes stay forgotten. Every txid that was made until now, and in the next six minutes, is refused
-    permanently. Later ones are accepted.
+    Forgotten outcomes are not restored. Every txid created so far or in the next six minutes is refused permanently.
+    Later ones are accepted.
 
-    All nodes must run, with clocks that agree. If the clock of a machine with programs was ahead while the horizon was
-    wrong, give the latest time that it showed with --after. If the horizon was lowered before, --after is required.
+    All nodes must be running, and their clocks must agree. If a client's clock was ahead while the horizon was wrong,
+    pass the latest time that it showed with --after. If the horizon was lowered before, --after is required.
     """
     from datetime import datetime
 
     if say != SENTENCE:
         raise click.UsageError(
-            "every txid that was made until now, and in the next six minutes, is refused permanently, and forgotten "
-            "outcomes stay forgotten. If the clock of a machine with programs was ahead, give the latest time that it "
-            f"showed with --after, or its transactions could run twice. To confirm, add: --say '{SENTENCE}'"
+            "every txid created so far or in the next six minutes will be refused permanently, and forgotten outcomes "
+            "are not restored. If a client's clock was ahead, pass the latest time that it showed with --after, or "
+            f"its transactions could run twice. To confirm, add: --say '{SENTENCE}'"
         )
     after_ms = int(after.timestamp() * 1000) if isinstance(after, datetime) else 0
     with connect(config, "horizon") as client:
@@ -150,7 +151,8 @@ def _audited(config: Config, files: dict[str, Path], output: Output) -> int:
 
     def tell(found: audit.AuditFinding) -> None:
         text = (
-            f"{found.txid} {found.branch}: {found.shown}; the ledger says: {found.ledger}\n    to fix it: {found.fix}"
+            f"{found.txid} {found.branch}: {found.shown}; the ledger records: {found.ledger}\n"
+            f"    to fix it: {found.fix}"
         )
         output.line(found.to_json(), text)
 
@@ -179,7 +181,10 @@ def _shown(report: DoctorReport) -> Group:
     for subject, rows in report.by_subject().items():
         parts += [Text(subject, style="bold"), _table(rows)]
     found = {verdict.name: report.count(verdict) for verdict in Severity}
-    check(sum(found.values()) == len(report.rows), f"{len(report.rows)} checks are not {found}")
+    check(
+        sum(found.values()) == len(report.rows),
+        f"the number of checks, {len(report.rows)}, does not match the counts {found}",
+    )
     counts = (counted(count, name.lower(), "ok" if name == "OK" else "") for name, count in found.items())
     last = f"{len(report.rows)} checks: {', '.join(counts)}"
     style = next(name for name in ("ERROR", "WARNING", "OK") if found[name] or name == "OK")
@@ -204,6 +209,6 @@ def _table(rows: list[Row]) -> Table:
 
 def _audit_log_table(rows: list[ActRow]) -> PrintedTable | str:
     if not rows:
-        return "no action of an operator is recorded"
+        return "the audit log is empty"
     columns = [Column("when"), Column("who"), Column("what", wrap=True), Column("why", wrap=True)]
     return table_of(columns, ((when(row.at_ms), row.who or "?", row.what, row.why) for row in rows))

@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     from raftcoord.tools.drills.series import SeriesRow
 
 _SEED: Final = click.option("--seed", type=int, help="Random seed for orders and faults. [default: 1]")
-_NODES: Final = click.option("--nodes", type=int, help="3, 5 or 7; of databases-crash-matrix also 1. [default: 3]")
+_NODES: Final = click.option(
+    "--nodes", type=int, help="Number of nodes: 3, 5 or 7. databases-crash-matrix also accepts 1. [default: 3]"
+)
 _KEEP: Final = click.option("--keep", is_flag=True, help="Keep the files and logs even if every promise held.")
 _REPORTS: Final = (
     click.option("--report", type=FILE, help="Write a report with plots to this HTML file."),
@@ -30,41 +32,57 @@ _FAULTS: Final = (
     click.option(
         "--duration", "--seconds", "duration_s", type=Number(1), help="Seconds of fault injection. [default: 15]"
     ),
-    click.option("--rounds", type=click.IntRange(1), help="This many faults, instead of a duration."),
+    click.option(
+        "--rounds", type=click.IntRange(1), help="Inject this many faults instead of running for a fixed duration."
+    ),
     click.option("--rate", type=Number(0, min_open=True), help="Orders per second. [default: 200]"),
 )
 _STAGING: Final = (
-    click.option("--cluster", type=FILE, help="Use this running cluster, not a throwaway one: its cluster.yaml."),
+    click.option(
+        "--cluster", type=FILE, help="The cluster.yaml of a running cluster to use instead of a temporary one."
+    ),
     click.option(
         "--hook",
         "hooks",
         multiple=True,
         metavar="ACTION=COMMAND",
-        help="How to kill, start, stop, pause or resume {node} of --cluster at {host}; may be repeated.",
+        help="With --cluster, the command to kill, start, stop, pause or resume {node} at {host}. Repeatable.",
     ),
 )
 _TRANSFERS: Final = (
-    click.option("--transfers", type=click.IntRange(1), help="How many orders are paid. [default: 2000]"),
+    click.option("--transfers", type=click.IntRange(1), help="Number of orders to pay. [default: 2000]"),
     click.option("--workers", type=click.IntRange(1), help="Number of concurrent programs. [default: 8]"),
     click.option(
         "--orders",
         type=FILE,
-        help="A CSV or TSV file of payment orders, used again until there are enough; without it orders are generated.",
+        help="A CSV or TSV file of payment orders, repeated as needed. By default, orders are generated.",
     ),
 )
 _CRASHES: Final = (
-    click.option("--pair", "pairs", multiple=True, help="Such as postgresql-mariadb; may be repeated. [default: all]"),
-    click.option("--driver", "drivers", multiple=True, help="Such as psycopg; may be repeated. [default: all]"),
-    click.option("--few", is_flag=True, help="Each pair once and each driver once; servers are killed for one pair."),
+    click.option(
+        "--pair",
+        "pairs",
+        multiple=True,
+        help="The database pair to test, such as postgresql-mariadb. Repeatable. [default: all]",
+    ),
+    click.option(
+        "--driver", "drivers", multiple=True, help="The driver to test, such as psycopg. Repeatable. [default: all]"
+    ),
+    click.option(
+        "--few", is_flag=True, help="Test each pair and each driver only once, and kill the servers of only one pair."
+    ),
     click.option(
         "--kill",
         "victims",
         multiple=True,
         type=click.Choice(["program", "server"]),
-        help="The processes to kill; can be repeated. [default: both]",
+        help="The processes to kill. Repeatable. [default: both]",
     ),
     click.option(
-        "--at-a-time", "lanes", type=int, help="Programs side by side, each on its own databases. [default: 3]"
+        "--at-a-time",
+        "lanes",
+        type=int,
+        help="Number of concurrent programs, each with its own databases. [default: 3]",
     ),
 )
 _MYSQL: Final = click.option("--mysql", is_flag=True, help="Use MySQL instead of MariaDB, and kill its server too.")
@@ -72,7 +90,7 @@ _NAMED: Final = "raftcoord.drills"
 
 
 @click.command()
-@click.option("--orders", type=FILE, help="A CSV or TSV file of payment orders; without it orders are generated.")
+@click.option("--orders", type=FILE, help="A CSV or TSV file of payment orders. By default, orders are generated.")
 @click.option("--nodes", type=int, help="1, 3, 5 or 7. [default: 3]")
 @click.option("--databases", is_flag=True, help="Use temporary PostgreSQL and MariaDB servers.")
 @click.option(
@@ -85,7 +103,7 @@ _NAMED: Final = "raftcoord.drills"
 @click.option(
     "--hold", is_flag=True, help="Keep the cluster running, with a dashboard for injecting faults, until Ctrl-C."
 )
-@click.option("--tls", is_flag=True, help="Use TLS; needs the extra 'tls'.")
+@click.option("--tls", is_flag=True, help="Use TLS; needs the 'tls' extra.")
 @click.option("--keep", is_flag=True, default=None, help="Keep the files and logs even if every promise held.")
 @with_output
 def demo(output: Output, databases: bool, hold: bool, tls: bool, **given: Any) -> int:
@@ -105,7 +123,9 @@ def demo(output: Output, databases: bool, hold: bool, tls: bool, **given: Any) -
     from raftcoord.tools.demos.interactive import hold_demo
 
     if hold and (databases or any(given[name] is not None for name in ("orders", "count", "in_flight"))):
-        raise click.UsageError("--hold can only be combined with --nodes, --seed and --keep: its orders do not end")
+        raise click.UsageError(
+            "--hold can only be combined with --nodes, --seed and --keep, because it generates orders continuously"
+        )
     options = DemoOptions(
         databases=databases, tls=tls, **{name: value for name, value in given.items() if value is not None}
     )
@@ -135,7 +155,7 @@ class _Run(click.Command):
         for each in named:
             formatter.write_paragraph()
             with formatter.indentation():
-                formatter.write_text(f"{each.name}: {each.summary}. What must hold: {each.claim}")
+                formatter.write_text(f"{each.name}: {each.summary}. Expected result: {each.claim}")
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         from raftcoord.tools.drills.options import FLAGS
@@ -185,10 +205,8 @@ def _complete(ctx: click.Context, parameter: click.Parameter, incomplete: str) -
 
 @drill.command(cls=_Run)
 @click.argument("names", nargs=-1, metavar="[NAMES]", shell_complete=_complete)
-@click.option(
-    "--file", "files", multiple=True, type=FILE, help="A YAML file that defines a custom drill; may be repeated."
-)
-@click.option("--dry-run", is_flag=True, help="Check everything, show what would be done, and do nothing.")
+@click.option("--file", "files", multiple=True, type=FILE, help="A YAML file that defines a custom drill. Repeatable.")
+@click.option("--dry-run", is_flag=True, help="Validate the options and show the plan without running it.")
 @with_options(*_FAULTS, *_STAGING, *_TRANSFERS, *_CRASHES, _MYSQL, _SEED, _NODES, _KEEP, *_REPORTS)
 @with_output
 def run(names: tuple[str, ...], files: tuple[Path, ...], dry_run: bool, output: Output, **given: Any) -> int:
@@ -198,12 +216,12 @@ def run(names: tuple[str, ...], files: tuple[Path, ...], dry_run: bool, output: 
     `all` runs every drill that takes a few minutes and whose databases are installed.
     Ctrl-C ends a drill early; it still checks the outcomes so far.
 
-    --duration, --rounds and --rate are for drills with faults under load. --transfers, --workers and --orders are for
-    databases-transfers, and the others for databases-crash-matrix. If you run several drills, each uses the options
-    that apply to it.
+    --duration, --rounds and --rate apply to drills with faults under load. --transfers, --workers and --orders apply to
+    databases-transfers, and the other options to databases-crash-matrix. If you run several drills, each uses the
+    options that apply to it.
 
     On a running cluster (--cluster) the drill uses its own participants and accounts. It kills nodes only with the
-    commands that you give with --hook.
+    commands that you specify with --hook.
 
     --file runs a custom drill. Its steps run in order:
 
@@ -247,9 +265,9 @@ def crashes(output: Output, **given: Any) -> int:
 def transfers(output: Output, **given: Any) -> int:
     """Pay orders between databases while programs, nodes and the resolver are killed.
 
-    This is the drill databases-transfers, with PostgreSQL and MariaDB. Half of the commits are left to the resolver. In
-    the end every order must be paid exactly once, in both databases, and nothing may be prepared. Exit code 0:
-    HELD; 6: BROKEN.
+    This is the drill databases-transfers, with PostgreSQL and MariaDB. Half of the commits are left to the resolver. At
+    the end, every order must be paid exactly once, in both databases, and nothing may be prepared. Exit code 0: HELD;
+    6: BROKEN.
     """
     return _run(["databases-transfers"], output, given)
 
@@ -328,7 +346,7 @@ def _show_held(held: InteractiveDemo, output: Output, printer: EventPrinter) -> 
         click.echo(json.dumps(held._asdict()), err=True)
         return
     printer.say(
-        f"\n  Look at it, and break it:      {held.dashboard}"
-        f"\n  Or from another terminal:      raftcoord top -c {held.config}"
-        "\n  End it, and see the audit:     Ctrl-C\n"
+        f"\n  Watch and inject faults:       {held.dashboard}\n"
+        f"  Watch from another terminal:   raftcoord top -c {held.config}\n"
+        "  Stop and show the audit:       Ctrl-C\n"
     )

@@ -81,7 +81,7 @@ def report(error: BaseException, as_json: bool) -> int:
     code = exit_code(error)
     notes = "".join(f"; {note}" for note in getattr(error, "__notes__", ()))
     if isinstance(error, OSError) and error.errno in _NO_ROOM:
-        kind, message = "NoRoom", f"{error.strerror}: make room where the output goes, and in the temporary directory"
+        kind, message = "NoRoom", f"{error.strerror}: free up disk space for the output and the temporary directory"
     elif isinstance(error, RaftcoordError):
         kind, message = type(error).__name__, _one_line(f"{error}{notes}")
     elif _is_nowhere():
@@ -127,7 +127,7 @@ def _usage(error: click.ClickException) -> str:
         from raftcoord_cli.options import Commands
 
         if isinstance(context.command, Commands) and context.command.has_below(context, error.option_name):
-            return f"the option {error.option_name!r} comes after the command"
+            return f"the option {error.option_name!r} must come after the command"
         known = [name for parameter in context.command.get_params(context) for name in parameter.opts]
         return f"there is no option {error.option_name!r}{did_you_mean(error.option_name, known)}"
     if isinstance(error, click.MissingParameter) and context is not None and error.param is not None:
@@ -162,8 +162,8 @@ def _word_for(argument: click.Parameter, context: click.Context) -> str:
 def _in_range(found: re.Match[str]) -> str:
     least, most, sign, bound = found.groups()
     if least is not None:
-        return f"is out of range; give {least} to {most}"
-    return f"is out of range; give {_BOUNDS[sign].format(bound)}"
+        return f"is out of range; it must be from {least} to {most}"
+    return f"is out of range; it must be {_BOUNDS[sign].format(bound)}"
 
 
 def _and_where(message: str, context: click.Context | None) -> str:

@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from raftcoord.steps.history import AttemptRow, JobRow, RequestHistory
 
 _STATES: Final = {
-    "open": "called; it is undone unless its transaction or a retry commits",
+    "open": "called; will be undone unless its transaction or a retry commits",
     "undoing": "must be undone",
-    "recheck": "not found at the provider; the look-up is repeated",
+    "recheck": "not found at the provider; the lookup will be retried",
     "not-called": "not sent, or not found at the provider during the lifetime of its key",
     "held": "held for an operator",
     "given-up": "given up",
@@ -35,7 +35,11 @@ def job() -> None:
 @job.command()
 @click.option("--all", "every", is_flag=True, help="List all unfinished jobs.")
 @click.option(
-    "--limit", type=click.IntRange(1, 10_000), default=50, show_default=True, help="Maximum rows, oldest first."
+    "--limit",
+    type=click.IntRange(1, 10_000),
+    default=50,
+    show_default=True,
+    help="Maximum number of rows, oldest first.",
 )
 @with_cluster
 def ls(every: bool, limit: int, config: Config, output: Output) -> None:
@@ -47,7 +51,7 @@ def ls(every: bool, limit: int, config: Config, output: Output) -> None:
         for row in rows[:limit]
     ]
     if has_more := len(rows) > limit:
-        lines.append("there are more; raise --limit")
+        lines.append("more jobs exist; increase --limit to list them")
     nothing = "no undo or task is " + ("unfinished" if every else "failing or overdue")
     output.result({"jobs": [row._asdict() for row in rows[:limit]], "more": has_more}, "\n".join(lines) or nothing)
 
@@ -59,13 +63,13 @@ def ls(every: bool, limit: int, config: Config, output: Output) -> None:
 @with_yes
 @with_cluster
 def retry(ids: tuple[str, ...], every: bool, by_name: bool, yes: bool, config: Config, output: Output) -> None:
-    """Have a worker retry failing undos or tasks now, instead of after their pause.
+    """Retry failing undos or tasks now, without waiting for their backoff.
 
-    A held undo gets one more try. If its key has expired, the provider treats that try as a new call, so check the
-    provider's records first.
+    A held undo is attempted once more. If its key has expired, the provider treats that attempt as a new call, so check
+    the provider's records first.
     """
     if every == bool(ids):
-        raise click.UsageError("give either ID or --all")
+        raise click.UsageError("specify either ID or --all")
     if every and by_name:
         raise click.UsageError("--by-name needs the ID of each job")
     with _homes(config) as homes:
@@ -73,7 +77,7 @@ def retry(ids: tuple[str, ...], every: bool, by_name: bool, yes: bool, config: C
             if row.state == "held":
                 confirm(f"repeat the held undo of step {safe(row.name)}, although it may take effect twice?", yes)
         count = homes.retry(ids or None, by_name=by_name)
-    text = f"{counted(count, 'job is', 'jobs are')} due now" if count else "no such job is pausing after a failure"
+    text = f"{counted(count, 'job is', 'jobs are')} due now" if count else "no matching job is waiting for a retry"
     output.result({"retried": count}, text)
 
 
@@ -136,7 +140,9 @@ def _with_outcome(attempt: AttemptRow, history: RequestHistory, config: Config) 
         return attempt._replace(
             state="committed" if answer.state is State.COMMITTED else "failed", reason=answer.reason
         )
-    return history.inferred(attempt._replace(reason="it is still running, or its program ended before the commit"))
+    return history.inferred(
+        attempt._replace(reason="the transaction is still running, or its program exited before the commit")
+    )
 
 
 def _history_lines(key: str, history: RequestHistory) -> Iterator[str]:
@@ -160,7 +166,7 @@ def _job_text(row: JobRow) -> str:
     if row.failures:
         parts.append(counted(row.failures, "failure"))
     if row.due_ms is not None and row.due_ms < wall_ms() - limits.JOB_UNSERVED_MS:
-        parts.append(f"overdue since {when(row.due_ms)}, so check that a worker runs")
+        parts.append(f"overdue since {when(row.due_ms)}; check that a worker is running")
     elif row.due_ms is not None:
         parts.append(f"due at {when(row.due_ms)}")
     if row.last_error:

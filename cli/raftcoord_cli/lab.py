@@ -25,9 +25,9 @@ _FAULTS: Final = click.option(
     "--faults",
     default="all",
     metavar="KIND,...",
-    help="Of kill, power, outage, split, pause and slow; or all, or none. [default: all]",
+    help="The faults to inject: any of kill, power, outage, split, pause and slow, or all, or none. [default: all]",
 )
-_SVG: Final = click.option("--svg", type=FILE, help="Write the diagram to this file as well, as a picture.")
+_SVG: Final = click.option("--svg", type=FILE, help="Also write the diagram to this image file.")
 _DROPS: Final = {"p50": 2, "p99": 1, "held up": 3, "committed": 4, "aborted": 5, "without need": 6, "undecided": 7}
 """Columns that a narrow screen leaves out."""
 
@@ -46,7 +46,11 @@ def lab() -> None:
 @lab.command()
 @click.argument("names", nargs=-1, metavar="[PROTOCOL]...", shell_complete=_complete)
 @click.option(
-    "--seeds", "span", default="0:100", metavar="A:B", help="From A up to, not including, B. [default: 0:100]"
+    "--seeds",
+    "span",
+    default="0:100",
+    metavar="A:B",
+    help="The seeds to run, from A up to but not including B. [default: 0:100]",
 )
 @_FAULTS
 @click.option("--report", type=FILE, help="Write a report with plots and diagrams to this HTML file.")
@@ -57,18 +61,18 @@ def run(
 ) -> int:
     """Run protocols on the same seeds, and compare them.
 
-    Without a PROTOCOL it runs all; `raftcoord lab explain` lists them. Each seed has the same transactions, votes and
-    faults for every protocol. Ctrl-C ends it early and shows the results so far.
+    Without a PROTOCOL, all protocols are run; `raftcoord lab explain` lists them. Each seed has the same transactions,
+    votes and faults for every protocol. Ctrl-C stops the run and shows the results so far.
 
     \b
     contradicted  transactions that one site has committed and another has aborted
     held up       participants that voted yes, and waited for the outcome
-    p50, p99      for how long they waited; "no end" if they never got an outcome
+    p50, p99      how long they waited; "no end" if they never got an outcome
     without need  aborted, although no participant had voted no
     undecided     the coordinator was down, or the outcome cannot be found
 
-    Exit code 0, even if a protocol of the literature contradicts itself; 6: raftcoord's own code did; 1: a run was
-    ended before its time; 130: Ctrl-C.
+    Exit code 0: finished, even if a published protocol produced contradictory outcomes; 6: the outcomes of
+    raftcoord itself were contradictory; 1: a run was incomplete; 130: Ctrl-C.
     """
     from raftcoord.errors import RaftcoordError
     from raftcoord.tools.drills.report_files import ReportFile
@@ -116,7 +120,8 @@ def run(
 def replay(name: str, seed: str, faults: str, svg: Path | None, output: Output) -> int:
     """Run one SEED of a protocol again, and show its worst transaction.
 
-    The same protocol, seed and faults give the same run. Exit code 0; 6: raftcoord's own code has contradicted itself.
+    The same protocol, seed and faults give the same run. The exit code is 6 if raftcoord produced contradictory
+    outcomes, and 0 otherwise.
     """
     from raftcoord.tools.lab.diagram import SequenceDiagram
     from raftcoord.tools.lab.page import story
@@ -164,9 +169,9 @@ def replay(name: str, seed: str, faults: str, svg: Path | None, output: Output) 
 @_SVG
 @with_output
 def explain(name: str, svg: Path | None, output: Output) -> None:
-    """Show a protocol: its source, its obligations, its table, and a commit.
+    """Show a protocol's source, obligations, state table and an example commit.
 
-    Without a PROTOCOL it lists them.
+    Without a PROTOCOL, the command lists all protocols.
     """
     from raftcoord.tools.lab.catalog import PROTOCOLS
 
@@ -195,7 +200,7 @@ def explain(name: str, svg: Path | None, output: Output) -> None:
     for role, rows in tables.items():
         width = max(len(row["when"]) for row in rows)
         text += [f"{role}:", *(f"  {row['when']:<{width}}  {row['then']}" for row in rows), ""]
-    text += ["A commit of two participants, when a message takes 10 ms:", "", *diagram.text()]
+    text += ["A commit with two participants and a message delay of 10 ms:", "", *diagram.text()]
     output.result(value, "\n".join(text))
 
 
@@ -248,7 +253,10 @@ def _tell(findings: LabFindings, output: Output) -> None:
             ]
         lines += [f"{protocol.name}, seed {seed}, is incomplete: {why}" for seed, why in record.cut_short.items()]
     if findings.prices and any(protocol.commit for protocol in findings.protocols):
-        text = "Without faults, a commit took as many messages, forced writes and message delays as the papers say."
+        text = (
+            "Without faults, the numbers of messages, forced writes and message delays per commit match the published "
+            "figures."
+        )
         lines += ["", *(differences(findings) or [text])]
     if findings.ended_early:
         lines.append(f"interrupted after {findings.seeds_run:,} seeds: {findings.ended_early}")

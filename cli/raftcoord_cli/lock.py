@@ -75,11 +75,13 @@ def lock() -> None:
     type=Number(1, 600),
     default=10.0,
     show_default=True,
-    help="Seconds until another program can get it if this one dies.",
+    help="Seconds until the lock is released if this process dies.",
 )
-@click.option("--shared", is_flag=True, help="Share it with other programs that use --shared.")
+@click.option("--shared", is_flag=True, help="Share the lock with other programs that use --shared.")
 @click.option(
-    "--wound", is_flag=True, help="Take the lock from a program that began later and also uses --wound. Use a fence."
+    "--wound",
+    is_flag=True,
+    help="Take the lock from a program that started later and also uses --wound. Protect your writes with a fence.",
 )
 @with_cluster
 def run(
@@ -92,18 +94,18 @@ def run(
     config: Config,
     output: Output,
 ) -> int:
-    """Run COMMAND while the lock NAME is held; put -- before it.
+    """Run COMMAND while holding the lock NAME. Put -- before COMMAND.
 
-    The command finds the fencing token in RAFTCOORD_LOCK_TOKEN. If the lock is lost, the command is killed. The exit
-    code is that of the command, 5 if the lock was not free in time, or 4 if it was lost.
+    The fencing token is passed in RAFTCOORD_LOCK_TOKEN. If the lock is lost, the command is killed. The exit code is
+    that of the command, 5 if the lock could not be acquired in time, or 4 if it was lost.
 
-    Ctrl-C, SIGTERM and SIGHUP are passed on to the command. The lock is released when the command has ended. A second
-    signal kills it.
+    Ctrl-C, SIGTERM and SIGHUP are passed on to the command. The lock is released when the command exits. A second
+    signal kills the command.
     """
     from raftcoord.errors import ConfigError
 
     if shutil.which(command[0]) is None:  # checked before taking the lock
-        raise ConfigError(f"there is no program {command[0]!r} that can be run")
+        raise ConfigError(f"the program {command[0]!r} was not found or is not executable")
     for number in (signal.SIGTERM, signal.SIGHUP):  # like Ctrl-C, they end the wait for the lock
         if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, signal.default_int_handler)
@@ -201,7 +203,7 @@ def _signal(process: subprocess.Popen[bytes], group: int | None, number: int) ->
 def init(resource: str, config: Config, output: Output) -> None:
     """Create the fence table in the database RESOURCE.
 
-    With it, tx.fence() refuses a program that has lost its lock. An existing table is not changed.
+    tx.fence() uses this table to refuse a program that has lost its lock. An existing table is not changed.
     """
     from contextlib import closing
 
@@ -210,7 +212,7 @@ def init(resource: str, config: Config, output: Output) -> None:
 
     with closing(drivers.connect(config.resource(resource).url())) as session:
         make_table(session)
-    output.result({"resource": resource}, f"{resource}: the table of fences exists")
+    output.result({"resource": resource}, f"{resource}: the fence table is ready")
 
 
 @lock.command()
@@ -220,7 +222,7 @@ def init(resource: str, config: Config, output: Output) -> None:
 def ls(name: str | None, limit: int, config: Config, output: Output) -> None:
     """List locks with their holders and waiters.
 
-    With NAME it shows only that lock. The list comes from one node, so it may be slightly out of date.
+    With NAME, only that lock is shown. The list comes from one node, so it may be slightly out of date.
     """
     with connect(config, "lock ls") as client:
         page = client.held_locks(name, limit=limit)
@@ -231,7 +233,7 @@ def ls(name: str | None, limit: int, config: Config, output: Output) -> None:
 def _listed(page: Page[LockRow]) -> RenderableType:
     from rich.console import Group
 
-    more = "there are more: give the name of one lock, or a larger --limit"
+    more = "more locks exist; specify a lock name, or increase --limit"
     return Group(_table(page.rows), *[more] * page.is_cut)
 
 
@@ -254,14 +256,14 @@ def _table(rows: Iterable[LockRow]) -> PrintedTable:
 def break_(name: str, who: str, why: str, config: Config, output: Output) -> None:
     """Take the lock NAME away from the program that holds it.
 
-    The program detects the loss within a third of its ttl, and keeps working until then: stop it first if you can.
+    The program detects the loss within a third of its ttl, and keeps working until then, so stop it first if you can.
 
-    If a transaction holds the lock, it is aborted, unless it is decided. The lock is then free at once, although a
-    participant may still have to carry out the outcome: see raftcoord txn why.
+    If a transaction holds the lock, the transaction is aborted unless it is already decided. The lock is then released
+    immediately, although a participant may still have to apply the outcome; see raftcoord txn why.
     """
     with connect(config, "lock break") as client:
         client.break_lock(name, who, why)
     output.result(
         {"lock": name, "who": who, "why": why},
-        f"lock {name} is taken away, and the next in its queue gets it",
+        f"lock {name} was taken from its holder and passes to the next waiter",
     )

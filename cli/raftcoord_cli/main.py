@@ -88,7 +88,7 @@ class Root(Commands):
             if not hasattr(os, "fork"):  # checked here first, so that --help need not import the package
                 from raftcoord._internal.portable import require_unix
 
-                require_unix("the command raftcoord, which also starts the nodes,")
+                require_unix("the raftcoord command, which also starts the nodes,")
             code = super().main(arguments, prog_name or "raftcoord", **extra)
         except click.ClickException as error:
             sys.exit(report_usage(error, as_json))
@@ -129,15 +129,15 @@ def _commit() -> str:
     "--output",
     type=click.Choice(["text", "json"]),
     is_eager=True,
-    help="text for people, json for programs; before a command or after it.",
+    help="The output format. This option can come before or after the command.",
 )
 def main(output: str | None) -> None:
-    """Commit changes in several databases or services, or in none.
+    """Commit changes atomically across several databases or services.
 
     \b
     Start here:  raftcoord demo
     Then:        raftcoord up -d; raftcoord status; raftcoord down
 
-    Exit codes: 0 committed or held, 2 wrong usage, 3 aborted, 4 in doubt, 5 unavailable, 6 a promise was broken, 1 any
-    other failure, 130 Ctrl-C. Every command takes -o json.
+    Exit codes: 0 committed or held, 2 usage error, 3 aborted, 4 in doubt, 5 unavailable, 6 a promise was broken, 1 any
+    other failure, 130 Ctrl-C. Every command accepts -o json.
     """

@@ -30,7 +30,7 @@ _TIMEOUT_S: Final = 15.0
 
 @click.group(cls=Commands)
 def node() -> None:
-    """Start, stop and change one node."""
+    """Start, stop and manage individual nodes."""
 
 
 @node.command()
@@ -74,7 +74,7 @@ def kill(name: str, config: Config, output: Output) -> None:
 def pause(name: str, config: Config, output: Output) -> None:
     """Pause node NAME (SIGSTOP), as if its machine hung.
 
-    To continue it: raftcoord node resume NAME.
+    To resume it, run: raftcoord node resume NAME.
     """
     _signalled(name, config, output, lambda cluster, name: cluster.pause(name), "paused")
 
@@ -103,7 +103,9 @@ def logs(name: str, lines: int, follow: bool, config: Config, output: Output) ->
     following = Follow(path)
     try:
         if not files(path):
-            raise ConfigError(f"there is no log {path}: this node was never started here in the background")
+            raise ConfigError(
+                f"the log {path} does not exist, because this node was never started here in the background"
+            )
         last = last_lines(path, lines)
     except PermissionError:
         raise ConfigError(f"{path} can be read only by its owner: use the account that started node {name}") from None
@@ -120,8 +122,8 @@ def logs(name: str, lines: int, follow: bool, config: Config, output: Output) ->
 def run(name: str, config: Config, output: Output) -> None:
     """Run node NAME in the foreground until Ctrl-C or SIGTERM.
 
-    This is for a service manager or a container. The node logs to stderr, and prints one line on stdout when
-    it is ready.
+    Use this command under a service manager or in a container. The node logs to stderr, and prints one line on stdout
+    when it is ready.
     """
     from raftcoord.node.main import run
 
@@ -136,10 +138,10 @@ def run(name: str, config: Config, output: Output) -> None:
 def add(name: str, here: bool, why: str, config: Config, output: Output) -> None:
     """Add node NAME to the cluster, and wait until it votes.
 
-    With --here, all nodes of the cluster run on this machine, and the command writes cluster.yaml and starts the node.
+    Use --here if all nodes run on this machine. The command then updates cluster.yaml and starts the node.
 
-    Otherwise the new node must already be running, in an empty data directory and with a cluster.yaml that names all
-    members and itself. Afterwards add it to the cluster.yaml of the other nodes.
+    Otherwise the new node must already be running, in an empty data directory and with a cluster.yaml that lists all
+    members and the new node. Afterwards add it to the cluster.yaml of the other nodes.
     """
     if here:
         from raftcoord.processes.autostart import start_another_node
@@ -154,7 +156,7 @@ def add(name: str, here: bool, why: str, config: Config, output: Output) -> None
         cluster = LocalCluster(config)
         if cluster.resolver.pid is not None:
             cluster.start_resolver()  # so that it connects to the new node too
-    output.progress("restart participants and programs, so that they connect to it as well")
+    output.progress("restart participants and programs so that they also connect to the new node")
 
 
 @node.command()
@@ -185,11 +187,11 @@ def remove(name: str, yes: bool, why: str, config: Config, output: Output) -> No
 def replace(name: str, yes: bool, why: str, config: Config, output: Output) -> None:
     """Replace node NAME, which lost its data, with a new and empty one.
 
-    This is permanent. The old node must be stopped, and the new one must run in an empty data directory. The others
-    refuse it until this is done.
+    This is permanent. The old node must be stopped, and the new one must be running in an empty data directory. The
+    other nodes refuse the new node until you run this command.
     """
     config.node(name)
-    confirm(f"replace node {name}, and give up its old data permanently?", yes)
+    confirm(f"replace node {name} and abandon its old data permanently?", yes)
     with connect(config, "replace") as client:
         _until_it_votes(client, name, client.replace_node(name, why=why, timeout=_TIMEOUT_S), output)
 
@@ -199,18 +201,18 @@ def replace(name: str, yes: bool, why: str, config: Config, output: Output) -> N
 @with_why
 @with_cluster
 def upgrade(yes: bool, why: str, config: Config, output: Output) -> None:
-    """Finish a rolling upgrade, when every node runs the new release.
+    """Finish a rolling upgrade once every node runs the new release.
 
     First install the new release on one node at a time. Until you run this command, each node can go back to the
-    earlier release with its data. Afterwards none can.
+    earlier release with its data. Afterwards, a downgrade is no longer possible.
     """
     confirm("finish the upgrade? After that no node can run the earlier release again.", yes)
     with connect(config, "upgrade") as client:
         done = client.raise_version(why=why)
         if done["was"] == done["version"]:
             _check_upgraded(client, done["version"])
-    now = f"the cluster has version {done['version']}"
-    output.result(done, f"{now} already" if done["was"] == done["version"] else f"{now} now, and had {done['was']}")
+    now = f"the cluster is at version {done['version']}"
+    output.result(done, f"{now} already" if done["was"] == done["version"] else f"{now} (upgraded from {done['was']})")
 
 
 def _check_upgraded(client: Client, version: int) -> None:
@@ -227,7 +229,7 @@ def _check_upgraded(client: Client, version: int) -> None:
     ]
     who = " and ".join(earlier) or "the leader"
     raise NotYet(
-        f"{who} {'run' if len(earlier) > 1 else 'runs'} an earlier release, which does not read version {NEWEST}, and "
+        f"{who} {'run' if len(earlier) > 1 else 'runs'} an earlier release, which does not read version {NEWEST}, so "
         "nothing was changed; restart one node at a time with this release, and run `raftcoord upgrade` again"
     )
 
@@ -238,7 +240,9 @@ def _signalled(
     from raftcoord.errors import ConfigError
 
     if not action(_cluster(config), name):
-        raise ConfigError(f"node {name} does not run here; start it with: raftcoord node start {name} -c {config.path}")
+        raise ConfigError(
+            f"node {name} is not running on this machine; start it with: raftcoord node start {name} -c {config.path}"
+        )
     output.result({"node": name, "done": done}, f"node {name} is {done}")
 
 
@@ -257,13 +261,13 @@ def _until_it_votes(client: Client, name: str, done: dict[str, Any], output: Out
     of_replacement: dict[str, Any] = {key: done[key] for key in ("identity", "enrolled_by") if key in done}
 
     if not _votes(done, name):
-        output.progress(f"node {name} is a member and gets the ledger (epoch {done['epoch']})")
+        output.progress(f"node {name} is a member and is receiving the ledger (epoch {done['epoch']})")
     end, shown = time.monotonic() + _CATCH_UP_S, ""
     while not _votes(done, name):
         if time.monotonic() > end:
             raise Unavailable(
-                f"node {name} is a member and has not caught up after {_CATCH_UP_S:g} s; it votes when it has: "
-                "raftcoord status"
+                f"node {name} is a member but has not caught up after {_CATCH_UP_S:g} s; it will vote once it catches "
+                "up. Check its progress with: raftcoord status"
             )
         time.sleep(_LOOK_S)
         statuses: list[dict[str, Any]] = [
@@ -283,7 +287,7 @@ def _until_it_votes(client: Client, name: str, done: dict[str, Any], output: Out
             output.progress(line)
             shown = line
     result: dict[str, Any] = {"node": name, "epoch": done["epoch"], "members": done["members"], **of_replacement}
-    output.result(result, f"node {name} votes; the members are {_described(done)}")
+    output.result(result, f"node {name} is a voting member; the members are {_described(done)}")
 
 
 def _votes(status: dict[str, Any], name: str) -> bool:

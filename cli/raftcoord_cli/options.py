@@ -44,7 +44,7 @@ class Number(click.FloatRange):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         number = super().convert(value, param, ctx)
         if not math.isfinite(number):
-            self.fail(f"{value!r} is not a number that can be used", param, ctx)
+            self.fail(f"{value!r} is not a valid number", param, ctx)
         return number
 
 
@@ -180,7 +180,7 @@ with_metrics = click.option(
     "--metrics",
     metavar="HOST:PORT",
     callback=_metrics,
-    help="Serve metrics for Prometheus at this address, such as 127.0.0.1:9464. Needs the extra 'http'.",
+    help="Serve metrics for Prometheus at this address, such as 127.0.0.1:9464. Needs the 'http' extra.",
 )
 
 
@@ -195,7 +195,7 @@ def with_config(function: Function) -> Function:
         envvar="RAFTCOORD_CONFIG",
         show_envvar=True,
         callback=_load,
-        help="The file that describes the cluster.",
+        help="The cluster configuration file.",
     )(function)
 
 
@@ -219,7 +219,7 @@ def with_configs(function: Function) -> Function:
         envvar="RAFTCOORD_CONFIG",
         show_envvar=True,
         callback=_load_several,
-        help="The file that describes the cluster. Repeat it for several clusters.",
+        help="The cluster configuration file. Repeat the option for several clusters.",
     )(function)
 
 
@@ -259,7 +259,7 @@ def with_output(function: Function) -> Function:
         "--output",
         type=click.Choice(["text", "json"]),
         callback=_output,
-        help="text for people, json for programs. [default: text]",
+        help="The output format. [default: text]",
     )(function)
 
 

@@ -34,14 +34,15 @@ def with_targets(*, required: bool) -> Callable[[Function], Function]:
             multiple=True,
             required=required,
             help=(
-                "Where the messages of a topic go: http(s)://, kafka://, amqp(s)://, nats:// or redis(s)://. Again "
-                "for each topic."
+                "The target for a topic's messages: http(s)://, kafka://, amqp(s)://, nats:// or redis(s)://. Repeat "
+                "the option for each topic."
             ),
         ),
         click.option(
             "--secret-file",
             type=click.Path(path_type=Path),
-            help="The secret that signs webhooks; without it, RAFTCOORD_PARTICIPANT_SECRET.",
+            help="The file with the secret for signing webhooks. By default, the secret is read from "
+            "RAFTCOORD_PARTICIPANT_SECRET.",
         ),
         click.option(
             "--timeout",
@@ -49,14 +50,15 @@ def with_targets(*, required: bool) -> Callable[[Function], Function]:
             default=60.0,
             show_default=True,
             metavar="SECONDS",
-            help="How long a webhook may take for one message. After that the message is sent again.",
+            help="Webhook timeout in seconds. A message that times out is sent again.",
         ),
         click.option(
             "--header",
             "headers",
             metavar="[TOPIC=]NAME:VALUE",
             multiple=True,
-            help="A header for all webhooks, or for that of TOPIC. VALUE can contain ${VARIABLE}. Repeatable.",
+            help="Send this header to all webhooks, or only to the webhook for TOPIC. VALUE can contain ${VARIABLE}. "
+            "Repeatable.",
         ),
     )
 
@@ -71,9 +73,9 @@ def targets_by_topic(targets: tuple[str, ...]) -> dict[str, str]:
         topic, equals, url = each.partition("=")
         if not equals or not topic or not url or ":" in topic:
             before = each.partition(":")[0]  # the rest may contain a password
-            raise ConfigError(f"--to {before}: write TOPIC=URL, such as --to orders=https://shop.example.org/hooks")
+            raise ConfigError(f"--to {before}: expected TOPIC=URL, such as --to orders=https://shop.example.org/hooks")
         if topic in by_topic:
-            raise ConfigError(f"--to {topic}: this topic has a target already; keep one of the two")
+            raise ConfigError(f"--to {topic}: this topic already has a target; specify only one")
         by_topic[topic] = with_variables(url, os.environ)
     return by_topic
 
@@ -89,15 +91,15 @@ def headers_by_topic(headers: tuple[str, ...], targets: Mapping[str, str]) -> di
         head, colon, value = each.partition(":")
         only, _, name = head.strip().rpartition("=")
         if not colon or not name or " " in name:
-            raise ConfigError("--header: write NAME:VALUE, such as --header 'Authorization: Bearer ${TOKEN}'")
+            raise ConfigError("--header: expected NAME:VALUE, such as --header 'Authorization: Bearer ${TOKEN}'")
         chosen = [found for topic, found in by_topic.items() if only in ("", topic)]
         if not chosen:
             raise ConfigError(
-                "a --header applies to no webhook; correct its TOPIC, or add --to TOPIC=https://HOST/PATH"
+                "a --header does not match any webhook; correct its TOPIC, or add --to TOPIC=https://HOST/PATH"
             )
         for found in chosen:
             if name.title() in found:
-                raise ConfigError(f"--header {name}: a webhook has this header already; keep one of the two")
+                raise ConfigError(f"--header {name}: this header is already set for the webhook; specify it only once")
             found[name.title()] = expand(value, os.environ).strip()
     return by_topic
 
@@ -122,11 +124,11 @@ def outbox() -> None:
 @click.argument("resource", shell_complete=complete_resource)
 @with_cluster
 def init(resource: str, config: Config, output: Output) -> None:
-    """Create the tables of the outbox in RESOURCE, a database of cluster.yaml. Existing tables are not changed."""
+    """Create the outbox tables in RESOURCE, a database in cluster.yaml. Existing tables are not changed."""
     from raftcoord.outbox.serve import make_tables
 
     make_tables(config, resource)
-    output.result({"resource": resource}, f"{resource}: the tables of the outbox exist")
+    output.result({"resource": resource}, f"{resource}: the outbox tables are ready")
 
 
 @outbox.command()
@@ -142,10 +144,10 @@ def run(
     config: Config,
     output: Output,
 ) -> None:
-    """Send the messages in the outbox of RESOURCE, a database of cluster.yaml, until Ctrl-C.
+    """Send the messages in the outbox of RESOURCE, a database in cluster.yaml, until Ctrl-C.
 
-    Each message is sent at least once, and messages of one key are sent in order. A target that is down delays only its
-    own messages. You can run several: one sends, and another takes over when it ends.
+    Each message is sent at least once, and messages with the same key are sent in order. A target that is down delays
+    only its own messages. You can run several relays: one sends, and another takes over if it stops.
     """
     from raftcoord.outbox.serve import serve
     from raftcoord.rpc.http_service import read_secret
@@ -167,7 +169,7 @@ def ls(resource: str, config: Config, output: Output) -> None:
 
     found = waiting(config, resource)
     lines = [
-        f"{each.topic}: {counted(each.messages, 'message')}, the oldest for {span_text(each.oldest_s * 1000)}"
+        f"{each.topic}: {counted(each.messages, 'message')}, the oldest waiting for {span_text(each.oldest_s * 1000)}"
         for each in found
     ]
     output.result({"topics": [each._asdict() for each in found]}, "\n".join(lines) or "nothing waits")

@@ -48,7 +48,7 @@ def participant() -> None:
     "accounts",
     multiple=True,
     metavar="KEY=AMOUNT",
-    help="Open an account with this many cents, only the first time for a file. Repeatable.",
+    help="Open an account with this many cents, unless the file already has accounts. Repeatable.",
 )
 @with_metrics
 @with_configs
@@ -63,8 +63,8 @@ def run(
 ) -> None:
     """Run the SQLite participant NAME on a file until Ctrl-C. It keeps accounts, and connects to every node.
 
-    Its operations: {"op": "add", "key": "alice", "amount": -10, "min": 0}, set, delete, expect. Amounts are
-    integers (cents).
+    The operations are add, set, delete and expect, for example {"op": "add", "key": "alice", "amount": -10, "min": 0}.
+    Amounts are integers (cents).
     """
     from raftcoord.participants.serve import accounts_of, ready_line, serve_accounts
 
@@ -81,8 +81,8 @@ _secret_option = click.option(
     "--secret-file",
     type=FILE,
     help=(
-        "The secret that signs requests; else RAFTCOORD_PARTICIPANT_SECRET. Without one the service must be "
-        "on this machine."
+        "The file with the secret for signing requests. By default, the secret is read from "
+        "RAFTCOORD_PARTICIPANT_SECRET. A remote service requires a secret."
     ),
 )
 
@@ -104,7 +104,7 @@ def http(
 ) -> None:
     """Serve an HTTP service as participant NAME until Ctrl-C.
 
-    The service may be written in any language. It answers these requests with status 200 and JSON:
+    The service may be written in any language. It must respond to these requests with status 200 and JSON:
 
     \b
     POST /prepare {"txid": ID, "payload": JSON} -> {"txid": ID, "vote": "yes"}
@@ -113,7 +113,8 @@ def http(
     GET  /prepared -> {"identity": ID, "prepared": [ID, ID]}
     POST /join    {"identity": ID} -> {"identity": ID, "cluster": ID}
 
-    A no is {"txid": ID, "vote": "no", "reason": TEXT}. `raftcoord participant check` tests the service."""
+    To vote no, return {"txid": ID, "vote": "no", "reason": TEXT}. `raftcoord participant check` tests the service.
+    """
     from raftcoord.participants.serve import serve_http
     from raftcoord.rpc.http_service import read_secret
 
@@ -131,19 +132,22 @@ def http(
     "--payload",
     required=True,
     metavar="JSON",
-    help="A payload that the service accepts. {n} in it becomes a new number each time.",
+    help="A payload that the service accepts. {n} is replaced by a new number in each request.",
 )
 @click.option(
-    "--run", default="", metavar="COMMAND", help="Starts the service: it is killed with kill -9, and started again."
+    "--run",
+    default="",
+    metavar="COMMAND",
+    help="The command that starts the service. The check kills the service with kill -9 and restarts it.",
 )
-@click.option("--watch", default="", metavar="URL", help="A page of the service that shows only committed data.")
+@click.option("--watch", default="", metavar="URL", help="The URL of a service page that shows only committed data.")
 @_secret_option
 @with_output
 def check(url: str, payload: str, run: str, watch: str, secret_file: Path | None, output: Output) -> None:
     """Check whether the HTTP service at URL works as a participant.
 
-    Use disposable data: the check commits transactions, and joins the service to a cluster that
-    does not exist. It shows each broken rule with how to fix it. The exit code is then 6.
+    Use disposable data: the check commits transactions, and joins the service to a cluster that does not exist. Each
+    violated rule is reported with its fix, and the exit code is 6.
     """
     from raftcoord.participants.http.checks import check_all
     from raftcoord.participants.http.service_under_test import ServiceUnderTest
@@ -178,8 +182,8 @@ def _shown(each: CheckedObligation) -> str:
 def ls(config: Config, output: Output) -> None:
     """List the participants, with the identity of their state.
 
-    connected: how many instances are connected to the node that answers; raftcoord status shows the participants
-    of each node.
+    connected: the number of instances connected to the responding node; raftcoord status shows the participants of each
+    node.
     """
     with connect(config, "participant") as client:
         rows = client.participants()
@@ -194,15 +198,15 @@ def ls(config: Config, output: Output) -> None:
 @with_why
 @with_cluster
 def replace(name: str, who: str, identity: str | None, yes: bool, why: str, config: Config, output: Output) -> None:
-    """Accept the new state of participant NAME, and give up the old one.
+    """Accept the new state of participant NAME, and abandon the old one.
 
-    The old one must be stopped, and the new one must run: it is refused until this is done. Branches that were prepared
-    in the old state are lost, and are reported as damage.
+    The old instance must be stopped, and the new instance must be running. The nodes refuse the new instance until you
+    run this command. Branches that were prepared in the old state are lost, and are reported as damage.
     """
-    confirm(f"give up the old state of participant {name} permanently?", yes)
+    confirm(f"abandon the old state of participant {name} permanently?", yes)
     with connect(config, "participant") as client:
         done = client.replace_participant(name, who, identity=identity, why=why)
-    output.result(done, f"participant {name} is now the state {done['identity'][:8]}, instead of {done['before'][:8]}")
+    output.result(done, f"participant {name} now uses state {done['identity'][:8]} instead of {done['before'][:8]}")
 
 
 @participant.command()
@@ -212,11 +216,11 @@ def replace(name: str, who: str, identity: str | None, yes: bool, why: str, conf
 @with_why
 @with_cluster
 def forget(name: str, who: str, yes: bool, why: str, config: Config, output: Output) -> None:
-    """Forget participant NAME, which no longer exists. The next one of that name is accepted."""
-    confirm(f"forget which state participant {name} has?", yes)
+    """Forget participant NAME, which no longer exists. Its name can then be reused."""
+    confirm(f"forget the registered state of participant {name}?", yes)
     with connect(config, "participant") as client:
         done = client.forget_participant(name, who, why=why)
-    output.result(done, f"participant {name} (state {done['before'][:8]}) is forgotten")
+    output.result(done, f"participant {name} (state {done['before'][:8]}) was unregistered")
 
 
 def _table(rows: list[ParticipantRow]) -> PrintedTable | str:

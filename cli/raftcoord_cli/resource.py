@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 @click.group(cls=Commands)
 def resource() -> None:
-    """Set up the databases of cluster.yaml."""
+    """Set up the databases in cluster.yaml."""
 
 
 @resource.command()
@@ -41,11 +41,11 @@ def resource() -> None:
 def init(name: str | None, config: Config, output: Output) -> int:
     """Create the marker table in resource NAME, or in all resources.
 
-    The table proves which branches were committed. It also names its cluster and resource, so that a connection to
+    The table proves which branches were committed. It also records its cluster and resource, so that a connection to
     another database is refused. An existing table is not changed.
 
-    The command also reports any other missing setup. Exit code 2: branches cannot be prepared there; 5: it cannot be
-    reached.
+    The command also reports any other missing setup. Exit code 2: branches cannot be prepared in the database; 5: the
+    database cannot be reached.
     """
     from raftcoord.errors import ConfigError, RaftcoordError
     from raftcoord.resolver.listing import cluster_of, make_marks, named
@@ -84,8 +84,8 @@ def init(name: str | None, config: Config, output: Output) -> int:
 def ls(config: Config, output: Output) -> int:
     """List the prepared branches in each resource.
 
-    For each branch it shows the cluster, how long it has been prepared, and the decision in the ledger. Nothing is
-    changed.
+    For each branch, the list shows the cluster, how long it has been prepared, and the decision in the ledger. Nothing
+    is changed.
 
     Exit code 5 if a resource cannot be reached.
     """
@@ -111,12 +111,12 @@ def ls(config: Config, output: Output) -> int:
 @with_yes
 @with_cluster
 def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:
-    """Roll back the branches of other clusters in resource NAME, a copy of their database.
+    """Roll back other clusters' branches in the copied database NAME.
 
     A copy, or a restored backup, contains the branches that were prepared when it was made. They keep their locks, and
     this cluster has no record of their transactions.
 
-    Never use it on the database that the other cluster uses. There it would undo a part of committed transactions.
+    Never run this command on the other cluster's live database, where it would undo parts of committed transactions.
     """
     from raftcoord.errors import Unavailable
     from raftcoord.resolver.listing import cluster_of, of_others, roll_back
@@ -125,14 +125,14 @@ def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:
     cluster = cluster_of(config)
     if not cluster:
         raise Unavailable(
-            "no node answers, so it is not known which branches are of this cluster. Nothing was changed. Start the "
+            "no node is reachable, so this cluster's branches cannot be identified. Nothing was changed. Start the "
             "nodes with: raftcoord up -d"
         )
     found = of_others(resource, cluster)
     if found:
         clusters = ", ".join(sorted({each.gid.cluster for each in found}))
         what = f"{counted(len(found), 'branch', 'branches')} of cluster {clusters} in {resource.shown()}"
-        confirm(f"Roll back {what}? Do it only in a copy, which that cluster does not use.", yes)
+        confirm(f"Roll back {what}? Continue only if this database is a copy that the other cluster does not use.", yes)
     ended = roll_back(resource, found) if found else 0
     rows = [{"gid": str(each.gid), "cluster": each.gid.cluster} for each in found]
     text = f"{name}: rolled back {counted(ended, 'branch', 'branches')} of other clusters"
@@ -193,18 +193,17 @@ def resolver() -> None:
 @with_configs
 @with_output
 def run(once: bool, safety: float, metrics: Address | None, configs: tuple[Config, ...], output: Output) -> int:
-    """Run the resolver for all resources of cluster.yaml until Ctrl-C. Several can run at once.
+    """Run the resolver for all resources in cluster.yaml until Ctrl-C. Several resolvers can run at once.
 
-    It carries out decisions, and aborts transactions that are undecided for longer than --safety. It reports branches
-    that it cannot account for, and does not touch them or those of other clusters.
+    The resolver applies decisions, and aborts transactions that are undecided for longer than --safety. It reports
+    branches that it cannot account for. It does not change those branches, or branches of other clusters.
 
-    Exit code with --once: 0 all is in order, 4 it could not account for a branch, 5 a resource cannot be reached, 6
-    damage was found.
+    Exit code with --once: 0 success, 4 a branch is unaccounted for, 5 a resource cannot be reached, 6 damage was found.
     """
     from raftcoord.resolver import serve
 
     if once and metrics is not None:
-        raise click.UsageError("--metrics is for a resolver that keeps running: leave out --once")
+        raise click.UsageError("--metrics requires a resolver that keeps running; omit --once")
     if not once:
         ready = (
             {"resolver": config.cluster, "resources": [each.name for each in config.resources], "ready": True}
@@ -239,8 +238,8 @@ def _looked_text(each: OnceResult) -> str:
     seen = each.seen
     if seen is None:
         return click.style(f"{head}: {each.trouble}", fg="red")
-    more = [f"{len(seen.waiting)} to be tried again"] if seen.waiting else []
-    more += [f"{seen.foreign} of other clusters, not touched"] if seen.foreign else []
+    more = [f"{len(seen.waiting)} to be retried"] if seen.waiting else []
+    more += [f"{seen.foreign} from other clusters, left unchanged"] if seen.foreign else []
     lines = [f"{head}: {', '.join([seen.text() or 'nothing to do', *more])}"]
     lines += [click.style(f"  damaged: {gid}: {why}", fg="red") for gid, why in seen.damaged]
     lines += [click.style(f"  left alone: {line}", fg="yellow") for line in by_reason(seen.left)]

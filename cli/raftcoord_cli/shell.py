@@ -32,7 +32,7 @@ A client of your cluster. Transactions that you submit here are real. Try:
   rc.transactions(limit=5)   the newest outcomes
   rc.why("TXID").sentences   the state of a transaction, explained"""
 
-_BOTH: Final = "rc is a Client, arc an AsyncClient for await. Tab completes; help(rc) explains."
+_BOTH: Final = "rc is a Client, and arc is an AsyncClient. Press Tab to complete names, or call help(rc)."
 
 
 @click.command()
@@ -41,14 +41,14 @@ _BOTH: Final = "rc is a Client, arc an AsyncClient for await. Tab completes; hel
     "--config",
     "path",
     type=click.Path(path_type=Path),
-    help="The cluster.yaml of a cluster that runs. [default: a temporary cluster]",
+    help="The cluster.yaml of a running cluster. [default: a temporary cluster]",
 )
 @with_output
 def shell(path: Path | None, output: Output) -> None:
     """Open a Python prompt with a client of a temporary cluster.
 
-    `rc` is the client, `await` works at the prompt, and Tab completes names. There are two banks to pay from and to.
-    With -c, `rc` is a client of your own cluster, without the banks. Statements can also come from a pipe.
+    `rc` is the client, `await` works at the prompt, and Tab completes names. The cluster has two sample banks. With -c,
+    `rc` is a client of your own cluster, without the banks. Statements can also come from a pipe.
     """
     from raftcoord_cli.prompt import converse
 

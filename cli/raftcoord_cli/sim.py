@@ -31,7 +31,7 @@ _DIGITS_MAX: Final = 18
 
 _with_recipe = with_options(
     click.option("--nodes", type=int, help="3 or 5. [default: 3]"),
-    click.option("--faults", metavar="KIND,...", help="Kinds of faults, or all, or none. [default: all]"),
+    click.option("--faults", metavar="KIND,...", help="The kinds of faults to inject, or all, or none. [default: all]"),
     click.option(
         "--duration",
         "--seconds",
@@ -43,9 +43,9 @@ _with_recipe = with_options(
         "--with",
         "around",
         metavar="MODULE:NAME",
-        help="A callable that returns a context manager, entered around the simulations of each process.",
+        help="A callable that returns a context manager. Each process runs its simulations inside it.",
     ),
-    click.option("--settings", metavar="MODULE:NAME", help="Your own Settings: participants, clients."),
+    click.option("--settings", metavar="MODULE:NAME", help="Custom Settings that define the participants and clients."),
 )
 """The options that define a simulation, which ``_recipe`` reads."""
 
@@ -67,15 +67,17 @@ def faults(output: Output) -> None:
 
 
 @sim.command()
-@click.option("--seeds", "span", metavar="A:B", required=True, help="From A up to, not including, B.")
+@click.option(
+    "--seeds", "span", metavar="A:B", required=True, help="The seeds to run, from A up to but not including B."
+)
 @click.option("--workers", type=int, help="Number of processes. [default: one per core]")
 @_with_recipe
 @with_output
 def run(span: str, workers: int | None, output: Output, **given: Any) -> int:
-    """Simulate each seed of A:B and check every promise.
+    """Simulate each seed in A:B and check every promise.
 
-    A seed that breaks a promise is run again with fewer and fewer faults, and shown. Exit code 0: HELD; 6: BROKEN; 1: a
-    seed could not be judged; 130: Ctrl-C, after a summary so far.
+    A seed that breaks a promise is reduced to as few faults as possible and then reported. Exit code 0: HELD; 6:
+    BROKEN; 1: a seed could not be checked; 130: Ctrl-C, after a partial summary.
     """
     from raftcoord.tools.sim.seed_runner import Summary, hunt
 
@@ -127,7 +129,7 @@ def replay(seed: str, trace: bool, path: Path | None, output: Output, **given: A
     if path is not None:
         found = read_plan(path)
         if found.seed != number:
-            raise ConfigError(f"the plan {path} is of seed {found.seed}, not {number}; replay that seed")
+            raise ConfigError(f"the plan {path} belongs to seed {found.seed}, not {number}; replay that seed")
         recipe = replace(recipe, nodes=recipe.nodes or found.nodes, duration_s=recipe.duration_s or found.duration_s)
         plan = found.faults
         check_plan(plan, recipe.made())
@@ -223,7 +225,8 @@ def _told(case: Case, file: str, recipe: Recipe) -> list[str]:
     return [
         f"seed {case.seed} broke a promise: {case.invariant} ({built_from()})",
         f"  {case.what}",
-        f"It takes {len(case.plan)} of its {case.drawn} faults, in {case.settings.duration_s:g} virtual seconds:",
+        f"The failure requires {len(case.plan)} of the seed's {case.drawn} faults, in {case.settings.duration_s:g} "
+        "virtual seconds:",
         *(f"  {fault}" for fault in case.plan),
         f"History{f' of transaction {case.txid}' if case.txid else ''}:",
         *case.timeline,
@@ -279,7 +282,7 @@ def seed_in(text: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) <= _DIGITS_MAX):
         from raftcoord.errors import ConfigError
 
-        raise ConfigError(f"{text!r} is not a seed: a seed is a number from 0 on, of at most {_DIGITS_MAX} digits")
+        raise ConfigError(f"{text!r} is not a seed: expected a non-negative integer of at most {_DIGITS_MAX} digits")
     return int(text)
 
 
@@ -289,8 +292,8 @@ def seeds_in(span: str) -> range:
 
     first, colon, end = span.partition(":")
     if not colon:
-        raise ConfigError(f"{span!r} is not a range of seeds; write --seeds A:B, as in 0:1000")
+        raise ConfigError(f"{span!r} is not a range of seeds; expected --seeds A:B, as in 0:1000")
     seeds = range(seed_in(first), seed_in(end))
     if not seeds:
-        raise ConfigError(f"there is no seed in {span}: the end must be greater than the start")
+        raise ConfigError(f"the seed range {span} is empty; the end must be greater than the start")
     return seeds

@@ -55,14 +55,14 @@ The first one that occurs becomes the exit code of the command.
     type=click.Choice(["decided", "completed"]),
     default="decided",
     show_default=True,
-    help="Answer when the outcome is decided, or when every participant has acknowledged it.",
+    help="Return when the outcome is decided, or when every participant has acknowledged it.",
 )
 @click.option(
     "--lock",
     "locks",
     multiple=True,
     metavar="NAME",
-    help="A lock that the transaction holds until every participant has carried it out. Can be repeated.",
+    help="A lock to hold until every participant has applied the outcome. Repeatable.",
 )
 @click.option("--many", is_flag=True, help="Run many transactions: FILE contains one per line (JSON Lines).")
 @click.option(
@@ -70,7 +70,7 @@ The first one that occurs becomes the exit code of the command.
     type=click.IntRange(1, 1000),
     default=64,
     show_default=True,
-    help="With --many: how many transactions run at a time.",
+    help="With --many, the number of concurrent transactions.",
 )
 @with_cluster
 def submit(
@@ -92,7 +92,7 @@ def submit(
         "bank-b": [{"op": "add", "key": "bob", "amount": 10}]}}
 
     With "locks": ["order:4711"] next to "branches", or with --lock, the transaction holds these locks until every
-    participant has carried out the outcome.
+    participant has applied the outcome.
 
     FILE can also contain a saga, whose steps run in order and are undone if one fails:
 
@@ -101,12 +101,13 @@ def submit(
         {"orders": {"customer": "alice"}},
         {"payment": {"order": {"$result": "orders.number"}, "amount": 1900}}]}
 
-    Exit code 0: committed; 3: aborted, and nothing happened; 4: in doubt, and the message has the command that shows
-    the outcome.
+    Exit code 0: committed; 3: aborted, and nothing was changed; 4: in doubt, and the message includes the command that
+    shows the outcome.
 
-    With --many the exit code is 0 if all were committed. Otherwise it is 4 if one is in doubt, else 5 if one was not
-    attempted, else 2 if one was refused, else 3. If lines have a "txid" next to "branches", you can submit the same
-    file again: finished transactions do not run again, and their outcomes are reported.
+    With --many the exit code is 0 if all transactions committed. Otherwise, the first code that applies is used: 4 if
+    any is in doubt, 5 if any was not attempted, 2 if any was refused, and 3 if any was aborted. If lines have a "txid"
+    next to "branches", you can submit the same file again: finished transactions do not run again, and their outcomes
+    are reported.
     """
     from raftcoord.client.transport.requests import RECOVERED
     from raftcoord.errors import DecisionLost, Unavailable
@@ -114,15 +115,15 @@ def submit(
 
     if many:
         if txid is not None:
-            raise click.UsageError('--txid is for one transaction; with --many write a "txid" into each line')
+            raise click.UsageError('--txid applies to a single transaction; with --many, add a "txid" to each line')
         if locks:
-            raise click.UsageError('--lock is for one transaction; with --many write "locks" into each line')
+            raise click.UsageError('--lock applies to a single transaction; with --many, add "locks" to each line')
         return _submit_all(_Lines(file), {"concurrency": concurrency, "timeout": timeout, "wait": wait}, config, output)
     is_saga, work, written = read_work(file)
     named = {"locks": (*written, *locks)} if written or locks else {}
     if is_saga and named:
         raise click.UsageError(
-            "a saga holds no locks; run it with: raftcoord lock run NAME -- raftcoord submit --wait completed FILE"
+            "a saga cannot hold locks; run it with: raftcoord lock run NAME -- raftcoord submit --wait completed FILE"
         )
     chosen = TxId.new() if txid is None else TxId.parse(txid)
     try:
@@ -131,7 +132,7 @@ def submit(
                 work, txid=chosen, timeout=timeout, wait=wait, **named
             )
     except KeyboardInterrupt as interrupt:
-        interrupt.add_note(f"it may have been decided: raftcoord txn resolve {chosen}")
+        interrupt.add_note(f"the transaction may have been decided; check with: raftcoord txn resolve {chosen}")
         raise
     except DecisionLost:
         if txid is None:  # the txid is new, so its decision cannot be lost
@@ -192,7 +193,7 @@ class _Lines:
             self.count = sum(1 for _ in self._read(given))
             file.seek(0)
             if not self.count:
-                _refuse(f"{self._name} is empty; write into each line {_EXAMPLE}")
+                _refuse(f"{self._name} is empty; each line must contain a transaction, such as {_EXAMPLE}")
 
     def __iter__(self) -> Iterator[tuple[TxId, Any, tuple[str, ...]]]:
         for line in self._read():
@@ -213,8 +214,8 @@ class _Lines:
                     _check_encoding(text, f"{self._name}:{number}")
                     if text.lstrip().startswith("["):
                         _refuse(
-                            f"{self._name}:{number}: a list; write one transaction on each line, without the brackets "
-                            f"and the commas between them: {_EXAMPLE}"
+                            f"{self._name}:{number}: found a list; write one transaction on each line, without the "
+                            f"brackets and the commas between them: {_EXAMPLE}"
                         )
                     value = _parsed(text, self._name, number)
                     written = value.pop("txid", None) if isinstance(value, dict) else None
@@ -222,8 +223,8 @@ class _Lines:
                     txid = TxId.new() if written is None else TxId.parse(written)
                     if written is not None and given is not None and given.setdefault(txid, number) != number:
                         _refuse(
-                            f"{self._name}:{number}: line {given[txid]} has this txid already; give each "
-                            "transaction its own"
+                            f"{self._name}:{number}: line {given[txid]} already uses this txid; each txid must be "
+                            "unique"
                         )
                     yield _Line(number, txid, work, locks)
         except LocalProtocolError as error:
@@ -308,7 +309,7 @@ def read_work(file: IO[str]) -> tuple[bool, Any, tuple[str, ...]]:
     text = file.read()
     _check_encoding(text, name)
     if not text.strip():
-        _refuse(f"{name} is empty; write {_EXAMPLE}")
+        _refuse(f"{name} is empty; expected a transaction, such as {_EXAMPLE}")
     return _work_of(_parsed(text, name), name)
 
 
@@ -316,7 +317,9 @@ def _work_of(value: object, where: str) -> tuple[bool, Any, tuple[str, ...]]:
     """Whether ``value`` is a saga, its steps or branches, and its locks."""
     if isinstance(value, dict) and "steps" in value:
         if set(value) != {"steps"} or not isinstance(value["steps"], list):
-            _refuse(f"{where}: a saga has the one key 'steps', with a list of its steps in their order; write {_STEPS}")
+            _refuse(
+                f"{where}: a saga must have the single key 'steps', which lists its steps in order, such as {_STEPS}"
+            )
         return True, value["steps"], ()
     locks = _locks_of(value.pop("locks"), where) if isinstance(value, dict) and "locks" in value else ()
     return False, _branches_of(value, where), locks
@@ -354,7 +357,7 @@ def _parsed(text: str, name: str, line: int | None = None) -> Any:
         what = _mistake(text, error)
         _refuse(f"{name}:{(line or 1) + error.lineno - 1}:{error.colno}: {what}")
     except RecursionError:
-        _refuse(f"{where}: nested too deeply for a transaction; write {_EXAMPLE}")
+        _refuse(f"{where}: the JSON is nested too deeply; expected a transaction, such as {_EXAMPLE}")
     except ValueError as error:
         _refuse(f"{where}: {error}")
 
@@ -368,16 +371,17 @@ def _mistake(text: str, error: json.JSONDecodeError) -> str:
     if after.startswith(",") and after[1:].lstrip()[:1] in ("}", "]"):  # Python 3.13 points at the comma
         return f"not JSON: remove the comma after {before[-20:]!r}"
     if error.msg == "Extra data" and after.startswith("{"):
-        return "another transaction begins here; to run a file with one in each line, add --many"
+        return "another transaction begins here; to run a file with one transaction per line, add --many"
     return f"not JSON: {error.msg}; write {_EXAMPLE}"
 
 
 def _branches_of(value: object, where: str) -> dict[str, Any]:
     if isinstance(value, list):
-        _refuse(f"{where}: a list; to run many transactions, write one on each line and add --many")
+        _refuse(f"{where}: found a list; to run many transactions, write one on each line and add --many")
     if not isinstance(value, dict) or set(value) != {"branches"} or not isinstance(value["branches"], dict):
         _refuse(
-            f"{where}: a transaction has the one key 'branches', with a payload for each participant; write {_EXAMPLE}"
+            f"{where}: a transaction must have the key 'branches', with a payload for each participant, such as "
+            f"{_EXAMPLE}"
         )
     branches: dict[str, Any] = value["branches"]
     return branches
@@ -388,18 +392,20 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     if len(value) < len(pairs):
         keys = [key for key, _ in pairs]
         twice = next(key for key in keys if keys.count(key) > 1)
-        raise ValueError(f"the key {twice!r} is given twice in one object; keep one of the two")
+        raise ValueError(f"the key {twice!r} is given twice in one object; remove one")
     return value
 
 
 def _integer(digits: str) -> int:
     if len(digits) > _DIGITS_MAX:
-        raise ValueError(f"an integer of {len(digits)} digits; amounts are integers (cents) of at most 64 bits")
+        raise ValueError(
+            f"an integer of {len(digits)} digits is too large; amounts must be integers (cents) of at most 64 bits"
+        )
     return int(digits)
 
 
 def _no_constant(text: str) -> NoReturn:
-    raise ValueError(f"{text} is not a JSON number; amounts are integers (cents)")
+    raise ValueError(f"{text} is not a JSON number; amounts must be integers (cents)")
 
 
 def _refuse(message: str) -> NoReturn:

@@ -61,7 +61,9 @@ class PrintedTable:
                 yield self._line(texts, shown, widths, style)
         dropped = [column.name for number, column in enumerate(self.columns) if number not in shown]
         if dropped:
-            yield Text(f"not shown in {options.max_width} columns: {', '.join(dropped)} (-o json has them)", "dim")
+            yield Text(
+                f"not shown in {options.max_width} columns: {', '.join(dropped)} (use -o json to see them)", "dim"
+            )
 
     def _fitted(self, width: int) -> tuple[list[int], list[int]]:
         """The columns that are shown, and their widths.

@@ -108,7 +108,7 @@ class TopScreen:
         from rich.text import Text
 
         if self.view is None:
-            yield Text("asking the nodes")
+            yield Text("querying the nodes")
             return
         height = console.size.height - 1  # without the line with the keys
         if self.opened:
@@ -150,7 +150,7 @@ class TopScreen:
         from rich.text import Text
 
         if self.why is None or str(self.why.txid) != self.opened:
-            return [Text(f"asking the nodes about {self.opened}")]
+            return [Text(f"querying the nodes about {self.opened}")]
         lines = [Text(f"transaction {self.opened}", "bold"), Text()]
         lines += [Text(sanitize(sentence, _LINE_MAX)) for sentence in self.why.sentences]
         lines.append(Text())

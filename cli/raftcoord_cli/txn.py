@@ -46,21 +46,23 @@ def txn() -> None:
 
 @txn.command()
 @click.option(
-    "--state", type=click.Choice(["committed", "aborted", "open"]), help="open: a branch has not acknowledged yet."
+    "--state",
+    type=click.Choice(["committed", "aborted", "open"]),
+    help="Filter by state. A transaction is open until all its branches have acknowledged the outcome.",
 )
 @click.option(
-    "--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="Maximum rows, newest first."
+    "--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="Maximum number of rows, newest first."
 )
-@click.option("--before", help="Only those older than this txid, to see the next page.")
-@click.option("--heuristic", is_flag=True, help="Show damaged branches, first those without an acknowledgement.")
+@click.option("--before", help="List only transactions older than this txid. Use it to fetch the next page.")
+@click.option("--heuristic", is_flag=True, help="Show damaged branches, unacknowledged ones first.")
 @with_cluster
 def ls(state: str | None, limit: int, before: str | None, heuristic: bool, config: Config, output: Output) -> None:
     """List the recorded transactions, newest first.
 
-    The list shows the branches that carry out the outcome. An aborted transaction has no branches that voted no.
+    The list shows the branches that apply the outcome. Branches that voted no are not listed.
 
-    With --heuristic it shows branches that ended differently from the decision. They stay in the list until they are
-    acknowledged and older than the horizon.
+    With --heuristic, the list shows branches that ended differently from the decision. They stay in the list until they
+    are acknowledged and older than the horizon.
     """
     from raftcoord import limits
 
@@ -83,8 +85,8 @@ def ls(state: str | None, limit: int, before: str | None, heuristic: bool, confi
 def show(txid: str, config: Config, output: Output) -> int:
     """Show the outcome of a transaction, its votes, and missing acknowledgements.
 
-    The node that ran the transaction remembers the votes, until it is restarted or has run a few thousand more. After
-    that, only the recorded decision is available.
+    The node that ran the transaction keeps the votes until it is restarted or has run a few thousand more. After that,
+    only the recorded decision is available.
     """
     from raftcoord.types import State
 
@@ -107,7 +109,7 @@ def show(txid: str, config: Config, output: Output) -> int:
     unknown = (
         answer.reason
         if answer.state is State.FORGOTTEN
-        else f"no outcome is recorded. `raftcoord txn why {answer.txid}` says what to do{_hint(told)}"
+        else f"no outcome is recorded. For the next step, run `raftcoord txn why {answer.txid}`{_hint(told)}"
     )
     output.result(
         {"txid": str(answer.txid), "state": str(answer.state), "term": answer.term, "index": answer.index, **more},
@@ -118,20 +120,20 @@ def show(txid: str, config: Config, output: Output) -> int:
 
 @txn.command()
 @click.argument("txid", required=False)
-@click.option("--key", help="Instead of TXID: show the attempts, steps, undos and tasks of this idempotency key.")
-@click.option("--scope", help="With --key: only this scope, such as the id of a user. [default: all]")
+@click.option("--key", help="Show the attempts, steps, undos and tasks of this idempotency key, instead of a TXID.")
+@click.option("--scope", help="With --key, show only this scope, such as a user id. [default: all]")
 @with_cluster
 def why(txid: str | None, key: str | None, scope: str | None, config: Config, output: Output) -> None:
     """Explain the state of a transaction, and what to do.
 
-    The timeline comes from all nodes. Each remembers its latest few thousand transactions since its start, or more with
-    past_mib in cluster.yaml. All times are UTC.
+    The timeline comes from all nodes. Each node keeps its last few thousand transactions until it restarts, or more
+    with past_mib in cluster.yaml. All times are UTC.
     """
     if key and txid is None:
         explain_key(key, scope, config, output)
         return
     if txid is None or key is not None or scope is not None:
-        raise click.UsageError("give either TXID, or --key KEY with an optional --scope")
+        raise click.UsageError("specify either TXID, or --key KEY with an optional --scope")
     from raftcoord.errors import LocalProtocolError
     from raftcoord.types import TxId
 
@@ -150,7 +152,10 @@ def _hint(found: Why) -> str:
 
     if found.state is not State.UNDECIDED or found.timeline:
         return ""
-    return "\nNo answering node of this cluster knows it. If you run several clusters, ask the others first, with -c."
+    return (
+        "\nNo reachable node of this cluster has a record of the transaction. If you run several clusters, check the "
+        "others first with -c."
+    )
 
 
 @txn.command()
@@ -160,17 +165,17 @@ def _hint(found: Why) -> str:
     type=click.IntRange(0),
     metavar="INDEX",
     help=(
-        "Begin after this index of the log. To continue, give the last index that you saw minus 1: "
-        "several can be equal."
+        "Start after this log index. To resume, pass the last index that you saw minus 1, because several outcomes "
+        "can share an index."
     ),
 )
-@click.option("--timeout", type=Number(0.001, 600), help="Seconds to wait for the outcome of TXID. [default: no end]")
+@click.option("--timeout", type=Number(0.001, 600), help="Seconds to wait for the outcome of TXID. [default: no limit]")
 @with_cluster
 def watch(txid: str, after: int | None, timeout: float | None, config: Config, output: Output) -> int:
     """Wait for the outcome of a transaction, or follow all of them.
 
-    With TXID it waits until the transaction is decided, and changes nothing. With the first digits of txids, or without
-    any, it shows every outcome as it is recorded, until Ctrl-C. Continue later with --after.
+    With TXID, the command waits until the transaction is decided, and changes nothing. With a txid prefix or no
+    argument, it shows every outcome as it is recorded, until Ctrl-C. Resume later with --after.
 
     Exit code with TXID: 0 committed, or forgotten; 3 aborted; 4 not decided within --timeout.
     """
@@ -184,7 +189,7 @@ def watch(txid: str, after: int | None, timeout: float | None, config: Config, o
                 output.line(each.to_json(), _outcome_line(each))
         return 0
     if after is not None:
-        raise click.UsageError("--after cannot be combined with a whole TXID")
+        raise click.UsageError("--after cannot be combined with a complete TXID")
     with connect(config, "txn watch", prefer="any") as client:
         answer = client.outcome(txid, timeout=timeout or _WAIT_S)
         while timeout is None and answer.state is State.UNDECIDED:
@@ -246,7 +251,7 @@ def _answered(answer: Answer, output: Output) -> int:
 @click.argument("branch", required=False)
 @with_who
 @click.option("--all", "every", is_flag=True, help="Acknowledge all damage reported so far.")
-@click.option("--of", metavar="BRANCH", help="With --all: limit it to this branch.")
+@click.option("--of", metavar="BRANCH", help="With --all, acknowledge only this branch.")
 @with_yes
 @with_cluster
 def acknowledge(
@@ -261,8 +266,8 @@ def acknowledge(
 ) -> None:
     """Record that a damaged branch was corrected.
 
-    Give TXID and BRANCH, or --all. The ledger then stops waiting for the branch. The damage stays in the list until it
-    is older than the horizon.
+    Specify TXID and BRANCH, or --all. The ledger then stops waiting for the branch. The damage stays in the list until
+    it is older than the horizon.
     """
     if every:
         if txid is not None:
@@ -280,10 +285,10 @@ def acknowledge(
         output.result({"acknowledged": count}, said)
         return
     if txid is None or branch is None or of is not None:
-        raise click.UsageError("give TXID and BRANCH, or --all, perhaps with --of BRANCH")
+        raise click.UsageError("specify TXID and BRANCH, or --all, optionally with --of BRANCH")
     with connect(config, "txn") as client:
         damage = client.acknowledge(txid, branch, who)
-    first = "" if damage.acknowledged_by == who else f", who was first; {who} is not recorded"
+    first = "" if damage.acknowledged_by == who else f" earlier; {who} is not recorded"
     output.result(
         _damage_json(damage), f"acknowledged by {safe(damage.acknowledged_by)}{first}: {_damage_text(damage)}"
     )
@@ -300,15 +305,15 @@ def acknowledge(
 def close(
     branch: str, txid: str | None, who: str, why: str, every: bool, yes: bool, config: Config, output: Output
 ) -> None:
-    """Stop waiting for BRANCH, which will never come back.
+    """Stop waiting for a BRANCH that is permanently lost.
 
-    Give TXID for one transaction, or --all for every transaction that waits for the branch. Outcomes do not change: if
-    the branch comes back after all, it gets them. Locks that were kept for the branch are released.
+    Specify TXID for one transaction, or --all for every transaction that waits for the branch. Outcomes do not change:
+    if the branch does return, it receives them. Locks that were kept for the branch are released.
     """
     from raftcoord.types import TxId
 
     if every == (txid is not None):
-        raise click.UsageError("give either TXID or --all")
+        raise click.UsageError("specify either TXID or --all")
     with connect(config, "txn") as client:
         if txid is not None:
             parsed = TxId.parse(txid)
@@ -318,13 +323,13 @@ def close(
             return
         waiting = _waiting_for(client, branch)
         if waiting:
-            confirm(f"give up waiting for branch {branch} of {counted(len(waiting), 'transaction')}?", yes)
+            confirm(f"stop waiting for branch {branch} of {counted(len(waiting), 'transaction')}?", yes)
         closed = 0
         for start in range(0, len(waiting), _PAGE_ROWS):
             closed += client.close_branches(dict.fromkeys(waiting[start : start + _PAGE_ROWS], (branch,)), who, why)
     said = f"closed branch {branch} of {counted(closed, 'transaction')}"
     output.result(
-        {"closed": closed}, said if waiting else f"no transaction waits for a branch {branch!r}; nothing was closed"
+        {"closed": closed}, said if waiting else f"no transaction is waiting for branch {branch!r}; nothing was closed"
     )
 
 
@@ -350,10 +355,10 @@ def _waiting_for(client: Client, branch: str) -> list[TxId]:
 def record(
     txid: str, outcome: str, branches: tuple[str, ...], who: str, why: str, config: Config, output: Output
 ) -> int:
-    """Record an outcome that was lost with the disks of the nodes.
+    """Record an outcome that was lost with the nodes' disks.
 
     Use this only after `raftcoord recover` or `raftcoord restore`, and only for earlier transactions. First check the
-    other branches: if one is committed, the transaction was committed. Each --branch then carries out the outcome.
+    other branches: if one is committed, the transaction was committed. Each --branch then applies the outcome.
 
     Exit code 0: committed; 3: aborted.
     """
@@ -424,8 +429,8 @@ def _damages_text(found: DamagePage) -> str:
     if not found.total:
         return "no branch is damaged"
     left = found.total - len(found.shown)
-    more = f"; {left} more, shown with a larger --limit" if left else ""
-    advice = "; when one is dealt with: raftcoord txn acknowledge TXID BRANCH --as NAME" if found.pending else ""
+    more = f"; increase --limit to see {left} more" if left else ""
+    advice = "; after repairing a branch, run: raftcoord txn acknowledge TXID BRANCH --as NAME" if found.pending else ""
     head = f"{found.pending} of {found.total} damaged branches are not acknowledged{more}{advice}"
     return "\n".join([head, *map(_damage_text, found.shown)])
 
@@ -434,7 +439,7 @@ def _outcome_line(each: WatchedOutcome | OutcomesMissed) -> str:
     from raftcoord.api.watches import OutcomesMissed
 
     if isinstance(each, OutcomesMissed):
-        return f"missed: what was recorded after index {each.after} and up to {each.upto} is no longer in the log"
+        return f"missed: the outcomes recorded after index {each.after} and up to {each.upto} are no longer in the log"
     because = f"{each.branch}: {each.reason}" if each.branch and each.reason else each.reason
     told = because or ", ".join(each.branches)
     return f"{when(each.at_ms)}  {each.index}  {each.txid}  {each.state.name}{f'  {safe(told)}' if told else ''}"

@@ -151,8 +151,10 @@ class View:
         found = {
             name: f"has exited; check its log: raftcoord node logs {name}"
             if name in ended
-            else "does not answer at its address in cluster.yaml; if that was changed, restart it: raftcoord "
-            f"node stop {name}"
+            else (
+                "does not respond at its address in cluster.yaml; if the address has changed, restart the node: "
+                f"raftcoord node stop {name}"
+            )
             for name, status in self.answers.items()
             if not isinstance(status, dict)
         }
@@ -233,7 +235,7 @@ class View:
         return f"{reachable}; {sanitize(awaited, _LINE_LENGTH_MAX)}" if awaited else reachable
 
     def _why(self, name: str, error: object) -> str:
-        return f"paused; to continue: raftcoord node resume {name}" if name in self.held else str(error)
+        return f"paused; to resume: raftcoord node resume {name}" if name in self.held else str(error)
 
 
 async def look(client: AsyncClient, config: Config) -> View:
@@ -264,7 +266,10 @@ async def wait_for_leader(client: AsyncClient, config: Config, local: LocalClust
             return view.leader
         if loop.time() >= deadline:
             missing = "; ".join(f"{name} {why}" for name, why in view.missing(ended(config, local)).items())
-            look = f"a majority must reach each other: raftcoord status, raftcoord node logs {config.nodes[0].name}"
+            look = (
+                "a majority of the nodes must be connected to each other; check: raftcoord status, raftcoord node "
+                f"logs {config.nodes[0].name}"
+            )
             raise Unavailable(f"{view.sentence()} after {LEADER_TIMEOUT_S:g} s; {missing or look}")
         await asyncio.sleep(_LOOK_S)
 
@@ -275,9 +280,11 @@ def _resolver_line(pid: int, reported_ms: int | None) -> Text:
     if pid:
         return Text(f"resolver: running (pid {pid}); prepared branches: raftcoord resource ls")
     if reported_ms is not None:
-        return Text(f"resolver: none was started from here; one reported to the nodes {span_text(reported_ms)} ago")
-    advice = "unless one runs elsewhere, start it: raftcoord up, or raftcoord resolver run"
-    return Text(f"resolver: none was started from here; {advice}", style="yellow")
+        return Text(
+            f"resolver: not started from here; another resolver reported to the nodes {span_text(reported_ms)} ago"
+        )
+    advice = "if no resolver is running elsewhere, start one: raftcoord up, or raftcoord resolver run"
+    return Text(f"resolver: not started from here; {advice}", style="yellow")
 
 
 def _span(seconds: float) -> str:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     "--home",
     metavar="RESOURCE",
     shell_complete=complete_resource,
-    help="The database with the keys, steps and tasks. [default: the one that has their tables, or the first]",
+    help="The database that stores keys, steps and tasks. [default: the one that has their tables, or the first]",
 )
 @click.option(
     "--threads", type=click.IntRange(1, 200), default=8, show_default=True, help="Number of concurrent undos and tasks."
@@ -59,7 +59,7 @@ def worker(
     from raftcoord.worker import Relays, function_names, import_application, serve
 
     if not (modules or resolver or participants or targets):
-        raise click.UsageError("name the MODULE that defines your steps and tasks, such as shop.payments")
+        raise click.UsageError("specify the MODULE that defines your steps and tasks, such as shop.payments")
     has_timeout = click.get_current_context().get_parameter_source("timeout") is click.core.ParameterSource.COMMANDLINE
     if not targets and (secret_file or has_timeout):
         raise click.UsageError("--secret-file and --timeout apply to relays; add --to TOPIC=URL")
@@ -70,11 +70,11 @@ def worker(
     for each in participants:
         name, _, source = each.partition("=")
         if ":" not in source or name in served:
-            raise click.UsageError(f"--participant {each}: write NAME=MODULE:OBJECT, once for each name")
+            raise click.UsageError(f"--participant {each}: expected NAME=MODULE:OBJECT, once for each name")
         served[name] = import_application(source)
     if modules and not function_names() and not served:
         raise ConfigError(
-            f"{', '.join(modules)} defines no @raftcoord.step or @raftcoord.task; name a module that does"
+            f"{', '.join(modules)} defines no @raftcoord.step or @raftcoord.task; specify a module that does"
         )
 
     def on_ready(running: list[str]) -> None:

@@ -79,7 +79,7 @@ def check_access(directory: Path) -> None:
         uid = directory.stat().st_uid
     except OSError:  # no access to a parent directory
         raise ConfigError(
-            f"{directory} cannot be reached by this user: use the account that started its nodes"
+            f"{directory} cannot be accessed by this user: use the account that started its nodes"
         ) from None
     raise ConfigError(f"{directory} belongs to another user: use the account that started its nodes (user id {uid})")
 
@@ -101,9 +101,9 @@ def restrict(path: Path) -> bool:
         refused = str(error.strerror)
     if refused:
         raise ConfigError(
-            f"other users have access to {path}: they could read it, or stop its program with a lock. The access "
-            f"cannot be removed: {refused}. Run `{chmod_command(path)}` as its owner, or move it to a file system "
-            "with permissions"
+            f"other users have access to {path}: they could read it, or lock it and block the program that uses it. "
+            f"The permissions cannot be changed: {refused}. Run `{chmod_command(path)}` as its owner, or move it to a "
+            "file system with permissions"
         )
     return True
 

@@ -74,8 +74,8 @@ class Homes:
             has_grace = job.due_ms > store.now_ms() and job.owner != IN_LINE
             if job.state is JobState.OPEN and (has_grace or store.claim_for_undo(job.id) != UNDO):
                 raise LocalProtocolError(
-                    f"step {job.id} needs no undo yet: its transaction or a retry can still commit it. Nothing was "
-                    "changed"
+                    f"step {job.id} does not need an undo yet, because its transaction or a retry can still commit "
+                    "it. Nothing was changed"
                 )
             note = f"given up by {who}: {why}" + (f" (last error: {job.last_error})" if job.last_error else "")
             pending = jobs.table.where(state=(*UNFINISHED, JobState.HELD))
@@ -109,7 +109,7 @@ def homes_of(config: Config) -> Iterator[Homes]:
     """Raises ConfigError or Unavailable if no home is found while a resource cannot be reached."""
     if not config.resources:
         raise ConfigError(
-            f"keys, steps and tasks are stored in a database, and {config.path} lists no resources. For Client.local "
+            f"keys, steps and tasks are stored in a database, but {config.path} lists no resources. For Client.local "
             "or Django, pass the data directory, such as -c raftcoord-data"
         )
     found, errors = homes_among(config.resources)

@@ -314,7 +314,7 @@ class Database:
     """Error codes after which the same transaction may succeed. It must be rolled back first."""
     advice: Mapping[str, str] = field(default_factory=dict)
     """How to fix errors of the resolver's statements, by error code."""
-    gone: str = "rolled back by hand, or lost with a backup. Compare it with the other branches"
+    gone: str = "rolled back by hand, or lost when a backup was restored. Compare it with the other branches"
     """Possible reasons why a committed branch is neither prepared nor marked, and what to do."""
     instead: Mapping[str, str] = field(default_factory=dict)
     """Objects that programs enlist by mistake: the beginning of the type's full name, and what to do instead."""

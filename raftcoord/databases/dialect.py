@@ -309,10 +309,10 @@ class Dialect(abc.ABC):
             yield Statement(f"SAVEPOINT {_SAVEPOINT}")
             found = yield Statement(f"SELECT gid, {self.is_replica} FROM {self.marks} WHERE {NAMING}", reads=True)
         except SqlError as error:
-            why = f"{error}; if the table of markers is missing, run: {INIT} {gid.branch}"
+            why = f"{error}; if the marker table is missing, run: {INIT} {gid.branch}"
             raise CannotPrepare(why, self.cause_of(error)) from error.__cause__
         if owners.check(owners.read(found.rows), gid) is not Marks.NAMED:
-            raise NotSetUp(f"its table of markers does not have the name of this resource; run: {INIT} {gid.branch}")
+            raise NotSetUp(f"the marker table does not list this resource; run: {INIT} {gid.branch}")
         if any(is_replica for _, is_replica in found.rows):
             raise CannotPrepare(
                 "the server is a replica or read-only, and may be behind; connect to the primary",

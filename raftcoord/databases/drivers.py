@@ -25,14 +25,14 @@ from raftcoord.types import Branch
 log: Final = logging.getLogger("raftcoord.databases")
 
 _INSTEAD: Final = {
-    "sqlalchemy": "use raftcoord.integrations.sqlalchemy, whose Session enlists by itself",
-    "django": "use raftcoord.integrations.django, whose atomic() enlists by itself",
+    "sqlalchemy": "use raftcoord.integrations.sqlalchemy, whose Session enlists automatically",
+    "django": "use raftcoord.integrations.django, whose atomic() enlists automatically",
 }
 """As Database.instead, for objects that belong to no single database."""
 _USE_ASYNC: Final = (
-    "Client takes synchronous ones; use `async with AsyncClient.transaction()` and `await tx.enlist(...)`"
+    "Client requires a synchronous connection; use `async with AsyncClient.transaction()` and `await tx.enlist(...)`"
 )
-_USE_SYNC: Final = "AsyncClient takes asynchronous ones, and sqlite3's; use `with Client.transaction()`"
+_USE_SYNC: Final = "AsyncClient requires an asynchronous or sqlite3 connection; use `with Client.transaction()`"
 
 
 def session(connection: Any, branch: Branch) -> DriverSession:
@@ -91,7 +91,7 @@ class Connector:
     def __init__(self, url: str) -> None:
         kind = registry.of_url(url)
         if kind is None:
-            raise ConfigError(f"the URL of a database begins with {registry.beginnings()}; this one does not")
+            raise ConfigError(f"a database URL must begin with {registry.beginnings()}")
         driver = kind.synchronous_driver()
         if driver is None:
             raise ConfigError(f"no driver for {kind.name} is installed: pip install '{kind.package}'")
@@ -160,7 +160,7 @@ def _unsupported(connection: Any, branch: str, driver: Driver | None, rule: str)
     kind = type(connection)
     what = f"branch {branch!r}: {kind.__module__}.{kind.__qualname__}"
     if driver is not None:
-        return LocalProtocolError(f"{what} is a connection of the other kind: {rule}. Nothing was changed")
+        return LocalProtocolError(f"{what} is the wrong kind of connection: {rule}. Nothing was changed")
     if inspect.iscoroutine(connection):
         return LocalProtocolError(
             f"{what} is not a connection; await the driver's connect() first. Nothing was changed"

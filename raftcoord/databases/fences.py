@@ -52,15 +52,11 @@ def moved(database: Database, name: str, token: int, mark: int, place: str = "")
         yield Statement(f"INSERT INTO {table} (name, token, uses) VALUES ({key}, {token}, {mark})", given=True)
     except SqlError as error:
         if error.code in database.statements.taken:
-            why = f"another transaction used the fence {name!r} for the first time at the same moment; try again"
+            why = f"a concurrent transaction created the fence {name!r}; try again"
             raise CannotPrepare(why, AbortCause.SERIALIZATION) from error.__cause__
         cause = database.dialect.cause_of(error)
-        fix = (
-            ""
-            if cause.retryable
-            else "; if the table of fences is missing, create it with: raftcoord lock init RESOURCE"
-        )
-        raise CannotPrepare(f"its fence cannot be updated: {error}{fix}", cause) from error.__cause__
+        fix = "" if cause.retryable else "; if the fence table is missing, create it with: raftcoord lock init RESOURCE"
+        raise CannotPrepare(f"the fence cannot be updated: {error}{fix}", cause) from error.__cause__
     return token
 
 

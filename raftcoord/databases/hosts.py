@@ -14,7 +14,7 @@ from raftcoord._internal.urls import Url
 from raftcoord.databases.options import Options
 from raftcoord.errors import ConfigError
 
-INVALID_HOST: Final = "the URL of the database cannot be read; check its host and port in cluster.yaml"
+INVALID_HOST: Final = "the database URL is invalid; check its host and port in cluster.yaml"
 _WANTED: Final = "target_session_attrs"
 
 _failed_at: Final[dict[str, float]] = {}

@@ -111,7 +111,9 @@ class Options(dict[str, str]):
         for name in [name for name, value in self.items() if not takes(name, value)]:
             why = f"the option {name} of the database URL is unknown or not supported with {driver}"
             if _SECURITY.search(name.lower()) or difflib.get_close_matches(name.lower(), _OFTEN_MISTYPED, cutoff=0.8):
-                raise ConfigError(f"{why}. It concerns security, so no connection was opened; correct or remove it")
+                raise ConfigError(
+                    f"{why}. The option affects security, so no connection was opened; correct or remove it"
+                )
             del self[name]
             warnings.append(f"{why}, and has no effect")
         return warnings

@@ -77,15 +77,15 @@ def check(owners: frozenset[Owner], gid: Gid) -> Marks:
         return Marks.NAMED
     if ours:
         raise CannotPrepare(
-            f"the connection leads to the database of resource {ours[0]!r}, but was enlisted as {gid.branch!r}; enlist "
-            f"it as {ours[0]!r}, or connect to the database of {gid.branch!r}. If both resources use this database, "
-            f"give both the same url in cluster.yaml, and run: raftcoord resource init {gid.branch}"
+            f"the connection points to the database of resource {ours[0]!r}, but was enlisted as {gid.branch!r}; "
+            f"enlist it as {ours[0]!r}, or connect to the database of {gid.branch!r}. If both resources use this "
+            f"database, give both the same URL in cluster.yaml, and run: raftcoord resource init {gid.branch}"
         )
     if owners:
         raise NotSetUp(
-            f"the connection leads to a database of another cluster ({min(owners).cluster}), not to resource "
-            f"{gid.branch!r} of cluster {gid.cluster}; connect to that one. If both clusters use this database, run: "
-            f"raftcoord resource init {gid.branch}"
+            f"the connection points to a database of another cluster ({min(owners).cluster}), not to resource "
+            f"{gid.branch!r} of cluster {gid.cluster}; connect to that resource's database. If both clusters use this "
+            f"database, run: raftcoord resource init {gid.branch}"
         )
     return Marks.UNNAMED
 
@@ -105,8 +105,8 @@ def claim(session: DriverSession, owner: Owner, elsewhere: Collection[str]) -> b
     others = sorted(each.name for each in owners if each.cluster == owner.cluster and each.name in elsewhere)
     if others:
         raise ConfigError(
-            f"the url of resource {owner.name!r} leads to the database of resource {others[0]!r}, according to its "
-            "table of markers; correct the urls in cluster.yaml"
+            f"the URL of resource {owner.name!r} points to the database of resource {others[0]!r}, according to its "
+            "marker table; correct the URLs in cluster.yaml"
         )
     session.run(session.dialect.add_owner(owner))
     return True
@@ -119,5 +119,5 @@ def refuse_replica(name: str, may_be_behind: bool) -> None:
     """
     if may_be_behind:
         raise ConfigError(
-            f"the url of resource {name!r} leads to a replica, or to a read-only server; write the primary into it"
+            f"the URL of resource {name!r} points to a replica or a read-only server; use the primary instead"
         )

@@ -149,7 +149,7 @@ class NotReplicated(SqlError):
 
 
 class ConnectionLost(RaftcoordError):
-    """The connection to the database broke, so it is not known whether the last statement was executed."""
+    """The connection to the database was lost, so it is not known whether the last statement was executed."""
 
 
 class LoginRefused(ConnectionLost):
@@ -200,10 +200,10 @@ class BranchEnded(RaftcoordError):
     """
 
 
-POOLED: Final = "its connection was given back to the pool inside the block; return it after the block"
+POOLED: Final = "its connection was returned to the pool inside the block; return it after the block"
 CLOSED: Final = (
-    "its connection was closed inside the block, and may have committed before, as psycopg's `with connection:` does; "
-    "open it before the block, and close it after"
+    "its connection was closed inside the block, and may have committed first, as psycopg's `with connection:` does; "
+    "open it before the block, and close it afterwards"
 )
 """Messages for BranchEnded."""
 

@@ -38,7 +38,7 @@ class ResourceConfig:
         directory. Raises ConfigError or LocalProtocolError.
         """
         if not isinstance(url, str):
-            raise LocalProtocolError(f"the resource {name!r} is a {type(url).__name__}: give the URL of its database")
+            raise LocalProtocolError(f"the resource {name!r} must be a database URL, got {type(url).__name__}")
         resource = cls(Branch(name), escape(url), directory=Path.cwd())
         resource.check()
         return resource
@@ -46,7 +46,9 @@ class ResourceConfig:
     def check(self) -> None:
         """Raise ConfigError for a mistake that does not depend on the values of variables."""
         if "://" in self.name:
-            raise self._error("the name of a resource is a URL; write 'name: ledger', and the URL after 'url:'")
+            raise self._error(
+                "a resource name must not be a URL; use a name such as 'name: ledger', and put the URL after 'url:'"
+            )
         try:
             checked_name(self.name, "resource")
         except LocalProtocolError as error:
@@ -68,7 +70,7 @@ class ResourceConfig:
         except ConfigError as error:
             raise self._error(str(error)) from None
         if what:
-            raise self._error(f"the url of resource {self.name!r} {what}; write {registry.examples()}")
+            raise self._error(f"the URL of resource {self.name!r} {what}; expected {registry.examples()}")
         return absolute
 
     def shown(self, environ: Mapping[str, str] | None = None) -> str:
@@ -110,7 +112,7 @@ def _fault(url: str, directory: Path) -> tuple[str, str]:
     if kind is None:
         return f"does not begin with {registry.beginnings()}", ""
     if not url.isprintable() or " " in url:
-        return "contains a blank or a control character; encode it, for example as %20", ""
+        return "contains a space or a control character; encode it, for example as %20", ""
     return kind.place.read(url, directory)
 
 

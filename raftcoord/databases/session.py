@@ -118,9 +118,9 @@ class BaseSession(abc.ABC):
             error = self.unfit("is closed", "open a new one")
             raise error if self.was_closed_here() else Unavailable(str(error))
         if self.is_failed():
-            raise self.unfit("is in a failed transaction", "rollback() it before it is enlisted")
+            raise self.unfit("is in a failed transaction", "call rollback() before enlisting it")
         if self.is_in_transaction():
-            raise self.unfit("has a transaction open", "commit() or rollback() it before it is enlisted")
+            raise self.unfit("has an open transaction", "call commit() or rollback() before enlisting it")
 
     def unfit(self, what: str, fix: str) -> LocalProtocolError:
         """The error for a connection that cannot be enlisted."""

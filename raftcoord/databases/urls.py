@@ -17,7 +17,7 @@ from raftcoord.databases.hosts import INVALID_HOST, DatabaseHost, in_order
 from raftcoord.databases.options import OPTION, Options
 from raftcoord.errors import ConfigError
 
-UNREADABLE: Final = "the URL of the database cannot be used; check the resource in cluster.yaml"
+UNREADABLE: Final = "the database URL cannot be used; check the resource in cluster.yaml"
 _LOCATION_OPTIONS: Final = frozenset({"dbname", "host", "hostaddr", "port", "service", "unix_socket"})
 """The options of a URL that select a server or a database."""
 
@@ -96,8 +96,8 @@ class ServerPlace(Place):
         except ValueError:
             return (
                 (
-                    "cannot be read: its port must be from 1 to 65535, and '@', '/' or '#' in a password are "
-                    "%40, %2F or %23"
+                    "is invalid: its port must be from 1 to 65535, and '@', '/' or '#' in a password must be encoded "
+                    "as %40, %2F or %23"
                 ),
                 "",
             )
@@ -108,16 +108,17 @@ class ServerPlace(Place):
         if not all(host.isprintable() for host, _ in places):
             return "has a control character in its host", ""
         if len(places) > 1 and not self.several:
-            return "names several hosts; write only that of the primary", ""
+            return "names several hosts; specify only the primary", ""
         if "@" in read.path + read.query + read.fragment:
             return (
-                "has an '@' after its host; '@', '/', '?', '#' and ':' in a password are %40, %2F, %3F, %23 and %3A",
+                "has an '@' after its host; '@', '/', '?', '#' and ':' in a password must be encoded as %40, %2F, "
+                "%3F, %23 and %3A",
                 "",
             )
         if "/" in read.path[1:] or not read.path[1:]:
             return "names no database", ""
         if read.fragment:
-            return "has a '#', which is written %23 in a URL", ""
+            return "has a '#', which must be encoded as %23", ""
         return "", _canonical(read.scheme.lower().partition("+")[0] if self.keeps_scheme else self.schemes[0], read)
 
     def shown(self, url: str) -> str:

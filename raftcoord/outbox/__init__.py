@@ -1,7 +1,7 @@
 """An outbox: messages that are written in a database transaction, and sent after its commit.
 
-``put`` writes a message. ``raftcoord outbox run`` sends them to Kafka, RabbitMQ, NATS, Redis and webhooks, an
-``OutboxRelay`` to any other target. A consumer calls ``is_new`` to handle each message once.
+``put`` writes a message. ``raftcoord outbox run`` sends messages to Kafka, RabbitMQ, NATS, Redis and webhooks. For any
+other target, use an ``OutboxRelay``. A consumer calls ``is_new`` to handle each message once.
 """
 
 from raftcoord.outbox.inbox import is_new, is_new_async

@@ -55,6 +55,5 @@ def broker_for(url: str) -> Adapter:
         return NatsSubject(url)
     raise ConfigError(
         "a target must begin with http://, https://, kafka://, amqp://, amqps://, nats://, tls://, redis:// or "
-        "rediss://, and this one does not. For another target, write an adapter in Python: "
-        "`python -m pydoc raftcoord.outbox.OutboxRelay` shows how"
+        "rediss://. For another target, write an adapter in Python; see `python -m pydoc raftcoord.outbox.OutboxRelay`"
     )

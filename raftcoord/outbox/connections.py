@@ -124,9 +124,7 @@ class _Place:
                 return  # MariaDB and MySQL continue the transaction after this error
             if codes & NO_TABLE:
                 self._known.clear()
-                error.add_note(
-                    "If the tables of the outbox are missing, create them with `raftcoord outbox init RESOURCE`"
-                )
+                error.add_note("If the outbox tables are missing, create them with `raftcoord outbox init RESOURCE`")
             raise
 
 
@@ -209,7 +207,7 @@ def _session(connection: Any) -> BaseSession | None:
         if not type(connection).__module__.startswith(("sqlalchemy.", "django.")):
             raise
     raise LocalProtocolError(
-        f"{type(connection).__name__} cannot be used; pass a session or connection of SQLAlchemy, or Django's "
+        f"{type(connection).__name__} cannot be used; pass a SQLAlchemy session or connection, or Django's "
         "`connection`. Nothing was written"
     )
 
@@ -222,6 +220,6 @@ def _other_kind(row: Row, *, is_async: bool) -> LocalProtocolError:
 def _check_transaction(commits_each_statement: bool) -> None:
     if commits_each_statement:
         raise LocalProtocolError(
-            "the connection is in no transaction and begins none, so the message would be sent even if your work is "
-            "rolled back: switch autocommit off, or begin a transaction first. Nothing was written"
+            "the connection is in autocommit mode with no open transaction, so the message would be sent even if your "
+            "work is rolled back; disable autocommit, or begin a transaction first. Nothing was written"
         )

@@ -27,12 +27,20 @@ TABLE: Final = "rc_inbox"
 
 
 def is_new(connection: Any, consumer: str, message_id: str) -> bool:
-    """Record in the open transaction that ``consumer`` handles a message. False: it has handled it before, so skip it.
+    """Record a message as handled in the open transaction, and return whether it is new.
 
-    ``connection``: as for ``put``. ``consumer``: a name for the program, which consists of [a-z0-9-]; each consumer
-    handles each message once. Another transaction that handles the same message waits until this one has ended.
+    A concurrent transaction that handles the same message waits until this transaction ends.
 
-    Raises LocalProtocolError for invalid input, and for a connection that is asynchronous or in autocommit.
+    Args:
+        connection: Any connection that ``put`` accepts.
+        consumer: The consumer's name, made of a-z, 0-9 and '-'. Each consumer handles each message once.
+        message_id: The id of the received message.
+
+    Returns:
+        False if the consumer has already handled the message and should skip it, otherwise True.
+
+    Raises:
+        LocalProtocolError: An argument is invalid, or the connection is asynchronous or in autocommit mode.
     """
     return connections.insert(connection, _row(consumer, message_id))
 
@@ -58,8 +66,8 @@ def _row(consumer: str, message_id: str) -> connections.Row:
         not is_text or not 0 < len(message_id) <= KEY_LENGTH_MAX or message_id.endswith(" ")
     ):  # MariaDB ignores that space
         raise LocalProtocolError(
-            f"the id {message_id!r:.60} of a message is invalid: use a str of 1 to {KEY_LENGTH_MAX} printable "
-            "characters that does not end with a space"
+            f"the message id {message_id!r:.60} is invalid: use a str of 1 to {KEY_LENGTH_MAX} printable characters "
+            "that does not end with a space"
         )
     name = f"'{checked_name(consumer, 'consumer')}'"
 

@@ -15,7 +15,9 @@ from raftcoord.outbox.messages import OutboxMessage
 
 
 class NotDelivered(RaftcoordError):
-    """The target has not accepted a message, or may not have. The message is sent again after at least ``pause_s``."""
+    """The target did not confirm that it accepted a message. The message is sent again after at least ``pause_s``
+    seconds.
+    """
 
     def __init__(self, why: str = "", pause_s: float = 0.0) -> None:
         super().__init__(why)
@@ -23,7 +25,10 @@ class NotDelivered(RaftcoordError):
 
 
 class TargetBusy(NotDelivered):
-    """The target is overloaded. The relay pauses all keys of the topic for at least ``pause_s``, then starts slowly."""
+    """The target is overloaded.
+
+    The relay pauses all keys of the topic for at least ``pause_s`` seconds, then resumes gradually.
+    """
 
 
 class Adapter(Protocol):
@@ -33,13 +38,20 @@ class Adapter(Protocol):
     """
 
     def send(self, message: OutboxMessage) -> Awaitable[None] | None:
-        """Return when the target has accepted ``message``, or raise NotDelivered with the reason for the log.
+        """Send ``message``, and return once the target has accepted it.
 
-        It is called in several threads, but never for two messages of one key at a time. A message can be sent again.
+        The relay calls this method from several threads, but sends messages with the same key one at a time. A message
+        may be sent more than once.
+
+        Raises:
+            NotDelivered: The target did not accept the message. The relay logs the reason and retries.
         """
 
     def close(self) -> Awaitable[None] | None:
-        """End all running calls of ``send``; asynchronous ones are already cancelled. It is not called again."""
+        """Interrupt all running ``send`` calls.
+
+        The relay cancels asynchronous calls before it calls this method, and does not use the adapter afterwards.
+        """
 
 
 class BatchAdapter(abc.ABC):
@@ -105,7 +117,7 @@ class CheckedAdapter:
         try:
             run_to_end_with(self._loop.run, self._adapter.send, message)
         except CancelledError:
-            raise NotDelivered("the call of the adapter was cancelled") from None
+            raise NotDelivered("the adapter call was cancelled") from None
         return [None]
 
     def cancel(self) -> None:

@@ -44,9 +44,10 @@ NO_TABLE: Final = programs.NO_TABLE
 
 
 class OutboxMessage(NamedTuple):
-    """A message as it is sent. ``id`` stays the same if it is sent again. ``body`` is JSON.
+    """A message that the relay passes to an adapter.
 
-    ``at_ms``: when it was written, by the clock of the program that wrote it (Unix time, ms).
+    ``id`` stays the same if the message is sent again. ``body`` is JSON text. ``at_ms`` is the Unix time in
+    milliseconds at which the message was written, according to the writer's clock.
     """
 
     number: int
@@ -58,18 +59,24 @@ class OutboxMessage(NamedTuple):
 
 
 def put(connection: Any, topic: str, key: str, body: Payload) -> str:
-    """Write a message in the open transaction of ``connection``. It is sent after the commit. Returns its id.
+    """Write a message in the open transaction, to be sent after the commit.
 
-    ``connection``: that of a driver, of ``tx.enlist`` or of Django, or a session or connection of SQLAlchemy.
-    ``topic`` determines where the relay sends the message, and consists of [a-z0-9-]. Messages with the same topic and
-    ``key`` are sent in commit order, so other writers of that key wait until this transaction has ended.
-    ``body``: any value that JSON can represent.
-
-    A session with several engines writes to its default engine. If your changes are in another one, pass
+    A session with several engines writes to its default engine. If your changes use another engine, pass
     ``session.connection(bind_arguments={"bind": engine})``.
 
-    Raises LocalProtocolError for invalid input, and for a connection that is asynchronous or in autocommit. Then
-    nothing was written.
+    Args:
+        connection: A driver or Django connection, the result of ``tx.enlist``, or a SQLAlchemy session or connection.
+        topic: The topic that selects the target, made of a-z, 0-9 and '-'.
+        key: The ordering key. Messages with the same topic and key are sent in commit order, so other writers of that
+            key wait until this transaction ends.
+        body: Any JSON-serializable value.
+
+    Returns:
+        The message id.
+
+    Raises:
+        LocalProtocolError: An argument is invalid, or the connection is asynchronous or in autocommit mode. Nothing was
+            written.
     """
     message = PendingMessage(topic, key, body)
     connections.insert(connection, connections.Row("put", TABLE, message.statements))
@@ -275,8 +282,7 @@ def _checked_key(key: object) -> str:
     if isinstance(key, str) and 0 < len(key) <= KEY_LENGTH_MAX and is_printable(key):
         return key
     raise LocalProtocolError(
-        f"the key {key!r:.60} of a message is invalid: use 1 to {KEY_LENGTH_MAX} printable characters. "
-        "Nothing was written"
+        f"the message key {key!r:.60} is invalid: use 1 to {KEY_LENGTH_MAX} printable characters. Nothing was written"
     )
 
 
@@ -298,7 +304,7 @@ def _as_json(body: Payload) -> str:
         raise LocalProtocolError(f"JSON cannot represent the message: {error}. Nothing was written") from None
     if len(made) > BODY_BYTES_MAX:
         raise LocalProtocolError(
-            f"the message has {len(made)} bytes, at most {BODY_BYTES_MAX} are allowed: send a reference to large "
-            "content. Nothing was written"
+            f"the message has {len(made)} bytes, but the limit is {BODY_BYTES_MAX}; send a reference to the content "
+            "instead. Nothing was written"
         )
     return made

@@ -76,7 +76,7 @@ class _Held:
 
 
 class OutboxRelay:
-    """Sends the messages of one topic of the database at ``url`` through an ``Adapter``.
+    """Sends one topic's messages through an ``Adapter``.
 
         class Printer:
             def send(self, message):  # returns when the message is accepted, or raises NotDelivered
@@ -87,11 +87,15 @@ class OutboxRelay:
 
         OutboxRelay("postgresql://app@127.0.0.1/shop", "letters", Printer()).run(threading.Event())
 
-    ``adapter``: an Adapter, or a function that returns one. An ``async def`` function runs in the adapter's event loop.
-    Raises LocalProtocolError if the adapter's methods have the wrong parameters.
+    Args:
+        url: The URL of the database that contains the outbox.
+        topic: The topic to send.
+        adapter: An Adapter, or a function that returns one. An ``async def`` function runs in the adapter's event loop.
+        unserved: Reports topics that have no relay. Share one instance among a process's relays for this database.
+        end_s: Seconds to wait for running ``send`` calls at shutdown, before ``close`` is called.
 
-    ``run`` blocks until its event is set. ``end_s``: how long it then waits for running calls of ``send``, before it
-    calls ``close``. ``unserved``: give all relays of this database in a process the same one.
+    Raises:
+        LocalProtocolError: The adapter's methods have the wrong parameters.
     """
 
     def __init__(
@@ -127,10 +131,10 @@ class OutboxRelay:
         self._forget_at = 0.0
 
     def run(self, stop: threading.Event) -> None:
-        """Send messages until ``stop`` is set, even if the database is down for some time.
+        """Send messages until ``stop`` is set, reconnecting to the database as needed.
 
-        At the end it waits for running calls of the adapter, so that their messages are not sent again. The messages of
-        calls that take too long stay in the database.
+        Before returning, the relay waits for running adapter calls so that their messages are not sent again. If a call
+        takes longer than ``end_s``, its message stays in the database.
         """
         try:
             while not stop.is_set():
@@ -140,10 +144,10 @@ class OutboxRelay:
                             self._take_over(lock, stop)
                         elif not self._waits_for_lock:
                             self._waits_for_lock = True
-                            log.info("outbox topic %s: another relay serves it; this one takes over later", self.topic)
+                            log.info("outbox topic %s: another relay serves it; this relay is on standby", self.topic)
                 except (SqlError, ConnectionLost, OSError) as error:
                     self._waits_for_database = True
-                    self._limited_log.warning("outbox topic %s waits for its database: %s", self.topic, str(error))
+                    self._limited_log.warning("outbox topic %s is waiting for its database: %s", self.topic, str(error))
                     self._handle_progress()
                     if self._sending and not self._is_closed:
                         self._adapter.cancel()
@@ -154,7 +158,7 @@ class OutboxRelay:
     def _take_over(self, lock: TopicLock, stop: threading.Event) -> None:
         if self._waits_for_lock:
             self._waits_for_lock = False
-            log.info("outbox topic %s: this relay takes over", self.topic)
+            log.info("outbox topic %s: this relay is taking over", self.topic)
             stop.wait(_HANDOVER_S)
         self._errors.reset()
         try:
@@ -163,7 +167,7 @@ class OutboxRelay:
             self._finish(lock, pages)
         except SqlError as error:
             if error.code in lock.session.database.statements.steps.denied:
-                self._errors.update(lock.session, f"the relay's user lacks a right: {error}", time.monotonic())
+                self._errors.update(lock.session, f"the relay's user lacks a privilege: {error}", time.monotonic())
             raise
 
     def _serve(self, lock: TopicLock, pages: Pages, stop: threading.Event) -> None:
@@ -172,7 +176,7 @@ class OutboxRelay:
             has_more = self._send_page(lock, pages)
             if self._waits_for_database:
                 self._waits_for_database = False
-                log.info("outbox topic %s: its database works again", self.topic)
+                log.info("outbox topic %s: the database is available again", self.topic)
             now = time.monotonic()
             self._errors.update(lock.session, self._last_error(), now)
             self._report(lock.session, now)
@@ -220,7 +224,7 @@ class OutboxRelay:
         table = f"{first}{TABLE}"
         if others:
             self._limited_log.warning(
-                "outbox topic %s sends the messages in %s, and not those in %s. To have them sent, run this SQL: %s",
+                "outbox topic %s sends the messages in %s, but not those in %s. To send those too, run this SQL: %s",
                 self.topic,
                 table,
                 ", ".join(f"{schema}{TABLE}" for schema in others),
@@ -318,10 +322,12 @@ class OutboxRelay:
             return
         if failure.is_busy:
             left_s = max(0.0, self._sender.throttle.paused_until - now)
-            self._limited_log.warning("outbox topic %s pauses all keys for %.1f s: %s", self.topic, left_s, failure.why)
+            self._limited_log.warning(
+                "outbox topic %s is pausing all keys for %.1f s: %s", self.topic, left_s, failure.why
+            )
         else:
             self._limited_log.warning(
-                "outbox topic %s holds back key %s, and continues with others: %s", self.topic, failure.key, failure.why
+                "outbox topic %s holds back key %s while other keys continue: %s", self.topic, failure.key, failure.why
             )
 
     def _release(self, recovered: list[str]) -> None:
@@ -333,7 +339,7 @@ class OutboxRelay:
             held.due = now
         if self._held:
             self._limited_log.info(
-                "outbox topic %s: key %s is sent again; %d keys are held back",
+                "outbox topic %s: key %s has resumed; %d keys are held back",
                 self.topic,
                 recovered[0],
                 len(self._held),
@@ -355,7 +361,7 @@ class OutboxRelay:
         if first is not None:
             count = count_up_to(session, self.topic, _COUNTED_MAX)
             log.warning(
-                "outbox topic %s: %d keys are held back, %s messages wait, the oldest for %d s: %s",
+                "outbox topic %s: %d keys are held back, %s messages are waiting, the oldest for %d s: %s",
                 self.topic,
                 len(self._held),
                 f"{count} or more" if count == _COUNTED_MAX else count,
@@ -364,8 +370,8 @@ class OutboxRelay:
             )
         if len(self._held) >= self._bounds.held_keys_max:
             log.warning(
-                "outbox topic %s is at its limit of %d held keys, and starts no other key. Repair the target, or "
-                "delete the messages that it refuses",
+                "outbox topic %s is at its limit of %d held keys and cannot send messages with other keys. Repair the "
+                "target, or delete the messages that it refuses",
                 self.topic,
                 self._bounds.held_keys_max,
             )

@@ -131,7 +131,7 @@ class Sender:
         for stack, message, error in zip(stacks, messages, self._call(messages), strict=True):
             row = RowId(message.number, message.id)
             if error is not None:
-                why, is_busy = str(error) or "it gave no reason", isinstance(error, TargetBusy)
+                why, is_busy = str(error) or "no reason was given", isinstance(error, TargetBusy)
                 failed.append(Failure(message.key, row, why, _pause_s(error), is_busy))
                 error.__traceback__ = None  # its frames would keep the messages until the next garbage collection
                 continue

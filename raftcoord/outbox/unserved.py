@@ -56,9 +56,9 @@ class UnservedTopics:
             if before.get(first.topic) == first.id:
                 count = count_up_to(session, first.topic, _COUNTED_MAX)
                 self._limited_log.warning(
-                    "outbox topic %s: this relay does not serve it, and its messages wait (%s, the oldest for %s). Add "
-                    "--to %s=URL, or start a relay for the topic. If another relay serves it, that relay or its "
-                    "target may be down",
+                    "outbox topic %s: this relay does not serve it, and its messages are waiting (%s, the oldest for "
+                    "%s). Add --to %s=URL, or start a relay for the topic. If another relay serves it, that relay or "
+                    "its target may be down",
                     first.topic,
                     f"{count} or more" if count == _COUNTED_MAX else str(count),
                     span_text(time.time_ns() // 1_000_000 - first.at_ms),

@@ -35,10 +35,10 @@ def _options() -> argparse.ArgumentParser:
         "--config",
         type=Path,
         action="append",
-        help="default: cluster.yaml; may be repeated for several clusters",
+        help="the cluster configuration file (default: cluster.yaml); repeat it for several clusters",
     )
-    parser.add_argument("--name", required=True, help="its name in transactions")
-    parser.add_argument("--db", type=Path, required=True, help="its SQLite file, which is created if it is missing")
+    parser.add_argument("--name", required=True, help="the participant's name in transactions")
+    parser.add_argument("--db", type=Path, required=True, help="the SQLite file, created if missing")
     parser.add_argument(
         "--open",
         action="append",

@@ -139,9 +139,7 @@ class AccountsFile:
 
     def meta(self, name: str) -> bytes:
         """The stored value, or b""."""
-        return (
-            self._value("SELECT value FROM meta WHERE name = ?", name, bytes, "the entry {!r} of its table meta") or b""
-        )
+        return self._value("SELECT value FROM meta WHERE name = ?", name, bytes, "the entry {!r} in table meta") or b""
 
     def identity(self) -> str:
         """The identity of the state: 32 hex digits, or "" in a new file. Raises CorruptionError for anything else."""
@@ -200,7 +198,7 @@ class AccountsFile:
 
     def finished(self, txid: TxId) -> Verdict | None:
         """The outcome of a finished txid, or None if it is not recorded."""
-        what = "the verdict of transaction {} in its table finished"
+        what = "the verdict of transaction {} in table 'finished'"
         found = self._value("SELECT verdict FROM finished WHERE txid = ?", txid, int, what)
         if found is not None and found not in _VERDICTS:
             raise CorruptionError(_corrupt(self.path, f"{what.format(txid)} is {found}"))
@@ -210,7 +208,7 @@ class AccountsFile:
         """Up to ``limit`` of the oldest finished txids, if they are below ``txid`` and ended before ``at_ms``."""
         rows = self._read("SELECT txid, at_ms FROM finished WHERE txid < ? ORDER BY txid LIMIT ?", (txid, limit))
         if any(type(raw) is not bytes or type(ended_ms) is not int for raw, ended_ms in rows):
-            raise CorruptionError(_corrupt(self.path, "its table finished has a txid or a time of another type"))
+            raise CorruptionError(_corrupt(self.path, "table 'finished' contains a txid or time of the wrong type"))
         return [raw for raw, ended_ms in rows if ended_ms < at_ms]
 
     def prepared(self) -> Iterator[tuple[TxId, PreparedBranch]]:
@@ -227,14 +225,14 @@ class AccountsFile:
 
     def _corrupt_branch(self, raw: object) -> str:
         if not isinstance(raw, bytes):
-            return _corrupt(self.path, f"its table prepared has the key {str(raw)[:40]!r}, which is not a txid")
+            return _corrupt(self.path, f"table 'prepared' has the key {str(raw)[:40]!r}, which is not a txid")
         txid, cluster = raw[:16].hex(), raw[16:].hex() or self.meta("cluster").decode("ascii", "replace")
         return (
-            f"the prepared branch of transaction {txid} in {self.path} is damaged (its CRC differs). Restore the file "
-            f"from a backup. Or get the outcome from {cluster_shown(self.name_of(cluster), cluster)}, because no other "
-            f"cluster has it: `raftcoord txn resolve {txid} -c FILE`, with the cluster.yaml of that cluster. Apply the "
-            f'branch by hand if it is COMMITTED, and then remove it: sqlite3 {self.path} "DELETE FROM prepared WHERE '
-            f"txid = x'{raw.hex()}'\""
+            f"the prepared branch of transaction {txid} in {self.path} is damaged (CRC mismatch). Restore the file "
+            f"from a backup. Alternatively, get the outcome from {cluster_shown(self.name_of(cluster), cluster)}, "
+            f"because no other cluster has it: `raftcoord txn resolve {txid} -c FILE`, with the cluster.yaml of that "
+            f'cluster. Apply the branch by hand if it is COMMITTED, and then remove it: sqlite3 {self.path} "DELETE '
+            f"FROM prepared WHERE txid = x'{raw.hex()}'\""
         )
 
     def _value(self, sql: str, key: str | bytes, kind: type[T], what: str) -> T | None:
@@ -248,7 +246,7 @@ class AccountsFile:
             return None
         (value,) = rows[0]
         if type(value) is not kind:
-            raise CorruptionError(_corrupt(self.path, f"{what.format(key)} has another type"))
+            raise CorruptionError(_corrupt(self.path, f"{what.format(key)} has the wrong type"))
         return value
 
     @contextlib.contextmanager
@@ -352,11 +350,9 @@ def _restrict_access(path: Path) -> None:
     for file in (path, *(path.with_name(f"{path.name}{side}") for side in ("-wal", "-shm", ".lock"))):
         try:
             if file.exists() and permissions.restrict(file):
-                _log.info("users other than its owner could access %s; their access rights were removed", file)
+                _log.info("%s was accessible to other users; their permissions were removed", file)
         except OSError as error:
-            raise ConfigError(
-                f"{file} cannot be used for writing ({error.strerror}): choose another with --db"
-            ) from None
+            raise ConfigError(f"{file} is not writable ({error.strerror}): choose another file with --db") from None
 
 
 def _prepare_schema(db: sqlite3.Connection, path: Path) -> None:
@@ -370,10 +366,10 @@ def _prepare_schema(db: sqlite3.Connection, path: Path) -> None:
     if version > _VERSION_OF_SEVERAL and "prepared" in found:
         raise ConfigError(f"{path} was written by a newer version of raftcoord (format {version}); use that version")
     if version not in (_VERSION, _VERSION_OF_SEVERAL) or not found.keys() >= _TABLES.keys():
-        raise ConfigError(f"{path} is a database of another program: choose a file that does not exist yet")
+        raise ConfigError(f"{path} is another program's database; choose a file that does not exist yet")
     for table, sql in _TABLES.items():
         if found[table] != sql:
-            raise CorruptionError(_corrupt(path, f"its table {table} differs from the one that raftcoord creates"))
+            raise CorruptionError(_corrupt(path, f"table {table!r} differs from the one that raftcoord creates"))
     for table in ("accounts", "prepared"):
         verdict = db.execute(f"PRAGMA quick_check({table})").fetchone()[0]
         if verdict != "ok":
@@ -381,7 +377,7 @@ def _prepare_schema(db: sqlite3.Connection, path: Path) -> None:
     wrong = "SELECT count(*) FROM accounts WHERE typeof(key) <> 'text' OR typeof(amount) <> 'integer'"
     if db.execute(wrong).fetchone()[0]:
         raise CorruptionError(
-            _corrupt(path, "its table accounts has a key that is not text or an amount that is not an integer")
+            _corrupt(path, "table 'accounts' has a key that is not text or an amount that is not an integer")
         )
     db.execute("PRAGMA journal_mode = WAL")
 
@@ -410,9 +406,7 @@ def _translate(path: Path, error: sqlite3.Error | UnicodeDecodeError) -> Raftcoo
             return StorageError(_broken(path, error))
         case sqlite3.SQLITE_BUSY:
             return StorageError(_refused(path, error))
-    return ConfigError(
-        f"{path} cannot be used for writing ({error}): check its permissions, or choose another with --db"
-    )
+    return ConfigError(f"{path} is not writable ({error}): check its permissions, or choose another file with --db")
 
 
 def _is_text(path: Path) -> bool:
@@ -436,7 +430,7 @@ def _refused(path: Path, error: sqlite3.Error) -> str:
         return (
             f"another program is writing to {path}: find it with `fuser {path}`; only its participant may write to it"
         )
-    return f"the disk of {path} is full ({_free(path)} bytes free), nothing was changed: make room and try again"
+    return f"the disk of {path} is full ({_free(path)} bytes free); nothing was changed. Free up space and try again"
 
 
 def _broken(path: Path, error: sqlite3.Error) -> str:

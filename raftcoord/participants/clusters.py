@@ -103,11 +103,12 @@ class ClusterPart(Participant):
         if known not in ("", cluster):
             fix = "correct the addresses in its cluster.yaml"
             if self._whole.cluster_named(self._name):
-                fix += ". If the cluster was created again, create it with another name: raftcoord init --name NAME"
+                fix += ". If the cluster was re-created, give it a new name: raftcoord init --name NAME"
             else:
-                fix += ". If the participant has served another cluster until now, name the file of that cluster first"
+                fix += ". If the participant previously served another cluster, list that cluster's file first"
             raise WrongCluster(
-                f"the state of this participant belongs to cluster {known}, and {self._name!r} is now {cluster}: {fix}"
+                f"this participant's state belongs to cluster {known}, but {self._name!r} now refers to {cluster}: "
+                f"{fix}"
             )
         # The name comes first. After a crash, a first part without a name would count as that of the first file.
         self._whole.name_cluster(self._name, cluster)
@@ -180,7 +181,7 @@ class ClusterPart(Participant):
             return whole._stop_threads()
 
     def _joined(self) -> str:
-        check(self._part is not None, "a participant was used before it has joined its cluster")
+        check(self._part is not None, "a participant was used before it joined its cluster")
         assert self._part is not None
         return self._part
 
@@ -202,8 +203,8 @@ def warn_of_others(participant: Participant, name: str, clusters: Collection[str
     for cluster, count in participant.count_prepared().items():
         if cluster not in served and (called := participant.name_of(cluster)):
             _log.warning(
-                "participant %s has prepared branches of %s (%d), and no file names that cluster. They keep their "
-                "locks. Run the participant with the cluster.yaml of that cluster, too, until they are finished",
+                "participant %s has prepared branches of %s (%d), but that cluster is not configured. The branches "
+                "keep their locks. Also pass that cluster's cluster.yaml to the participant until they are finished",
                 name,
                 cluster_shown(called, cluster),
                 count,
@@ -219,7 +220,7 @@ def parts_of(participant: Participant, clusters: Sequence[str]) -> list[Particip
         return [ClusterPart(participant, name, name == clusters[0], owners) for name in clusters]
     if len(clusters) > 1:
         raise ConfigError(
-            f"{type(participant).__name__} stores the branches of one cluster only. Start one process for each "
-            "cluster, each with its own state; or derive from DatabaseParticipant, which can serve several"
+            f"{type(participant).__name__} supports only one cluster. Start one process for each cluster, each with "
+            "its own state; or derive from DatabaseParticipant, which can serve several"
         )
     return [participant]

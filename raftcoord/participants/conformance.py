@@ -1,4 +1,4 @@
-"""The conformance suite: tests of all obligations in ``interface``, for any participant.
+"""Tests that check a participant against all obligations in ``interface``.
 
 Put a class like this into a test file, and run it with pytest:
 
@@ -10,9 +10,9 @@ Put a class like this into a test file, and run it with pytest:
         def observe(self, participant): return dict(participant.taken)
 
 Every test runs twice: without crashes, and with a crash before every call. A crash drops the participant without
-calling ``close``, and makes it again from the same directory. The message of a failed test names the broken obligation.
+calling ``close``, and re-creates it from the same directory. The message of a failed test names the broken obligation.
 
-The tests need pytest's fixture ``tmp_path``, but this module does not import pytest. Tests that cannot run raise
+The tests need pytest's ``tmp_path`` fixture, but this module does not import pytest. Tests that cannot run raise
 ``unittest.SkipTest``.
 """
 
@@ -71,36 +71,41 @@ _JUNK: Final[tuple[Payload, ...]] = (
 
 
 class Skipped(unittest.SkipTest):
-    """A test that cannot run for this participant, or that is only a recommendation."""
+    """Raised if a test does not apply to this participant, or if a recommendation is not met."""
 
 
 class ParticipantConformance:
-    """Derive from it, choose a name that starts with Test, and implement the four methods for your participant."""
+    """The base class for a participant's conformance tests.
+
+    Give your subclass a name that starts with Test, and implement ``make``, ``good_payload``, ``bad_payload`` and
+    ``observe``.
+    """
 
     importable: str = ""
-    """``module:callable``, where ``callable(directory)`` makes the participant. It is needed for the tests with a
-    real kill -9.
+    """A factory in the form ``module:callable``, where ``callable(directory)`` returns the participant.
+
+    The tests that use kill -9 require it.
     """
 
     works_at_once: bool = False
-    """Whether the participant is a step of a saga, whose work is visible before the commit."""
+    """Whether the participant is a saga step, whose work is visible before the commit."""
 
     patience_s: float = 2.0
-    """How long ``run`` may keep a prepare that waits (s)."""
+    """The longest time that ``run`` may defer a prepare request, in seconds."""
 
     def make(self, directory: Path) -> Participant:
         """Return your participant, with its state in ``directory``. Create the state if the directory is empty."""
         raise NotImplementedError
 
     def good_payload(self, number: int) -> Payload:
-        """Return a payload that a new participant votes yes to.
+        """Return a payload for which a new participant votes yes.
 
         Payloads with different numbers must not conflict, and each must change the result of ``observe``.
         """
         raise NotImplementedError
 
     def bad_payload(self) -> Payload:
-        """Return a payload that your participant cannot understand."""
+        """Return a payload that your participant rejects as invalid."""
         raise NotImplementedError
 
     def observe(self, participant: Participant) -> object:
@@ -108,7 +113,7 @@ class ParticipantConformance:
         raise NotImplementedError
 
     def crash(self, participant: Participant) -> None:
-        """Release what the end of a process would release, such as a lock on a file. Do not call ``close``."""
+        """Release the resources that a process exit would release, such as file locks. Do not call ``close``."""
 
     @contextmanager
     def later(self) -> Iterator[None]:
@@ -135,15 +140,15 @@ class ParticipantConformance:
             must(subject.prepared() == set(), 1, "prepared() still lists a finished branch")
 
     def test_a_prepared_branch_does_not_end_with_time(self, tmp_path: Path) -> None:
-        """Obligations 1 and 2: time does not end a prepared branch."""
+        """Obligations 1 and 2: a prepared branch does not expire."""
         for subject in self._subjects(tmp_path):
             txid, before = TxId.new(), subject.observe()
             subject.must_prepare(txid, self.good_payload(1))
             prepared = subject.observe()
             with self.later():
                 subject.run([])
-                must(subject.prepared() == {txid}, 2, "a prepared branch ended because time passed")
-                must(subject.observe() == prepared, 2, "a prepared branch changed something because time passed")
+                must(subject.prepared() == {txid}, 2, "a prepared branch expired")
+                must(subject.observe() == prepared, 2, "a prepared branch changed the state as time passed")
                 subject.commit(txid)
                 must(subject.observe() != before, 2, "a branch prepared 30 days ago was not committed")
 
@@ -173,7 +178,7 @@ class ParticipantConformance:
             txid = TxId.new()
             subject.must_prepare(txid, self.good_payload(1))
             subject.abort(txid)
-            must(subject.observe() == before, 2, "an aborted branch has changed observe()")
+            must(subject.observe() == before, 2, "an aborted branch changed the result of observe()")
             subject.must_prepare(TxId.new(), self.good_payload(1))
 
     # -- 4: commit without a prepare ------------------------------------------------------------------------------
@@ -184,7 +189,7 @@ class ParticipantConformance:
             before = subject.observe()
             with must_raise(NotPrepared, 4, "commit of a txid that was never prepared"):
                 subject.commit(TxId.new())
-            must(subject.observe() == before, 4, "commit of an unknown txid changed something")
+            must(subject.observe() == before, 4, "commit of an unknown txid changed the state")
 
     def test_commit_of_an_aborted_txid_raises_not_prepared(self, tmp_path: Path) -> None:
         """Obligation 4."""
@@ -195,7 +200,7 @@ class ParticipantConformance:
             before = subject.observe()
             with must_raise(NotPrepared, 4, "commit of a txid that was aborted"):
                 subject.commit(txid)
-            must(subject.observe() == before, 4, "commit of an aborted txid changed something")
+            must(subject.observe() == before, 4, "commit of an aborted txid changed the state")
 
     # -- 5: tombstones --------------------------------------------------------------------------------------------
 
@@ -205,7 +210,7 @@ class ParticipantConformance:
             txid = TxId.new()
             subject.abort(txid)
             vote = subject.prepare(txid, self.good_payload(1))
-            must(vote.kind is VoteKind.NO, 5, f"prepare after an abort of the same txid was answered {vote.kind.name}")
+            must(vote.kind is VoteKind.NO, 5, f"prepare after an abort of the same txid returned {vote.kind.name}")
 
     # -- 6: idempotence, and never twice --------------------------------------------------------------------------
 
@@ -216,7 +221,7 @@ class ParticipantConformance:
             first = subject.must_prepare(txid, self.good_payload(1))
             again = subject.must_prepare(txid, self.good_payload(1))
             is_same = plain(again.result, "the result") == plain(first.result, "the result")
-            must(is_same, 6, f"a repeated prepare had the result {again.result!r}, and the first {first.result!r}")
+            must(is_same, 6, f"a repeated prepare returned {again.result!r}, but the first returned {first.result!r}")
             must(subject.prepared() == {txid}, 6, "a repeated prepare changed the prepared branches")
 
     def test_a_prepared_txid_with_another_payload_is_refused(self, tmp_path: Path) -> None:
@@ -225,7 +230,11 @@ class ParticipantConformance:
             txid, alone = TxId.new(), self._alone(tmp_path / f"alone{number}")
             subject.must_prepare(txid, self.good_payload(1))
             vote = subject.prepare(txid, self.good_payload(2))
-            must(vote.kind is VoteKind.NO, 6, f"prepare of a prepared txid with another payload: {vote.kind.name}")
+            must(
+                vote.kind is VoteKind.NO,
+                6,
+                f"prepare of a prepared txid with another payload returned {vote.kind.name}",
+            )
             subject.commit(txid)
             must(subject.observe() == alone, 6, "the committed payload is not the one that was prepared first")
 
@@ -240,7 +249,7 @@ class ParticipantConformance:
             after = subject.observe()
             subject.commit(done)
             subject.abort(undone)
-            must(subject.observe() == after, 6, "a repeated commit or abort changed something")
+            must(subject.observe() == after, 6, "a repeated commit or abort changed the state")
 
     def test_a_finished_txid_never_runs_again(self, tmp_path: Path) -> None:
         """Obligation 6."""
@@ -252,7 +261,7 @@ class ParticipantConformance:
             subject.abort(undone)
             for txid, ended in ((done, "committed"), (undone, "aborted")):
                 vote = subject.prepare(txid, self.good_payload(3))
-                must(vote.kind is VoteKind.NO, 6, f"prepare of a txid that is {ended} was answered {vote.kind.name}")
+                must(vote.kind is VoteKind.NO, 6, f"prepare of a txid that is {ended} returned {vote.kind.name}")
 
     # -- 7: bad payloads ------------------------------------------------------------------------------------------
 
@@ -264,9 +273,9 @@ class ParticipantConformance:
                 vote = subject.prepare(txid, self.bad_payload())
             except Exception as error:
                 raise AssertionError(f"obligation 7: a bad payload raised {type(error).__name__}: {error}") from error
-            must(vote.kind is VoteKind.NO, 7, f"a bad payload was answered {vote.kind.name}")
-            must(bool(vote.reason.strip()), 7, "the no to a bad payload has no reason")
-            must(subject.prepared() == set() and subject.observe() == before, 7, "a bad payload changed something")
+            must(vote.kind is VoteKind.NO, 7, f"a bad payload returned {vote.kind.name}")
+            must(bool(vote.reason.strip()), 7, "the no vote for a bad payload has no reason")
+            must(subject.prepared() == set() and subject.observe() == before, 7, "a bad payload changed the state")
 
     def test_no_payload_whatever_raises(self, tmp_path: Path) -> None:
         """Obligation 7."""
@@ -291,7 +300,7 @@ class ParticipantConformance:
             after = subject.observe()
             with must_raise(AlreadyCommitted, 8, "abort of a committed txid"):
                 subject.abort(txid)
-            must(subject.observe() == after, 8, "abort of a committed txid changed something")
+            must(subject.observe() == after, 8, "abort of a committed txid changed the state")
 
     # -- 9: the cluster -------------------------------------------------------------------------------------------
 
@@ -305,7 +314,7 @@ class ParticipantConformance:
     # -- 10: the identity of the state ----------------------------------------------------------------------------
 
     def test_the_identity_stays_with_the_state(self, tmp_path: Path) -> None:
-        """Obligation 10. Participants for older releases have no identity, and still work."""
+        """Obligation 10: the identity is stored with the state. Older participants without one still work."""
         for subject in self._subjects(tmp_path):
             identity = subject.identity()
             if identity == "":
@@ -353,7 +362,7 @@ class ParticipantConformance:
             votes = [reply.kind if isinstance(reply := replies[id(each)], Vote) else None for each in (prepare, other)]
             must(votes[0] is VoteKind.YES, 0, "run() did not vote yes to a good payload")
             must(votes[1] is not VoteKind.YES, 0, "run() voted yes to a bad payload")
-            must(replies[id(batch[3])] is None, 0, "run() failed an abort")
+            must(replies[id(batch[3])] is None, 0, "run() returned an error for an abort request")
             must(replies[id(batch[4])] is None, 0, "run() failed a commit")
             must(subject.prepared() == set(), 1, "prepared() lists a branch that the batch has finished")
 
@@ -363,7 +372,7 @@ class ParticipantConformance:
         """Obligation 1."""
         txid = TxId.new()
         subject = self._after_kill(tmp_path, [("prepare", txid, self.good_payload(1))])
-        must(subject.prepared() == {txid}, 1, "a branch that voted yes was lost to kill -9")
+        must(subject.prepared() == {txid}, 1, "a branch that voted yes was lost after kill -9")
         subject.commit(txid)
         subject.drop()
 
@@ -372,7 +381,7 @@ class ParticipantConformance:
         txid = TxId.new()
         subject = self._after_kill(tmp_path, [("prepare", txid, self.good_payload(1)), ("commit", txid, None)])
         seen, expected = subject.observe(), self._alone(tmp_path / "alone")
-        must(seen == expected, 3, "the effect of a commit was lost to kill -9")
+        must(seen == expected, 3, "the effect of a commit was lost after kill -9")
         subject.drop()
 
     def test_a_tombstone_survives_kill_9(self, tmp_path: Path) -> None:
@@ -380,7 +389,7 @@ class ParticipantConformance:
         txid = TxId.new()
         subject = self._after_kill(tmp_path, [("abort", txid, None)])
         vote = subject.prepare(txid, self.good_payload(1))
-        must(vote.kind is VoteKind.NO, 5, "a tombstone was lost to kill -9")
+        must(vote.kind is VoteKind.NO, 5, "a tombstone was lost after kill -9")
         subject.drop()
 
     def _after_kill(self, tmp_path: Path, steps: list[Step]) -> ParticipantUnderTest:

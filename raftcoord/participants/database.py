@@ -6,11 +6,11 @@
         def cancel(self, connection, payload): ...      # the transaction is aborted: release the seat
 
 Each function runs in a local transaction that also records the state of the branch, so that both are stored or neither
-is. This class follows all obligations of ``interface``: after any crash, each ``reserve`` that succeeded is followed by
+is. This class meets all obligations of ``interface``: after any crash, each ``reserve`` that succeeded is followed by
 one ``confirm`` or one ``cancel`` that takes effect.
 
-If a function raises an exception, its changes are rolled back. If it commits or rolls back by itself, the savepoint
-around the call is gone, and the branch fails.
+If a function raises an exception, its changes are rolled back. A function must not commit or roll back: doing so
+discards the savepoint around the call, and the branch fails.
 """
 
 from __future__ import annotations
@@ -169,8 +169,8 @@ class DatabaseBacked(SeveralClusters):
         """Raise LocalProtocolError for a function or setting that would fail only after a vote."""
         if not isinstance(self.outcome_timeout, int | float) or not self.outcome_timeout > 0:
             raise LocalProtocolError(
-                f"outcome_timeout of {type(self).__name__} is {self.outcome_timeout!r}; give a number of "
-                "seconds above 0"
+                f"{type(self).__name__}.outcome_timeout must be a positive number of seconds, got "
+                f"{self.outcome_timeout!r}"
             )
         for phase, name in self._functions.items():
             if name == "commit":  # a step has no function for it
@@ -252,7 +252,7 @@ class DatabaseBacked(SeveralClusters):
         """Call ``reserve`` and vote. A yes is returned after the reservation is synced to disk."""
         deadline_ms = self._current_call.deadline_ms or _now_ms() + limits.TIMEOUT_MS_MAX
         vote = self._serve_alone(Prepare(txid, payload, deadline_ms))
-        return vote if isinstance(vote, Vote) else broken("prepare was answered without a vote")
+        return vote if isinstance(vote, Vote) else broken("prepare did not return a vote")
 
     def commit(self, txid: TxId) -> None:
         """Call ``confirm``, unless the branch is already committed."""
@@ -360,7 +360,7 @@ class DatabaseBacked(SeveralClusters):
                 # may be slow.
                 return [(error.request, error.reply)]
             except Exception as error:
-                _log.debug("the requests of a batch are served separately, because of %r", error)
+                _log.debug("running the batch's requests one at a time after the error %r", error)
         return self._serve_each(batch)
 
     def _serve_each(self, requests: Iterable[Request]) -> Replies:
@@ -457,9 +457,9 @@ class DatabaseBacked(SeveralClusters):
             execute(session, f"{'ROLLBACK TO' if is_no else 'RELEASE'} SAVEPOINT {_SAVEPOINT}")
         except SqlError as error:
             why = (
-                f"{self._functions[type(request)]} of participant {self._name} has ended its transaction, or continued "
-                f"after an error in it ({error}): remove commit, rollback and `with connection:` from it, and do not "
-                "catch errors of the database"
+                f"{self._functions[type(request)]} of participant {self._name} has ended its transaction, or "
+                f"continued after an error ({error}): remove commit, rollback and `with connection:` from the "
+                "function, and do not catch database errors"
             )
             raise _TransactionEnded(request, ParticipantFailed(why)) from None
         return reply
@@ -576,7 +576,7 @@ class DatabaseBacked(SeveralClusters):
         except VoteNo as refused:
             raise ParticipantFailed(
                 f"{name} of transaction {request.txid} raised VoteNo ({refused}), which only "
-                f"{self._functions[Prepare]} may do: correct it; it is called again"
+                f"{self._functions[Prepare]} may do; correct the function. The call will be retried"
             ) from None
 
     def _finish_inside(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
@@ -584,8 +584,8 @@ class DatabaseBacked(SeveralClusters):
         returned = self._call_to_finish(session, request, session.connection, *self._stored_arguments(request, stored))
         if returned is not None:
             raise ParticipantFailed(
-                f"{self._functions[type(request)]} of participant {self._name} has returned "
-                f"{sanitize(repr(returned))}, and must return nothing"
+                f"{self._functions[type(request)]} of participant {self._name} returned {sanitize(repr(returned))}, "
+                "but must return nothing"
             )
 
     def _stored_arguments(self, request: Request, stored: StoredBranch) -> tuple[Any, Any]:
@@ -597,22 +597,22 @@ class DatabaseBacked(SeveralClusters):
             return payload, stored.returned()
         except (DoesNotFit, VoteNo) as error:
             raise ParticipantFailed(
-                f"the stored {what} of transaction {request.txid} does not fit its class any more ({error}), so "
-                f"{self._functions[type(request)]} was not called. Give new fields a default and keep the old ones, or "
-                f"run the previous release of participant {self._name} until its prepared branches are finished"
+                f"the stored {what} of transaction {request.txid} no longer matches its class ({error}), so "
+                f"{self._functions[type(request)]} was not called. Give new fields a default and keep the old ones, "
+                f"or run the previous release of participant {self._name} until its prepared branches are finished"
             ) from None
 
     def _with_result(self, stored: StoredBranch, returned: object, *, in_list: bool = False) -> StoredBranch:
         """``stored`` with what the author's function ``returned``, if that can be sent and stored."""
         name = self._functions[Prepare]
         if isinstance(returned, Vote):
-            raise ParticipantFailed(f"{name} of participant {self._name} has returned a vote: raise VoteNo to refuse")
+            raise ParticipantFailed(f"{name} of participant {self._name} returned a vote; raise VoteNo to vote no")
         try:
             result = checked_result(returned, self._name)
             return stored.with_result([returned], [result]) if in_list else stored.with_result(returned, result)
         except LocalProtocolError as error:
             raise ParticipantFailed(
-                f"{name} of participant {self._name} has returned a value that cannot be sent: {error}"
+                f"{name} of participant {self._name} returned a value that cannot be sent: {error}"
             ) from None
 
     def _is_transient(self, session: DriverSession, error: Exception) -> bool:
@@ -632,49 +632,58 @@ class DatabaseBacked(SeveralClusters):
         own = self._sessions.retry(self._records.own)
         if own is None:
             raise StorageError(
-                f"the row of participant {self._name} in raftcoord_participants is gone: stop it, and restore the "
-                "database from a backup"
+                f"the row of participant {self._name} in raftcoord_participants is missing; stop the participant, and "
+                "restore the database from a backup"
             )
         return own
 
 
 class DatabaseParticipant(DatabaseBacked):
-    """Subclass it and implement the three functions.
+    """A participant that stores its state in a database.
 
-    ``name``: the participant's name. ``url``: its database, as postgresql://, mariadb:// or sqlite:///FILE.
+    Subclasses implement ``reserve``, ``confirm`` and ``cancel``.
+
+    Args:
+        name: The participant's name.
+        url: The database URL, which begins with postgresql://, mariadb:// or sqlite:///.
     """
 
     _functions = MappingProxyType({Prepare: "reserve", Commit: "confirm", Abort: "cancel"})
 
     @abc.abstractmethod
     def reserve(self, connection: Any, payload: Any) -> Any:
-        """Hold what the transaction needs, so that ``confirm`` cannot fail. Raise VoteNo with the reason if that
-        is impossible.
+        """Reserve the resources that the transaction needs, so that ``confirm`` cannot fail.
 
-        ``connection`` is the driver's (psycopg, PyMySQL, sqlite3), inside a transaction. Do not commit or roll back.
-        Any other exception also counts as a no, and is logged. If you return a dict or a dataclass, ``call`` returns it
-        to the program.
+        Args:
+            connection: A psycopg, PyMySQL or sqlite3 connection in an open transaction. Do not commit or roll back.
+            payload: The payload that the client sent for this branch.
+
+        Returns:
+            None, or a dict or dataclass that ``call`` returns to the client.
+
+        Raises:
+            VoteNo: The reservation is not possible. Any other exception is logged and also counts as a no vote.
         """
 
     @abc.abstractmethod
     def confirm(self, connection: Any, payload: Any) -> None:
-        """The transaction is committed: make the reservation final. After an exception, which is logged, it is
-        called again.
+        """Make the reservation final after the transaction commits.
 
-        With a third parameter it also gets what ``reserve`` returned.
+        If this method raises an exception, the exception is logged and the call is retried. An optional third parameter
+        receives the result of ``reserve``.
         """
 
     @abc.abstractmethod
     def cancel(self, connection: Any, payload: Any) -> None:
-        """The transaction is aborted: undo what ``reserve`` did. It has the same parameters as ``confirm``."""
+        """Release the reservation after the transaction aborts. The parameters are the same as for ``confirm``."""
 
     def _perform(self, session: DriverSession, request: Prepare, payload: Any) -> Any:
         result = self._call(session, request, session.connection, payload)
         is_pair = isinstance(result, tuple | list) and bool(result) and result[0] is False  # return False, "sold out"
         if is_pair or isinstance(result, Vote | int | float | str | bytes | Enum):  # these may be meant as a no
             raise ParticipantFailed(
-                f"reserve of participant {self._name} has returned {sanitize(repr(result))}: return a dict or nothing, "
-                "and raise VoteNo to refuse"
+                f"reserve of participant {self._name} returned {sanitize(repr(result))}: return a dict or nothing, "
+                "and raise VoteNo to vote no"
             )
         return result
 

@@ -1,10 +1,10 @@
 """The interface of a participant, and the rules that every participant must follow.
 
-A participant is a service that votes on its branch of a transaction and then carries out the decision. Derive from
+A participant is a service that votes on its branch of a transaction and then applies the decision. Derive from
 ``Participant``, follow the obligations below, and test your class with ``raftcoord.participants.conformance``.
 
 The worker (``raftcoord.participants.worker``) calls all methods from one thread, one call at a time. They can be
-``async def``, except ``state_trouble``; each call then has its own event loop. For one txid:
+``async def``, except ``state_trouble``; each call then has its own event loop. The methods are called as follows:
 
     identity()         once at each start, before anything else
     join(cluster)      once at each start, before the calls below
@@ -16,25 +16,25 @@ Obligations
 
 1. ``prepare`` votes yes only after the branch is synced to disk. From then on only ``commit`` or ``abort`` ends the
    branch: no timeout, restart or lost connection may release its locks.
-2. After a yes, never decide alone. Wait for the outcome; the worker gets it from any node.
-3. ``commit`` of a prepared branch must succeed. If it cannot succeed now (the disk is full), raise an exception: it is
-   called again. Return only when the effect is durable, because the coordinator then forgets the branch.
+2. After voting yes, the participant must wait for the outcome, which the worker can fetch from any node.
+3. ``commit`` of a prepared branch must succeed. If it cannot succeed now (the disk is full), raise an exception; the
+   call is retried. Return only when the effect is durable, because the coordinator then forgets the branch.
 4. ``commit`` of a txid that is neither prepared nor committed here raises ``NotPrepared``. If it returned without an
    error, the transaction would count as complete although this part of it is missing.
-5. ``abort`` of an unknown txid stores the txid as aborted (a tombstone), so that a ``prepare`` that arrives
-   later gets a no.
-6. All three can be repeated, and a repeated yes has the same result. A finished txid never runs again: its
-   ``prepare`` gets a no.
-7. A payload that cannot be understood gets a no with a reason. It raises no exception and changes nothing.
+5. ``abort`` of an unknown txid stores the txid as aborted (a tombstone), so that a ``prepare`` that arrives later is
+   refused.
+6. ``prepare``, ``commit`` and ``abort`` must be idempotent, and a repeated yes vote must have the same result.
+   ``prepare`` votes no for a finished txid.
+7. For an invalid payload, ``prepare`` votes no with a reason. It must not raise an exception or change anything.
 8. ``abort`` of a txid that is committed here raises ``AlreadyCommitted`` and changes nothing.
-9. ``join`` durably stores the first cluster id that it gets, and raises ``WrongCluster`` for any other. Another cluster
+9. ``join`` durably stores the first cluster id it receives, and raises ``WrongCluster`` for any other. Another cluster
    does not have this cluster's transactions, and would report ABORTED for a committed one.
 10. ``identity`` returns 32 random hex digits that belong to the stored state. Generate them when the state is created,
     store them before you return them, and never change them. Instances that share the state return the same digits. The
     cluster accepts one identity per name, so that an empty or restored state cannot take over branches that it does not
     contain. A copy of the state has the same identity, so never run it while the original is running.
 
-``raftcoord.core.participant.TABLE`` has the states and requests behind 4, 5, 6 and 8.
+``raftcoord.core.participant.TABLE`` lists the state transitions for obligations 4, 5, 6 and 8.
 """
 
 from __future__ import annotations
@@ -70,8 +70,9 @@ _log = logging.getLogger("raftcoord.participants")
 
 
 class NotPrepared(LocalProtocolError):
-    """``commit`` was called for a transaction that is not prepared here. Nothing was changed; a person must
-    investigate.
+    """``commit`` was called for a transaction that is not prepared here.
+
+    Nothing was changed. An operator must investigate.
     """
 
 
@@ -87,9 +88,9 @@ class WrongCluster(ConfigError):
 
 
 class Prepare(NamedTuple):
-    """Vote on this branch.
+    """A request to vote on a branch.
 
-    ``deadline_ms``: Unix time (ms) at which the transaction is aborted if the vote is missing.
+    The transaction is aborted if the vote has not arrived by ``deadline_ms``, a Unix time in milliseconds.
     """
 
     txid: TxId
@@ -98,13 +99,13 @@ class Prepare(NamedTuple):
 
 
 class Commit(NamedTuple):
-    """The transaction is committed: make the branch's effects durable and visible."""
+    """A request to make a committed branch's effects durable and visible."""
 
     txid: TxId
 
 
 class Abort(NamedTuple):
-    """The transaction is aborted: undo the branch, or refuse it in advance."""
+    """A request to undo a branch, or to refuse it if it has not been prepared yet."""
 
     txid: TxId
 
@@ -112,79 +113,89 @@ class Abort(NamedTuple):
 Request = Prepare | Commit | Abort
 """A request that ``Participant.run`` handles."""
 Reply = Vote | RaftcoordError | None
-"""A Vote on Prepare, None for Commit and Abort, or the error if the request failed."""
+"""The reply to a request: a Vote for Prepare, None for Commit and Abort, or the error if the request failed."""
 
 
 class Participant(abc.ABC):
     """A service that takes part in transactions. Subclass it and implement the five abstract methods.
 
-    ``run`` handles many requests at once, for participants that can share one sync among them. The numbered obligations
-    are listed at the top of this module.
+    Override ``run`` to handle a batch of requests with a single disk sync. The numbered obligations are listed at the
+    top of this module.
     """
 
     def identity(self) -> str:
-        """The identity of the stored state: 32 hexadecimal digits (obligation 10).
+        """Return the identity of the stored state as 32 hexadecimal digits (obligation 10).
 
-        "" is what participants of older releases return. The cluster then accepts the participant only if its name
-        belongs to no known state.
+        Participants written for older releases return "". The cluster accepts such a participant only if no identity is
+        registered under its name.
         """
         return ""
 
     def cluster(self) -> str:
-        """The id of the cluster that the state belongs to, as ``join`` has stored it, or "".
+        """Return the cluster id that ``join`` stored, or "" if there is none.
 
-        With it, a node notices a participant of another cluster that has the same name.
+        Nodes use this id to detect a participant that has the same name but belongs to another cluster.
         """
         return ""
 
     @abc.abstractmethod
     def join(self, cluster: str) -> None:
-        """Store the id of the cluster (16 hexadecimal digits), or raise WrongCluster (obligation 9).
+        """Store the cluster id, which has 16 hexadecimal digits (obligation 9).
 
-        After a StorageError it is called again.
+        Raises:
+            WrongCluster: A different cluster id is already stored.
+            StorageError: The id cannot be stored now. The worker retries the call.
         """
 
     @abc.abstractmethod
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
-        """Do the work so that it can still be committed or aborted, store that, and vote (obligation 1)."""
+        """Durably prepare the branch so that it can be committed or aborted, and return a vote (obligation 1)."""
 
     @abc.abstractmethod
     def commit(self, txid: TxId) -> None:
-        """Make the prepared work final, and store that. Raise NotPrepared if nothing was prepared (obligation 4)."""
+        """Durably commit the prepared branch.
+
+        Raises:
+            NotPrepared: The branch is neither prepared nor committed (obligation 4).
+        """
 
     @abc.abstractmethod
     def abort(self, txid: TxId) -> None:
-        """Undo the prepared work. If nothing was prepared, remember the txid, so that a late prepare is refused
-        (obligation 5).
+        """Undo the prepared branch.
 
-        Raise AlreadyCommitted if the work was committed (obligation 8).
+        If the txid is unknown, store it as aborted so that a late prepare is refused (obligation 5).
+
+        Raises:
+            AlreadyCommitted: The branch is committed (obligation 8).
         """
 
     @abc.abstractmethod
     def prepared(self) -> Collection[TxId]:
-        """The txids of all branches that are prepared and have no outcome yet."""
+        """Return the txids of all branches that are prepared and have no outcome yet."""
 
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
-        """Handle several requests, in order. Override it to share one sync among them.
+        """Handle a batch of requests in order. Override this method to use one disk sync per batch.
 
-        Returns pairs of (request, reply) with the same request objects. Errors are replies too. An exception stops the
-        worker, so raise one only if nothing can be served before a restart.
+        To defer a request, for example while it waits for a lock, omit it from the result and return it from a later
+        call. A Prepare must be answered no later than the first call after its deadline. The worker calls ``run`` with
+        an empty list at the time that ``due_ms`` returns.
 
-        To answer a request later, for example because it waits for a lock, leave it out and return it from a later
-        call. Answer a Prepare no later than in the first call after its deadline. ``run`` is called with an empty list
-        when the time ``due_ms`` has come.
+        An exception stops the worker, so raise one only if the participant must be restarted.
+
+        Returns:
+            Pairs of the original request object and its reply. The reply to a failed request is its error.
         """
         return [(request, self._serve(request)) for request in batch]
 
     def due_ms(self) -> int | None:
-        """When to call ``run([])`` for requests that wait (Unix time, ms); None if none waits."""
+        """Return the Unix time (ms) at which to call ``run([])``, or None if no request is deferred."""
         return None
 
     def state_trouble(self) -> str:
-        """Why the state cannot be used now, such as "the database is down"; "" if it can. The nodes show it
-        to operators.
+        """Return the reason why the state is unavailable, such as "the database is down", or "" if it is available.
 
-        It is called after each ``run`` and ``prepared``, from a different thread.
+        The nodes report this reason to operators. The worker calls this method from a different thread after each
+        ``run`` and ``prepared`` call.
         """
         return ""
 
@@ -210,9 +221,7 @@ class Participant(abc.ABC):
                 case Prepare(txid, payload):
                     vote = run_to_end(self.prepare, txid, payload)
                     if not isinstance(vote, Vote | RaftcoordError):
-                        raise TypeError(
-                            f"prepare has returned {vote!r:.80}, and must return Vote.yes() or Vote.no(reason)"
-                        )
+                        raise TypeError(f"prepare must return Vote.yes() or Vote.no(reason), got {vote!r:.80}")
                     return vote
                 case Commit(txid):
                     run_to_end(self.commit, txid)
@@ -224,7 +233,7 @@ class Participant(abc.ABC):
 
 
 def failure_of(participant: Participant, request: Request, error: Exception) -> RaftcoordError:
-    """The reply to a request that has raised ``error``. An unexpected error is logged."""
+    """Return the reply for a request that raised ``error``. An unexpected error is logged."""
     if isinstance(error, RaftcoordError):
         return error
     _log.error("%s of transaction %s failed", type(request).__name__, request.txid, exc_info=error)
@@ -251,5 +260,5 @@ def check_methods(participant: Participant) -> None:
         check_parameters(getattr(participant, name), parameters)
     if inspect.iscoroutinefunction(participant.state_trouble):
         raise LocalProtocolError(
-            f"{type(participant).__name__}.state_trouble is asynchronous, and must return at once; remove `async`"
+            f"{type(participant).__name__}.state_trouble is asynchronous, but must return immediately; remove `async`"
         )

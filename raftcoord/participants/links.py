@@ -172,7 +172,7 @@ class WorkerLink:
 
     async def stop(self) -> None:
         """Send all replies, close the connection, and stop dialing."""
-        await self._dialer.stop("the participant stops")
+        await self._dialer.stop("the participant is stopping")
 
     def admit(self, conn: Connection) -> None:
         """The node belongs to the right cluster: pass on the requests that waited for this."""
@@ -213,7 +213,7 @@ class WorkerLink:
 
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
         """Raise, because a participant does not accept connections."""
-        raise LocalProtocolError("a participant is not dialed")
+        raise LocalProtocolError("a participant does not accept incoming connections")
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
         """Pass a prepare, commit or abort to the worker."""
@@ -246,7 +246,9 @@ def _parse_request(method: str, params: list[Any], wall_ms: Callable[[], int]) -
         case "abort", [bytes(txid)]:
             return Abort(TxId(txid))
         case (("prepare" | "commit" | "abort"), _):
-            raise LocalProtocolError(f"{method} has other parameters: use the same raftcoord release on both ends")
+            raise LocalProtocolError(
+                f"{method} was called with unexpected parameters; use the same raftcoord release on both ends"
+            )
     raise LocalProtocolError(
         f"participants have no method {method[:40]!r}: use the same raftcoord release on both ends"
     )

@@ -64,8 +64,8 @@ def parse(payload: Payload, stored_name: Callable[[str], str] = str) -> tuple[Ac
         )
     if len(payload) > limits.OPERATIONS_MAX:
         raise PayloadRefused(
-            f"the payload has {len(payload)} operations, at most {limits.OPERATIONS_MAX} are allowed: "
-            "split it into several transactions"
+            f"the payload has {len(payload)} operations, but the limit is {limits.OPERATIONS_MAX}; split it into "
+            "several transactions"
         )
     return tuple(_operation(number, item, stored_name) for number, item in enumerate(payload, 1))
 
@@ -113,7 +113,7 @@ def _amount(number: int, op: str, name: str, value: object) -> int:
     if is_amount(value):
         return value
     outside = f"is outside {AMOUNT_MIN} .. {AMOUNT_MAX}"
-    why = outside if type(value) is int else "is not an integer: write whole cents, such as 1050"
+    why = outside if type(value) is int else "is not an integer: use whole cents, such as 1050"
     raise PayloadRefused(f"operation {number} ({op}): {name} {_short(value)} {why}")
 
 
@@ -152,8 +152,8 @@ def _check_expected(key: str, current: int | None, expected: int | None) -> None
 def _newest(key: str, seen: int | None, token: int) -> int:
     if seen is not None and seen > token:
         raise PayloadRefused(
-            f"fence {key.removeprefix(FENCE)!r}: a later holder of the lock has been here (its token is {seen}, yours "
-            f"is {token}), so you have lost the lock: take it again"
+            f"fence {key.removeprefix(FENCE)!r}: a later holder of the lock has used this fence (its token is {seen}, "
+            f"yours is {token}), so you have lost the lock; acquire it again"
         )
     return token
 

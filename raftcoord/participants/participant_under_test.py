@@ -109,7 +109,7 @@ class ParticipantUnderTest:
     def must_prepare(self, txid: TxId, payload: Payload) -> Vote:
         """Return the vote, and fail unless it is yes."""
         vote = self.prepare(txid, payload)
-        must(vote.kind is VoteKind.YES, 6, f"a good payload was answered {vote.kind.name}: {vote.reason}")
+        must(vote.kind is VoteKind.YES, 6, f"a good payload returned {vote.kind.name}: {vote.reason}")
         return vote
 
     def commit(self, txid: TxId) -> None:
@@ -165,7 +165,7 @@ def _main(importable: str, directory: str) -> None:
             case "prepare":
                 vote = run_to_end(participant.prepare, TxId(argument), payload)
                 if vote.kind is not VoteKind.YES:
-                    raise SystemExit(f"a good payload was answered {vote.kind.name}: {vote.reason}")
+                    raise SystemExit(f"a good payload returned {vote.kind.name}: {vote.reason}")
             case "commit":
                 run_to_end(participant.commit, TxId(argument))
             case "abort":

@@ -111,7 +111,7 @@ class ThreadSessions:
                 permissions.make_file(file)
             except OSError as error:
                 why = f"{file} cannot be created ({error.strerror})"
-                raise ConfigError(f"{why}: create its directory, or name another file") from None
+                raise ConfigError(f"{why}: create its directory, or choose another file") from None
 
     def mine(self) -> DriverSession:
         """This thread's connection.
@@ -160,7 +160,7 @@ class ThreadSessions:
             finally:  # also after Ctrl-C
                 if not succeeded:
                     self._drop(session)
-        busy = DatabaseBusy(f"the database of participant {self._name} cannot do it now: {last}")
+        busy = DatabaseBusy(f"the database of participant {self._name} is temporarily unavailable: {last}")
         busy.may_be_done = may_be_done
         raise busy from last
 

@@ -1,12 +1,12 @@
 """Run a participant as a process: ``serve(participant, "till", Config.load("cluster.yaml"))``.
 
-With a list of several clusters, the participant takes part in the transactions of all (clusters.py).
+Pass a list of configurations to serve several clusters.
 
-SIGTERM and SIGINT end the process after the running requests, when their replies are sent. The caller must close the
-participant. The event loop is uvloop's if that is installed (the extra "fast").
+On SIGTERM or SIGINT, the process finishes its running requests, sends their replies and exits. The caller must close
+the participant. uvloop is used if it is installed (the "fast" extra).
 
-A participant with a database connects to it when it is created. With ``serve(lambda: Seats("seats", url), ...)`` the
-process waits until the database can be reached, so it can be started first. ``serve`` then closes the participant.
+A participant's constructor connects to its database. With ``serve(lambda: Seats("seats", url), ...)`` the process waits
+until the database can be reached, so it can be started before the database. ``serve`` then closes the participant.
 """
 
 from __future__ import annotations
@@ -55,9 +55,9 @@ def _print(ready: str) -> None:
 
 
 def ready_line(name: str, cluster: str = "") -> str:
-    """The line that says that participant ``name`` is connected.
+    """Return the line that reports participant ``name`` as connected.
 
-    ``cluster``: its name if the process serves several.
+    Pass the cluster's name as ``cluster`` if the process serves several clusters.
     """
     return (
         f"raftcoord participant {name} of cluster {cluster} ready" if cluster else f"raftcoord participant {name} ready"
@@ -72,18 +72,21 @@ def serve(
     *,
     metrics: Address | None = None,
 ) -> None:
-    """Serve until SIGTERM or SIGINT. ``config``: one cluster or several.
+    """Serve a participant until the process receives SIGTERM or SIGINT.
 
-    ``participant`` can be a function that creates it. While the function cannot reach the database, it is called again
-    every second, and the log has the reason. A login that the database refuses ends the process.
+    If the participant's ``run`` raises an exception other than RaftcoordError, the exception propagates to the caller.
 
-    ``on_ready`` gets ``ready_line`` when the first node of a cluster has accepted the participant.
+    Args:
+        participant: A Participant, or a function that creates one. While the database is unreachable, the error is
+            logged and the function is retried every second. If the database refuses the login, the process exits.
+        name: The participant's name in transactions.
+        config: The configuration of one cluster, or a list of configurations.
+        on_ready: Called with ``ready_line`` when the first node of a cluster accepts the participant.
+        metrics: The address at which to serve Prometheus metrics. Requires the ``http`` extra.
 
-    ``metrics``: the address of a port for Prometheus; needs the extra ``http``.
-
-    An error is printed to stderr and ends the process (SystemExit). The exit code is 2 for a mistake in the setup, such
-    as the state of another cluster, else 1. Exceptions of the participant's ``run`` that are not a
-    RaftcoordError are raised.
+    Raises:
+        SystemExit: An error occurred and was printed to stderr. The exit code is 2 for a setup error, such as state
+            that belongs to another cluster, and 1 otherwise.
     """
     try:
         run(participant, name, config, on_ready, metrics=metrics)
@@ -100,7 +103,14 @@ def run(
     *,
     metrics: Address | None = None,
 ) -> None:
-    """Like ``serve``, but raises errors: WrongCluster, StorageError, and exceptions of the participant's ``run``."""
+    """Serve a participant like ``serve``, but raise errors instead of exiting.
+
+    Exceptions from the participant's ``run`` propagate to the caller.
+
+    Raises:
+        WrongCluster: The participant's state belongs to another cluster.
+        StorageError: The participant's storage failed.
+    """
     checked_name(name, "participant")
     check_parameters(on_ready, ["line"])
     principal = Principal(Role.PARTICIPANT, name)
@@ -166,9 +176,9 @@ def serve_accounts(
     *,
     metrics: Address | None = None,
 ) -> None:
-    """Serve the SQLite participant on the file ``db``, and log to stderr. ``accounts`` are opened only in a new file.
+    """Serve the SQLite participant on the file ``db``, and log to stderr.
 
-    ``config``: one cluster or several.
+    ``accounts`` are created only in a new file. The other arguments are the same as for ``serve``.
     """
     _prepare_process(name)
     participant = SqliteParticipant(db)
@@ -189,10 +199,12 @@ def serve_http(
     *,
     metrics: Address | None = None,
 ) -> None:
-    """Serve the HTTP service at ``url`` as participant ``name``, and log to stderr. First waits until the
-    service answers.
+    """Wait for the HTTP service at ``url`` to respond, then serve it as participant ``name``, logging to stderr.
 
-    Raises ConfigError, WrongCluster, or ServiceFailed.
+    Raises:
+        ConfigError: The URL or the configuration is invalid.
+        WrongCluster: The service's state belongs to another cluster.
+        ServiceFailed: The service returned an invalid response.
     """
     from raftcoord.participants.http.participant import HttpParticipant
     from raftcoord.rpc.http_service import trusted
@@ -200,9 +212,9 @@ def serve_http(
     first, *others = load_clusters(config)
     if others:
         raise ConfigError(
-            "an HTTP service stores the branches of one cluster only. Run this command once for each cluster, with a "
-            f"URL of the service for each, such as {url}/{first.cluster} and {url}/{others[0].cluster}, and let the "
-            "service store them apart"
+            "an HTTP service supports only one cluster per URL. Run this command once for each cluster, with separate "
+            f"URLs, such as {url}/{first.cluster} and {url}/{others[0].cluster}, and store each cluster's branches "
+            "separately"
         )
     service = trusted(url, secret, allow_remote=first.allow_remote)
     _prepare_process(name)
@@ -222,22 +234,24 @@ def _prepare_process(name: str) -> None:
 
 
 def accounts_of(options: Iterable[str]) -> dict[str, int]:
-    """The accounts in the options ``--open KEY=AMOUNT``. Raises ConfigError."""
+    """Parse ``--open KEY=AMOUNT`` options into accounts. Raises ConfigError if an option is invalid."""
     accounts: dict[str, int] = {}
     for text in options:
         key, amount = _account(text)
         if key in accounts:
-            raise ConfigError(f"--open {text}: the account {key!r} is given twice; keep one of the two")
+            raise ConfigError(f"--open {text}: the account {key!r} is given twice; remove one")
         accounts[key] = amount
     return accounts
 
 
 def _account(text: str) -> tuple[str, int]:
     if _SEVERAL_ACCOUNTS.search(text):
-        raise ConfigError(f"--open {text}: give the option once for each account, such as --open alice=5 --open bob=6")
+        raise ConfigError(f"--open {text}: repeat the option for each account, such as --open alice=5 --open bob=6")
     key, equals, amount = text.rpartition("=")
     if not key or not equals or _AMOUNT.fullmatch(amount) is None:
-        raise ConfigError(f"--open {text}: write KEY=AMOUNT with an integer amount (cents), such as --open alice=10000")
+        raise ConfigError(
+            f"--open {text}: expected KEY=AMOUNT with an integer amount (cents), such as --open alice=10000"
+        )
     return key, int(amount)
 
 

@@ -1,19 +1,18 @@
-"""The SQLite participant: accounts that take part in transactions.
+"""A participant that stores accounts in a SQLite file.
 
-It processes a batch in memory, writes all changes in one SQLite commit, and then returns the replies.
+The participant processes a batch in memory, writes all changes in one SQLite commit, and then returns the replies. A
+payload is a list of ``add``, ``set``, ``delete``, ``expect`` and ``fence`` operations.
 
-    payload        operations.py: add, set, delete, expect, fence
-    locks          locks.py. A branch locks every key of its payload until its outcome. A prepare waits for a locked key
-                   until its deadline, but at most ``lock_wait_ms``
-    read-only      a payload with only ``expect`` compares committed amounts. It stores nothing and releases its locks
-                   at once, so the amounts can change before the transaction commits
-    file           accounts.py; after a restart, prepared branches have their locks again
-    clusters       clusters.py. The key of a branch is its txid, and in a second cluster its txid and the id of that
-                   cluster. All clusters share the accounts and the locks
+A branch locks every key in its payload until it commits or aborts, even across a restart. A prepare request waits for a
+locked key until its deadline, but no longer than ``lock_wait_ms``. If the participant serves several clusters, they
+share the accounts and locks, but have separate branches.
 
-If the disk is full, nothing of the batch is written. All its requests and all waiting ones get a StorageError, and the
-participant keeps running. After any other failed write the state of the file is unknown: ``run`` raises, and the
-participant must be opened again.
+A payload with only ``expect`` operations checks committed amounts. It stores nothing and releases its locks
+immediately, so the amounts can change before the transaction commits.
+
+If the disk is full, the batch is not written. Its requests and all waiting requests fail with StorageError, and the
+participant keeps running. After any other write failure, the state of the file is unknown: ``run`` raises an exception,
+and the participant must be reopened.
 """
 
 from __future__ import annotations
@@ -66,13 +65,18 @@ class _Waiting(NamedTuple):
 
 
 class SqliteParticipant(SeveralClusters):
-    """Accounts in the SQLite file ``path``, which is created if it is missing.
+    """A participant that stores accounts in a SQLite file.
 
-    ``retention_ms``: how long finished txids are stored. ``lock_wait_ms``: how long a prepare waits for a lock
-    (limits.LOCK_WAIT_MS). ``lock_waiters_max``: how many prepares can wait at the same time.
+    Args:
+        path: The SQLite file, which is created if it is missing.
+        retention_ms: How long finished txids are stored.
+        lock_wait_ms: How long a prepare request waits for a lock.
+        lock_waiters_max: The maximum number of waiting prepare requests.
 
-    Raises ConfigError if the file is in use, not writable or of another program; CorruptionError if it is damaged;
-    StorageError if the disk fails.
+    Raises:
+        ConfigError: The file is in use, is not writable, or belongs to another program.
+        CorruptionError: The file is damaged.
+        StorageError: A disk operation failed.
     """
 
     def __init__(
@@ -120,21 +124,21 @@ class SqliteParticipant(SeveralClusters):
     # -- accounts; these methods can be called from any thread ----------------------------------------------------
 
     def balance(self, key: str) -> int | None:
-        """The committed amount, or None if there is no such account."""
+        """Return the committed amount, or None if there is no such account."""
         rows = self._file.query("SELECT amount FROM accounts WHERE key = ?", (self._file.stored_name(key),))
         return int(rows[0][0]) if rows else None
 
     def balances(self) -> dict[str, int]:
-        """The committed amount of every account."""
+        """Return the committed amount of every account."""
         rows = self._file.query("SELECT key, amount FROM accounts ORDER BY key")
         return {str(key): int(amount) for key, amount in rows}
 
     def total(self) -> int:
-        """The sum of all committed amounts."""
+        """Return the sum of all committed amounts."""
         return sum(self.balances().values())
 
     def finished(self, txid: TxId) -> Verdict | None:
-        """The outcome of ``txid`` here, or None if it has none or its record was deleted."""
+        """Return the stored outcome of ``txid``, or None if it has no outcome or its record was deleted."""
         rows = self._file.query("SELECT verdict FROM finished WHERE txid = ?", (txid,))
         return Verdict(int(rows[0][0])) if rows else None
 
@@ -145,7 +149,10 @@ class SqliteParticipant(SeveralClusters):
     def open_accounts(self, accounts: Mapping[str, int]) -> None:
         """Create accounts in one commit.
 
-        Do not call it while a worker runs. Raises LocalProtocolError if one exists.
+        Do not call this method while a worker is running.
+
+        Raises:
+            LocalProtocolError: One of the accounts already exists.
         """
         amounts: dict[str, int | None] = {}
         for key, amount in accounts.items():
@@ -156,15 +163,15 @@ class SqliteParticipant(SeveralClusters):
             exists = operation.key in amounts or self._file.amount(operation.key) is not None
             if exists or self._locks.owner(operation.key) is not None:
                 raise LocalProtocolError(
-                    f"account {key!r} exists already, or a transaction holds it; nothing was changed"
+                    f"account {key!r} already exists or is locked by a transaction; nothing was changed"
                 )
             amounts[operation.key] = amount
         self._file.write(Changes(amounts=amounts, meta={"opened": b"1"}))
 
     def open_accounts_once(self, accounts: Mapping[str, int]) -> bool:
-        """Call ``open_accounts``, unless accounts were opened in this file before. Returns whether it was called.
+        """Create accounts unless this file has had accounts before, and return whether they were created.
 
-        This allows the same command line for the first start of a participant and for later ones.
+        This lets you use the same command line every time you start the participant.
         """
         if self._file.meta("opened"):
             return False
@@ -174,7 +181,7 @@ class SqliteParticipant(SeveralClusters):
     # -- the interface --------------------------------------------------------------------------------------------
 
     def identity(self) -> str:
-        """The file's identity, which is created on the first call."""
+        """Return the file's identity, which is created on the first call."""
         identity = self._file.identity()
         if not identity:
             identity = self._entropy(16).hex()
@@ -182,7 +189,7 @@ class SqliteParticipant(SeveralClusters):
         return identity
 
     def cluster(self) -> str:
-        """The cluster that the file belongs to."""
+        """Return the cluster that the file belongs to."""
         return self._cluster
 
     def join(self, cluster: str) -> None:
@@ -191,7 +198,7 @@ class SqliteParticipant(SeveralClusters):
         if self._cluster and self._cluster != cluster:
             raise WrongCluster(
                 f"{self._file.path} belongs to cluster {self._cluster}, not to {cluster}: connect it to its own "
-                "cluster, or give this one a new file with --db"
+                "cluster, or give the participant a new file with --db"
             )
         if not self._cluster:
             with self._ends_if_broken():
@@ -199,15 +206,15 @@ class SqliteParticipant(SeveralClusters):
             self._cluster = cluster
 
     def cluster_named(self, name: str) -> str:
-        """The id of the cluster with this name, or "" if none is stored."""
+        """Return the id of the cluster with this name, or "" if none is stored."""
         return self._file.cluster_named(name)
 
     def name_of(self, cluster: str) -> str:
-        """The stored name of the cluster with this id, or ""."""
+        """Return the stored name of the cluster with this id, or ""."""
         return self._file.name_of(cluster)
 
     def name_cluster(self, name: str, cluster: str) -> None:
-        """Store the id of the cluster ``name``, unless there is one."""
+        """Store the id of the cluster ``name``, unless an id is already stored."""
         if not self._file.cluster_named(name):
             with self._ends_if_broken():
                 self._file.name_cluster(name, checked_cluster_id(cluster))
@@ -226,7 +233,7 @@ class SqliteParticipant(SeveralClusters):
             raise ParticipantFailed(str(error)) from None
 
     def count_prepared(self) -> Mapping[str, int]:
-        """The number of prepared branches by the id of their cluster."""
+        """Return the number of prepared branches for each cluster id."""
         return Counter(self._cluster_of(key) for key in self._prepared)
 
     def _use(self, name: str) -> None:
@@ -239,9 +246,9 @@ class SqliteParticipant(SeveralClusters):
         return BranchKey(txid + self._suffix) if self._suffix else txid
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
-        """Vote at once. If another transaction has locked an account, the vote is no."""
+        """Vote without waiting for locks. If another transaction has locked an account, the vote is no."""
         reply = self._serve_alone(Prepare(txid, payload, self._wall_ms() + self._lock_wait_ms))
-        return reply if isinstance(reply, Vote) else broken("prepare was answered without a vote")
+        return reply if isinstance(reply, Vote) else broken("prepare did not return a vote")
 
     def commit(self, txid: TxId) -> None:
         """Commit a prepared branch, and sync the file."""
@@ -252,17 +259,17 @@ class SqliteParticipant(SeveralClusters):
         self._serve_alone(Abort(txid))
 
     def prepared(self) -> Collection[TxId]:
-        """The txids of all prepared branches."""
+        """Return the txids of all prepared branches."""
         return tuple(TxId(key[:16]) for key in self._prepared if key[16:] == self._suffix)
 
     def due_ms(self) -> int | None:
-        """When the next waiting prepare gives up, or now if there are late replies."""
+        """Return the time at which the next waiting prepare times out, or the current time if replies are ready."""
         if self._late:
             return self._wall_ms()
         return min((waiting.until_ms for waiting in self._waiting.values()), default=None)
 
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
-        """Serve a batch with one commit. Raises StorageError if the participant must be opened again."""
+        """Serve a batch with one commit. Raises StorageError if the participant must be reopened."""
         if self._failure is not None:
             raise self._failure
         try:
@@ -353,7 +360,10 @@ class SqliteParticipant(SeveralClusters):
         self, request: Prepare, txid: TxId, digest: bytes, parsed: tuple[AccountOperation, ...], now_ms: int
     ) -> None:
         if len(self._waiting) >= self._lock_waiters_max:
-            reason = f"{self._locked_reason(txid)}, and {len(self._waiting)} others wait for locks: try again later"
+            reason = (
+                f"{self._locked_reason(txid)}, and {len(self._waiting)} other requests are waiting for locks: try "
+                "again later"
+            )
             self._locks.release(txid)
             self._reply(request, votes.busy(reason))
             return

@@ -1,4 +1,4 @@
-"""Steps of a saga: work that is done at once, and undone if the saga is aborted.
+"""Saga steps, which take effect immediately and are undone if the saga aborts.
 
     class Orders(DatabaseStep):
         def do(self, connection, payload): ...                  # the return value is passed to later steps
@@ -9,7 +9,7 @@
         def undo(self, txid, payload, result): ...              # result None: do may or may not have been carried out
 
 Any other participant can be a step too. Every ``do`` and ``undo`` of a DatabaseStep takes effect once, even after a
-crash. A RemoteStep records the branch before it calls ``do``, so that ``undo`` follows even if the process is killed.
+crash. A RemoteStep records the branch before it calls ``do``, so that ``undo`` is called even if the process is killed.
 Either of its functions can be called more than once.
 """
 
@@ -56,32 +56,41 @@ class _Step(DatabaseBacked):
     def __new__(cls, *_: Any, **__: Any) -> Self:
         if "undo" in cls.__abstractmethods__:
             raise LocalProtocolError(
-                f"{cls.__name__} has no undo, which a saga needs: write it. Do irreversible work in confirm of a "
-                "DatabaseParticipant, which runs after the decision"
+                f"{cls.__name__} has no undo, which a saga requires; implement it. Do irreversible work in "
+                "DatabaseParticipant.confirm, which runs after the decision"
             )
         return super().__new__(cls)
 
 
 class DatabaseStep(_Step):
-    """A step that changes the database at ``url``: postgresql://, mariadb:// or sqlite:///FILE.
+    """A saga step that changes a database.
 
-    ``name``: the participant's name.
+    Args:
+        name: The participant's name.
+        url: The database URL, which begins with postgresql://, mariadb:// or sqlite:///.
     """
 
     @abc.abstractmethod
     def do(self, connection: Any, payload: Any) -> Payload:
-        """Do the work, or raise VoteNo with the reason if it cannot be done. The saga then undoes the earlier steps.
+        """Perform the step.
 
-        ``connection`` is the driver's (psycopg, PyMySQL, sqlite3), inside a transaction. Do not commit or roll back.
-        Any other exception also counts as a no, and is logged. The return value is passed to later steps and to
-        ``undo``; it is None or anything that a payload can contain.
+        Args:
+            connection: A psycopg, PyMySQL or sqlite3 connection in an open transaction. Do not commit or roll back.
+            payload: The payload that the client sent for this step.
+
+        Returns:
+            None, or any value that a payload can contain. The value is passed to later steps and to ``undo``.
+
+        Raises:
+            VoteNo: The step cannot be performed, so the saga undoes the earlier steps. Any other exception is logged
+                and has the same effect.
         """
 
     @abc.abstractmethod
     def undo(self, connection: Any, payload: Any, result: Any) -> None:
         """Reverse the effects of ``do``. ``result`` is its return value.
 
-        After an exception, which is logged, it is called again.
+        If this method raises an exception, the exception is logged and the call is retried.
         """
 
     def _perform(self, session: DriverSession, request: Prepare, payload: Any) -> Any:
@@ -97,14 +106,14 @@ class RemoteStep(_Step):
 
     Pass the txid to the service as the idempotency key, so that a repeated call has no second effect.
 
-    Two clusters can use the same txid. If the participant serves several, your functions get the txid itself for the
-    cluster that it joined first, and for each other cluster a txid that is derived from it.
+    Two clusters can use the same txid. If the participant serves several clusters, your functions receive the original
+    txid for the first cluster that it joined, and a derived txid for every other cluster.
     """
 
     _first_parameter = "txid"
 
     concurrency: ClassVar[int] = 8
-    """How many calls run at a time, each in its own thread. Set it to 1 if your functions are not thread-safe."""
+    """The number of concurrent calls, each in its own thread. Set it to 1 if your functions are not thread-safe."""
 
     def __init__(self, name: str, url: str, *, retention_ms: int = limits.PARTICIPANT_RETENTION_MS) -> None:
         self._unstored_results: dict[tuple[str, TxId], Any] = {}
@@ -113,19 +122,18 @@ class RemoteStep(_Step):
 
     @abc.abstractmethod
     def do(self, txid: TxId, payload: Any) -> Payload:
-        """Do the work. Raise VoteNo only if nothing was done and nothing will be. The return value is passed to
-        later steps.
+        """Call the service, and return the value to pass to later steps.
 
-        After any other exception the call may or may not have taken effect: the saga is aborted, and
-        ``undo`` is called.
+        Raise VoteNo only if the call had no effect and cannot take effect later. Any other exception leaves the result
+        unknown, so the saga is aborted and ``undo`` is called.
         """
 
     @abc.abstractmethod
     def undo(self, txid: TxId, payload: Any, result: Any) -> None:
-        """Undo the work. ``result`` is what ``do`` returned, or None if it did not return. Then the work may not
-        have been done.
+        """Reverse the effects of ``do``.
 
-        After an exception, which is logged, it is called again.
+        ``result`` is the return value of ``do``. If ``do`` did not return, ``result`` is None, and the call may or may
+        not have taken effect. If this method raises an exception, the exception is logged and the call is retried.
         """
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
@@ -157,7 +165,9 @@ class RemoteStep(_Step):
             done = self._with_result(begun, returned, in_list=True)  # the list tells None from no result
         except VoteNo as refused:
             if not self._end_if_unchanged(txid, begun.text) and self._find_branch(txid)[0] is BranchState.PREPARED:
-                raise ParticipantFailed(f"another instance has done it, and this one was refused: {refused}") from None
+                raise ParticipantFailed(
+                    f"another instance completed the step, but this instance's call was refused: {refused}"
+                ) from None
             return votes.raised(refused, self._name)
         except Exception:
             self._write_record(lambda session: self._records.reopen(session, txid, begun.text))
@@ -172,7 +182,7 @@ class RemoteStep(_Step):
         return Vote.no(why, cause=AbortCause.DECIDED_ELSEWHERE)
 
     def abort(self, txid: TxId) -> None:
-        """Call ``undo``, then record that. Repeat it if another instance has changed the branch since."""
+        """Call ``undo`` and record the abort. Both are repeated if another instance changes the branch in between."""
         key, request, place = self._key(txid), Abort(txid), (self._current_call.cluster, txid)
         while True:
             state, text = self._find_branch(txid)
@@ -191,7 +201,7 @@ class RemoteStep(_Step):
         self._unstored_results.pop(place, None)
 
     def prepared(self) -> Collection[TxId]:
-        """The txids of all prepared branches. Also drops the unstored results of branches that have ended elsewhere."""
+        """Return the txids of all prepared branches, and discard unsaved results of branches finished elsewhere."""
         cluster, before = self._current_call.cluster, tuple(self._unstored_results)
         found = super().prepared()
         for place in before:

@@ -70,8 +70,8 @@ def reader_of(kind: type) -> Callable[[Payload], Any]:
         return _model(kind)
     if not dataclasses.is_dataclass(kind):
         raise LocalProtocolError(
-            f"the payload's type {kind!r} is not a dataclass, pydantic model or msgspec Struct: put @dataclass "
-            "before its class"
+            f"the payload's type {kind!r} is not a dataclass, pydantic model or msgspec Struct; decorate the class "
+            "with @dataclass"
         )
     read = _dataclass(kind, {})
     return lambda payload: read(payload, "")
@@ -121,7 +121,9 @@ def _model(kind: Any) -> Callable[[Payload], Any]:
 
 def _check_strict(kind: type, is_strict: bool, what: str) -> None:
     if not is_strict:
-        raise LocalProtocolError(f"{kind.__name__} ignores unknown fields, such as misspelled ones: give it {what}")
+        raise LocalProtocolError(
+            f"{kind.__name__} ignores unknown fields, such as misspelled ones; configure it with {what}"
+        )
 
 
 def _reader(kind: Any, where: str, known: dict[type, Reader]) -> Reader:
@@ -156,8 +158,9 @@ def _reader(kind: Any, where: str, known: dict[type, Reader]) -> Reader:
         if is_model(kind) or is_struct(kind):
             return _nested(reader_of(kind))
     raise LocalProtocolError(
-        f"{where} has the type {kind!r}, which no payload can have: use str, int, float, bool, bytes, Decimal, UUID, "
-        "datetime, date, time, an enum, list[...], tuple[...], dict[str, ...], Literal[...] or a dataclass"
+        f"{where} has the type {kind!r}, which is not supported in a payload; use str, int, float, bool, bytes, "
+        "Decimal, UUID, datetime, date, time, an enum, list[...], tuple[...], dict[str, ...], Literal[...] or a "
+        "dataclass"
     )
 
 

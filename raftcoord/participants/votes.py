@@ -19,10 +19,12 @@ _log: Final = logging.getLogger("raftcoord.participants")
 
 
 class VoteNo(Exception):
-    """Raise it to vote no. The client gets the ``reason``.
+    """Raised by a participant to vote no.
 
-    ``code`` is a machine-readable reason, such as ``sold-out``: up to 40 letters, digits, ``.``, ``_`` and ``-``.
-    ``cause``: pass ``AbortCause.UNAVAILABLE`` if the same request may succeed later; ``Client.run`` then retries it.
+    Args:
+        reason: The explanation that is returned to the client.
+        code: A machine-readable reason, such as ``sold-out``, of up to 40 letters, digits, ``.``, ``_`` and ``-``.
+        cause: Pass ``AbortCause.UNAVAILABLE`` if the request may succeed later, so that ``Client.run`` retries it.
     """
 
     # For subclasses that do not call __init__.

@@ -1,11 +1,11 @@
-"""The worker: the event loop that serves a participant.
+"""The event loop that serves a participant.
 
-It connects to every node of the cluster and collects their requests. While one batch runs in the participant's thread,
-the next one gathers. Each reply goes to the connection on which the request arrived. A participant with its own threads
-only starts the requests of a batch, and wakes the worker for each reply.
+The worker connects to every node of the cluster and collects their requests. While one batch runs in the participant's
+thread, the worker collects the next batch. Each reply goes to the connection on which the request arrived. A
+participant with its own threads only starts the requests of a batch, and wakes the worker for each reply.
 
 The worker checks that a node belongs to the right cluster before it passes on any request. If the outcome of a prepared
-branch is overdue, it asks the nodes until one returns it; it never decides by itself. Other instances can share the
+branch is overdue, the worker queries the nodes until one returns the outcome. Other instances can share the
 participant's state, so the worker regularly compares its list of prepared branches with the participant's.
 """
 
@@ -95,15 +95,20 @@ _REPORT_S: Final = limits.REPORT_EVERY_MS / 1000
 
 
 class Worker:
-    """Serves ``participant`` under ``name`` to the nodes at ``addresses`` (their client ports).
+    """Connects a participant to the nodes of a cluster and serves their requests.
 
-    ``cluster_name``: refuse nodes of other clusters. ``executor``: runs the participant's methods, one at a time; by
-    default a new thread. ``keyring``: the participant's certificate or token; None for a cluster without TLS. ``run``
-    serves until ``stop``. ``ready`` is set while at least one node is connected and admitted. ``tally`` has
-    the metrics.
+    ``run`` serves requests until ``stop`` is called. The ``ready`` event is set while at least one node is connected
+    and admitted. ``tally`` contains the metrics.
 
-    ``is_one_of_several``: the process serves other clusters, too. Then ``run`` does not end if every node is refused,
-    and logs and metrics name the cluster.
+    Args:
+        participant: The participant to serve.
+        name: The participant's name in transactions.
+        addresses: The nodes' client addresses.
+        cluster_name: If set, nodes of other clusters are refused.
+        executor: Runs the participant's methods one at a time. The default is a new thread.
+        keyring: The participant's certificate or token, or None for a cluster without TLS.
+        is_one_of_several: Whether the process also serves other clusters. If so, ``run`` continues even if every node
+            is refused, and logs and metrics include the cluster name.
     """
 
     def __init__(
@@ -121,7 +126,7 @@ class Worker:
     ) -> None:
         if isinstance(participant, type):
             raise LocalProtocolError(
-                f"{participant.__name__} is a class; serve an object of it: {participant.__name__}(...)"
+                f"{participant.__name__} is a class; pass an instance instead: {participant.__name__}(...)"
             )
         check_methods(participant)
         self.ready = asyncio.Event()
@@ -161,9 +166,10 @@ class Worker:
         return self._hello if self._keyring is None else self._hello | self._keyring.introduction
 
     async def run(self) -> None:
-        """Serve until ``stop``.
+        """Serve requests until ``stop`` is called. Exceptions from the participant's ``run`` propagate to the caller.
 
-        Raises what the participant's ``run`` raises, or WrongCluster if every node is refused.
+        Raises:
+            WrongCluster: Every node was refused.
         """
         executor = self._executor or ThreadPoolExecutor(1, thread_name_prefix=f"participant {self._name}")
         loop = asyncio.get_running_loop()
@@ -215,14 +221,14 @@ class Worker:
         return bool(self._queue or self._running or self._doubts.txids())
 
     def stop(self) -> None:
-        """End ``run`` after the running requests and their replies. The nodes send all other requests again."""
+        """Make ``run`` return once the running requests are answered. The nodes resend all other requests."""
         self._stopping = True
         self._wake.set()
 
     # -- called by the links --------------------------------------------------------------------------------------
 
     def connected(self, link: WorkerLink, conn: Connection, cluster: str, cluster_name: str) -> None:
-        """A node has answered the hello; ``_admit_nodes`` admits or refuses it."""
+        """Queue a node for admission after its handshake."""
         self._new_links.append((link, conn, cluster, cluster_name))
         self._wake.set()
 
@@ -239,13 +245,17 @@ class Worker:
         if any(link.conn for link in self._links):
             return
         why = "; ".join(dict.fromkeys(f"{link.address}: {link.why_down}" for link in self._links))
-        _log.warning("participant %s is connected to no node, and gets no transactions: %s", self._label, sanitize(why))
+        _log.warning(
+            "participant %s is not connected to any node and cannot receive transactions: %s",
+            self._label,
+            sanitize(why),
+        )
         self._set_timer(
             "unconnected", asyncio.get_running_loop().time() + UNCONNECTED_AGAIN_S, self._report_unconnected
         )
 
     def enqueue(self, incoming: IncomingRequest) -> None:
-        """Put a request into the queue. Raises Overloaded if it is full."""
+        """Queue a request. Raises Overloaded if the queue is full."""
         waiting = len(self._queue) + len(self._running)
         if waiting >= self._queue_max:
             raise Overloaded(f"participant {self._name} has {waiting} requests waiting: try again later")
@@ -261,8 +271,8 @@ class Worker:
             self._hello["identity"] = identity
         else:
             _log.warning(
-                "participant %s has no identity for its state: implement the method identity() of Participant, so that "
-                "no other state can serve under its name",
+                "participant %s has no identity for its state: implement Participant.identity() so that an instance "
+                "with different state cannot use its name",
                 self._name,
             )
 
@@ -287,7 +297,7 @@ class Worker:
                 if link.said_cluster not in ("", cluster):
                     # The hello named the cluster that the state belonged to until now, so the node sends no
                     # requests here.
-                    conn.close("the participant has joined this cluster, and connects again")
+                    conn.close("the participant has joined this cluster and is reconnecting")
                     continue
                 link.admit(conn)
                 if link.conn is not None:
@@ -298,8 +308,8 @@ class Worker:
         """Check the name first, because ``join`` ties the state to a cluster permanently."""
         if self._cluster_name and cluster_name != self._cluster_name:
             raise WrongCluster(
-                f"participant {self._name} is for cluster {self._cluster_name!r}, this node is in cluster "
-                f"{cluster_name!r}: correct the addresses in cluster.yaml"
+                f"participant {self._name} is configured for cluster {self._cluster_name!r}, but this node is in "
+                f"cluster {cluster_name!r}: correct the addresses in cluster.yaml"
             )
 
     async def _check_cluster(self, executor: Executor, cluster: str) -> None:
@@ -311,7 +321,7 @@ class Worker:
             self._cluster = cluster  # last: if the first sweep fails, the next connection must repeat it
         elif cluster != self._cluster:
             raise WrongCluster(
-                f"participant {self._name} serves cluster {self._cluster}, this node is in cluster "
+                f"participant {self._name} serves cluster {self._cluster}, but this node is in cluster "
                 f"{cluster or '(none)'}: correct the addresses in cluster.yaml"
             )
 
@@ -355,7 +365,7 @@ class Worker:
         for request, reply in replies:
             answered = self._running.pop(id(request), None)
             if answered is None:
-                _log.error("participant %s replied to a request that it did not get: %r", self._label, request)
+                _log.error("participant %s replied to a request that it did not receive: %r", self._label, request)
                 continue
             self._track(request, reply, answered.conn, answered.is_call)
             answered.reply_from_participant(reply)
@@ -408,11 +418,11 @@ class Worker:
         """Tell a node that an outcome could not be carried out, so that the cluster's status shows it."""
         node = next((link.conn for link in self._links if link.conn is not None), None)
         if node is not None:
-            request = PostponedOutcome(txid, self._name, why[: limits.REASON_LENGTH_MAX] or "it gave no reason")
+            request = PostponedOutcome(txid, self._name, why[: limits.REASON_LENGTH_MAX] or "no reason was given")
             node.call(POSTPONED.methods[Role.PARTICIPANT], POSTPONED.encode(request), lambda *_: None)
 
     def _state_trouble(self) -> str:
-        return call_blocking(self._participant.state_trouble, advice="return the text at once")
+        return call_blocking(self._participant.state_trouble, advice="return the text directly")
 
     def _check_state(self) -> None:
         """Report to the nodes as long as the participant's state cannot be used, and once when it can be used again."""

@@ -42,7 +42,7 @@ SIGNATURE: Final = "Raftcoord-Signature"
 """This header has the signature in hex digits."""
 VARIABLE: Final = "RAFTCOORD_PARTICIPANT_SECRET"
 _SECRET_LENGTH_MIN: Final = 16
-_MAKE_SECRET: Final = "make one with `openssl rand -hex 32`, and give it to the service as well"
+_MAKE_SECRET: Final = "generate one with `openssl rand -hex 32`, and configure the service with the same secret"
 
 ANSWER_BYTES_MAX: Final = 8 << 20
 """Bytes of one answer (8 MiB): a list of 200,000 prepared txids fits."""
@@ -60,16 +60,16 @@ _CLOSED_BY_SERVICE: Final = (
 )
 """The errors that show that the service has closed the connection."""
 _NEXT: Final = {
-    301: "give the address that it redirects to instead",
-    401: "give raftcoord and the service the same secret, and compare their clocks",
-    403: "give raftcoord and the service the same secret",
-    404: "correct its URL, or serve this path",
-    405: "serve this path with this method",
-    413: "let the service accept bodies of 1 MiB",
-    429: "exempt raftcoord's requests from the rate limit of the service",
+    301: "use the redirect's target URL instead",
+    401: "configure raftcoord and the service with the same secret, and check that their clocks agree",
+    403: "configure raftcoord and the service with the same secret",
+    404: "correct the URL, or add this endpoint to the service",
+    405: "the service must accept this method at this path",
+    413: "configure the service to accept request bodies of 1 MiB",
+    429: "exempt raftcoord's requests from the service's rate limit",
 }
 """The next step for each status."""
-_OTHERWISE: Final = "see the log of the service; it must answer 200 to every request that it understands"
+_OTHERWISE: Final = "check the service's log; the service must return 200 for every valid request"
 _NEXT_FOR_WEBHOOK: Final = {
     **_NEXT,
     **dict.fromkeys((401, 403), "check the secret, the --header options and the receiver's clock"),
@@ -77,7 +77,7 @@ _NEXT_FOR_WEBHOOK: Final = {
 }
 _OTHERWISE_FOR_WEBHOOK: Final = "see the receiver's log; any status from 200 to 299 accepts the message"
 _HTML: Final = re.compile(rb"\s*<(!doctype html|html)", re.IGNORECASE)
-_WRITE: Final = "write http://HOST:PORT/PATH, such as http://127.0.0.1:8080/tcc"
+_WRITE: Final = "expected http://HOST:PORT/PATH, such as http://127.0.0.1:8080/tcc"
 _ALIASES: Final = {302: 301, 303: 301, 307: 301, 308: 301}
 
 
@@ -97,7 +97,7 @@ def read_secret(file: Path | None) -> bytes:
             raise ConfigError(f"the secret in {file} cannot be read ({error.strerror}): {_MAKE_SECRET}") from None
     if len(secret) < _SECRET_LENGTH_MIN and (secret or file is not None):
         raise ConfigError(
-            f"the secret in {where} has {len(secret)} characters, at least {_SECRET_LENGTH_MIN} are needed: "
+            f"the secret in {where} has {len(secret)} characters, but at least {_SECRET_LENGTH_MIN} are needed: "
             f"{_MAKE_SECRET}"
         )
     return secret
@@ -183,10 +183,10 @@ class Service:
         try:
             answer = self._exchange(method, path, body, headers, time.monotonic() + timeout_s)
         except TimeoutError:
-            why = f"{what} was not answered within {timeout_s:.3g} s: see what the service waits for"
+            why = f"{what} timed out after {timeout_s:.3g} s; check why the service is slow"
             raise self._unanswered(ServiceLate, why) from None
         except ssl.SSLCertVerificationError as error:
-            why = f"{what} failed: {error.verify_message}; renew the certificate of the service"
+            why = f"{what} failed: {error.verify_message}; renew the service's certificate"
             raise self._unanswered(ServiceFailed, why) from None
         except (OSError, http.client.HTTPException) as error:
             why = error.strerror if isinstance(error, OSError) and error.strerror else repr(error)
@@ -258,13 +258,13 @@ def trusted(url: str, secret: bytes, *, allow_remote: bool = False, has_query: b
     if not service.address.loopback:
         if not secret:
             raise ConfigError(
-                f"{service.origin} is on another machine, and there is no secret to sign requests with: make one with "
-                "`openssl rand -hex "
-                f"32`, and give it to the service and, as {VARIABLE} or with --secret-file, to raftcoord"
+                f"{service.origin} is on another machine, and there is no secret to sign requests with: generate one "
+                f"with `openssl rand -hex 32`, configure it in the service, and pass it to raftcoord in {VARIABLE} or "
+                "with --secret-file"
             )
         if not service.is_tls and not allow_remote:
             raise ConfigError(
-                f"{service.origin} is on another machine and has no TLS, so others could answer for it: use https, or "
+                f"{service.origin} is on another machine and has no TLS, so it could be impersonated: use https, or "
                 "set allow_remote: true in cluster.yaml if you trust the network"
             )
     return service
@@ -354,7 +354,7 @@ def _parse_url(url: str, has_query: bool) -> tuple[Address, bool, str]:
     """The address, whether it uses TLS, and the path with the query."""
     # There may be a password before an '@', and a webhook may have a token in its path or query.
     shown_url = "the URL" if "@" in url else f"the URL {sanitize(url, _QUOTED_MAX)}"
-    wrong = f"{'the URL of a webhook' if has_query else shown_url} cannot be read: {_WRITE}"
+    wrong = f"{'the webhook URL' if has_query else shown_url} is invalid: {_WRITE}"
     try:
         read = Url.parse(url)
         host, port = parse_host(read.host_list)
@@ -371,9 +371,9 @@ def _parse_url(url: str, has_query: bool) -> tuple[Address, bool, str]:
     ):
         raise ConfigError(wrong)
     if read.user is not None and has_query:
-        raise ConfigError("the URL has a user, which cannot be sent: remove it, and use --header 'Authorization: ...'")
+        raise ConfigError("a user name in the URL is not supported; remove it, and use --header 'Authorization: ...'")
     if read.user is not None or read.fragment or (read.query and not has_query):
-        raise ConfigError(f"the URL has a user, a '?' or a '#', which cannot be sent: {_WRITE}")
+        raise ConfigError(f"the URL must not contain a user name, '?' or '#'; {_WRITE}")
     path = f"{read.path or '/'}?{read.query}" if read.query else read.path
     return Address(lower_host(host), port or {"http": 80, "https": 443}[scheme]), scheme == "https", path
 
@@ -389,7 +389,7 @@ def _status_error(
     quoted = sanitize(quoted[:_QUOTED_MAX].strip(), _QUOTED_MAX)
     reason = http.client.responses.get(status, "")
     response = " ".join(filter(None, (str(status), reason, f"({quoted})" if quoted else "")))
-    error = ServiceFailed(f"{what} was answered {response}: {advice}")
+    error = ServiceFailed(f"{what} returned {response}: {advice}")
     error.status, error.retry_after_s = status, _retry_after_s(headers)
     return error
 
@@ -416,7 +416,7 @@ def _retry_after_s(headers: http.client.HTTPMessage) -> float:
 def _object(what: str, answer: bytes) -> dict[str, Any]:
     if len(answer) > ANSWER_BYTES_MAX:
         raise ServiceFailed(
-            f"{what} was answered with more than {ANSWER_BYTES_MAX >> 20} MiB: answer only with the JSON object"
+            f"{what} returned more than {ANSWER_BYTES_MAX >> 20} MiB; the response must contain only the JSON object"
         )
     try:
         made = json.loads(answer)
@@ -425,6 +425,6 @@ def _object(what: str, answer: bytes) -> dict[str, Any]:
     if not isinstance(made, dict):
         quoted = sanitize(answer[:_QUOTED_MAX].decode("utf-8", "replace"), _QUOTED_MAX)
         raise ServiceFailed(
-            f"{what} was answered {quoted!r}, which is not a JSON object: check which program listens at that address"
+            f"{what} returned {quoted!r}, which is not a JSON object: check which program listens at that address"
         )
     return made

@@ -79,7 +79,7 @@ def test_invalid_growth_options_are_refused_before_anything_starts(
 def test_growth_is_shown_as_a_table_and_as_json(asked: list[GrowthOptions]) -> None:
     (_, _, _, row, back) = run("growth").stdout.splitlines()
     assert row.split() == ["50,000", "25,000", "9", "8", "180", "160"]
-    assert back == "n2, started again, took part after 3.2 s; the longest pause of a client was 0.06 s"
+    assert back == "n2, started again, rejoined after 3.2 s; the longest client pause was 0.06 s"
     told = json.loads(run("growth", "-o", "json").stdout)
     assert told["steps"][0]["disk_bytes"] == {"n1": 9_000_000, "n2": 8_000_000}
 
@@ -88,7 +88,7 @@ def test_interrupted_growth_is_shown_and_ends_with_130(asked: list[GrowthOptions
     result = run("growth", "--nodes", "5")
     assert result.exit_code == 130
     assert "50,000" in result.stdout
-    assert result.stdout.endswith("interrupted; what was started is stopped, and its files are removed\n")
+    assert result.stdout.endswith("interrupted; the benchmark's processes were stopped and its files removed\n")
     told = run("growth", "--nodes", "5", "-o", "json")
     assert (told.exit_code, json.loads(told.stdout)["interrupted"]) == (130, True)
 

@@ -86,7 +86,7 @@ def test_removing_the_majority_is_refused_with_advice(site: Site) -> None:
 
 
 def test_a_txid_that_no_node_knows_gets_a_hint_about_other_clusters(site: Site) -> None:
-    txid, hint = str(TxId.new()), "If you run several clusters, ask the others first, with -c."
+    txid, hint = str(TxId.new()), "If you run several clusters, check the others first with -c."
     for command in ("show", "why"):
         assert site.run("txn", command, txid).stdout.count(hint) == 1
         assert hint not in json.dumps(site.json("txn", command, txid))
@@ -154,7 +154,7 @@ def test_watch_waits_for_one_outcome_or_follows_all(site: Site) -> None:
     following.communicate(timeout=WAIT_S)
     assert following.returncode == 130
     code, _, stderr = site.run("txn", "watch", str(txid), "--after", "5")
-    assert (code, "--after cannot be combined with a whole TXID" in stderr) == (2, True)
+    assert (code, "--after cannot be combined with a complete TXID" in stderr) == (2, True)
 
 
 def test_damage_is_shown_everywhere_until_it_is_acknowledged(site: Site) -> None:
@@ -171,7 +171,7 @@ def test_damage_is_shown_everywhere_until_it_is_acknowledged(site: Site) -> None
     assert "no damage is recorded for branch 'bank-b'" in refused["message"]
     assert site.json("txn", "acknowledge", txid, "bank-a", "--as", "ann")["acknowledged_by"] == "ann"
     late = site.run("txn", "acknowledge", txid, "bank-a", "--as", "bob")[1]
-    assert "acknowledged by ann, who was first; bob is not recorded" in late
+    assert "acknowledged by ann earlier; bob is not recorded" in late
     until(lambda: "unacknowledged" not in site.run("status")[1])
     until(lambda: site.json("txn", "ls", "--heuristic")["damages"][0]["acknowledged_by"] == "ann")
     assert site.run("txn", "ls", "--heuristic", "--state", "open")[0] == 2
@@ -238,7 +238,7 @@ def test_a_paused_node_is_shown_as_paused_and_resumes(site: Site) -> None:
     follower = next(name for name in names if name != site.json("status")["leader"])
     assert site.json("node", "pause", follower)["done"] == "paused"
     paused = next(node for node in site.json("status")["nodes"] if node["name"] == follower)
-    assert paused["why"] == f"paused; to continue: raftcoord node resume {follower}"
+    assert paused["why"] == f"paused; to resume: raftcoord node resume {follower}"
     assert site.json("node", "resume", follower)["done"] == "running"
     site.settle()
 
@@ -262,7 +262,7 @@ def test_a_node_without_its_data_waits_until_it_is_replaced(site: Site, monkeypa
     assert "there is no node 'n9'" in site.refusal("node", "replace", "n9", "-y", code=2)
     code, stdout, stderr = site.run("node", "replace", name, "-y")
     assert code == 0, stderr
-    assert stdout.endswith(f"node {name} votes; the members are n1, n2, n3\n")
+    assert stdout.endswith(f"node {name} is a voting member; the members are n1, n2, n3\n")
     site.settle()
     assert "was wiped" not in site.run("status")[1]
 

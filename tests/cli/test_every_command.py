@@ -171,7 +171,7 @@ def test_restart_does_not_suggest_restore() -> None:
 
 @pytest.mark.parametrize("words", [("-c", "cluster.yaml", "status"), ("node", "--config", "cluster.yaml", "ls")])
 def test_an_option_before_its_command_belongs_after_it(words: tuple[str, ...]) -> None:
-    assert "comes after the command; see raftcoord" in refused(*words)
+    assert "must come after the command; see raftcoord" in refused(*words)
 
 
 @every

@@ -57,7 +57,7 @@ def test_an_existing_file_is_replaced_only_with_force(tmp_path: Path) -> None:
     path.write_text("mine")
     refused = raftcoord("init")
     assert refused.code == 2
-    assert "error: cluster.yaml exists and was not changed; --force replaces it" in refused.stderr
+    assert "error: cluster.yaml exists and was not changed; use --force to replace it" in refused.stderr
     assert path.read_text() == "mine"
     assert raftcoord("init", "--force").code == 0
     assert Config.load(path).nodes

@@ -49,7 +49,7 @@ def no_worker(monkeypatch: pytest.MonkeyPatch) -> None:
         (["run", "json:dumps"], "not a raftcoord.tools.lab.catalog.CommitProtocol"),
         (["run", "absent:PROTOCOL"], "module absent cannot be imported"),
         (["run", "--faults", "rain"], "the lab has no fault 'rain'; choose from: kill, power, outage, split, "),
-        (["run", "--seeds", "5:5"], "there is no seed in 5:5"),
+        (["run", "--seeds", "5:5"], "the seed range 5:5 is empty"),
         (["run", "--workers", "0"], "there are 1 to 256 workers, not 0"),
         (["run", "--report", "absent/lab.html"], "the report absent/lab.html cannot be written: No such file"),
         (["replay", "2pc", "x"], "'x' is not a seed"),

@@ -74,8 +74,8 @@ def test_a_lock_that_is_broken_ends_its_command(shell: Shell) -> None:
 
 def test_a_list_that_is_cut_says_so(cluster: OneNodeCluster, shell: Shell) -> None:
     with cluster.client() as client, client.lock("one"), client.lock("two"):
-        assert "there are more" in shell.run("lock", "ls", "--limit", "1").stdout
-        assert "there are more" not in shell.run("lock", "ls", "--limit", "2").stdout
+        assert "more locks exist" in shell.run("lock", "ls", "--limit", "1").stdout
+        assert "more locks exist" not in shell.run("lock", "ls", "--limit", "2").stdout
 
 
 @pytest.mark.parametrize(
@@ -146,7 +146,7 @@ def test_a_transaction_is_submitted_with_its_locks(cluster: OneNodeCluster, shel
 
 def test_the_table_of_fences_is_made_once(shell: Shell) -> None:
     for _ in range(2):
-        assert shell.run("lock", "init", "orders").stdout == "orders: the table of fences exists\n"
+        assert shell.run("lock", "init", "orders").stdout == "orders: the fence table is ready\n"
 
 
 def test_at_a_terminal_ctrl_z_stops_the_command_too(shell: Shell) -> None:

@@ -37,13 +37,13 @@ def run(*arguments: str) -> Result:
 def test_waiting_messages_are_listed() -> None:
     without = run("ls", "ledger")
     assert (without.exit_code, "create it with `raftcoord outbox init ledger`" in without.output) == (2, True)
-    assert run("init", "ledger").output == "ledger: the tables of the outbox exist\n"
+    assert run("init", "ledger").output == "ledger: the outbox tables are ready\n"
     assert run("ls", "ledger").output == "nothing waits\n"
     with closing(sqlite3.connect("shop.db")) as connection:
         for number in range(3):
             put(connection, "orders", "alice", number)
         connection.commit()
-    assert run("ls", "ledger").output.startswith("orders: 3 messages, the oldest for ")
+    assert run("ls", "ledger").output.startswith("orders: 3 messages, the oldest waiting for ")
     (topic,) = json.loads(run("ls", "ledger", "-o", "json").output)["topics"]
     assert (topic["topic"], topic["messages"]) == ("orders", 3)
 
@@ -51,14 +51,14 @@ def test_waiting_messages_are_listed() -> None:
 @pytest.mark.parametrize(
     ("arguments", "why"),
     [
-        (["ledger", "--to", "orders"], "--to orders: write TOPIC=URL"),
+        (["ledger", "--to", "orders"], "--to orders: expected TOPIC=URL"),
         (["ledger", "--to", "orders=ftp://x"], "a target must begin with http://"),
-        (["ledger", "--to", "orders=http://HERE", "--to", "orders=http://HERE/2"], "has a target already"),
+        (["ledger", "--to", "orders=http://HERE", "--to", "orders=http://HERE/2"], "already has a target"),
         (["ledger", "--to", "Orders=http://HERE"], "topic 'Orders' is not a name"),
-        (["ledger", "--to", "orders=http://HERE", "--header", "Bearer x"], "write NAME:VALUE"),
-        (["ledger", "--to", "orders=http://HERE", "--header", "news=A:1"], "applies to no webhook"),
-        (["ledger", "--to", "orders=redis://HERE", "--header", "A:1"], "applies to no webhook"),
-        (["ledger", "--to", "orders=http://HERE", "--header", "A:1", "--header", "a:2"], "has this header already"),
+        (["ledger", "--to", "orders=http://HERE", "--header", "Bearer x"], "expected NAME:VALUE"),
+        (["ledger", "--to", "orders=http://HERE", "--header", "news=A:1"], "does not match any webhook"),
+        (["ledger", "--to", "orders=redis://HERE", "--header", "A:1"], "does not match any webhook"),
+        (["ledger", "--to", "orders=http://HERE", "--header", "A:1", "--header", "a:2"], "this header is already"),
         (["ledger", "--to", "orders=http://HERE", "--header", "A:1\nB:2"], "on one line"),
         (["ledger", "--to", "orders=http://HERE", "--header", "Webhook-Id:1"], "sets the header Webhook-Id itself"),
         (["ledger", "--to", "orders=ftp://HERE", "--timeout", "5"], "--timeout has no effect"),

@@ -52,10 +52,10 @@ def planted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (("run", "--seeds", "5"), "'5' is not a range of seeds; write --seeds A:B, as in 0:1000"),
-        (("run", "--seeds", "5:5"), "there is no seed in 5:5: the end must be greater than the start"),
-        (("run", "--seeds", "5:4"), "there is no seed in 5:4"),
-        (("run", "--seeds", "a:b"), "'a' is not a seed: a seed is a number from 0 on"),
+        (("run", "--seeds", "5"), "'5' is not a range of seeds; expected --seeds A:B, as in 0:1000"),
+        (("run", "--seeds", "5:5"), "the seed range 5:5 is empty; the end must be greater than the start"),
+        (("run", "--seeds", "5:4"), "the seed range 5:4 is empty"),
+        (("run", "--seeds", "a:b"), "'a' is not a seed: expected a non-negative integer"),
         (("run", "--seeds", "0:-1"), "'-1' is not a seed"),
         (("run", "--seeds", "0:" + "9" * 19), "of at most 18 digits"),
         (("run", "--seeds", "0:1:2"), "'1:2' is not a seed"),
@@ -128,7 +128,7 @@ def test_violation_exits_with_6_and_prints_the_commands_to_replay_it(planted: st
     assert "seed 1 broke a promise: " in told
     assert "(raftcoord 0." in told
     assert f"Python {platform.python_version()}" in told
-    assert "It takes 0 of its " in told
+    assert "The failure requires 0 of the seed's " in told
     assert "leads in term " in told
     assert told.splitlines()[-1].startswith("BROKEN: 1 of 1 seed; seed 1: ")
     whole, shrunk = (line.split() for line in told.splitlines() if line.startswith("  raftcoord sim replay "))
@@ -145,7 +145,7 @@ def test_violation_exits_with_6_and_prints_the_commands_to_replay_it(planted: st
         assert traced.stdout.splitlines()[-1].startswith("BROKEN: ")
         other = run("replay", "2", "--with", planted, "--plan", str(file))
         assert other.exit_code == 2
-        assert "is of seed 1, not 2; replay that seed" in other.stderr
+        assert "belongs to seed 1, not 2; replay that seed" in other.stderr
     finally:
         file.unlink()
 

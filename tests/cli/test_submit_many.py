@@ -82,7 +82,7 @@ def test_json_is_a_line_for_each_line_in_order(tmp_path: Path, node: ScriptedNod
     ("line", "says"),
     [
         ('{"branches": {"bank-a" 1}}', ":2:24: not JSON"),
-        ("[]", ":2: a list"),
+        ("[]", ":2: found a list"),
         ('{"txid": "x", "branches": {"bank-a": 1}}', ":2: 'x' is not a txid"),
     ],
 )
@@ -99,18 +99,18 @@ def test_a_txid_that_two_lines_have_is_found_before_anything_is_sent(tmp_path: P
     line = json.dumps({"txid": str(TxId.new()), "branches": {"bank-a": "pay"}})
     result = submit(tmp_path, node, line, PAY, line.replace("pay", "sell"))
     assert (result.exit_code, result.stdout) == (2, "")
-    assert "pay.jsonl:3: line 1 has this txid already; give each transaction its own" in result.stderr
+    assert "pay.jsonl:3: line 1 already uses this txid; each txid must be unique" in result.stderr
     assert not node.asked
 
 
 def test_an_empty_file_is_refused(tmp_path: Path, node: ScriptedNode) -> None:
     result = submit(tmp_path, node, "", "")
-    assert (result.exit_code, "is empty; write into each line" in result.stderr) == (2, True)
+    assert (result.exit_code, "is empty; each line" in result.stderr) == (2, True)
 
 
 def test_a_txid_for_all_of_them_is_refused(tmp_path: Path, node: ScriptedNode) -> None:
     result = submit(tmp_path, node, PAY, options=("--txid", str(TxId.new())))
-    assert (result.exit_code, 'write a "txid" into each line' in result.stderr) == (2, True)
+    assert (result.exit_code, 'add a "txid" to each line' in result.stderr) == (2, True)
 
 
 def test_a_line_may_be_a_saga(tmp_path: Path, node: ScriptedNode) -> None:
@@ -120,7 +120,7 @@ def test_a_line_may_be_a_saga(tmp_path: Path, node: ScriptedNode) -> None:
     assert result.exit_code == 3
     assert "line 2: ABORTED" in result.stdout
     wrong = submit(tmp_path, node, PAY, '{"steps": 7}')
-    assert (wrong.exit_code, "pay.jsonl:2: a saga has the one key 'steps'" in wrong.output) == (2, True)
+    assert (wrong.exit_code, "pay.jsonl:2: a saga must have the single key 'steps'" in wrong.output) == (2, True)
 
 
 def test_a_terminal_shows_a_bar_and_a_pipe_does_not(tmp_path: Path, node: ScriptedNode) -> None:

@@ -112,14 +112,17 @@ def test_the_config_may_come_from_the_environment(config: str) -> None:
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("", "standard input is empty; write {"),
-        (" \n", "standard input is empty; write {"),
-        ('{"branches": {"a": %s}}' % ("9" * 5000), "an integer of 5000 digits; amounts are integers (cents)"),
+        ("", "standard input is empty; expected a transaction, such as {"),
+        (" \n", "standard input is empty; expected a transaction, such as {"),
+        (
+            '{"branches": {"a": %s}}' % ("9" * 5000),
+            "an integer of 5000 digits is too large; amounts must be integers (cents)",
+        ),
         ('{"branches":\n  {"bank-a" []}}', "standard input:2:13: not JSON: Expecting ':' delimiter"),
         ("[]", "write one on each line and add --many"),
-        ('{"branch": {}}', "a transaction has the one key 'branches'"),
-        ('{"branches": {}, "timeout": 3}', "a transaction has the one key 'branches'"),
-        ('{"branches": []}', "a transaction has the one key 'branches'"),
+        ('{"branch": {}}', "a transaction must have the key 'branches'"),
+        ('{"branches": {}, "timeout": 3}', "a transaction must have the key 'branches'"),
+        ('{"branches": []}', "a transaction must have the key 'branches'"),
         ('{"branches": {"a": [], "a": []}}', "the key 'a' is given twice"),
         ('{"branches": {"a": NaN}}', "NaN is not a JSON number"),
         ("[" * 100_000, "nested too deeply"),
@@ -155,8 +158,8 @@ def test_an_invalid_txid_is_refused(config: str, txid: str) -> None:
     [
         (("txn", "show"), " txn show TXID; see"),
         (("txn", "close", "bank"), " txn close BRANCH [TXID] --why TEXT; see"),
-        (("txn", "ls", "--limit", "0"), "0 is out of range; give 1 to 1000; see"),
-        (("drill", "run", "kill-all", "--duration", "0"), "0.0 is out of range; give 1 or more; see"),
+        (("txn", "ls", "--limit", "0"), "0 is out of range; it must be from 1 to 1000; see"),
+        (("drill", "run", "kill-all", "--duration", "0"), "0.0 is out of range; it must be 1 or more; see"),
         (("submit", "absent.json"), "there is no file 'absent.json'; see"),
         (("drill", "run", "xyz"), "there is no drill 'xyz'; `raftcoord drill ls` lists them"),
     ],
@@ -202,7 +205,7 @@ def test_status_without_a_cluster_says_why_of_each_node(config: str) -> None:
 def test_a_node_that_does_not_run_cannot_be_killed(config: str) -> None:
     for verb in ("kill", "pause", "resume"):
         says = refusal("node", verb, "n1", "-c", config)
-        assert says == f"node n1 does not run here; start it with: raftcoord node start n1 -c {config}"
+        assert says == f"node n1 is not running on this machine; start it with: raftcoord node start n1 -c {config}"
     assert run("node", "stop", "n1", "-c", config).stdout == "node n1 was not running\n"
     assert "there is no node 'n9'" in refusal("node", "kill", "n9", "-c", config)
     assert "was never started here" in refusal("node", "logs", "n1", "-c", config)
@@ -348,7 +351,10 @@ def test_ctrl_c_during_submit_says_how_to_get_the_outcome(config: str, monkeypat
     monkeypatch.setattr("raftcoord.client.synchronous.Client.submit", submit)
     result = run("submit", "-", "--txid", str(TXID), "-c", config, stdin=ONE_BRANCH)
     assert result.exit_code == 130
-    assert result.stderr.strip() == f"interrupted; it may have been decided: raftcoord txn resolve {TXID}"
+    assert (
+        result.stderr.strip()
+        == f"interrupted; the transaction may have been decided; check with: raftcoord txn resolve {TXID}"
+    )
 
 
 def test_a_file_that_is_not_a_database_is_refused_and_stays_unchanged(config: str) -> None:
@@ -408,7 +414,7 @@ def test_a_database_that_cannot_prepare_is_exit_code_2(config: str, monkeypatch:
 def test_a_full_disk_is_not_reported_as_a_bug() -> None:
     with Path("/dev/full").open("w") as full:
         done = subprocess.run([*PROGRAM, "drill", "ls"], stdout=full, stderr=subprocess.PIPE, text=True, check=False)
-    assert (done.returncode, "No space left on device: make room" in done.stderr) == (1, True)
+    assert (done.returncode, "No space left on device: free up disk space" in done.stderr) == (1, True)
     assert "bug" not in done.stderr
 
 
@@ -428,14 +434,14 @@ def test_the_shell_completes_names(config: str) -> None:
 
 
 def test_options_for_nodes_are_refused_for_a_running_cluster(config: str) -> None:
-    assert "they cannot be combined with -c" in refusal("bench", "decide", "-c", config, "--nodes", "5")
+    assert "and cannot be combined with -c" in refusal("bench", "decide", "-c", config, "--nodes", "5")
 
 
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ('{"steps": {"a": 1}}', "a saga has the one key 'steps', with a list of its steps in their order"),
-        ('{"steps": [], "branches": {}}', "a saga has the one key 'steps'"),
+        ('{"steps": {"a": 1}}', "a saga must have the single key 'steps', which lists its steps in order"),
+        ('{"steps": [], "branches": {}}', "a saga must have the single key 'steps'"),
         ('{"steps": [{"a": 1, "b": 2}]}', "is not a step of a saga; give {participant: payload} for each step"),
         ('{"steps": [{"a": 1}, {"a": 2}]}', "participant 'a' has two steps, and a saga asks each participant once"),
         ('{"steps": [{"a": {"$result": "b.x"}}, {"b": 2}]}', "which is not a result of an earlier step"),

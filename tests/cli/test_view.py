@@ -29,7 +29,9 @@ def test_waiting_for_a_leader_names_nodes_that_ended_or_listen_elsewhere(
     local: Any = SimpleNamespace(pid={"n1": 4711}.get)
     with pytest.raises(Unavailable) as refused:
         asyncio.run(view.wait_for_leader(client, write_local_config(tmp_path), local))
-    assert "n1 does not answer at its address in cluster.yaml; if that was changed, restart it" in str(refused.value)
+    assert "n1 does not respond at its address in cluster.yaml; if the address has changed, restart the node" in str(
+        refused.value
+    )
     assert "n2 has exited; check its log: raftcoord node logs n2" in str(refused.value)
 
 

@@ -174,7 +174,7 @@ def test_a_list_of_resources_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_wrong_url_is_named_before_anything_starts(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="the url of resource 'orders' does not begin with"):
+    with pytest.raises(ConfigError, match="the URL of resource 'orders' does not begin with"):
         Client.local(tmp_path / "data", {"orders": "oracle://x"})
 
 

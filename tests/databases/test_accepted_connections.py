@@ -50,7 +50,7 @@ def test_autocommit_is_suspended_during_the_block(client: Client, driver: Made, 
 
         connection.cursor().execute("BEGIN")
         bank.add(connection, 5)
-        with pytest.raises(LocalProtocolError, match="transaction open"), client.transaction() as tx:
+        with pytest.raises(LocalProtocolError, match="open transaction"), client.transaction() as tx:
             tx.enlist(connection, "bank")
         assert bank.balance() == 1201
 
@@ -185,7 +185,7 @@ def test_outbox_refuses_a_connector_that_sql_has_put_in_autocommit(my: MariaDbBa
     ensure_tables(my.other)
     with closing(SYNC["mysql-connector-pure"][1](my)) as connection:
         connection.cursor().execute("SET autocommit = 1")
-        with pytest.raises(LocalProtocolError, match="in no transaction"):
+        with pytest.raises(LocalProtocolError, match="no open transaction"):
             outbox.put(connection, "orders", "alice", 1)
 
 

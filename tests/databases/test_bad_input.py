@@ -44,9 +44,7 @@ def sentence(error: BaseException) -> str:
     return text
 
 
-CLOSED_INSIDE = (
-    "Nothing was committed; try the transaction again|closed inside the block, and may have committed before"
-)
+CLOSED_INSIDE = "Nothing was committed; try the transaction again|closed inside the block, and may have committed first"
 """Where the program can commit by itself, nobody knows whether it has."""
 
 
@@ -82,7 +80,7 @@ class TestSynchronous:
         with pytest.raises(Exception, match="division by zero"):
             connection.cursor().execute("SELECT 1/0")
         with client.transaction() as tx:
-            with pytest.raises(LocalProtocolError, match=r"failed transaction; rollback\(\) it before") as raised:
+            with pytest.raises(LocalProtocolError, match=r"failed transaction; call rollback\(\) before") as raised:
                 tx.enlist(connection, "bank")
             sentence(raised.value)
             connection.rollback()
@@ -100,7 +98,7 @@ class TestSynchronous:
                 bank.add(tx.enlist(connection, "bank"), 1)
                 connection.cursor().execute(statement)
 
-        with pytest.raises(Aborted, match="temporary objects and held cursors cannot be prepared: keep them") as raised:
+        with pytest.raises(Aborted, match="temporary objects and held cursors cannot be prepared; use them") as raised:
             block()
         assert raised.value.branch == "bank"
         sentence(raised.value)
@@ -133,7 +131,7 @@ class TestSynchronous:
         assert "eadlock" in codes[0]
         assert raised.value.branch == "bank"
         said = sentence(raised.value)
-        assert "let the error leave the block" in said or "try the transaction again" in said
+        assert "let the error propagate out of the block" in said or "try the transaction again" in said
         nothing_is_left(bank, other)
         bank.add(connection, 7)
         connection.commit()
@@ -222,7 +220,7 @@ class TestAsynchronous:
                 await connection.autocommit(True)
             await say(connection, "BEGIN")
             await add(connection, 1)
-            with pytest.raises(LocalProtocolError, match="has a transaction open"):
+            with pytest.raises(LocalProtocolError, match="has an open transaction"):
                 await tx.enlist(connection, "bank")
         assert bank.balance() == 100
 
@@ -235,7 +233,9 @@ class TestAsynchronous:
             with pytest.raises(Exception, match="division by zero"):
                 await say(connection, "SELECT 1/0")
             async with asynchronous.transaction() as tx:
-                with pytest.raises(LocalProtocolError, match=r"(failed transaction|transaction open).*rollback\(\) it"):
+                with pytest.raises(
+                    LocalProtocolError, match=r"(failed transaction|open transaction).*rollback\(\) before"
+                ):
                     await tx.enlist(connection, "bank")
 
     @pytest.mark.parametrize("driver", async_drivers("postgresql"), indirect=True)
@@ -250,7 +250,7 @@ class TestAsynchronous:
                     await add(await tx.enlist(connection, "bank"), 1)
                     await say(connection, "LISTEN news")
 
-            with pytest.raises(Aborted, match="cannot be prepared: keep them out of it") as raised:
+            with pytest.raises(Aborted, match="cannot be prepared; use them outside the transaction") as raised:
                 await block()
             sentence(raised.value)
             nothing_is_left(bank, other)
@@ -291,7 +291,7 @@ async def test_returning_a_connection_to_asyncpgs_pool_too_early_is_reported(
                 async with pool.acquire() as connection:
                     await add(await tx.enlist(connection, "bank"), 1)
 
-        with pytest.raises(LocalProtocolError, match="given back to the pool inside the block; return it after"):
+        with pytest.raises(LocalProtocolError, match="returned to the pool inside the block; return it after"):
             await block()
         nothing_is_left(bank, other)
         async with pool.acquire() as connection, asynchronous.transaction() as tx:

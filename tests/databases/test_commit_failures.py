@@ -285,10 +285,10 @@ def test_a_failed_transaction_is_refused(world: World) -> None:
 
 async def test_an_asynchronous_connection_is_refused_by_the_synchronous_client(world: World, config: Config) -> None:
     asynchronous = await psycopg.AsyncConnection.connect(world.ledger.url)
-    with world.client.transaction() as tx, pytest.raises(LocalProtocolError, match="of the other kind"):
+    with world.client.transaction() as tx, pytest.raises(LocalProtocolError, match="wrong kind of connection"):
         tx.enlist(asynchronous, "ledger")
     async with AsyncClient.from_config(config) as client, client.transaction() as other:
-        with pytest.raises(LocalProtocolError, match="of the other kind"):
+        with pytest.raises(LocalProtocolError, match="wrong kind of connection"):
             await other.enlist(world.pg, "ledger")
     await asynchronous.close()
 

@@ -132,7 +132,7 @@ class TestSynchronous:
 
     def test_an_open_transaction_is_refused(self, client: Client, bank: Bank, connection: Any) -> None:
         bank.add(connection, 1)
-        with client.transaction() as tx, pytest.raises(LocalProtocolError, match="has a transaction open"):
+        with client.transaction() as tx, pytest.raises(LocalProtocolError, match="has an open transaction"):
             tx.enlist(connection, "bank")
         connection.rollback()
 

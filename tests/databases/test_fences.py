@@ -291,7 +291,7 @@ def test_a_fence_that_another_program_creates_at_the_same_time_is_not_passed(
             return result
 
         monkeypatch.setattr(session, "execute", overtaken)
-        with pytest.raises(CannotPrepare, match="at the same moment; try again"):
+        with pytest.raises(CannotPrepare, match="a concurrent transaction created the fence"):
             session.run(moved(other.database, "alice", 7, 7))
         connection.rollback()
         assert session.run(moved(other.database, "alice", 7, 7)) == 7

@@ -409,7 +409,7 @@ def test_a_branch_is_not_prepared_while_the_connection_uses_another_database(ban
     session.run(MY.begin(made, checked=True))
     bank.add(session.connection, 1)
     session.connection.select_db("information_schema")
-    with pytest.raises(CannotPrepare, match="uses another database"):
+    with pytest.raises(CannotPrepare, match="is not the resource's database"):
         session.run(MY.prepare(made, marks=True, place=place))
     session.run(MY.rollback(made, touched=True))
     session.close()

@@ -130,7 +130,7 @@ def test_command_tag_shows_a_failed_transaction_without_the_first_statement(
     assert statement.sql.startswith(word)
     tag = session.execute(Statement(statement.sql)).tag
     assert tag == "ROLLBACK"
-    with pytest.raises(CannotPrepare, match=f"answered {word} with ROLLBACK"):
+    with pytest.raises(CannotPrepare, match=f"responded to {word} with ROLLBACK"):
         running.send(Result([], tag, -1))
     session.close()
 
@@ -192,7 +192,7 @@ def test_work_that_cannot_be_prepared_aborts_with_the_reason(
             bank.add(tx.enlist(connection, "bank"), 1)
             connection.execute(statement)
 
-    with pytest.raises(Aborted, match="cannot be prepared: keep them out") as raised:
+    with pytest.raises(Aborted, match="cannot be prepared; use them outside the transaction") as raised:
         block()
     assert raised.value.branch == "bank"
     assert (bank.balance(), other.balance()) == (100, 100)
@@ -482,7 +482,7 @@ def test_55000_for_a_branch_that_another_session_is_ending_is_explained(counting
         bank.sql("SELECT pg_reload_conf()")
         ending.join()
     assert raised.value.code == "55000"
-    assert "another session is ending it" in named("postgresql").explained(raised.value)
+    assert "another session is finishing the branch" in named("postgresql").explained(raised.value)
     assert bank.balance() == 101
     other.close()
     bank.close()
@@ -498,7 +498,9 @@ def test_resource_init_works_without_the_right_to_create_if_the_table_exists(ban
     """CREATE SCHEMA IF NOT EXISTS needs the right to create schemas even if the schema exists."""
     session = drivers.connect(login(bank, "clerk"))
     session.run(PG.create_marks())
-    assert "right to DELETE" in " ".join(each.what for each in session.run(session.database.checks.check()))
+    assert "lacks privileges on raftcoord.marks: DELETE" in " ".join(
+        each.what for each in session.run(session.database.checks.check())
+    )
     bank.sql("DROP TABLE raftcoord.marks")
     with pytest.raises(SqlError) as raised:
         session.run(PG.create_marks())

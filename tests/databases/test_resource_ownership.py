@@ -67,7 +67,7 @@ def test_swapped_connections_are_refused_before_any_work_and_stay_usable(client:
             tx.enlist(connection, "ledger")
 
     with pytest.raises(
-        LocalProtocolError, match="leads to the database of resource 'orders', but was enlisted as 'ledger'"
+        LocalProtocolError, match="points to the database of resource 'orders', but was enlisted as 'ledger'"
     ):
         block()
     with client.transaction() as tx:
@@ -87,7 +87,7 @@ def test_connection_accepted_for_one_resource_is_checked_again_for_another(clien
         with client.transaction() as tx:
             tx.enlist(connection, "orders")
 
-    with pytest.raises(LocalProtocolError, match="leads to the database of resource 'ledger'"):
+    with pytest.raises(LocalProtocolError, match="points to the database of resource 'ledger'"):
         block()
     assert pair.balances() == (102, 100)
 
@@ -134,7 +134,7 @@ def test_a_table_of_markers_without_a_name_is_accepted(client: Client, pair: Pai
         with client.transaction() as tx:
             tx.enlist(connection, "ledger")
 
-    with pytest.raises(LocalProtocolError, match="leads to the database of resource 'orders'"):
+    with pytest.raises(LocalProtocolError, match="points to the database of resource 'orders'"):
         block()
 
 
@@ -155,7 +155,7 @@ def test_swapped_connections_are_refused_with_every_driver(
         with client.transaction() as tx:
             bank.add(tx.enlist(connection, name), 1)
 
-    with pytest.raises(LocalProtocolError, match="leads to the database of resource 'orders'"):
+    with pytest.raises(LocalProtocolError, match="points to the database of resource 'orders'"):
         block("ledger")
     block("orders")
     assert bank.balance() == 101
@@ -182,7 +182,7 @@ async def test_swapped_connections_are_refused_with_every_asynchronous_driver(
             async with asynchronous.transaction() as tx:
                 await add(await tx.enlist(connection, name), 1)
 
-        with pytest.raises(LocalProtocolError, match="leads to the database of resource 'orders'"):
+        with pytest.raises(LocalProtocolError, match="points to the database of resource 'orders'"):
             await block("ledger")
         await block("orders")
     assert bank.balance() == 101
@@ -227,7 +227,7 @@ def test_the_resolver_writes_the_name_into_an_older_table_of_markers(client: Cli
 def test_the_resolver_refuses_the_database_of_another_resource(client: Client, pair: Pair) -> None:
     pair.name()
     found = looked_at(pair.orders, client, "ledger", frozenset({"orders"}))
-    assert "leads to the database of resource 'orders'" in found.trouble
+    assert "points to the database of resource 'orders'" in found.trouble
     shared = looked_at(pair.orders, client, "ledger")  # the urls of both resources lead there
     assert not shared.trouble
     assert pair.orders.other.run(pair.orders.dialect.owners()) == {
@@ -248,7 +248,7 @@ def test_resource_init_writes_the_name_and_refuses_the_database_of_another_resou
     assert make_marks(both, ledger, pair.cluster).named
     assert make_marks(both, ledger, pair.cluster).named
     moved = ResourceConfig(Branch("ledger"), pair.orders.url)
-    with pytest.raises(ConfigError, match="leads to the database of resource 'ledger'"):
+    with pytest.raises(ConfigError, match="points to the database of resource 'ledger'"):
         make_marks(dataclasses.replace(config, resources=(moved, swapped)), swapped, pair.cluster)
     assert make_marks(
         dataclasses.replace(config, resources=(ledger, swapped)), swapped, pair.cluster

@@ -162,7 +162,7 @@ def test_a_wrong_password_is_reported_and_a_right_one_may_have_any_characters(
     (row,) = databases.look(made, lambda: 0).rows
     assert (row.check, row.verdict) == (databases.LOGIN, Severity.ERROR)
     assert "refuses the login" in row.what
-    assert "correct user, password and database" in row.fix
+    assert "correct the user, password and database" in row.fix
     with pytest.raises(ConfigError, match="refuses the login"):
         listing.make_marks(config, made, "")
     looked = Resource(made, frozenset({"ledger"}), client, safety_s=0.0)

@@ -416,7 +416,7 @@ def test_a_table_that_is_emptied_during_the_block_is_reported(pair: tuple[Bank, 
                 sums = [say_sum(each) for each in connections.values()]
                 assert sums == [None, 100]
 
-    with pytest.raises(Unavailable, match=r"emptied or rewrote table accounts .* read everything again"):
+    with pytest.raises(Unavailable, match=r"emptied or rewrote table accounts .* repeat all reads"):
         block(reads=True)
     block(reads=False)
     for each in connections.values():
@@ -454,8 +454,8 @@ def test_bad_input_is_refused_and_changes_nothing(pair: tuple[Bank, Bank], nodes
         ({"ledger": first, "Orders": other}, LocalProtocolError, "Orders"),
         ({"ledger": first, "orders": 7}, LocalProtocolError, "not a supported connection"),
         ({"ledger": first, "orders": other, "timeout": "soon"}, LocalProtocolError, "timeout"),
-        ({"ledger": other, "orders": first}, LocalProtocolError, "leads to the database of resource"),
-        ({"ledger": first, "audit": third}, LocalProtocolError, "leads to the database of resource 'orders'"),
+        ({"ledger": other, "orders": first}, LocalProtocolError, "points to the database of resource"),
+        ({"ledger": first, "audit": third}, LocalProtocolError, "points to the database of resource 'orders'"),
     ):
         with pytest.raises(kind, match=text), client.snapshot(**connections):  # type: ignore[arg-type]
             pass

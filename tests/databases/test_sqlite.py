@@ -81,7 +81,7 @@ def test_without_the_freeze_another_writer_would_invalidate_a_prepared_branch(ba
     made = prepare(bank, "UPDATE accounts SET amount = amount - 100 WHERE name = 'alice' AND amount >= 100")
     bank.sql("DROP TRIGGER raftcoord_freeze_update_accounts")
     bank.sql("UPDATE accounts SET amount = 50")
-    with pytest.raises(SqlError, match="are not as they were when the branch was prepared") as raised:
+    with pytest.raises(SqlError, match="have changed since the branch was prepared") as raised:
         bank.other.run(LITE.commit_prepared(made))
     assert raised.value.code == REPLAY_FAILED
     assert bank.balance() == 50
@@ -237,7 +237,7 @@ def test_a_file_that_cannot_be_frozen_is_refused_at_enlist(
 
 def test_a_database_in_memory_is_refused(client: Client) -> None:
     connection = sqlite3.connect(":memory:")
-    with client.transaction() as tx, pytest.raises(LocalProtocolError, match="in memory"):
+    with client.transaction() as tx, pytest.raises(LocalProtocolError, match="in-memory"):
         tx.enlist(connection, "bank")
     connection.close()
 

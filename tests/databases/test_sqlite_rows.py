@@ -470,8 +470,8 @@ REFUSED: list[tuple[str, str, str]] = [
     ("CREATE TABLE t (x COLLATE ours, y); CREATE INDEX i ON t (x)", "INSERT INTO t VALUES (1, 2)", "no such collation"),
     ("CREATE TABLE t (x); CREATE INDEX i ON t (mine(x))", "INSERT INTO t VALUES (1)", "mine"),
     ("CREATE TABLE t (x, y AS (mine(x)) STORED)", "INSERT INTO t VALUES (1)", "mine"),
-    ("", "DELETE FROM sqlite_sequence", "triggers cannot see"),
-    ("", "DELETE FROM raftcoord_marks", "triggers cannot see"),
+    ("", "DELETE FROM sqlite_sequence", "triggers cannot record"),
+    ("", "DELETE FROM raftcoord_marks", "triggers cannot record"),
     ("", "INSERT INTO c (q) VALUES (99)", "FOREIGN KEY"),
     ("", "DELETE FROM p WHERE id = 2", "FOREIGN KEY"),
     ("", "UPDATE p SET name = 'X' WHERE name = 'x'", "FOREIGN KEY"),
@@ -520,10 +520,13 @@ KEEPS_OUT = [
     ("PRAGMA journal_mode = MEMORY", "keeps no journal on the disk"),
     ("CREATE TABLE t (rowid, oid, _rowid_)", "called rowid, oid and _rowid_"),
     ("CREATE TABLE t (a, b, c, d, e, f, g, h, i, PRIMARY KEY (a, b, c, d, e, f, g, h, i)) WITHOUT ROWID", "at most 8"),
-    ("CREATE TRIGGER g AFTER DELETE ON p BEGIN REPLACE INTO p VALUES (9, 9); END", "'g' can delete rows by REPLACE"),
+    (
+        "CREATE TRIGGER g AFTER DELETE ON p BEGIN REPLACE INTO p VALUES (9, 9); END",
+        "'g' can delete rows through REPLACE",
+    ),
     (
         "CREATE TABLE t (x UNIQUE ON CONFLICT REPLACE); CREATE TRIGGER g AFTER DELETE ON p BEGIN SELECT 1; END",
-        "'t' can delete rows by REPLACE",
+        "'t' can delete rows through REPLACE",
     ),
     (
         "PRAGMA recursive_triggers = 1; CREATE TRIGGER g AFTER UPDATE ON p BEGIN SELECT RAISE(IGNORE); END",
@@ -627,7 +630,7 @@ def test_the_size_of_a_branch_is_limited(path: Path, room: int) -> None:
     again, session = begin(connection)
     session.given.execute("UPDATE p SET name = 'x' || id || hex(zeroblob(500))")
     if room:
-        with pytest.raises(CannotPrepare, match=f"take {size} bytes, and a SQLite branch can hold at most {size - 1}"):
+        with pytest.raises(CannotPrepare, match=f"take {size} bytes, but a SQLite branch can hold at most {size - 1}"):
             vote(again, session, Sqlite(work_bytes_max=size + room))
         assert connection.execute("SELECT count(*) FROM raftcoord_prepared").fetchone() == (0,)
     else:

@@ -139,7 +139,7 @@ def test_messages_in_another_outbox_are_reported(bank: PostgreSqlBank, caplog: p
         connection.execute("UPDATE south.rc_outbox SET body = '\"second\"'")
         connection.commit()
     assert sent(bank, 1) == ["first"]
-    assert "sends the messages in public.rc_outbox, and not those in south.rc_outbox" in caplog.text
+    assert "sends the messages in public.rc_outbox, but not those in south.rc_outbox" in caplog.text
     (sql,) = {record.getMessage().partition("run this SQL: ")[2] for record in caplog.records} - {""}
     bank.sql(sql)
     assert sent(bank, 1) == ["second"]

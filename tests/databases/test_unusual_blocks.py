@@ -202,7 +202,7 @@ def test_work_in_another_database_than_the_resources_is_refused(
         bank.other.run(bank.dialect.add_owner(Owner(cluster, name)))
     here, there = my.connect(), other.connect()
     for bank in (my, elsewhere):
-        with pytest.raises(Aborted, match="uses another database"), client.transaction() as tx:  # noqa: PT012 - it is the end of the block that raises
+        with pytest.raises(Aborted, match="is not the resource's database"), client.transaction() as tx:  # noqa: PT012 - it is the end of the block that raises
             given = tx.enlist(here, "shop")
             bank.add(given, 1)
             given.select_db(elsewhere.database)

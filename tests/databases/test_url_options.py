@@ -198,7 +198,7 @@ def test_an_unknown_option_is_a_warning_or_an_error_if_it_concerns_security(
     assert [record.getMessage().split()[2] for record in caplog.records] == ["pool_size", "charset"]
     assert "s3cret" not in caplog.text
     for name in ("useSSL", "slmode", "tls_version", "auth_plugin", "key", "passwd"):
-        with pytest.raises(ConfigError, match=f"option {name} .* concerns security") as raised:
+        with pytest.raises(ConfigError, match=f"option {name} .* affects security") as raised:
             ask(f"{url}?{name}=s3cret")
         assert "s3cret" not in str(raised.value)
 

@@ -225,7 +225,7 @@ async def test_running_statement_of_another_task_aborts_and_leaves_the_pool_clea
             there = await session.connection(bind_arguments={"mapper": Address})
             sleeping = asyncio.create_task(there.execute(text("SELECT SLEEP(0.3)")))
             await asyncio.sleep(0.1)
-            with pytest.raises(Aborted, match="another task reads from this connection"):
+            with pytest.raises(Aborted, match="another task is reading from this connection"):
                 await session.commit()
             sleeping.cancel()
             await asyncio.wait([sleeping])

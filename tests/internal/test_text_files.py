@@ -63,7 +63,7 @@ def test_a_secret_has_no_byte_order_mark_and_no_space_around_it(
 
 def test_several_accounts_in_one_option_are_refused() -> None:
     assert accounts_of(["alice=5", "bob=6"]) == {"alice": 5, "bob": 6}
-    with pytest.raises(ConfigError, match="once for each account"):
+    with pytest.raises(ConfigError, match="repeat the option for each account"):
         accounts_of(["alice=5,bob=6"])
 
 
@@ -80,7 +80,7 @@ def test_a_mistyped_ip_address_is_not_a_host_name(host: str) -> None:
         (PAY[:-2] + ",}}", False, "remove the comma after"),
         (f"{PAY}\n{PAY}", False, "add --many"),
         (f"[{PAY}, {PAY}]", False, "add --many"),
-        (f"[{PAY},\n{PAY}]", True, "pay.json:1: a list"),
+        (f"[{PAY},\n{PAY}]", True, "pay.json:1: found a list"),
         (f"{PAY}\n{PAY.replace('1', 'NaN')}", True, "pay.json:2: NaN"),
         (f'{PAY}\n{{"branches": {{"a": 1, "a": 2}}}}', True, "pay.json:2: the key 'a' is given twice"),
         (f"{PAY}\n{PAY}\n{PAY.replace('1', chr(34) + 'Müller' + chr(34))}", True, "pay.json:3: not UTF-8"),

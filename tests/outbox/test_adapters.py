@@ -76,7 +76,7 @@ def test_a_message_is_sent_again_with_the_same_id_until_the_answer_is_2xx(
         connection.commit()
         until(lambda: len(hook.got) == 2)
     assert tried == [first] * 5 + [second]
-    assert "was answered 500 Internal Server Error" in caplog.text
+    assert "returned 500 Internal Server Error" in caplog.text
     assert "/hooks" not in caplog.text  # the path of a webhook can be a secret
 
 
@@ -115,7 +115,7 @@ def test_the_query_of_a_webhook_is_sent_and_not_logged(url: str, hook: Hook, cap
         connection.commit()
         until(lambda: hook.got)
     assert hook.got[0][0].endswith("?token=s3cret")
-    assert "was answered 500" in caplog.text
+    assert "returned 500" in caplog.text
     assert "s3cret" not in caplog.text
 
 

@@ -76,7 +76,7 @@ def test_a_timeout_closes_the_connection(kind: type[Broker], start: Start, monke
         proxy.silence_open_connections()
         with monkeypatch.context() as patch:
             patch.setattr(common, "ANSWER_S", 0.2)
-            with pytest.raises(NotDelivered, match="has not acknowledged"):
+            with pytest.raises(NotDelivered, match="did not acknowledge"):
                 adapter.send(message())
         adapter.send(message())
 

@@ -142,7 +142,7 @@ def test_a_connection_on_which_rabbitmq_refuses_messages_is_replaced(start: Star
         await channel.declare_queue("full", durable=True, arguments={"x-max-length": 1, "x-overflow": "reject-publish"})
 
     def has_reconnected() -> bool:
-        assert "has refused it" in str(adapter.send_many([message()])[0])
+        assert "refused the message" in str(adapter.send_many([message()])[0])
         return sum(each.read_text().count("provided name: relay") for each in broker.directory.glob("*.log")) > 1
 
     broker = start(RabbitMq)

@@ -236,9 +236,9 @@ def test_a_target_without_its_client_says_what_to_install(monkeypatch: pytest.Mo
 @pytest.mark.parametrize(
     ("target", "says"),
     [
-        ("nats://127.0.0.1:{port}/shop.*", "without wildcards"),
-        ("nats://127.0.0.1:{port}/shop.>", "without wildcards"),
-        ("nats://127.0.0.1:{port}/my%20orders", "without wildcards"),
+        ("nats://127.0.0.1:{port}/shop.*", "must not contain wildcards"),
+        ("nats://127.0.0.1:{port}/shop.>", "must not contain wildcards"),
+        ("nats://127.0.0.1:{port}/my%20orders", "must not contain wildcards"),
         ("redis://127.0.0.1:{port}/0?timeuot=1", "timeuot"),
     ],
 )
@@ -253,7 +253,7 @@ def test_a_stream_in_the_url_of_redis_gets_a_warning(caplog: pytest.LogCaptureFi
         adapter_for(f"redis://127.0.0.1:{CLOSED_PORT}{path}", b"", CONFIG).close()
     assert not caplog.text
     adapter_for(f"redis://127.0.0.1:{CLOSED_PORT}/orders", b"", CONFIG).close()
-    assert "the stream with the name of their topic" in caplog.text
+    assert "the stream named after their topic" in caplog.text
 
 
 def test_a_consumer_handles_a_message_if_and_only_if_it_commits(url: str) -> None:

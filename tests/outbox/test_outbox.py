@@ -325,8 +325,8 @@ def test_a_refused_message_delays_only_its_key(tmp_path: Path, caplog: pytest.Lo
         with relaying(url, target, bounds=bounds), relaying(url, letters, "letters", bounds):
             until(lambda: len(target.bodies("bob")) == 1_200 and letters.taken)
             assert target.bodies("alice") == []
-            until(lambda: "1 keys are held back, 1200 messages wait, the oldest for" in caplog.text)
-            assert "holds back key alice, and continues with others: it is down" in caplog.text
+            until(lambda: "1 keys are held back, 1200 messages are waiting, the oldest for" in caplog.text)
+            assert "holds back key alice while other keys continue: it is down" in caplog.text
             target.refuses = lambda message: ""
             until(lambda: len(target.bodies("alice")) == 1_200)
             until(lambda: not waiting_in(other))
@@ -458,7 +458,11 @@ def test_messages_of_a_topic_without_a_relay_are_reported(url: str, caplog: pyte
             put(connection, "letters", "alice", number)
         connection.commit()
         with relaying(url, Remembering(), bounds=OutboxBounds(report_ms=50)):
-            until(lambda: "letters: this relay does not serve it, and its messages wait (3, the oldest" in caplog.text)
+            until(
+                lambda: (
+                    "letters: this relay does not serve it, and its messages are waiting (3, the oldest" in caplog.text
+                )
+            )
     assert "Add --to letters=URL, or start a relay for the topic" in caplog.text
 
 
@@ -505,13 +509,13 @@ def connection(tmp_path: Path) -> Iterator[Any]:
     ("given", "why"),
     [
         (("Orders", "k", 1), "topic 'Orders' is not a name"),
-        (("orders", "", 1), "the key '' of a message is invalid: use 1 to 200 printable characters"),
+        (("orders", "", 1), "the message key '' is invalid: use 1 to 200 printable characters"),
         (("orders", "k" * 201, 1), "use 1 to 200"),
         (("orders", "a\nb", 1), "use 1 to 200"),
         (("orders", 7, 1), "use 1 to 200"),
         (("orders", "k", object()), "JSON cannot represent the message"),
         (("orders", "k", float("nan")), "JSON cannot represent the message"),
-        (("orders", "k", "x" * (1 << 20)), "send a reference to large content"),
+        (("orders", "k", "x" * (1 << 20)), "send a reference to the content"),
     ],
 )
 def test_invalid_input_is_refused_and_nothing_is_written(connection: Any, given: Any, why: str) -> None:
@@ -524,13 +528,13 @@ def test_without_the_tables_the_error_says_how_to_create_them(url: str) -> None:
     with closing(program(url)) as connection, pytest.raises(Exception, match="rc_outbox") as raised:
         put(connection, "orders", "alice", 1)
     assert raised.value.__notes__ == [
-        "If the tables of the outbox are missing, create them with `raftcoord outbox init RESOURCE`"
+        "If the outbox tables are missing, create them with `raftcoord outbox init RESOURCE`"
     ]
 
 
 def test_a_connection_in_autocommit_is_refused(connection: Any) -> None:
     connection.isolation_level = None
-    with pytest.raises(LocalProtocolError, match="is in no transaction and begins none"):
+    with pytest.raises(LocalProtocolError, match="is in autocommit mode with no open transaction"):
         put(connection, "orders", "k", 1)
     connection.execute("BEGIN")
     put(connection, "orders", "k", 1)

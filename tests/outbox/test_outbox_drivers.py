@@ -130,7 +130,7 @@ def test_a_message_can_be_written_asynchronously(
     async def write() -> None:
         connection = await installed(driver).connect(url)
         if driver.name == "asyncpg":
-            with pytest.raises(LocalProtocolError, match="is in no transaction and begins none"):
+            with pytest.raises(LocalProtocolError, match="is in autocommit mode with no open transaction"):
                 await put_async(connection, "orders", "alice", 0)
             async with connection.transaction():
                 await put_async(connection, "orders", "alice", 2)

@@ -102,7 +102,7 @@ def test_sessions_and_connections_of_sqlalchemy(scheme: str, url: str) -> None:
                     put(each, "orders", "alice", f"{end.__name__} :a 5%s ?")
                 end()
     with engine.execution_options(isolation_level="AUTOCOMMIT").begin() as connection:
-        with pytest.raises(LocalProtocolError, match="in no transaction"):
+        with pytest.raises(LocalProtocolError, match="in autocommit mode with no open transaction"):
             put(connection, "orders", "alice", 1)
         with pytest.raises(LocalProtocolError, match="is synchronous"):
             asyncio.run(put_async(connection, "orders", "alice", 1))
@@ -124,7 +124,7 @@ def test_asynchronous_sessions_and_connections_of_sqlalchemy(scheme: str, url: s
                         await put_async(each, "orders", "alice", end.__name__)
                     await end()
         async with engine.execution_options(isolation_level="AUTOCOMMIT").begin() as connection:
-            with pytest.raises(LocalProtocolError, match="in no transaction"):
+            with pytest.raises(LocalProtocolError, match="in autocommit mode with no open transaction"):
                 await put_async(connection, "orders", "alice", 1)
             with pytest.raises(LocalProtocolError, match="is asynchronous"):
                 put(connection, "orders", "alice", 1)
@@ -148,7 +148,7 @@ def test_a_session_whose_engine_is_a_branch(scheme: str, url: str) -> None:
 
 def test_mistakes_with_sqlalchemy_are_explained() -> None:
     engine = create_engine("sqlite://")
-    with pytest.raises(LocalProtocolError, match="pass a session or connection"):
+    with pytest.raises(LocalProtocolError, match="pass a SQLAlchemy session or connection"):
         put(engine, "orders", "alice", 1)
     with pytest.raises(LocalProtocolError, match="no default engine"):
         put(Session(), "orders", "alice", 1)
@@ -172,7 +172,7 @@ from django.db import connection, connections, transaction
 import raftcoord.testing
 from raftcoord.integrations.django import atomic
 from raftcoord.outbox import is_new, put, put_async
-with pytest.raises(raftcoord.LocalProtocolError, match="in no transaction"):
+with pytest.raises(raftcoord.LocalProtocolError, match="in autocommit mode with no open transaction"):
     put(connection, "orders", "alice", 0)
 with transaction.atomic():
     put(connection, "orders", "alice", 0)

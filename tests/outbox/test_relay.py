@@ -205,7 +205,7 @@ def test_the_log_says_when_held_keys_stop_the_topic(url: str, caplog: pytest.Log
     write(url, "ab")
     with relaying(url, target, bounds=OutboxBounds(held_keys_max=2, report_ms=1)):
         until(lambda: "2 keys are held back" in caplog.text)
-    assert "starts no other key" in caplog.text
+    assert "cannot send messages with other keys" in caplog.text
 
 
 def behind(proxy: Proxy, url: str) -> str:

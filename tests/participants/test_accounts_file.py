@@ -56,15 +56,15 @@ def test_a_database_of_another_program_is_not_changed(tmp_path: Path) -> None:
     ("sql", "value", "says"),
     [
         ("UPDATE prepared SET txid = ?", 5, "which is not a txid"),
-        ("UPDATE prepared SET record = ?", 5, "its CRC differs"),
+        ("UPDATE prepared SET record = ?", 5, "CRC mismatch"),
         ("UPDATE accounts SET amount = ?", "many", "damaged"),
         ("UPDATE accounts SET amount = ?", 1.5, "an amount that is not an integer"),
         ("UPDATE accounts SET key = ?", b"alice", "a key that is not text"),
-        ("UPDATE meta SET value = ? WHERE name = 'cluster'", 5, "the entry 'cluster' of its table meta"),
+        ("UPDATE meta SET value = ? WHERE name = 'cluster'", 5, "the entry 'cluster' in table meta"),
         (
             "UPDATE sqlite_master SET sql = replace(sql, 'amount', ?) WHERE name = 'accounts'",
             "amounu",
-            "its table accounts",
+            "table 'accounts'",
         ),
         ("UPDATE sqlite_master SET sql = sql || CAST(? AS TEXT) WHERE name = 'meta'", b" \xff", "not UTF-8"),
     ],

@@ -157,18 +157,18 @@ def test_without_run_nothing_is_killed_and_json_has_every_obligation(tmp_path: P
     assert (result.exit_code, found["held"], len(found["obligations"])) == (0, True, len(OBLIGATIONS))
     left_out = [each["what"] for each in found["obligations"] if each["held"] is None]
     assert left_out == [
-        "give --run, so that it can be killed",
-        "there is no secret, which is only acceptable on one machine: give --secret-file",
+        "pass --run so that the check can kill the service",
+        "no secret is set, which is safe only for a local service; pass --secret-file",
     ]
 
 
 @pytest.mark.parametrize(
     ("command", "payload", "words"),
     [
-        ("false", TEA, "the service has ended with exit code 1: it printed nothing"),
-        ("sh -c 'echo no state >&2; exit 3'", TEA, "exit code 3: no state"),
+        ("false", TEA, "the service exited with code 1: no output"),
+        ("sh -c 'echo no state >&2; exit 3'", TEA, "exited with code 3: no state"),
         ("/nowhere/service", TEA, "cannot be started: No such file or directory"),
-        ("'", TEA, "write it as in a shell"),
+        ("'", TEA, "use shell quoting"),
         ("true", "{tea}", "--payload is not JSON"),
     ],
 )
@@ -183,7 +183,7 @@ def test_a_payload_that_gets_a_no_is_reported(tmp_path: Path) -> None:
     command = shlex.join([sys.executable, str(EXAMPLES / "shop.py"), "stock"])
     result = check(f"{command} {{port}} {tmp_path}/state", '{"name": "coffee", "amount": 1}')
     assert (result.exit_code, result.stdout) == (2, "")
-    assert "the service answers --payload with NO (coffee has not got 1): give one" in result.stderr
+    assert "the service voted NO on --payload (coffee has not got 1); use a payload" in result.stderr
 
 
 def test_a_service_that_takes_part_in_a_cluster_is_left_alone(tmp_path: Path) -> None:
@@ -192,6 +192,6 @@ def test_a_service_that_takes_part_in_a_cluster_is_left_alone(tmp_path: Path) ->
     result = CliRunner().invoke(main, ["participant", "check", shop.url, "--payload", TEA])
     shop.stop()
     assert (result.exit_code, result.stdout) == (2, "")
-    assert "takes part in cluster 00000000000000aa, and is left alone: start it with a new state" in result.stderr
+    assert "belongs to cluster 00000000000000aa and was not tested; start it with an empty state" in result.stderr
     with shop.branches:
         assert not shop.branches.db.execute("SELECT * FROM branches").fetchall()

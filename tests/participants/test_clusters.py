@@ -172,7 +172,7 @@ def test_a_cluster_with_a_known_name_and_another_id_is_refused(kind: Kind, tmp_p
     for name in ("east", "west"):
         (part,) = (part for part in parts_of(whole, ["east", "west"]) if getattr(part, "_name", "") == name)
         assert part.cluster() == {"east": EAST, "west": WEST}[name]
-        with pytest.raises(WrongCluster, match=f"'{name}' is now {NORTH}: .* create it with another name"):
+        with pytest.raises(WrongCluster, match=f"'{name}' now refers to {NORTH}: .* give it a new name"):
             part.join(NORTH)
     whole.close()
 
@@ -186,7 +186,7 @@ def test_a_state_of_one_cluster_takes_others_in_and_keeps_its_own(kind: Kind, tm
     assert whole.prepare(txid, payload("a")).kind is VoteKind.YES
     with pytest.raises(WrongCluster):
         joined(whole, north=NORTH)  # one file, and another cluster
-    with pytest.raises(WrongCluster, match="name the file of that cluster first"):
+    with pytest.raises(WrongCluster, match="list that cluster's file first"):
         joined(whole, north=NORTH, east=EAST)
     assert not whole.cluster_named("north")
     east, west = joined(whole, east=EAST, west=WEST)
@@ -319,7 +319,7 @@ def test_branches_of_a_cluster_that_is_not_served_are_reported(
     warn_of_others(whole, "till", ["east", "west"])
     first, second = (record.message for record in caplog.records)
     assert first.startswith(
-        "participant till has prepared branches of cluster 'east' (1), and no file names that cluster"
+        "participant till has prepared branches of cluster 'east' (1), but that cluster is not configured"
     )
     assert long in second or NORTH in second  # a database may not store long names
     whole.close()
@@ -328,9 +328,7 @@ def test_branches_of_a_cluster_that_is_not_served_are_reported(
 def test_a_participant_of_one_cluster_is_refused_with_what_to_do(tmp_path: Path) -> None:
     toy = Toy(tmp_path)
     assert parts_of(toy, ["east"]) == [toy]
-    with pytest.raises(
-        ConfigError, match=r"Toy stores the branches of one cluster only\. Start one process for each cluster"
-    ):
+    with pytest.raises(ConfigError, match=r"Toy supports only one cluster\. Start one process for each cluster"):
         parts_of(toy, ["east", "west"])
 
 
@@ -416,7 +414,7 @@ def test_a_cluster_at_a_wrong_address_is_refused_and_the_other_is_served(tmp_pat
                 while b"is refused" not in (line := await asyncio.to_thread(running.stderr.readline)):
                     assert line
                 assert b"participant west/bank-a: node n1" in line
-                assert f"belongs to cluster {NORTH}, and 'west' is now {WEST}".encode() in line
+                assert f"belongs to cluster {NORTH}, but 'west' now refers to {WEST}".encode() in line
                 assert west.hellos[0]["cluster"] == NORTH
 
     asyncio.run(test())

@@ -246,10 +246,10 @@ def test_returning_a_no_instead_of_raising_it_is_an_error(tmp_path: Path) -> Non
     for no in "vote", "false", "text":
         vote = returning.prepare(TxId.new(), no)
         assert vote.kind is VoteKind.NO
-        assert vote.reason.startswith("reserve of participant till has returned ")
-        assert "return a dict or nothing, and raise VoteNo to refuse" in vote.reason
+        assert vote.reason.startswith("reserve of participant till returned ")
+        assert "return a dict or nothing, and raise VoteNo to vote no" in vote.reason
     assert returning.prepare(txid, "x") == Vote.yes()
-    with pytest.raises(ParticipantFailed, match="confirm of participant till has returned False"):
+    with pytest.raises(ParticipantFailed, match="confirm of participant till returned False"):
         returning.commit(txid)
     assert returning.prepared() == (txid,)
     assert seat_participant.rows(url, "SELECT free, held, taken FROM money") == [(999, 1, 0)]
@@ -483,7 +483,7 @@ def test_a_lock_of_another_program_only_delays_a_branch(kind: str, tmp_path: Pat
     assert till.prepare(txid, 1) == Vote.yes()
     other.execute(Statement(other.database.statements.own.begin))
     other.execute(Statement("UPDATE money SET free = free - 10"))
-    with pytest.raises(StorageError, match="cannot do it now"):
+    with pytest.raises(StorageError, match="is temporarily unavailable"):
         till.commit(txid)
     other.execute(Statement("COMMIT"))
     other.close()

@@ -187,5 +187,5 @@ class Clock:
 
 def test_a_class_instead_of_an_object_is_refused(tmp_path: Path) -> None:
     (tmp_path / "cluster.yaml").write_text(CONFIG.format(port=2))
-    with pytest.raises(LocalProtocolError, match=r"AnySeats is a class; serve an object of it: AnySeats\(\.\.\.\)"):
+    with pytest.raises(LocalProtocolError, match=r"AnySeats is a class; pass an instance instead: AnySeats\(\.\.\.\)"):
         serving.run(seat_participant.AnySeats, "seats", Config.load(tmp_path / "cluster.yaml"))

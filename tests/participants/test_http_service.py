@@ -103,23 +103,23 @@ NONSENSE = {
     "nothing": (says("200 OK", ""), "not a JSON object"),
     "a list": (says("200 OK", "[]"), "not a JSON object"),
     "very deep": (says("200 OK", "[" * 100_000), "not a JSON object"),
-    "another txid": (says_of(txid="0" * 32), "is that of the request"),
-    "no txid": (says("200 OK", '{"vote": "yes", "state": "committed"}'), "is that of the request"),
+    "another txid": (says_of(txid="0" * 32), "must match the request"),
+    "no txid": (says("200 OK", '{"vote": "yes", "state": "committed"}'), "must match the request"),
     "true": (says_of(vote=True, state=True), "correct the service"),
     "another word": (says_of(vote="YES", state="done"), "correct the service"),
     "retryable as text": (says_of(vote="no", retryable="false", state=None), "correct the service"),
     "500 with a yes": (says("500 Oops", YES), "answered 500 Internal Server Error"),
     "201 with a yes": (says("201 Created", YES), "answered 201 Created"),
-    "404": (says("404 Not Found", ""), "correct its URL"),
-    "a redirect": (says("302 Found", "", "location: /else"), "(to /else): give the address"),
+    "404": (says("404 Not Found", ""), "correct the URL"),
+    "a redirect": (says("302 Found", "", "location: /else"), "(to /else): use the redirect's target URL"),
     "half a body": (lambda connection, _: connection.sendall(answer("200 OK", b"{}")[:-1]), "not a JSON object"),
     "no HTTP": (
         lambda connection, request: connection.sendall(b"SSH-2.0-OpenSSH\r\n"),
         "start the service, or correct its URL",
     ),
     "hung up": (lambda connection, request: connection.close(), "start the service, or correct its URL"),
-    "slow headers": (drips(b"HTTP/1.1 200 OK\r\nX-Slow: "), "was not answered within 0.2 s"),
-    "a slow body": (drips(b"HTTP/1.1 200 OK\r\nContent-Length: 999\r\n\r\n"), "was not answered within 0.2 s"),
+    "slow headers": (drips(b"HTTP/1.1 200 OK\r\nX-Slow: "), "timed out after 0.2 s"),
+    "a slow body": (drips(b"HTTP/1.1 200 OK\r\nContent-Length: 999\r\n\r\n"), "timed out after 0.2 s"),
 }
 
 
@@ -368,7 +368,7 @@ def test_the_participant_ends_if_the_service_loses_its_state(tmp_path: Path) -> 
     assert participant.prepare(txid, TEA) == Vote.yes()
     with participant.shop.branches:
         participant.shop.branches.db.execute("UPDATE joined SET value = ?", ("b" * 32,))
-    with pytest.raises(AnotherState, match="give the service its state back"):
+    with pytest.raises(AnotherState, match="restore the service's original state"):
         participant.prepared()
     participant.shop.stop()
     participant._service.close()
@@ -421,7 +421,7 @@ def test_a_certificate_is_checked(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     stranger = HttpParticipant(Service(url, b""))
     vote = stranger.prepare(TxId.new(), TEA)
     assert (vote.kind, vote.cause) == (VoteKind.NO, AbortCause.UNAVAILABLE), "nothing was sent"
-    assert "renew the certificate of the service" in vote.reason
+    assert "renew the service's certificate" in vote.reason
     stranger.close()
     monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
     participant = HttpParticipant(Service(url, b""))
@@ -438,7 +438,7 @@ def test_a_certificate_is_checked(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
      "http://127.0.0.1 b/", "http://u:p@127.0.0.1/", "http://127.0.0.1/?a=1"],
 )  # fmt: skip
 def test_an_invalid_url_gets_a_one_line_error(url: str) -> None:
-    with pytest.raises(ConfigError, match="write http://HOST:PORT/PATH"):
+    with pytest.raises(ConfigError, match="expected http://HOST:PORT/PATH"):
         Service(url, b"")
 
 
@@ -457,7 +457,7 @@ def test_a_signature_covers_method_path_time_and_body(tmp_path: Path, monkeypatc
     }
     assert len(signatures) == 5
     monkeypatch.setenv(VARIABLE, "short")
-    with pytest.raises(ConfigError, match="at least 16 are needed: make one"):
+    with pytest.raises(ConfigError, match="at least 16 are needed: generate one"):
         read_secret(None)
     with pytest.raises(ConfigError, match="cannot be read"):
         read_secret(tmp_path / "nowhere")

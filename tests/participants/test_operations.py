@@ -79,10 +79,10 @@ def test_expectations_write_nothing() -> None:
 
 @pytest.mark.parametrize("amount", [True, False, 1.0, 0.5, "5", None, [], float("nan")])
 def test_an_amount_that_is_not_an_integer_is_refused(amount: object) -> None:
-    assert "write whole cents" in refusal_of(add("alice", amount))
-    assert "write whole cents" in refusal_of(add("alice", 1, min=amount))
+    assert "use whole cents" in refusal_of(add("alice", amount))
+    assert "use whole cents" in refusal_of(add("alice", 1, min=amount))
     if amount is not None:
-        assert "write whole cents" in refusal_of(expect("alice", amount))
+        assert "use whole cents" in refusal_of(expect("alice", amount))
 
 
 def test_amounts_are_limited_to_64_bits() -> None:

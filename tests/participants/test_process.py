@@ -60,7 +60,7 @@ def test_after_kill_9_it_finishes_its_prepared_branches(tmp_path: Path) -> None:
     [
         (["--config", "nowhere.yaml", "--db", "bank.db"], "nowhere.yaml"),
         (["--db", "nowhere/bank.db"], "create the directory"),
-        (["--db", "bank.db", "--open", "alice"], "write KEY=AMOUNT"),
+        (["--db", "bank.db", "--open", "alice"], "expected KEY=AMOUNT"),
         (["--db", "bank.db", "--open", "alice=1.5"], "integer amount (cents)"),
     ],
 )

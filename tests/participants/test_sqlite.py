@@ -120,7 +120,9 @@ def test_a_fence_refuses_older_tokens_permanently(bank: SqliteParticipant, reope
     assert bank.balances() == {"alice": 103, "bob": 100}
     again = reopen()
     refused = reason(again.prepare(txid(), fenced(7)))
-    assert refused.startswith("fence 'alice': a later holder of the lock has been here (its token is 8, yours is 7)")
+    assert refused.startswith(
+        "fence 'alice': a later holder of the lock has used this fence (its token is 8, yours is 7)"
+    )
     assert again.total() == 203
     assert "is not an integer" in reason(again.prepare(txid(), [{"op": "fence", "key": "alice", "token": "9"}]))
 
@@ -180,9 +182,9 @@ def test_the_composed_and_the_decomposed_form_of_a_name_are_one_account(bank: Sq
     bank.open_accounts({DECOMPOSED: 100})
     assert bank.balances() == {"alice": 100, "bob": 100, COMPOSED: 100}
     assert bank.balance(DECOMPOSED) == bank.balance(COMPOSED) == 100
-    with pytest.raises(LocalProtocolError, match="exists already"):
+    with pytest.raises(LocalProtocolError, match="already exists"):
         bank.open_account(COMPOSED, 1)
-    with pytest.raises(LocalProtocolError, match="exists already"):
+    with pytest.raises(LocalProtocolError, match="already exists"):
         bank.open_accounts({"\u00e9": 1, "e\u0301": 1})
     first = txid()
     assert bank.prepare(first, add(COMPOSED, 1)).kind is VoteKind.YES
@@ -245,7 +247,7 @@ def test_a_fence_under_the_decomposed_form_refuses_an_older_token_under_both(
         bank.commit(of)
     bank = reopen()
     for name in (COMPOSED, DECOMPOSED):
-        assert "a later holder of the lock has been here" in bank.prepare(txid(), fence(name, 5)).reason
+        assert "a later holder of the lock has used this fence" in bank.prepare(txid(), fence(name, 5)).reason
 
 
 def test_a_prepare_past_its_deadline_is_refused(bank: SqliteParticipant, clock: Clock) -> None:
@@ -392,7 +394,7 @@ def test_the_number_of_waiting_prepares_is_limited(path: Path, clock: Clock, ban
     answers(bank, prepare(txid(), add("alice", 1)))
     assert answers(bank, prepare(txid(1), add("alice", 1)), prepare(txid(2), add("alice", 1))) == []
     ((_, reply),) = answers(bank, prepare(txid(3), add("alice", 1)))
-    assert "2 others wait for locks" in reason(reply)
+    assert "2 other requests are waiting for locks" in reason(reply)
 
 
 def test_a_direct_call_of_prepare_does_not_wait(bank: SqliteParticipant) -> None:
@@ -504,7 +506,7 @@ def test_the_first_cluster_is_kept_and_another_is_refused(bank: SqliteParticipan
     with pytest.raises(WrongCluster, match="belongs to cluster 00000000000000aa"):
         bank.join("00000000000000bb")
     bank = reopen()
-    with pytest.raises(WrongCluster, match="give this one a new file"):
+    with pytest.raises(WrongCluster, match="give the participant a new file"):
         bank.join("00000000000000bb")
 
 
@@ -518,7 +520,7 @@ def test_a_file_is_used_by_one_participant_at_a_time(bank: SqliteParticipant, pa
 def test_accounts_are_opened_once_however_often_the_command_is_repeated(
     bank: SqliteParticipant, tmp_path: Path
 ) -> None:
-    with pytest.raises(LocalProtocolError, match="account 'bob' exists already"):
+    with pytest.raises(LocalProtocolError, match="account 'bob' already exists"):
         bank.open_accounts({"carol": 1, "bob": 1})
     assert bank.balance("carol") is None
     assert not bank.open_accounts_once({"carol": 1})
@@ -537,7 +539,7 @@ def test_an_invalid_account_is_not_opened(bank: SqliteParticipant, key: str, amo
 
 def test_an_account_that_a_transaction_is_creating_cannot_be_opened(bank: SqliteParticipant) -> None:
     bank.prepare(txid(), [{"op": "set", "key": "carol", "amount": 1}])
-    with pytest.raises(LocalProtocolError, match="or a transaction holds it"):
+    with pytest.raises(LocalProtocolError, match="or is locked by a transaction"):
         bank.open_account("carol", 1)
 
 

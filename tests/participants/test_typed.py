@@ -90,10 +90,11 @@ class Impossible:
 
 def test_an_impossible_type_is_refused_when_the_participant_is_created() -> None:
     with pytest.raises(
-        LocalProtocolError, match=r"Impossible.when has the type <class 'complex'>, which no payload can"
+        LocalProtocolError,
+        match=r"Impossible.when has the type <class 'complex'>, which is not supported in a payload;",
     ):
         reader_of(Impossible)
-    with pytest.raises(LocalProtocolError, match="put @dataclass before its class"):
+    with pytest.raises(LocalProtocolError, match="decorate the class with @dataclass"):
         reader_of(int)
 
 

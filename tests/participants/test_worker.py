@@ -113,7 +113,7 @@ def test_a_transaction_runs_over_the_wire(bank: SqliteParticipant) -> None:
 
 
 def test_a_class_instead_of_an_object_is_refused() -> None:
-    with pytest.raises(LocalProtocolError, match=r"Gate is a class; serve an object of it: Gate\(\.\.\.\)"):
+    with pytest.raises(LocalProtocolError, match=r"Gate is a class; pass an instance instead: Gate\(\.\.\.\)"):
         Worker(Gate, "bank", [], Env.real())  # type: ignore[arg-type]
 
 
@@ -362,7 +362,7 @@ def test_a_participant_without_a_node_logs_a_warning(
         await serving_it
 
     run(test)
-    assert "participant bank-a is connected to no node, and gets no transactions" in caplog.text
+    assert "participant bank-a is not connected to any node and cannot receive transactions" in caplog.text
     assert f"127.0.0.1:{port}" in caplog.text
 
 
@@ -404,7 +404,7 @@ def test_the_warning_about_a_missing_node_is_not_repeated_at_each_attempt(
             await serving_it
 
     run(test)
-    assert caplog.text.count("is connected to no node") == 1
+    assert caplog.text.count("is not connected to any node") == 1
 
 
 def test_prepared_branches_are_finished_even_if_the_first_listing_fails() -> None:
@@ -477,7 +477,9 @@ def test_nodes_of_a_cluster_with_another_name_are_refused_before_join(bank: Sqli
         node = FakeNode()
         async with listening(node):
             worker = Worker(bank, "bank-a", [node.address], Env.real(), cluster_name="shop")
-            with pytest.raises(WrongCluster, match="is for cluster 'shop', this node is in cluster 'demo'"):
+            with pytest.raises(
+                WrongCluster, match="is configured for cluster 'shop', but this node is in cluster 'demo'"
+            ):
                 await asyncio.wait_for(worker.run(), 60)
         assert bank.cluster() == ""
 
@@ -747,7 +749,14 @@ def test_a_branch_whose_prepare_failed_is_found_after_its_deadline() -> None:
     run(test)
 
 
-@pytest.mark.parametrize("error", [Unavailable("no node"), Overloaded("too much"), RpcError("unavailable", "no node")])
+@pytest.mark.parametrize(
+    "error",
+    [
+        Unavailable("not connected to any node"),
+        Overloaded("too much"),
+        RpcError("unavailable", "not connected to any node"),
+    ],
+)
 def test_an_error_of_prepare_never_means_that_nothing_is_prepared(error: RaftcoordError) -> None:
     """A step that calls another cluster may raise an error of raftcoord's client after half of its work."""
 

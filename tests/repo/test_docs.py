@@ -261,7 +261,7 @@ def test_a_supervised_node_reports_ready_stops_and_ignores_node_kill(tmp_path: P
             assert node.stdout.readline().startswith("raftcoord node n1 ready")
             kill = [str(RAFTCOORD), "node", "kill", "n1"]
             done = subprocess.run(kill, cwd=tmp_path, env=environment(), capture_output=True, text=True, check=False)
-            assert (done.returncode, "does not run here" in done.stderr) == (2, True)
+            assert (done.returncode, "is not running on this machine" in done.stderr) == (2, True)
             assert (tmp_path / "data" / "n1" / "LOCK").read_text() == f"{node.pid}\n"
             node.send_signal(signal.SIGTERM)
             assert node.wait(WAIT_S) == 0

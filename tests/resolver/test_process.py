@@ -124,7 +124,7 @@ def test_up_starts_the_resolver_and_status_shows_it(shop: Shop) -> None:
     assert f"resolver: running (pid {pid})" in shop.run("status")[1]
     shop.cluster.resolver.kill()
     assert shop.json("status")["resolver"] is None
-    assert "none was started from here" in shop.run("status")[1]
+    assert "not started from here" in shop.run("status")[1]
     assert shop.json("up", "-d")["started"] == []
     assert shop.json("status")["resolver"] not in (None, pid)
     assert shop.json("up", "-d")["resolver"] == shop.json("status")["resolver"]
@@ -197,7 +197,7 @@ def scraped(port: int) -> str:
 
 def test_metrics_and_once_exclude_each_other(shop: Shop) -> None:
     said = shop.json("resolver", "run", "--once", "--metrics", "127.0.0.1:9464", code=2)
-    assert "leave out --once" in said["error"]["message"]
+    assert "omit --once" in said["error"]["message"]
 
 
 def test_without_resources_there_is_nothing_to_resolve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -526,7 +526,7 @@ def test_a_branch_that_is_missing_on_a_replica_is_not_damage(
     try:
         resolver = looking(my, name)
         assert resolver.resource.look(thorough=True) is None
-        assert "leads to a replica" in resolver.resource.trouble
+        assert "points to a replica" in resolver.resource.trouble
     finally:
         my.other.execute(Statement("SET GLOBAL read_only = 0", outside=True))
     assert resolver.resource.look(thorough=True) is not None

@@ -68,10 +68,10 @@ def test_failing_undo_is_listed_retried_given_up_and_explained(shop: Shop, provi
 def test_step_in_its_grace_period_is_shown_and_kept(shop: Shop, provider: Provider, cli: Cli) -> None:
     buy(shop, Crash)
     assert "undone unless" in cli("txn", "why", "--key", "o'rder 4711")
-    assert "needs no undo yet" in cli("job", "give-up", provider.calls[0], "--why", "x", "-y", code=2)
+    assert "does not need an undo yet" in cli("job", "give-up", provider.calls[0], "--why", "x", "-y", code=2)
     assert json.loads(cli("job", "retry", "--all", "-o", "json")) == {"retried": 0}
     shop.store.steps.update("1 = 1", due_ms=wall_ms() - 60_000)
-    assert "check that a worker runs" in cli("job", "ls")
+    assert "check that a worker is running" in cli("job", "ls")
     shop.run_worker()
     assert "failed: its program ended" in cli("txn", "why", "--key", "o'rder 4711")
 
@@ -88,7 +88,7 @@ def test_held_undo_is_repeated_after_a_confirmation(shop: Shop, provider: Provid
 
 @SQLITE
 def test_worker_refuses_wrong_arguments(cli: Cli) -> None:
-    assert "name the MODULE" in cli("worker", code=2)
+    assert "specify the MODULE" in cli("worker", code=2)
     assert "no module 'no_shop.payments'" in cli("worker", "no_shop/payments.py", code=2)
     assert "NAME=MODULE:OBJECT" in cli("worker", "--participant", "bank", code=2)
     assert "add --to" in cli("worker", "--resolver", "--timeout", "5", code=2)

@@ -50,7 +50,7 @@ def test_one_command_starts_a_cluster_with_tls_and_its_authority_is_rotated(dire
     assert "step 1 of 3" in told
     assert "reloaded by the nodes on this machine: n1" in told
     told = _until_ready(2)
-    assert "issued again" in told
+    assert "reissued" in told
     told = _until_ready(3)
     assert "these files trust only the new authority" in told
     assert json.loads(run("status", "-o", "json").output)["leader"] == "n1"
@@ -61,7 +61,7 @@ def _until_ready(number: int) -> str:
 
     def rotated() -> str:
         result = CliRunner().invoke(main, ["certs", "rotate", "-y"], prog_name="raftcoord")
-        refused.append("n1 would be cut off, and nothing was changed" in result.output)
+        refused.append("n1 would be cut off, so nothing was changed" in result.output)
         return result.output if result.exit_code == 0 else ""
 
     refused: list[bool] = []

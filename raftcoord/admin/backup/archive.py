@@ -70,7 +70,7 @@ def write(directory: Path, target: Path) -> tuple[Manifest, int]:
     Raises ConfigError if there is no node or ``target`` exists, StorageError if the disk fails, and CorruptionError.
     """
     if target.exists():
-        raise ConfigError(f"{target} exists, and a backup replaces nothing: give another name")
+        raise ConfigError(f"{target} exists, and a backup never overwrites a file; choose another name")
     must_have_node(directory)
     if files.is_of_earlier_release(directory):
         raise ConfigError(
@@ -101,11 +101,10 @@ def write(directory: Path, target: Path) -> tuple[Manifest, int]:
             _name(unfinished, target)
         sync_file(target.absolute().parent)
     except FileExistsError:
-        raise ConfigError(f"{target} exists, and a backup replaces nothing: give another name") from None
+        raise ConfigError(f"{target} exists, and a backup never overwrites a file; choose another name") from None
     except OSError as error:
         raise StorageError(
-            f"the backup {target} cannot be written: {error.strerror}; no file was made. Name one in a directory that "
-            "you can write to"
+            f"the backup {target} cannot be written: {error.strerror}; no file was created. Choose a writable directory"
         ) from None
     return manifest, known_ms
 
@@ -150,15 +149,15 @@ def opened(path: Path) -> Iterator[tuple[Manifest, Path]]:
                 with archive.open(_LEDGER) as packed, copy.open("wb") as file:
                     shutil.copyfileobj(packed, file, 1 << 20)
         except FileNotFoundError:
-            raise ConfigError(f"there is no file {path}") from None
+            raise ConfigError(f"the file {path} does not exist") from None
         except (zipfile.BadZipFile, zlib.error, EOFError, KeyError, RuntimeError, ValueError) as error:
-            what = str(error).strip("'\"") or "it ends too early"
+            what = str(error).strip("'\"") or "the file is truncated"
             raise CorruptionError(
-                f"{path} is not a backup, or it is damaged ({what}); nothing was changed. Give a file that "
-                "`raftcoord backup` has made"
+                f"{path} is not a backup, or it is damaged ({what}); nothing was changed. Specify a file created by "
+                "`raftcoord backup`"
             ) from None
         except OSError as error:
-            where = f" in {name}, and TMPDIR can name another directory" if error.errno in NO_SPACE else ""
+            where = f" in {name} (set TMPDIR to use another directory)" if error.errno in NO_SPACE else ""
             raise StorageError(f"{path} cannot be unpacked: {error.strerror}{where}; nothing was changed") from None
         check_snapshot(copy, manifest.copy, cluster_name=manifest.cluster_name, cluster=manifest.cluster)
         yield manifest, copy
@@ -176,7 +175,7 @@ def _manifest_of(archive: zipfile.ZipFile, path: Path) -> Manifest:
         raise ConfigError(f"{path} was written by a newer version of raftcoord (format {form}); use that version")
     kinds = {name: str if name in ("cluster_name", "cluster", "node") else int for name in Manifest._fields}
     if form != FORMAT or value.keys() != kinds.keys() or any(type(value[name]) is not kinds[name] for name in kinds):
-        raise KeyError(f"its {_MANIFEST} is not what raftcoord writes")
+        raise KeyError(f"its {_MANIFEST} has an unexpected format")
     return Manifest(**value)
 
 
@@ -196,7 +195,8 @@ def must_have_node(directory: Path) -> None:
     """Raise ConfigError if the directory has no data of a node, or if this user cannot read it."""
     if not files.has_node(directory):
         raise ConfigError(
-            f"no node has its data in {directory}: run this on the machine of a node, and name it with --node"
+            f"no node data was found in {directory}; run this command on a node's machine, and select the node with "
+            "--node"
         )
 
 

@@ -93,8 +93,8 @@ def recover_cluster(
     try:
         if moved is None and target.exists() and any(target.iterdir()):
             raise ConfigError(
-                f"there is data in {target}, and nothing was changed; if it is no longer needed, move it away and "
-                "run this again"
+                f"{target} already contains data, so nothing was changed; if the data is no longer needed, move it "
+                "away and try again"
             )
         _clear(unfinished)
         unfinished.parent.mkdir(parents=True, exist_ok=True)
@@ -126,7 +126,7 @@ def _clear(unfinished: Path) -> None:
             lock = DirectoryLock(unfinished)
         except ConfigError:
             raise ConfigError(
-                f"another command is recovering the cluster now, in {unfinished}; nothing was changed: wait for it"
+                f"another command is recovering the cluster in {unfinished}; nothing was changed. Wait for it to finish"
             ) from None
         try:
             shutil.rmtree(unfinished)
@@ -176,9 +176,8 @@ def checked_now_ms(now_ms: int, copy: Path) -> int:
     known_ms = statistics.median_low(times_ms) if times_ms else 0
     if now_ms + ClockBounds().spread_ms_max < known_ms:
         raise ConfigError(
-            f"the clock of this machine shows {clock_text(now_ms)}, but the ledger has decisions of "
-            f"{clock_text(known_ms)}; nothing was changed: set the clock first, or decisions made until "
-            "now could be lost"
+            f"this machine's clock shows {clock_text(now_ms)}, but the ledger has decisions from "
+            f"{clock_text(known_ms)}; nothing was changed. Correct the clock first, or earlier decisions could be lost"
         )
     return max(now_ms, known_ms)
 

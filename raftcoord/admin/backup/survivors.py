@@ -73,7 +73,7 @@ def survey(directory: Path) -> Survivor:
     cannot be read.
     """
     if not files.has_node(directory):
-        raise ConfigError(f"no node has its data in {directory}")
+        raise ConfigError(f"no node data was found in {directory}")
     with opening(directory / files.DB_FILE):
         lock = DirectoryLock(directory)
         try:
@@ -131,7 +131,9 @@ def latest(survivors: list[Survivor]) -> Survivor:
     ids = {each.directory: each.cluster or each.proposed for each in (*founded, best)}
     if len(set(ids.values())) > 1:
         told = ", ".join(f"{directory}: {cluster}" for directory, cluster in ids.items())
-        raise ConfigError(f"these are the data of different clusters ({told}); give those of one")
+        raise ConfigError(
+            f"the directories belong to different clusters ({told}); specify the directories of only one cluster"
+        )
     return best
 
 
@@ -155,7 +157,7 @@ def scratch_for(target: Path) -> Iterator[Path]:
             made = held.enter_context(scratch_directory(target.parent, ".raftcoord-recover-"))
         except OSError as error:
             raise StorageError(
-                f"nothing can be created in {target.parent}: {error.strerror}; nothing was changed"
+                f"cannot create files in {target.parent}: {error.strerror}; nothing was changed"
             ) from None
         yield made
 

@@ -42,14 +42,16 @@ _AGAIN_S: Final = 1.0
 A commit in progress looks the same.
 """
 
-_UNDO: Final = "the ledger is right: undo the work of this branch by hand"
+_UNDO: Final = "the ledger is authoritative; undo this branch's changes manually"
 _DECIDE: Final = (
-    "it was committed by hand. `raftcoord txn resolve {0}` decides it; then correct this branch by the outcome"
+    "the branch was committed manually. Decide the transaction with `raftcoord txn resolve {0}`, then correct the "
+    "branch to match the outcome"
 )
-_FINISH: Final = "start its participant, or the resolver (raftcoord resolver run --once), which commits it,"
-_BY_HAND: Final = "the ledger is right: check the other branches, and make the same change here by hand"
+_FINISH: Final = "to commit the branch, start its participant or the resolver (raftcoord resolver run --once)"
+_BY_HAND: Final = "the ledger is authoritative; check the other branches, and make the same change here manually"
 _TOO_OLD: Final = (
-    "it is older than the horizon, so no outcome can be recorded: check the other branches, and finish this one by hand"
+    "the transaction is older than the horizon, so no outcome can be recorded: check the other branches, and finish "
+    "this one manually"
 )
 
 
@@ -230,12 +232,12 @@ class Audit:
                     # again, or a node is behind and still lists it as open.
                     self._report.unknown += 1
                 case BranchStatus.PREPARED if not is_open:
-                    shown, fix = "prepared", f"{_FINISH} while the ledger remembers it"
+                    shown, fix = "prepared", f"{_FINISH} while the ledger still has the outcome"
                     self._contradicts(txid, name, shown, "COMMITTED, and carried out by this branch", fix)
                 case BranchStatus.ABSENT if is_open:
                     self._contradicts(txid, name, "neither prepared nor committed", "COMMITTED", _BY_HAND)
                 case BranchStatus.ABSENT:
-                    shown, fix = "not committed", f"was the database restored from a backup? {_BY_HAND}"
+                    shown, fix = "not committed", f"the database may have been restored from a backup, but {_BY_HAND}"
                     self._contradicts(txid, name, shown, "COMMITTED, and carried out by this branch", fix)
                 case BranchStatus.UNKNOWN:
                     self._report.unknown += 1
@@ -283,10 +285,10 @@ class Audit:
             "NAME --why TEXT"
         )
         if not committed:
-            fix = f"if no other branch of it is committed anywhere: {fix}"
+            fix = f"if no other branch of the transaction is committed, run: {fix}"
         if txid.ms < horizon_ms:
             fix = _TOO_OLD
-        others = f"{', '.join(committed)} committed it" if committed else "no branch that was checked has committed it"
+        others = f"{', '.join(committed)} committed it" if committed else "none of the checked branches has committed"
         if silent and not committed:
             others = f"no branch shows that it was committed, and {', '.join(silent)} may have deleted its record"
         for name in names:

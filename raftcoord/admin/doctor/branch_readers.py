@@ -145,9 +145,9 @@ class AccountsReader:
             others = self._read("SELECT 1 FROM meta WHERE name LIKE 'cluster:%' AND value = ?", cluster.encode())
             self._suffix = b"" if own.get("cluster") == cluster.encode() else bytes.fromhex(cluster)
             if self._suffix and not others:
-                raise ConfigError(f"{file} is not the file of a participant of cluster {cluster}")
+                raise ConfigError(f"{file} does not belong to a participant of cluster {cluster}")
             if identity and own.get("identity", identity.encode()) != identity.encode():
-                raise ConfigError(f"{file} is not the file of participant {name!r}, but of another one")
+                raise ConfigError(f"{file} belongs to a participant other than {name!r}")
         except BaseException:
             self.close()
             raise
@@ -180,4 +180,4 @@ class AccountsReader:
         try:
             return self._db.execute(sql, parameters).fetchall()
         except sqlite3.Error as error:
-            raise Unreadable(f"{self._file} cannot be read as the file of a SQLite participant: {error}") from None
+            raise Unreadable(f"{self._file} cannot be read as a SQLite participant's file: {error}") from None

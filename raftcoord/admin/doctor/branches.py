@@ -67,16 +67,13 @@ def judge_prepared(
     subject = f"resource {resource}"
     rows: list[Row] = []
     if found.user:
-        what = f"user {found.user} is not a superuser: it can end what {found.user} has prepared, and nothing else"
-        fix = f"let the programs connect as {found.user} too, or name a superuser in the url"
+        what = f"user {found.user} is not a superuser, and can finish only branches prepared by {found.user}"
+        fix = f"have the programs connect as {found.user} too, or use a superuser in the URL"
         rows.append(Row(subject, "rights", Severity.NOTE, what, fix))
     clusters = Counter(each.gid.cluster for each, _ in found.ours)
     if not cluster:
         if clusters:
-            what = (
-                f"{clusters.total()} prepared, of cluster {', '.join(clusters)}; no node could tell which "
-                "is this cluster"
-            )
+            what = f"{clusters.total()} prepared by cluster {', '.join(clusters)}; no node reported this cluster's id"
             rows.append(Row(subject, "prepared", Severity.NOTE, what))
     else:
         mine = [(each, age_s) for each, age_s in found.ours if each.gid.cluster == cluster]
@@ -85,7 +82,7 @@ def judge_prepared(
     if found.others:
         names = ", ".join(repr(name) for name in found.others[:3])
         more = f" and {len(found.others) - 3} more" if len(found.others) > 3 else ""
-        what = f"{len(found.others)} prepared by other programs ({names}{more}): they are left alone"
+        what = f"{len(found.others)} prepared by other programs ({names}{more}); raftcoord does not change them"
         rows.append(Row(subject, "other programs", Severity.NOTE, what))
     return rows
 
@@ -104,22 +101,32 @@ def _ours(
         if age_s >= ORPHAN_S and (each.gid.branch == resource or each.gid.branch not in named)
     ]
     fresh = sum(age_s < ORPHAN_S for _, age_s in mine)
-    what = f"{fresh} of this cluster, for less than {ORPHAN_S:.0f} s" if fresh else "nothing of this cluster"
+    what = (
+        f"{fresh} prepared by this cluster less than {ORPHAN_S:.0f} s ago"
+        if fresh
+        else ("no branches prepared by this cluster")
+    )
     rows = [Row(subject, "prepared", Severity.OK, what)] if fresh or not stale else []
     for each, age_s in stale[:SHOWN_MAX]:
         state = states.get(each.gid.txid)
         what = (
-            f"{each.gid} is prepared for {span_text(int(age_s * 1000))} and holds its locks; "
-            f"{'the nodes could not be asked' if state is None else f'the ledger says {state}'}"
+            f"{each.gid} has been prepared for {span_text(int(age_s * 1000))} and holds its locks; "
+            f"{'the nodes could not be queried' if state is None else f'the ledger records {state}'}"
         )
         if state is State.FORGOTTEN:  # not an outcome for a prepared branch: an operator must find it out
-            advice = what, f"`raftcoord txn show {each.gid.txid}` says why no outcome is known, and what to do"
+            advice = what, f"run `raftcoord txn show {each.gid.txid}` to see why the outcome is unknown and what to do"
         else:
             advice = _advice(each, what, resource, found)
         rows.append(Row(subject, "orphan", Severity.ERROR, *advice))
     if len(stale) > SHOWN_MAX:
         rows.append(
-            Row(subject, "orphan", Severity.ERROR, f"{len(stale) - SHOWN_MAX} more", "raftcoord resource ls shows all")
+            Row(
+                subject,
+                "orphan",
+                Severity.ERROR,
+                f"{len(stale) - SHOWN_MAX} more",
+                "list all branches with: raftcoord resource ls",
+            )
         )
     return rows
 
@@ -127,22 +134,28 @@ def _ours(
 def _advice(each: PreparedHere, what: str, resource: str, found: PreparedFound) -> tuple[str, str]:
     owner = found.owners.get(str(each.gid), "")
     if each.gid.branch != resource:
-        return what, f"name its resource, {each.gid.branch!r}, in cluster.yaml, and start the resolver again"
+        return what, f"add the resource {each.gid.branch!r} to cluster.yaml, and restart the resolver"
     if not each.here:
-        return what, f"put its database, {each.database!r}, into the url of the resource, and start the resolver again"
+        return what, f"set the database in the resource's URL to {each.database!r}, and restart the resolver"
     if found.user and owner and owner != found.user:
         return (
-            f"{what}; user {owner} has prepared it, and {found.user} may not end it",
-            f"put user {owner} or a superuser into the url of the resource, and start the resolver again",
+            f"{what}; it was prepared by user {owner}, and {found.user} has no permission to finish it",
+            f"use user {owner} or a superuser in the resource's URL, and restart the resolver",
         )
-    return what, "raftcoord resolver run --once, which says why if it cannot finish it"
+    return what, "raftcoord resolver run --once, which finishes the branch or reports why it cannot"
 
 
 def _of_another(subject: str, cluster: str, number: int, found: PreparedFound) -> Row:
     oldest = max(age_s for each, age_s in found.ours if each.gid.cluster == cluster)
-    what = f"{number} of cluster {cluster}, the oldest for {span_text(int(oldest * 1000))}: they are left alone"
+    what = (
+        f"{number} prepared by cluster {cluster}, the oldest {span_text(int(oldest * 1000))} ago; this cluster does "
+        "not change them"
+    )
     name = subject.removeprefix("resource ")
-    here = "nothing, if that cluster uses this database too. Only in a copy of it, free their locks: "
+    here = (
+        "no action is needed if that cluster also uses this database. If this database is a copy, release the locks "
+        "with: "
+    )
     fix = f"{here}raftcoord resource unlock-copy {name}"
     return Row(subject, "other clusters", Severity.NOTE, what, fix)
 
@@ -156,7 +169,13 @@ def judge_unfinished(
     """
     if isinstance(unfinished, RaftcoordError):
         what = f"cannot check whether a decision waits for a participant: {unfinished}"
-        yield Row("cluster", UNFINISHED, Severity.WARNING, what, "raftcoord txn ls --state open, when nodes answer")
+        yield Row(
+            "cluster",
+            UNFINISHED,
+            Severity.WARNING,
+            what,
+            "when the nodes are reachable, run: raftcoord txn ls --state open",
+        )
         return
     waiting: dict[str, list[Mapping[str, Any]]] = {}
     for decision in (each for each in unfinished if now_ms - each["at_ms"] >= LATE_S * 1000):
@@ -167,10 +186,10 @@ def judge_unfinished(
         oldest = decisions[-1]
         number = f"{len(decisions)} transactions wait" if len(decisions) > 1 else "1 transaction waits"
         what = (
-            f"{number} until it has carried out the decision; the oldest is {oldest['txid']}, "
-            f"{oldest['state']} {span_text(now_ms - oldest['at_ms'])} ago"
+            f"{number} for this participant to apply the decision; the oldest is {oldest['txid']}, {oldest['state']} "
+            f"{span_text(now_ms - oldest['at_ms'])} ago"
         )
-        fix = f"start {participant} and its database; what it waits for: raftcoord txn why {oldest['txid']}"
+        fix = f"start {participant} and its database; for details, run: raftcoord txn why {oldest['txid']}"
         yield Row(f"participant {participant}", UNFINISHED, Severity.WARNING, what, fix)
 
 
@@ -178,7 +197,15 @@ def judge_damages(found: DamagePage | RaftcoordError) -> list[Row]:
     """A row for each damaged branch that no operator has acknowledged."""
     if isinstance(found, RaftcoordError):
         what = f"cannot check for damaged branches: {found}"
-        return [Row(CLUSTER, "damage list", Severity.WARNING, what, "raftcoord txn ls --heuristic, when nodes answer")]
+        return [
+            Row(
+                CLUSTER,
+                "damage list",
+                Severity.WARNING,
+                what,
+                "when the nodes are reachable, run: raftcoord txn ls --heuristic",
+            )
+        ]
     pending = [damage for damage in found.shown if not damage.acknowledged_by]
     rows = [
         Row(
@@ -186,8 +213,8 @@ def judge_damages(found: DamagePage | RaftcoordError) -> list[Row]:
             DAMAGE,
             Severity.ERROR,
             f"transaction {each.txid}, branch {each.branch}: {each.what}",
-            f"compare its branches and correct them by the ledger; then: raftcoord txn acknowledge {each.txid} "
-            f"{each.branch} --as NAME",
+            "compare the transaction's branches and correct them to match the ledger; then run: raftcoord txn "
+            f"acknowledge {each.txid} {each.branch} --as NAME",
         )
         for each in pending
     ]

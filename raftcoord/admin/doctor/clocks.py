@@ -21,16 +21,18 @@ NTP keeps machines within tens of milliseconds.
 """
 
 CHECK: Final = "clock"
-_NTP: Final = "let NTP keep that machine's clock: timedatectl set-ntp true, or chronyc tracking to see why it does not"
+_NTP: Final = (
+    "synchronize that machine's clock with NTP: run timedatectl set-ntp true, or diagnose it with chronyc tracking"
+)
 HERE: Final = "this machine"
 HORIZON: Final = "horizon"
 RETENTION: Final = "retention"
 _LOWER: Final = (
-    "correct the clocks first (the rows of each node); then run: raftcoord horizon lower --as NAME. It explains the "
-    "consequences, and changes nothing until you confirm them. If it was already lowered with --after (see "
-    "raftcoord audit-log), wait instead"
+    "correct the clocks first (see each node's checks); then run: raftcoord horizon lower --as NAME. That command "
+    "explains the consequences, and changes nothing until you confirm them. If the horizon was already lowered with "
+    "--after (see raftcoord audit-log), wait instead"
 )
-_WAIT: Final = "wait until the clocks have reached it; it is too close to them to be lowered"
+_WAIT: Final = "wait until the clocks reach the horizon; it is too close to the current time to be lowered"
 
 
 class ClockOffset(NamedTuple):
@@ -62,24 +64,38 @@ def _node(name: str, clock: ClockOffset, middle: ClockOffset) -> Row:
     certain = abs(apart) - clock.error_ms - middle.error_ms
     if certain <= APART_MS:
         what = (
-            f"{_span(abs(clock.ahead_ms))} {_side(clock.ahead_ms)} this machine's, give or take {_span(clock.error_ms)}"
+            f"{_span(abs(clock.ahead_ms))} {_side(clock.ahead_ms)} this machine's clock, give or take "
+            f"{_span(clock.error_ms)}"
         )
         return Row(subject, CHECK, Severity.OK, what)
-    what = f"{_span(abs(apart))} {_side(apart)} those of the other nodes"
+    what = f"{_span(abs(apart))} {_side(apart)} the other nodes' clocks"
     if certain > limits.ClockBounds.spread_ms_max:
-        what += f": more than {limits.ClockBounds.spread_ms_max // 1000} s, so it blocks the deletion of old decisions"
+        what += (
+            f"; a difference of more than {limits.ClockBounds.spread_ms_max // 1000} s blocks the deletion of old "
+            "decisions"
+        )
         return Row(subject, CHECK, Severity.ERROR, what, _NTP)
     return Row(subject, CHECK, Severity.WARNING, what, _NTP)
 
 
 def _here(ahead_ms: float, error_ms: float, retention_ms: int) -> Row:
     certain = abs(ahead_ms) - error_ms
-    what = f"{_span(abs(ahead_ms))} {_side(ahead_ms)} those of the nodes"
+    what = f"{_span(abs(ahead_ms))} {_side(ahead_ms)} the nodes' clocks"
     if ahead_ms > 0 and certain > limits.ClockBounds.future_ms_max:
-        return Row(HERE, CHECK, Severity.ERROR, f"{what}: they refuse txids made here, which are in the future", _NTP)
+        return Row(
+            HERE,
+            CHECK,
+            Severity.ERROR,
+            f"{what}: the nodes refuse txids created on this machine, because their timestamps are in the future",
+            _NTP,
+        )
     if ahead_ms < 0 and certain > retention_ms:
         return Row(
-            HERE, CHECK, Severity.ERROR, f"{what}: txids made here are older than the retention of the nodes", _NTP
+            HERE,
+            CHECK,
+            Severity.ERROR,
+            f"{what}: txids created on this machine are older than the nodes' retention period",
+            _NTP,
         )
     verdict = Severity.WARNING if certain > APART_MS else Severity.OK
     return Row(HERE, CHECK, verdict, what, _NTP if verdict else "")
@@ -120,17 +136,17 @@ def _horizon(ahead_ms: float, error_ms: float, retention_ms: int, horizon_ms: in
         return Row(CLUSTER, HORIZON, Severity.OK, "nothing has been deleted yet")
     if ahead_ms > error_ms:
         what = (
-            f"it is {_long_span(ahead_ms)} ahead of the nodes' clocks: until then the nodes refuse every new txid, "
-            "and finished transactions are forgotten at once. A majority of the clocks was wrong, or an "
-            "older release ran"
+            f"the horizon is {_long_span(ahead_ms)} ahead of the nodes' clocks. Until the clocks reach it, the nodes "
+            "refuse every new txid, and finished transactions are forgotten immediately. This is caused by wrong "
+            "clocks on a majority of the nodes, or by an older release"
         )
         lowest_ms = limits.ClockBounds().used_ahead_ms_max
         return Row(CLUSTER, HORIZON, Severity.ERROR, what, _LOWER if ahead_ms - error_ms > lowest_ms else _WAIT)
     early_ms = ahead_ms + retention_ms - error_ms
     if early_ms > limits.ClockBounds.spread_ms_max:
         kept = _long_span(retention_ms)
-        what = f"transactions that finished {_long_span(-ahead_ms)} ago are deleted, and the retention is {kept}"
-        fix = "nothing: this ends by itself. Clocks were wrong, or the retention was shorter before"
+        what = f"transactions that finished {_long_span(-ahead_ms)} ago are deleted, although the retention is {kept}"
+        fix = "no action is needed; this is temporary. Either clocks were wrong, or the retention used to be shorter"
         return Row(CLUSTER, HORIZON, Severity.WARNING, what, fix)
     return Row(
         CLUSTER, HORIZON, Severity.OK, f"transactions that finished more than {_long_span(-ahead_ms)} ago are deleted"
@@ -140,8 +156,11 @@ def _horizon(ahead_ms: float, error_ms: float, retention_ms: int, horizon_ms: in
 def _retentions(told: Mapping[str, int], here_ms: int) -> Iterator[Row]:
     for name, retention_ms in told.items():
         if retention_ms != here_ms:
-            what = f"its retention is {_long_span(retention_ms)}, and this cluster.yaml says {_long_span(here_ms)}"
-            fix = "write the same retention_hours into every cluster.yaml and restart the nodes one at a time"
+            what = (
+                f"the node's retention is {_long_span(retention_ms)}, but this cluster.yaml specifies "
+                f"{_long_span(here_ms)}"
+            )
+            fix = "set the same retention_hours in every cluster.yaml and restart the nodes one at a time"
             yield Row(f"node {name}", RETENTION, Severity.WARNING, f"{what}; the leader's value is used", fix)
 
 

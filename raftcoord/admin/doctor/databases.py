@@ -42,16 +42,16 @@ def look(resource: ResourceConfig, now_ms: Callable[[], int]) -> DatabaseLook:
     try:
         where, url = resource.shown(), resource.url()
     except ConfigError as error:
-        fix = "export the variable that it names, or correct the resource in cluster.yaml"
+        fix = "export the missing variable, or correct the resource in cluster.yaml"
         return DatabaseLook([Row(subject, "url", Severity.ERROR, str(error), fix)], None)
     try:
         session = connect(url)
     except ConfigError as error:
-        fix = "install the driver, or correct the resource in cluster.yaml, as it says"
+        fix = "install the driver, or correct the resource in cluster.yaml"
         return DatabaseLook([Row(subject, "url", Severity.ERROR, resource.scrub(str(error)), fix)], None)
     except LoginRefused as error:
         what = f"{where}: {resource.scrub(str(error))}"
-        fix = "correct user, password and database of the url in cluster.yaml, or the variable that it names"
+        fix = "correct the user, password and database in the URL in cluster.yaml, or in its environment variables"
         return DatabaseLook([Row(subject, LOGIN, Severity.ERROR, what, fix)], None)
     except ConnectionLost as error:
         return DatabaseLook([unreachable(resource.name, f"{where}: {resource.scrub(str(error))}")], None)
@@ -62,7 +62,7 @@ def look(resource: ResourceConfig, now_ms: Callable[[], int]) -> DatabaseLook:
         rows.append(unreachable(resource.name, f"{where}: {resource.scrub(str(error))}"))
     except SqlError as error:
         what = f"{where} refuses to list its branches: {resource.scrub(session.database.explained(error))}"
-        fix = "give the user of the url that right; the resolver needs it as well"
+        fix = "grant that privilege to the user in the URL; the resolver also requires it"
         rows.append(Row(subject, "rights", Severity.ERROR, what, fix))
     finally:
         session.close()
@@ -71,7 +71,7 @@ def look(resource: ResourceConfig, now_ms: Callable[[], int]) -> DatabaseLook:
 
 def unreachable(name: str, why: str) -> Row:
     """The row of a resource that does not answer."""
-    fix = "start the database (SQLite: create the file), or correct the url in cluster.yaml"
+    fix = "start the database (SQLite: create the file), or correct the URL in cluster.yaml"
     return Row(f"resource {name}", REACHABLE, Severity.ERROR, why, fix)
 
 
@@ -84,7 +84,7 @@ def _look(
     rows.append(Row(subject, REACHABLE, Severity.OK, f"{where}, {checks.runs} {version}"))
     if (path := database.place.file(url)) is not None:
         rows += _file(subject, path)
-    fix = "correct or remove it in cluster.yaml"
+    fix = "correct or remove the option in cluster.yaml"
     rows += [Row(subject, "url", Severity.WARNING, warning, fix) for warning in session.warnings]
     findings = session.run(checks.check())
     for finding in findings:
@@ -92,7 +92,7 @@ def _look(
         fix = f"{INIT} {name}" if finding.fix == INIT else finding.fix
         rows.append(Row(subject, "set-up", verdict, finding.what, fix))
     if not findings:
-        rows.append(Row(subject, "set-up", Severity.OK, "settings, rights and markers are correct"))
+        rows.append(Row(subject, "set-up", Severity.OK, "settings, privileges and markers are correct"))
     found = PreparedFound(
         _aged(session, now_ms),
         session.run(checks.others()),
@@ -128,6 +128,6 @@ def _file(subject: str, path: Path) -> list[Row]:
     """The rows of a SQLite file. Its journal is in the same directory, so that is checked too."""
     rows = disks.look(subject, path.parent)
     if not os.access(path, os.W_OK):
-        fix = f"chown or chmod it for the user that runs the resolver: {path}"
+        fix = f"use chown or chmod to give the resolver's user write access to {path}"
         rows.append(Row(subject, "rights", Severity.ERROR, f"{path} cannot be written by this user", fix))
     return rows

@@ -68,16 +68,16 @@ def look(subject: str, directory: Path, *, measure: bool = True) -> list[Row]:
     if not os.access(directory, os.W_OK | os.X_OK):
         what = f"{directory} cannot be written by this user; its fsync was not measured"
         return [
-            Row(subject, "directory", Severity.WARNING, what, "run this as the user that the node runs as, to be sure"),
+            Row(subject, "directory", Severity.WARNING, what, "to check it, run this command as the node's user"),
             *_place(subject, directory),
         ]
-    rows = [Row(subject, "directory", Severity.OK, f"{directory} can be written"), *_place(subject, directory)]
+    rows = [Row(subject, "directory", Severity.OK, f"{directory} is writable"), *_place(subject, directory)]
     if measure:
         try:
             rows.append(judge_speed(subject, speed(directory)))
         except OSError as error:
-            what = f"a probe cannot be written to {directory}: {error.strerror}"
-            fix = "make room on it" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "check dmesg and the mount"
+            what = f"a test file cannot be written to {directory}: {error.strerror}"
+            fix = "free up disk space" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "check dmesg and the mount"
             rows.append(Row(subject, "fsync", Severity.ERROR, what, fix))
     return rows
 
@@ -88,11 +88,14 @@ def _place(subject: str, directory: Path) -> list[Row]:
 
 def judge_kind(subject: str, directory: Path, kind: str) -> Row:
     """The row for a file system of type ``kind``, as mount(8) names it; "" if it is unknown."""
-    check, fix = "file system", "stop what uses the directory, move it to a local disk, and configure its new path"
+    check, fix = (
+        "file system",
+        "stop the processes that use the directory, move it to a local disk, and configure its new path",
+    )
     if kind in IN_MEMORY:
         return Row(subject, check, Severity.ERROR, f"{directory} is in memory ({kind}): lost at reboot", fix)
     if kind in NETWORK | OF_THE_HOST:
-        what = f"{directory} is on a network file system ({kind}): whether a sync reaches a disk is up to its server"
+        what = f"{directory} is on a network file system ({kind}), so durability depends on the file server"
         if kind in NETWORK:
             what += ", and another machine could write to it at the same time"
         return Row(subject, check, Severity.WARNING, what, fix)
@@ -100,13 +103,18 @@ def judge_kind(subject: str, directory: Path, kind: str) -> Row:
         what = f"{directory} is in a container's own layer ({kind}): it is deleted with the container"
         return Row(subject, check, Severity.WARNING, what, "mount a volume there")
     if not kind:
-        return Row(subject, check, Severity.NOTE, "its file system is not known on this system: see mount")
+        return Row(
+            subject,
+            check,
+            Severity.NOTE,
+            "the file system type cannot be detected on this platform; check it with mount",
+        )
     return Row(subject, check, Severity.OK, kind)
 
 
 def judge_room(subject: str, free_bytes: int) -> Row:
     """The row for the free space."""
-    what, fix = f"{free_bytes / (1 << 30):.1f} GiB free", "make room; the node stops when a write fails"
+    what, fix = f"{free_bytes / (1 << 30):.1f} GiB free", "free up disk space; the node stops when a write fails"
     if free_bytes < FREE_BYTES_ERROR:
         return Row(subject, "room", Severity.ERROR, f"{free_bytes >> 20} MiB free", fix)
     return (
@@ -123,13 +131,20 @@ def judge_speed(subject: str, found: Speed) -> Row:
         f"{found.times}"
     )
     if found.median_s < HONEST_S:
-        what = f"{figure}: no disk is that fast, so fdatasync does nothing, and a power failure can lose decisions"
-        fix = "no tmpfs, no eatmydata, no barrier=0 or nobarrier mount, no cache=unsafe below a virtual machine"
+        what = (
+            f"{figure}: this is too fast for a real disk, so fdatasync has no effect and a power failure can lose "
+            "decisions"
+        )
+        fix = (
+            "do not use tmpfs, eatmydata, the mount options barrier=0 or nobarrier, or a virtual disk with cache=unsafe"
+        )
         return Row(subject, "fsync", Severity.WARNING, what, fix)
     if found.median_s > SLOW_S:
-        what = f"{figure}: each decision waits for one on a majority of the nodes"
+        what = f"{figure}: each decision waits for a sync on a majority of the nodes"
         return Row(subject, "fsync", Severity.WARNING, what, "use a faster disk, or one with a protected write cache")
-    unknown = "no check can tell whether the disk, its controller or the hypervisor keeps the data in a power cut"
+    unknown = (
+        "raftcoord cannot check whether the disk, its controller or the hypervisor preserves data in a power failure"
+    )
     return Row(subject, "fsync", Severity.OK, f"{figure}; {unknown}")
 
 
@@ -163,7 +178,8 @@ def judge_process(subject: str, pid: int) -> list[Row]:
     for name in _FSYNC_DISABLERS:
         if name in maps:
             what = (
-                f"{name} is loaded into it (pid {pid}): its fsync does nothing, and a power failure can lose decisions"
+                f"{name} is loaded into the node (pid {pid}), so fsync has no effect and a power failure can lose "
+                "decisions"
             )
             return [Row(subject, "fsync", Severity.ERROR, what, "start the node without LD_PRELOAD")]
     return []
@@ -181,11 +197,16 @@ def judge_files(subject: str, directory: Path, beside: Iterable[Path]) -> Row:
     here = [directory, *permissions.plain_files(directory)] if directory.is_dir() else []
     opened = [path for path in (*here, *beside) if path.exists() and permissions.mode_for_others(path)]
     if not opened:
-        return Row(subject, "access", Severity.OK, "only its owner can use its files")
+        return Row(subject, "access", Severity.OK, "the files are accessible only to their owner")
     named = ", ".join(str(path) for path in opened[:3]) + (f" and {len(opened) - 3} more" if len(opened) > 3 else "")
-    what = f"other users of this machine can use {named}: a user who can read them can stop the node with a lock"
+    what = (
+        f"other users of this machine can access {named}; anyone who can read these files can lock them and block the "
+        "node"
+    )
     shown = " ".join(str(path) for path in opened)
-    return Row(subject, "access", Severity.ERROR, what, f"chmod go-rwx {shown}; the node's next start does it as well")
+    return Row(
+        subject, "access", Severity.ERROR, what, f"chmod go-rwx {shown}; the node also does this at its next start"
+    )
 
 
 def directories(config: Config) -> list[Row]:
@@ -199,7 +220,7 @@ def directories(config: Config) -> list[Row]:
         except (OSError, ConfigError) as error:
             what = f"{node.data_dir} cannot be read: {getattr(error, 'strerror', None) or error}"
             rows.append(
-                Row(f"node {node.name}", "directory", Severity.WARNING, what, "run this as the user of the node")
+                Row(f"node {node.name}", "directory", Severity.WARNING, what, "run this command as the node's user")
             )
     return rows
 
@@ -210,7 +231,7 @@ def _directory(node: NodeConfig, local: LocalCluster, measured_devices: set[int]
     pid = local.pid(node.name)
     there = directory.exists()
     if not there and pid is None:
-        what = f"{directory} is not on this machine, or the node was never started here; it was not looked at"
+        what = f"{directory} is not on this machine, or the node was never started here; it was not checked"
         return [Row(subject, "directory", Severity.NOTE, what, "on the node's machine: raftcoord doctor")]
     device = directory.stat().st_dev if there else -1
     rows = look(subject, directory, measure=device not in measured_devices)

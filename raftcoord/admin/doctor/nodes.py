@@ -91,10 +91,10 @@ def judge(answers: NodeAnswers) -> list[Row]:
 def _reachable(name: str, info: NodeStatus | RaftcoordError) -> Row:
     subject = f"node {name}"
     if isinstance(info, dict):
-        return Row(subject, REACHABLE, Severity.OK, f"{info['role']} of term {info['term']}, release {info['version']}")
-    fix = f"raftcoord node start {name} on its machine; why it does not run: raftcoord node logs {name}"
+        return Row(subject, REACHABLE, Severity.OK, f"{info['role']} in term {info['term']}, release {info['version']}")
+    fix = f"raftcoord node start {name} on its machine; to see why it stopped: raftcoord node logs {name}"
     if isinstance(info, ConfigError):
-        fix = f"correct the addresses of {name} in cluster.yaml, or stop what runs there"
+        fix = f"correct the addresses of {name} in cluster.yaml, or stop the process that uses them"
     return Row(subject, REACHABLE, Severity.ERROR, str(info), fix)
 
 
@@ -102,15 +102,20 @@ def _led(leader: str | None, answers: NodeAnswers) -> Row:
     answering, idle = sum(isinstance(info, dict) for info in answers.values()), len(not_voting(answers))
     votes = f", {answering - idle} of them vote" if idle else ""
     if leader is not None:
-        return Row(CLUSTER, LEADER, Severity.OK, f"{leader} leads, {answering} of {len(answers)} nodes answer{votes}")
+        return Row(
+            CLUSTER,
+            LEADER,
+            Severity.OK,
+            f"{leader} is the leader, {answering} of {len(answers)} nodes are reachable{votes}",
+        )
     what = (
-        f"there is no leader, so nothing is decided; {answering} of {len(answers)} nodes answer{votes}, "
-        f"{len(voters(answers)) // 2 + 1} are needed"
+        f"there is no leader, so no transaction can be decided; {answering} of {len(answers)} nodes are "
+        f"reachable{votes}, but {len(voters(answers)) // 2 + 1} are needed"
     )
     fix = (
-        "start the nodes that do not answer; if a majority answers, check their logs"
+        "start the unreachable nodes; if a majority is reachable, check their logs"
         if answering
-        else "start the nodes, on each of their machines: raftcoord up -d"
+        else "start the nodes on each machine: raftcoord up -d"
     )
     return Row(CLUSTER, LEADER, Severity.ERROR, what, fix)
 
@@ -120,12 +125,12 @@ def _waiting(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
     for name, info in answering.items():
         awaited = [peer for peer, link in info["peers"].items() if link["awaited"]]
         if awaited:
-            what = f"it does not take part until it has connected to {', '.join(awaited)}"
+            what = f"the node does not participate until it has connected to {', '.join(awaited)}"
             fix = f"start {', '.join(awaited)}"
             if name in refused:
-                what += "; other nodes refuse it, because its name is known and its data directory is new"
+                what += "; other nodes refuse it, because it is an existing member with a new data directory"
                 fix = (
-                    "give it its old data directory back, or, if that is lost permanently: raftcoord node "
+                    "restore the node's original data directory; if it is permanently lost, run: raftcoord node "
                     f"replace {name}"
                 )
             yield Row(f"node {name}", "takes part", Severity.ERROR, what, fix)
@@ -139,10 +144,19 @@ def _links(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
     for name, info in answering.items():
         for peer, link in info["peers"].items():
             if peer in answering and not link["up"] and not link["awaited"]:
-                fix = f"let {name} reach the peer port of {peer}: the firewall, and 'peer' in both cluster.yaml"
+                fix = (
+                    f"make sure that {name} can reach the peer port of {peer}; check the firewall, and 'peer' in both "
+                    "cluster.yaml files"
+                )
                 if link["refused"] or name in refusing.get(peer, ()):
-                    fix = f"follow the message; raftcoord node logs {peer} says it too"
-                yield Row(f"node {name}", "peers", Severity.WARNING, f"it has no link to {peer}: {link['why']}", fix)
+                    fix = f"follow the advice in the message; for details, run: raftcoord node logs {peer}"
+                yield Row(
+                    f"node {name}",
+                    "peers",
+                    Severity.WARNING,
+                    f"the node is not connected to {peer}: {link['why']}",
+                    fix,
+                )
 
 
 def _participants(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
@@ -154,12 +168,12 @@ def _participants(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
         if missing and info["uptime_s"] >= SETTLED_S:
             more = f" and {len(missing) - SHOWN_MAX} more" if len(missing) > SHOWN_MAX else ""
             what = (
-                f"connected to other nodes and not to this one: {', '.join(missing[:SHOWN_MAX])}{more}; it aborts "
-                "every transaction with them that it coordinates"
+                f"participants connected to other nodes but not to this one: {', '.join(missing[:SHOWN_MAX])}{more}; "
+                "this node aborts every transaction that it coordinates with them"
             )
             fix = (
-                f"restart them with a cluster.yaml that names {name} as it is now; if it does, let them reach "
-                "its client port"
+                f"restart the participants with a cluster.yaml that has the current address of {name}, and make sure "
+                "that they can reach its client port"
             )
             yield Row(f"node {name}", "participants", Severity.WARNING, what, fix)
 
@@ -175,31 +189,34 @@ def _problems(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
         if problem.kind is ProblemKind.NO_RESOLVER:
             subject, check = RESOLVER
         elif problem.kind is ProblemKind.UNREACHABLE:
-            verdict, fix = Severity.ERROR, "start the database, or correct the url in the cluster.yaml of that process"
+            verdict, fix = Severity.ERROR, "start the database, or correct the URL in that process's cluster.yaml"
         yield Row(subject, check, verdict, f"{problem.what} {problem.why}", fix)
     reported = {report["branch"] for info in answering.values() for report in info.get("reports", ())}
     watched = sorted(reported.intersection(*(info.get("resources", ()) for info in answering.values())))
     if watched and not any(problem.kind is ProblemKind.NO_RESOLVER for problem in problems):
-        yield Row(*RESOLVER, Severity.OK, f"a resolver reports on {', '.join(watched)}")
+        yield Row(*RESOLVER, Severity.OK, f"a resolver is monitoring {', '.join(watched)}")
 
 
 def _behind(answering: Mapping[str, NodeStatus], committed: int) -> Iterator[Row]:
     for name, info in answering.items():
         behind = committed - info["applied_index"]
         if behind > BEHIND_ENTRIES:
-            what = f"it is {behind:,} log entries behind the leader"
-            fix = "wait until it has caught up before another node is stopped; if it does not: its disk, its network"
+            what = f"the node is {behind:,} log entries behind the leader"
+            fix = (
+                "wait for the node to catch up before you stop another one; if it stays behind, check its disk and "
+                "network"
+            )
             yield Row(f"node {name}", "behind", Severity.WARNING, what, fix)
 
 
 def _versions(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
     for name, info in answering.items():
         if info["version"] != __version__:
-            what = f"it runs release {info['version']}, and this is {__version__}"
+            what = f"the node runs release {info['version']}, but this command is release {__version__}"
             fix = "install the same release on every machine, and restart one node at a time, the leader last"
             yield Row(f"node {name}", "release", Severity.WARNING, what, fix)
     if what := not_raised(answering):
-        yield Row(CLUSTER, "version", Severity.NOTE, what, "when you want to stay with this release: raftcoord upgrade")
+        yield Row(CLUSTER, "version", Severity.NOTE, what, "to make the upgrade permanent, run: raftcoord upgrade")
 
 
 def judge_resolver(config: Config) -> list[Row]:
@@ -212,7 +229,7 @@ def judge_resolver(config: Config) -> list[Row]:
         return [Row(*RESOLVER, Severity.NOTE, str(error))]
     if pid is not None:
         return [Row(*RESOLVER, Severity.OK, f"pid {pid}")]
-    what = "none was started from here; without one, the prepared branches of a crashed program keep their locks"
+    what = "no resolver was started from here; without one, the prepared branches of a crashed program keep their locks"
     return [Row(*RESOLVER, Severity.WARNING, what, "raftcoord up, or raftcoord resolver run on its machine")]
 
 
@@ -228,14 +245,14 @@ def judge_members(answering: Mapping[str, NodeStatus], file: tuple[str, ...], le
         yield Row(CLUSTER, "members", Severity.WARNING, f"node {learner} is catching up and does not vote yet", fix)
     for name in sorted(set(file) - set(names)):
         fix = f"add it with raftcoord node add {name}, or remove it from cluster.yaml"
-        yield Row(CLUSTER, "members", Severity.WARNING, f"cluster.yaml names {name}, which is not a member", fix)
+        yield Row(CLUSTER, "members", Severity.WARNING, f"cluster.yaml lists {name}, which is not a member", fix)
     for name in sorted(set(names) - set(file)):
         fix = f"add it to cluster.yaml, or remove it with raftcoord node remove {name}"
         yield Row(
-            CLUSTER, "members", Severity.WARNING, f"node {name} is a member, and cluster.yaml does not name it", fix
+            CLUSTER, "members", Severity.WARNING, f"node {name} is a member, but is not listed in cluster.yaml", fix
         )
     if len(voters) % 2 == 0:
-        fix = "change to an odd number with raftcoord node add or raftcoord node remove"
+        fix = "change to an odd number of nodes with raftcoord node add or raftcoord node remove"
         what = f"{len(voters)} voters tolerate no more failures than {len(voters) - 1}"
         yield Row(CLUSTER, "members", Severity.WARNING, what, fix)
     if names == sorted(file) == sorted(voters) and len(voters) % 2:
@@ -247,17 +264,17 @@ def judge_certificates(answers: Mapping[str, NodeStatus]) -> Iterator[Row]:
     for name, status in answers.items():
         if "certificate" in status:
             expires_s = status["certificate"]["expires_s"]
-            what = f"it is valid until {datetime.fromtimestamp(expires_s, UTC):%Y-%m-%d}"
+            what = f"the certificate is valid until {datetime.fromtimestamp(expires_s, UTC):%Y-%m-%d}"
             if expires_s * 1000 <= wall_ms():
                 fix = f"raftcoord certs issue node:{name}; then copy the file there, and restart the node"
                 yield Row(f"node {name}", "certificate", Severity.ERROR, f"{what}, so it is no longer accepted", fix)
             elif is_late(expires_s):
-                fix = f"raftcoord certs issue node:{name}; then copy the file there, and kill -HUP its process"
+                fix = f"raftcoord certs issue node:{name}; then copy the file there, and reload the node with kill -HUP"
                 yield Row(
                     f"node {name}",
                     "certificate",
                     Severity.WARNING,
-                    f"{what}: after that it is no longer accepted",
+                    f"{what}, and will be rejected after that date",
                     fix,
                 )
             else:
@@ -273,6 +290,7 @@ def judge_ports(config: Config) -> Iterator[Row]:
         if opened:
             what = f"{' and '.join(map(str, opened))} can be reached from other machines (allow_remote): {OPEN_TO_ALL}"
             fix = (
-                "a firewall that admits only nodes, clients and participants; 127.0.0.1 if they are all on this machine"
+                "use a firewall that admits only nodes, clients and participants, or listen on 127.0.0.1 if they all "
+                "run on this machine"
             )
             yield Row(f"node {node.name}", "ports", Severity.WARNING, what, fix)

@@ -97,11 +97,11 @@ class _Examination:
     async def _nodes(self, looks: list[asyncio.Task[DatabaseLook]]) -> list[Row]:
         if self._credentials.error:
             what = f"the nodes and the prepared branches were not checked: {self._credentials.error}"
-            fix = f"run this as the user of the node, or set {VARIABLE} to a valid certificate or token"
+            fix = f"run this command as the node's user, or set {VARIABLE} to a valid certificate or token"
             unchecked = Row(CLUSTER, "credentials", Severity.ERROR, what, fix)
             return [unchecked, *(row for each in await asyncio.gather(*looks) for row in each.rows)]
         rows: list[Row] = []
-        found: DamagePage | RaftcoordError = Unavailable("no node of the cluster answers")
+        found: DamagePage | RaftcoordError = Unavailable("no node of the cluster is reachable")
         states: dict[TxId, State | None] = {}
         async with AsyncClient.from_config(self._config, name="doctor", credentials=self._credentials.path) as client:
             answers = await self._waits("the nodes", client.nodes(timeout=nodes.ASK_S))
@@ -167,7 +167,7 @@ class _Examination:
             work = in_thread(lambda: databases.look(resource, self._now_ms), DATABASE_S)
             return await self._waits(name, work)
         except TimeoutError:
-            what = f"it did not answer within {DATABASE_S:g} s"
+            what = f"the database did not respond within {DATABASE_S:g} s"
             return DatabaseLook([databases.unreachable(resource.name, what)], None)
         except Exception as error:  # drivers have their own exceptions
             what = f"the driver failed: {type(error).__name__}: {resource.scrub(str(error))}"
@@ -177,7 +177,7 @@ class _Examination:
         try:
             return await self._waits("the data directories", in_thread(self._here, DISK_S))
         except TimeoutError:
-            what = f"the data directories did not answer within {DISK_S:g} s: their file system hangs"
+            what = f"the data directories did not respond within {DISK_S:g} s; their file system is unresponsive"
             return [Row(clocks.HERE, "directory", Severity.ERROR, what, "check dmesg and the mount")]
         except OSError as error:
             what = f"cannot check the processes of this machine: {error.strerror}: {error.filename}"

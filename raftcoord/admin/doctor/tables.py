@@ -34,7 +34,7 @@ def look(subject: str, session: DriverSession, file: Path | None) -> Iterator[Ro
         yield _version(subject, session, prefixes, file, is_published=bool(published))
         prefixes = dict.fromkeys(tables.NAMES, prefixes[tables.KEYS]) | prefixes  # MariaDB hides those without rights
     if denied := {table: at for table, at in prefixes.items() if file is None and schema.is_denied(session, at, table)}:
-        what = f"this user lacks rights that programs and workers need on {', '.join(denied)}"
+        what = f"this user lacks privileges that programs and workers need on {', '.join(denied)}"
         yield Row(subject, "rights", Severity.WARNING, what, "; ".join(schema.grants(session, denied)))
 
 
@@ -52,5 +52,9 @@ def _version(
     what = f"the tables for keys, steps and tasks have version {schema.version(missing)}"
     if not missing:
         return Row(subject, "tables", Severity.OK, what)
-    how = "on each subscriber and then here" if is_published else "start a program of this release, or as their owner"
+    how = (
+        "on each subscriber and then here"
+        if is_published
+        else ("start a program that uses this release or, as the tables' owner")
+    )
     return Row(subject, "tables", Severity.WARNING, f"{what} of {schema.VERSION}", f"{how}, run: {'; '.join(sql)}")

@@ -28,7 +28,8 @@ _MARKS_GRANT: Final = (
     "grant that user SELECT, INSERT and DELETE on raftcoord_marks: raftcoord doctor shows the statement"
 )
 _RECOVER_GRANT: Final = (
-    "MySQL lists prepared branches only to users with that right: GRANT XA_RECOVER_ADMIN ON *.* TO the resource's user"
+    "MySQL lists prepared branches only to privileged users: GRANT XA_RECOVER_ADMIN ON *.* TO the resource's "
+    "user"
 )
 _ACQUIRED: Final = "enlist a connection from acquire()"
 
@@ -168,11 +169,11 @@ DATABASE: Final = Database(
         "1401": _RECOVER_GRANT,
         "1665": "steps and workers need READ COMMITTED, so set the server's binlog_format to ROW or MIXED",
         "1095": "let the resolver log in as the same user as the program, or grant its user CONNECTION ADMIN",
-        "1044": "grant the resource's user that database, or correct the url",
+        "1044": "grant the resource's user access to that database, or correct the URL",
     },
     gone=(
-        "rolled back by hand, or lost with a backup. Or the server holds it without listing it: restart the server "
-        "before you repair anything by hand"
+        "rolled back by hand, or lost when a backup was restored. The server may also hold the branch without listing "
+        "it, so restart the server before you repair anything by hand"
     ),
     instead={
         "mysql.connector.aio": "connect with asyncmy or aiomysql",

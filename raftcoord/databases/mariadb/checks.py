@@ -39,17 +39,18 @@ class MariaDbChecks(Checks):
         version = settings.get("version", "")
         found = list(_by_version(version, _is_on(settings, "log_bin")))
         if _is_on(settings, "wsrep_on"):
-            what = "it is a node of a Galera cluster (wsrep_on), which does not replicate XA transactions"
-            found.append(Finding(what, "name a server without Galera in the resource's url", True))
+            what = "the server is a node of a Galera cluster (wsrep_on), which does not replicate XA transactions"
+            found.append(Finding(what, "specify a server without Galera in the resource's URL", True))
         if _is_on(settings, "read_only"):
             fix = (
-                "if it is a replica, write the primary's host into the resource's url; if not, SET GLOBAL read_only = 0"
+                "if the server is a replica, use the primary's host in the resource's URL; otherwise, run SET GLOBAL "
+                "read_only = 0"
             )
-            found.append(Finding("the server is read_only, so that no branch can be prepared", fix, True))
+            found.append(Finding("the server is read_only, so no branch can be prepared", fix, True))
         running = yield Statement(_REPLICATES, reads=True, outside=True)
         if any(str(value) != "0" for _, value in running.rows):
             what = "the server is a replica: ending a branch there would stop its replication"
-            found.append(Finding(what, "write the primary's host into the resource's url", True))
+            found.append(Finding(what, "use the primary's host in the resource's URL", True))
         if _is_on(settings, "legacy_xa_rollback_at_disconnect"):
             what = (
                 "legacy_xa_rollback_at_disconnect is on: a prepared branch is rolled back when its program disconnects"
@@ -60,7 +61,7 @@ class MariaDbChecks(Checks):
         try:
             yield Statement("XA RECOVER", reads=True, outside=True)
         except SqlError as error:
-            what = f"this user may not list prepared branches: {error}"
+            what = f"this user has no permission to list prepared branches: {error}"
             found.append(Finding(what, (yield from _granted("XA_RECOVER_ADMIN ON *.*")), True))
         else:
             found += yield from _hidden()
@@ -92,7 +93,7 @@ def _marks() -> SqlProgram[list[Finding]]:
             yield Statement(f"EXPLAIN {sql}", reads=True, outside=True)
         except SqlError as error:
             if error.code in DENIED:
-                what = f"a right on raftcoord_marks is missing: {error}"
+                what = f"a privilege on raftcoord_marks is missing: {error}"
                 found.append(Finding(what, (yield from _granted()), sql.startswith("INSERT")))
     shown = yield Statement(
         "SELECT ENGINE FROM information_schema.TABLES WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = "
@@ -102,8 +103,8 @@ def _marks() -> SqlProgram[list[Finding]]:
     )
     if shown.rows and str(shown.rows[0][0]).lower() != "innodb":
         what = (
-            f"raftcoord_marks uses the engine {shown.rows[0][0]}: its rows survive a rollback, so that "
-            "markers prove nothing"
+            f"raftcoord_marks uses the engine {shown.rows[0][0]}, whose rows survive a rollback, so the markers are "
+            "unreliable"
         )
         found.append(Finding(what, "ALTER TABLE raftcoord_marks ENGINE = InnoDB", True))
     return found
@@ -129,10 +130,10 @@ def _hidden() -> SqlProgram[list[Finding]]:
     hidden = len(set(first.rows) & set(second.rows)) - len(listed.rows)
     if hidden <= 0:
         return []
-    what = (
-        f"InnoDB keeps transactions, with their locks, that have no session and that XA RECOVER does not list: {hidden}"
-    )
-    return [Finding(what, "restart the server; it then lists them, and the resolver finishes them", False)]
+    what = f"InnoDB has transactions that hold locks but have no session and are not listed by XA RECOVER: {hidden}"
+    return [
+        Finding(what, "restart the server so that it lists these transactions and the resolver can finish them", False)
+    ]
 
 
 def _without_rollback() -> SqlProgram[list[Finding]]:
@@ -148,7 +149,7 @@ def _without_rollback() -> SqlProgram[list[Finding]]:
         return []
     name, engine = map(str, shown.rows[0])
     more = f", and so do {len(shown.rows) - 1} more tables" if len(shown.rows) > 1 else ""
-    what = f"table {name} uses the engine {engine}, and keeps the changes of aborted transactions{more}"
+    what = f"table {name} uses the engine {engine}, which keeps the changes of aborted transactions{more}"
     return [Finding(what, f"ALTER TABLE `{name.replace('`', '``')}` ENGINE = InnoDB", False)]
 
 
@@ -234,18 +235,26 @@ def _by_version(version: str, binlog: bool) -> Iterator[Finding]:
         what = f"server {version} loses prepared XA transactions when their session ends or the server restarts"
         yield Finding(what, "use MariaDB 10.11" if mariadb else "use MySQL 8.0 or later", True)
     elif mariadb and binlog:
-        what = f"server {version}: after a crash the binary log may differ from InnoDB by XA transactions (MDEV-21469)"
-        yield Finding(what, "after a crash, compare the replicas with this server or create them again", False)
+        what = (
+            f"server {version}: after a crash the binary log may disagree with InnoDB about XA transactions "
+            "(MDEV-21469)"
+        )
+        yield Finding(what, "after a crash, compare the replicas with this server or rebuild them", False)
     elif not mariadb and number < (8, 0):
         what = (
             f"server {version} does not protect the tables of a prepared branch after its session has ended (WL#9335)"
         )
         yield Finding(what, "use MySQL 8.0 or later", True)
     elif not mariadb and binlog and number < (8, 0, 30):
-        what = f"server {version}: after a crash the binary log may differ from InnoDB by XA transactions (WL#11300)"
+        what = (
+            f"server {version}: after a crash the binary log may disagree with InnoDB about XA transactions (WL#11300)"
+        )
         yield Finding(what, "use MySQL 8.0.30 or later", False)
     if not mariadb and number >= (9, 7):
-        what = f"MySQL {version} is not supported: 9.7 with its binary log on lost prepared branches when it was killed"
+        what = (
+            f"MySQL {version} is not supported: version 9.7 can lose prepared branches in a crash if the binary log "
+            "is enabled"
+        )
         yield Finding(
             what, "use MySQL 8.0 to 9.6; `raftcoord drill databases transfers --mysql` tests a release", False
         )

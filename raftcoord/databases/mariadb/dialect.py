@@ -92,12 +92,12 @@ _CAUSES: Final = {
 _LOCKS_PER_QUERY: Final = 500
 _GIVEN_UP: Final = {XAER_RMFAIL, XA_RBROLLBACK, XA_RBTIMEOUT, XA_RBDEADLOCK}
 _ENDED: Final = (
-    "its transaction was ended inside the block, or the driver reconnected; leave the commit to the block, return the "
-    "connection to its pool after it, and switch the driver's automatic reconnect off"
+    "its transaction was ended inside the block, or the driver reconnected; let the block commit, return the "
+    "connection to its pool after the block, and disable automatic reconnection"
 )
 NO_MARKS: Final = (
-    "there is no table raftcoord_marks in the database of this connection; create it with: raftcoord resource init "
-    "(and name the database when you connect)"
+    "there is no table raftcoord_marks in this connection's database; create it with: raftcoord resource init (and "
+    "specify the database when you connect)"
 )
 _CREATE: Final = (
     "CREATE TABLE IF NOT EXISTS raftcoord_marks (gid VARCHAR(128) CHARACTER SET ascii COLLATE ascii_bin NOT NULL "
@@ -136,7 +136,7 @@ class MariaDb(Dialect):
         except SqlError as error:
             if error.code in (XAER_OUTSIDE, XAER_RMFAIL):
                 raise CannotPrepare(
-                    "the connection has a transaction open already; commit() or rollback() it before it is enlisted"
+                    "the connection already has an open transaction; call commit() or rollback() before enlisting it"
                 ) from None
             raise CannotPrepare(str(error), self.cause_of(error)) from error.__cause__
         if checked or (yield from self._is_named(gid)):
@@ -325,8 +325,8 @@ class MySql(MariaDb):
                 raise
             user, _, host = text_of((yield Statement("SELECT CURRENT_USER()", reads=True)).rows[0][0]).rpartition("@")
             raise NotSetUp(
-                "this MySQL user may not list prepared branches, so their rows would stay locked after a crash; run: "
-                f"GRANT XA_RECOVER_ADMIN ON *.* TO '{user}'@'{host}'"
+                "this MySQL user has no permission to list prepared branches, so their rows would stay locked after a "
+                f"crash; run: GRANT XA_RECOVER_ADMIN ON *.* TO '{user}'@'{host}'"
             ) from None
         return (yield from super().begin(gid, checked=checked))
 
@@ -366,15 +366,16 @@ def _branch_error(error: SqlError) -> CannotPrepare | BranchEnded:
     """The meaning of an error before or at prepare."""
     if error.code in _GIVEN_UP:
         return CannotPrepare(
-            f"{error}; the server rolled it back after a deadlock or a timeout: try the transaction again",
+            f"{error}; the server rolled back the branch after a deadlock or a timeout: try the transaction again",
             TRANSIENT.get(error.code, AbortCause.OTHER),
         )
     if error.code == XAER_NOTA:
         return BranchEnded(_ENDED)
     if error.code == IS_NULL:
         return CannotPrepare(
-            "the connection uses another database than its resource, and the program may have worked there: USE the "
-            "right one before the block and at its end, or write the database before the names of tables"
+            "the connection's current database is not the resource's database, so the program may have changed the "
+            "wrong one; select the correct database with USE before the block and at its end, or qualify table names "
+            "with the database"
         )
     if error.code in TABLE_IS_MISSING and "raftcoord_marks" in error.text:
         return NotSetUp(NO_MARKS)

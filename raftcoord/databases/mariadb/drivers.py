@@ -40,7 +40,7 @@ _QUERY: Final = 3
 """COM_QUERY of the protocol."""
 _CLIENT_SSL: Final = 1 << 11
 """The protocol's capability flag for TLS."""
-_NO_TLS: Final = "the URL demands TLS, but the server does not offer it; configure TLS on the server"
+_NO_TLS: Final = "the URL requires TLS, but the server does not offer it; configure TLS on the server"
 _IN_TRANSACTION: Final = 1
 """SERVER_STATUS_IN_TRANS of the protocol."""
 _ALONE_S: Final = 2.0
@@ -107,7 +107,7 @@ class _MariaDbBase(BaseSession):
             (mode, session_id), self._suspended = self._suspended, None
             setattr(self.lasting, self._mode_attribute, mode)
             if not is_closing and session_id != self._session_id():
-                raise ConnectionLost("the connection was opened again inside the block")
+                raise ConnectionLost("the connection was reopened inside the block")
 
     @abc.abstractmethod
     def _cursor(self) -> Any:
@@ -391,13 +391,13 @@ class ConnectorSession(_MariaDbSyncSession):
             with contextlib.suppress(SqlError):
                 rows = list(super().execute(Statement(f"SELECT {probe}", reads=True)).rows)
             if rows != [(probe,)]:
-                raise ConnectionLost("a statement on this connection was interrupted, and its answer was not read")
+                raise ConnectionLost("a statement on this connection was interrupted, and its response was not read")
             self._may_be_out_of_step = False
         return super().execute(statement)
 
     def check_held(self) -> None:
         if getattr(self.connection, "_cnx", self._inner) is None:
-            raise BranchEnded("its connection went back to the pool inside the block; return it after the block")
+            raise BranchEnded("its connection was returned to the pool inside the block; return it after the block")
 
     def is_closed(self) -> bool:
         """``is_connected`` would send a ping."""
@@ -412,7 +412,7 @@ class ConnectorSession(_MariaDbSyncSession):
         if self.fileno() < 0:
             if not self._inner.is_connected():
                 raise Unavailable(str(self.unfit("is closed", "open a new one")))
-            raise self.unfit("hides its socket, so no timeout would apply", "open it with use_pure=True")
+            raise self.unfit("does not expose its socket, so timeouts cannot be enforced", "open it with use_pure=True")
 
     def fileno(self) -> int:
         return -1 if self.is_closed() else self._socket()
@@ -517,7 +517,9 @@ class AsyncmySession(_AsyncSession):
         except TimeoutError:
             answer = None
         if answer is None or answer.rows != [(probe,)]:
-            raise ConnectionLost("another task reads from this connection, so answers may belong to its statements")
+            raise ConnectionLost(
+                "another task is reading from this connection, so responses may be matched to the wrong statements"
+            )
         self._is_alone = self._is_taken_back
 
     def is_closed(self) -> bool:

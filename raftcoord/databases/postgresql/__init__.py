@@ -149,20 +149,22 @@ DATABASE: Final = Database(
     transient=TRANSIENT,
     advice={
         "42501": (
-            "only the user that prepared a branch, or a superuser, may end it: write that user into the resource's url"
+            "only the user that prepared a branch, or a superuser, can finish it; specify that user in the resource's "
+            "URL"
         ),
         "0A000": (
-            "a branch must be ended in the database where it was prepared: write that database into the resource's url"
+            "a branch must be finished in the database where it was prepared; specify that database in the resource's "
+            "URL"
         ),
-        "55000": "another session is ending it at this moment",
+        "55000": "another session is finishing the branch",
     },
     gone=(
-        "rolled back by hand, or lost with a backup or a failover; or committed before raftcoord.marks was made. "
+        "rolled back by hand, lost in a restore or a failover, or committed before raftcoord.marks was created. "
         "Compare it with the other branches"
     ),
     instead={
         "pg8000.native": "connect with pg8000.dbapi.connect()",
-        "psycopg_pool": "enlist a connection of the pool, inside pool.connection()",
+        "psycopg_pool": "enlist a connection from pool.connection()",
         "psycopg2.pool": "enlist a connection from getconn()",
         "asyncpg.pool.Pool": "enlist a connection from acquire()",
     },

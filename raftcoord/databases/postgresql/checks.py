@@ -11,25 +11,25 @@ from raftcoord.databases.postgresql.dialect import MARKS, MAX_PREPARED
 from raftcoord.databases.programs import INIT, Finding, SqlError, SqlProgram, Statement
 
 _PRIMARY: Final = (
-    "write the primary's host into the resource's url, or add ?target_session_attrs=read-write and all hosts"
+    "use the primary's host in the resource's URL, or list all hosts and add ?target_session_attrs=read-write"
 )
 PREPARE_DISABLED: Final = Finding("max_prepared_transactions is 0", MAX_PREPARED, True)
 """Such a server can still be read, and can commit a transaction by itself."""
 _MAJOR_MIN: Final = 12
 _BUGS: Final = (
-    ("after a crash during a checkpoint it may not start", {12: 16, 13: 12, 14: 9, 15: 4}),
+    ("the server may fail to start after a crash during a checkpoint", {12: 16, 13: 12, 14: 9, 15: 4}),
     (
-        "a standby may lose what a prepared transaction has written after a savepoint",
+        "a standby may lose changes that a prepared transaction made after a savepoint",
         {12: 20, 13: 16, 14: 13, 15: 8, 16: 4},
     ),
     (
-        "COMMIT PREPARED may leave a file behind that keeps it from starting after a crash",
+        "COMMIT PREPARED may leave a file behind that prevents the server from starting after a crash",
         {12: 21, 13: 17, 14: 14, 15: 9, 16: 5, 17: 1},
     ),
     (
         (
-            "after a crash during a checkpoint it may not start, or may have a transaction prepared again that "
-            "was rolled back"
+            "after a crash during a checkpoint, the server may fail to start, or may restore a rolled-back "
+            "transaction as prepared"
         ),
         {15: 20, 16: 16, 17: 12, 18: 7},
     ),
@@ -63,7 +63,9 @@ class PostgreSqlChecks(Checks):
         commits, user, has_standby = shown.rows[0][9:]
         found = list(_by_version(version))
         if standby:
-            found.append(Finding("it is a standby, where no branch can be prepared or ended", _PRIMARY, True))
+            found.append(
+                Finding("the server is a standby, where no branch can be prepared or finished", _PRIMARY, True)
+            )
         elif read_only:
             fix = f'ALTER ROLE "{user}" SET default_transaction_read_only = off'
             found.append(Finding("default_transaction_read_only is on for this user", fix, True))
@@ -112,7 +114,7 @@ def _rights(user: str) -> SqlProgram[list[Finding]]:
     try:
         shown = yield Statement(_RIGHTS, reads=True, outside=True)
     except SqlError as error:
-        return [Finding(f"the rights on raftcoord.marks cannot be read: {error}", INIT, False)]
+        return [Finding(f"the privileges on raftcoord.marks cannot be read: {error}", INIT, False)]
     usage, *held = shown.rows[0]
     names = ("SELECT", "INSERT", "DELETE")
     missing = [name for name, has in zip(names, held, strict=True) if not has]
@@ -121,9 +123,9 @@ def _rights(user: str) -> SqlProgram[list[Finding]]:
     grants = [] if usage else [f'GRANT USAGE ON SCHEMA raftcoord TO "{user}"']
     if missing:
         grants.append(f'GRANT {", ".join(missing)} ON raftcoord.marks TO "{user}"')
-    what = f"user {user} has no right to {', '.join(missing) or 'USAGE of its schema'} on raftcoord.marks"
+    what = f"user {user} lacks privileges on raftcoord.marks: {', '.join(missing) or 'USAGE of its schema'}"
     if usage and missing == ["DELETE"]:
-        what += ": old marks are never deleted"
+        what += ": old markers are never deleted"
     return [Finding(what, "; ".join(grants), not usage or missing != ["DELETE"])]
 
 
@@ -136,4 +138,4 @@ def _by_version(number: int) -> Iterator[Finding]:
         yield Finding(what, f"use PostgreSQL {_MAJOR_MIN} or later", True)
     elif bugs:
         what = f"server {major}.{minor} has bugs with prepared transactions: {'; '.join(bugs)}"
-        yield Finding(what, f"update it to {major}.{max(bugs.values())} or later", False)
+        yield Finding(what, f"update the server to {major}.{max(bugs.values())} or later", False)

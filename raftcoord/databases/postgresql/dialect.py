@@ -76,11 +76,11 @@ NOT_IN_STATE: Final = "55000"
 TABLE_IS_MISSING: Final = ("42P01", "3F000")
 
 _ENDED: Final = (
-    "its transaction was ended inside the block: by commit(), rollback() or a failed commit, or by a pool that got the "
-    "connection back too early; leave the commit to the block, and return the connection after it"
+    "its transaction was ended inside the block: by commit(), rollback() or a failed commit, or by returning the "
+    "connection to its pool too early; let the block commit, and return the connection afterwards"
 )
 _SWALLOWED: Final = (
-    "one of its statements failed, and PostgreSQL then rolls back the whole transaction; let the error leave the "
+    "one of its statements failed, so PostgreSQL rolls back the whole transaction; let the error propagate out of the "
     "block, or use a savepoint around a statement that may fail"
 )
 MAX_PREPARED: Final = (
@@ -242,7 +242,7 @@ class PostgreSql(Dialect):
             name = text_of(changed.rows[0][0])
             raise Occupied(
                 f"another transaction replaced, emptied or rewrote table {name} during the block, or changed its "
-                "partitions. The rows read from it may be wrong: read everything again",
+                "partitions. The rows read from it may be wrong; repeat all reads",
                 AbortCause.SERIALIZATION,
             )
 
@@ -459,7 +459,7 @@ def _end_prepared(words: str, gid: Gid, *, replicated: bool = False) -> SqlProgr
 
 def _check_tag(wanted: str, tag: str | None) -> None:
     if tag not in (None, wanted):
-        raise CannotPrepare(f"the server answered {wanted} with {tag}: {_SWALLOWED}", AbortCause.OTHER)
+        raise CannotPrepare(f"the server responded to {wanted} with {tag}: {_SWALLOWED}", AbortCause.OTHER)
 
 
 def _cause_of(error: SqlError) -> AbortCause:
@@ -476,13 +476,14 @@ def _branch_error(error: SqlError) -> CannotPrepare | BranchEnded:
         return BranchEnded(_ENDED)
     if error.code == READ_ONLY:
         return Unpreparable(
-            "it is READ ONLY and cannot be prepared; try the transaction again, and this branch is left out. A "
-            "transaction that is READ ONLY and SERIALIZABLE cannot take part",
+            "the branch is READ ONLY and cannot be prepared; try the transaction again, and this branch will be left "
+            "out. A transaction that is READ ONLY and SERIALIZABLE cannot participate",
             AbortCause.OTHER,
         )
     if error.code == NOT_SUPPORTED:
         return Unpreparable(
-            f"{error}; LISTEN, NOTIFY, temporary objects and held cursors cannot be prepared: keep them out of it"
+            f"{error}; LISTEN, NOTIFY, temporary objects and held cursors cannot be prepared; use them outside the "
+            "transaction"
         )
     if error.code.startswith(ROLLED_BACK_CLASS):
         return CannotPrepare(f"{error}; try the transaction again", _cause_of(error))

@@ -532,7 +532,8 @@ class Pg8000Session(_PostgreSqlSyncSession):
                         raise _not_replicated()
                 if is_joined and self.is_in_transaction():
                     raise ConnectionLost(
-                        "an answer on this connection was never read, so later answers may belong to other statements"
+                        "a response on this connection was never read, so later responses may be matched to the wrong "
+                        "statements"
                     )
                 rows = [tuple(row) for row in cursor.fetchall()] if cursor.description else []
                 return Result(rows, text_of(rows[-1][0]) if statement.proof and rows else None, cursor.rowcount)

@@ -54,7 +54,7 @@ _CAUSES: Final = {
 }
 """Faults that can pass, by primary result code."""
 _T = TypeVar("_T")
-_ENDED: Final = "its transaction was ended inside the block; leave commit and rollback to the block"
+_ENDED: Final = "its transaction was ended inside the block; let the block commit or roll back"
 _SAVEPOINT: Final = "raftcoord_branch"
 _NOW: Final = "(julianday('now') - 2440587.5) * 86400"
 _UNCHECKED: Final = ("foreign_keys = 0", "ignore_check_constraints = 1")
@@ -96,8 +96,8 @@ class Sqlite(Dialect):
             prepared = yield Statement("SELECT gid FROM raftcoord_prepared", reads=True)
             if prepared.rows:
                 raise Occupied(
-                    f"transaction {prepared.rows[0][0]} is prepared in this file, and a file can hold only one; its "
-                    "program ends it, or: raftcoord resolver run"
+                    f"transaction {prepared.rows[0][0]} is prepared in this file, and a file can hold only one; wait "
+                    "for its program to finish it, or run: raftcoord resolver run"
                 )
             named = yield Statement(f"SELECT gid FROM {self.marks} WHERE {NAMING}", reads=True)
             marks = owners.check(owners.read(named.rows), gid)
@@ -135,7 +135,7 @@ class Sqlite(Dialect):
             work = (yield from rows.work_of(end)).pack()
             if len(work) > self._work_bytes_max:
                 raise CannotPrepare(
-                    f"the rows that it changed take {len(work)} bytes, and a SQLite branch can hold at most "
+                    f"the changed rows take {len(work)} bytes, but a SQLite branch can hold at most "
                     f"{self._work_bytes_max}; change fewer rows in one transaction"
                 )
             yield Statement(
@@ -268,7 +268,7 @@ def _try_commit(gid: Gid, deferred: Sequence[ForeignKey]) -> SqlProgram[None]:
     """Commit the branch and roll that back. Raises SqlError or CannotPrepare if it could not be committed."""
     work = yield from _work_of(gid)
     if work is None:
-        raise CannotPrepare("it was rolled back already", AbortCause.DECIDED_ELSEWHERE)
+        raise CannotPrepare("the branch was already rolled back", AbortCause.DECIDED_ELSEWHERE)
 
     def trial() -> SqlProgram[None]:
         checks = yield from foreign_keys.violations_before(work, deferred)

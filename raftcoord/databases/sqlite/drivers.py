@@ -66,7 +66,7 @@ class SqliteSession(DriverSession):
         path = unquote(base.partition(":///")[2])
         mode, timeout_s = options.choice("mode", _MODES) or "rw", options.seconds("timeout")
         if not path:
-            raise ConfigError("the URL of a SQLite file is sqlite:///path; this one names no file")
+            raise ConfigError("the SQLite URL names no file; expected sqlite:///path")
         file = _file_at(path)  # before it is opened: if it is replaced in between, ``run`` notices that
         try:
             made = _open(path, mode, _BUSY_S if timeout_s is None else timeout_s)
@@ -211,11 +211,11 @@ class SqliteSession(DriverSession):
         try:
             names = Path(path).stat().st_nlink if path else 1
         except OSError as error:
-            raise CannotPrepare(f"the file {path} does not exist any more: {error}") from None
+            raise CannotPrepare(f"the file {path} no longer exists: {error}") from None
         if names > 1:
             raise CannotPrepare(
-                f"the file {path} has {names} names (hard links), and after a crash SQLite finds the journal by only "
-                "one of them; keep that one"
+                f"the file {path} has {names} names (hard links), but crash recovery finds the journal under only one "
+                "name; remove the other links"
             )
 
 
@@ -246,5 +246,5 @@ def _open(path: str, mode: str = "rw", timeout_s: float = _BUSY_S) -> sqlite3.Co
 def _classified(error: sqlite3.Error, is_closed: bool) -> SqlError | ConnectionLost:
     name = getattr(error, "sqlite_errorname", "")
     if _FILE_FAILED.match(name) or is_closed:
-        return ConnectionLost(f"the SQLite file failed: {error}")
+        return ConnectionLost(f"cannot access the SQLite file: {error}")
     return SqlError(name, str(error))

@@ -49,7 +49,7 @@ def check_usable() -> SqlProgram[None]:
     files = yield Statement("PRAGMA database_list", reads=True)
     names = {name: file for _, name, file in files.rows}
     if not names.get("main"):
-        raise CannotPrepare("a database in memory cannot be prepared; use a file")
+        raise CannotPrepare("an in-memory database cannot be prepared; use a file")
     if others := names.keys() - {"main", "temp"}:
         raise CannotPrepare(f"the database {min(others)!r} is attached; detach it, and enlist a separate connection")
     encoding = yield Statement("PRAGMA encoding", reads=True)
@@ -59,7 +59,7 @@ def check_usable() -> SqlProgram[None]:
         )
     mode = yield Statement("PRAGMA main.locking_mode", reads=True)
     if mode.rows != [("normal",)]:
-        raise CannotPrepare("PRAGMA locking_mode keeps the resolver out of the file; set it to NORMAL")
+        raise CannotPrepare("PRAGMA locking_mode prevents the resolver from accessing the file; set it to NORMAL")
     journal = yield Statement("PRAGMA main.journal_mode", reads=True)
     if journal.rows[0][0] in _NOT_ON_DISK:
         raise CannotPrepare(
@@ -67,7 +67,9 @@ def check_usable() -> SqlProgram[None]:
             "it to DELETE or WAL"
         )
     if (yield Statement("SELECT 1 FROM sqlite_temp_master LIMIT 1", reads=True)).rows:
-        raise CannotPrepare("the connection has temporary tables, which no other program can finish; drop them")
+        raise CannotPrepare(
+            "the connection has temporary tables, which other programs cannot access to finish the branch; drop them"
+        )
     for name, sql in (yield Statement(VIRTUAL_TABLES, reads=True)).rows:
         if not _BUILT_IN.search(sql):
             raise CannotPrepare(
@@ -147,16 +149,15 @@ def show_all_changes() -> SqlProgram[None]:
         for name, sql in triggers:
             if _IGNORES.search(sql):
                 raise CannotPrepare(
-                    f"trigger {name!r} uses RAISE(IGNORE), which hides deleted rows while PRAGMA recursive_triggers is "
-                    "on; switch that off on this connection"
+                    f"trigger {name!r} uses RAISE(IGNORE), which hides deleted rows while PRAGMA recursive_triggers "
+                    "is on; disable that pragma on this connection"
                 )
     else:
         for kind, name, sql in found.rows:
             if REPLACES.search(sql):
                 raise CannotPrepare(
-                    f"{kind} {name!r} can delete rows by REPLACE, and SQLite hides that from triggers if the file has "
-                    "triggers of the program; set PRAGMA recursive_triggers = ON on the connection before "
-                    "it is enlisted"
+                    f"{kind} {name!r} can delete rows through REPLACE, which raftcoord cannot record in a file with "
+                    "user-defined triggers; set PRAGMA recursive_triggers = ON on the connection before it is enlisted"
                 )
 
 
@@ -199,7 +200,7 @@ class SqliteChecks(Checks):
                 f"SQLite {version} can lose a commit in WAL mode when two connections write and checkpoint at the same "
                 "moment (rare; sqlite.org calls it the WAL-reset bug)"
             )
-            return [Finding(what, "use a Python with SQLite 3.51.3, 3.50.7 or 3.44.6, or a later one", False)]
+            return [Finding(what, "use a Python build with SQLite 3.51.3, 3.50.7 or 3.44.6, or a later release", False)]
         return []
 
 

@@ -69,12 +69,12 @@ class Recorder:
             "SELECT changes, schema = (SELECT schema_version FROM pragma_schema_version) FROM raftcoord_open"
         )
         if not begun or not begun[1] or self._connection.total_changes - begun[0] != self._changes:
-            raise CannotPrepare("statements bypassed the connection that enlist() returned; use only that one")
+            raise CannotPrepare("statements bypassed the connection that enlist() returned; use only that connection")
         self._compare()
         if self._unseen:
             raise CannotPrepare(
-                "it changed rows that triggers cannot see: in a table of SQLite or raftcoord, or behind a trigger with "
-                "RAISE(IGNORE). Such changes cannot be prepared"
+                "the branch changed rows that triggers cannot record, either in an internal SQLite or raftcoord table "
+                "or after a trigger with RAISE(IGNORE). Such changes cannot be prepared"
             )
 
     def cursor(self, factory: Any = None) -> RecorderCursor:
@@ -106,11 +106,12 @@ class Recorder:
         if not hasattr(sqlite3.Connection, name):
             raise AttributeError(f"'Recorder' object has no attribute {name!r}")
         raise _refused(
-            f"connection.{name}", "leave commit, rollback and close to the block, and change data by execute()"
+            f"connection.{name}",
+            "let the block commit, roll back and close the connection, and use execute() to change data",
         )
 
     def __enter__(self) -> Self:
-        raise _refused("with connection:", "it would commit; the block commits")
+        raise _refused("with connection:", "it would commit the transaction; let the block commit instead")
 
     def __exit__(self, *_: object) -> None:
         raise AssertionError("__enter__ always raises")
@@ -118,7 +119,8 @@ class Recorder:
     def _open(self) -> sqlite3.Connection:
         if self._ended:
             raise LocalProtocolError(
-                "the branch has ended, and with it the connection that enlist() returned; use your own connection again"
+                "the branch has ended, so the connection that enlist() returned is no longer valid; use your original "
+                "connection"
             )
         return self._connection
 
@@ -131,7 +133,7 @@ class Recorder:
         if not conn.in_transaction:  # SQLite would commit the statement at once
             raise LocalProtocolError(
                 "the branch was rolled back by a statement that failed: a trigger with RAISE(ROLLBACK), OR ROLLBACK, "
-                "or an interrupt. Leave the block with that error. Nothing was changed by this statement"
+                "or an interrupt. Let that error propagate out of the block. Nothing was changed by this statement"
             )
         if not _is_change(sql):
             real.execute(sql, parameters)
@@ -141,8 +143,8 @@ class Recorder:
             self._compare()
         elif REPLACES.search(sql) and self._read("PRAGMA recursive_triggers") != (1,):
             raise _refused(
-                "REPLACE in a file with triggers of your own",
-                "set PRAGMA recursive_triggers = ON before it is enlisted, or write ON CONFLICT ... DO UPDATE",
+                "REPLACE in a file with user-defined triggers",
+                "set PRAGMA recursive_triggers = ON before enlisting the connection, or use ON CONFLICT ... DO UPDATE",
             )
         self._refuse_virtual(sql, parameters)
         before = conn.total_changes
@@ -275,7 +277,7 @@ class RecorderCursor:
 
     def executescript(self, sql_script: str, /) -> Self:
         """Refused, because it commits."""
-        raise _refused("executescript()", "it commits; use execute() for each statement")
+        raise _refused("executescript()", "it commits implicitly; use execute() for each statement")
 
 
 def _is_change(sql: str) -> bool:
@@ -288,7 +290,7 @@ def _is_change(sql: str) -> bool:
         return False
     raise _refused(
         f"the statement {word or sql[:20]!r}",
-        "a branch holds SELECT, INSERT, REPLACE, UPDATE, DELETE, WITH and savepoints",
+        "a branch supports only SELECT, INSERT, REPLACE, UPDATE, DELETE, WITH and savepoints",
     )
 
 
@@ -298,4 +300,4 @@ def _from_first_word(sql: str) -> str:
 
 
 def _refused(what: str, instead: str) -> LocalProtocolError:
-    return LocalProtocolError(f"{what} cannot be used in a SQLite branch: {instead}. Nothing was changed by it")
+    return LocalProtocolError(f"{what} cannot be used in a SQLite branch: {instead}. Nothing was changed")

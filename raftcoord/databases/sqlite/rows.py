@@ -98,7 +98,9 @@ class Work(NamedTuple):
         try:
             read = msgpack.unpackb(stored, use_list=False, strict_map_key=True)
             if read[0] != _FORMAT:
-                raise ValueError("it was prepared by another version of raftcoord, and only that version can finish it")
+                raise ValueError(
+                    "the branch was prepared by another version of raftcoord, and only that version can finish it"
+                )
             changes = [
                 RowsChange(SqlTable(*table), list(keys), before, list(deleted), list(inserted), after)
                 for table, keys, before, deleted, inserted, after in read[1]
@@ -198,7 +200,7 @@ def apply(work: Work) -> SqlProgram[None]:
 def _apply(change: RowsChange) -> SqlProgram[None]:
     table = change.table
     if _digest((yield from rows_with_keys(table, change.keys))) != change.before:
-        raise _failed(change, "are not as they were when the branch was prepared")
+        raise _failed(change, "have changed since the branch was prepared")
     triggers = yield Statement(
         "SELECT name, sql FROM main.sqlite_master WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE "
         "AND substr(name, 1, 10) <> 'raftcoord_' ORDER BY rowid",
@@ -223,14 +225,14 @@ def _apply(change: RowsChange) -> SqlProgram[None]:
     for _, sql in triggers.rows:
         yield Statement(sql)
     if _digest((yield from rows_with_keys(table, change.keys))) != change.after:
-        raise _failed(change, "would not be what the branch has left")
+        raise _failed(change, "would differ from the rows that the branch wrote")
 
 
 def _failed(change: RowsChange, what: str) -> SqlError:
     return SqlError(
         REPLAY_FAILED,
-        f"rows of table {change.table.name!r} {what}; nothing of the prepared branch is committed yet, and the "
-        "file stays frozen",
+        f"rows of table {change.table.name!r} {what}; no part of the prepared branch is committed yet, and the file "
+        "stays frozen",
     )
 
 
@@ -267,7 +269,7 @@ def table_of(name: str) -> SqlProgram[SqlTable]:
     free = next((word for word in _ROWIDS if word not in taken), None)
     if free is None:
         raise CannotPrepare(
-            f"table {name!r} has columns called rowid, oid and _rowid_, which hide the id of its rows; rename one"
+            f"table {name!r} has columns called rowid, oid and _rowid_, which hide the row id; rename one"
         )
     try:
         yield Statement(f"SELECT {free} FROM main.{quoted(name)} LIMIT 0", reads=True)
@@ -300,7 +302,7 @@ def _touched_keys(table: SqlTable) -> SqlProgram[list[tuple[Value, ...]]]:
 def _check_complete(table: SqlTable, is_complete: bool) -> None:
     """The triggers must have recorded every change, and the recorded keys must find every row."""
     if not is_complete:
-        raise CannotPrepare(f"not all rows of table {table.name!r} that it has changed could be found again")
+        raise CannotPrepare(f"some changed rows of table {table.name!r} could not be read back")
 
 
 def _sequence() -> SqlProgram[dict[str, list[Any]] | None]:

@@ -27,7 +27,7 @@ for a broker that reads nothing.
 
 
 def missing(broker: str, package: str) -> ConfigError:
-    return ConfigError(f"the client of {broker} is not installed: pip install {package}")
+    return ConfigError(f"the {broker} client library is not installed: pip install {package}")
 
 
 Results = dict[int, NotDelivered | None]
@@ -88,7 +88,7 @@ class AsyncAdapter(BatchAdapter):
     def _refusal(self, error: BaseException) -> NotDelivered:
         if isinstance(error, NotDelivered):
             return error
-        return NotDelivered(f"{self._broker} has not accepted it: {text_of_error(error)}")
+        return NotDelivered(f"{self._broker} did not accept the message: {text_of_error(error)}")
 
     async def _send(self, messages: Sequence[OutboxMessage]) -> list[NotDelivered | None]:
         results: Results = {}
@@ -99,7 +99,7 @@ class AsyncAdapter(BatchAdapter):
             task.cancel()
         cause = f" ({self._trouble})" if self._trouble else ""
         if not task.done():
-            rest = NotDelivered(f"{self._broker} has not acknowledged it within {ANSWER_S:g} s{cause}")
+            rest = NotDelivered(f"{self._broker} did not acknowledge the message within {ANSWER_S:g} s{cause}")
             self._disconnect()  # the connection may be dead, while a new one works
         elif not task.cancelled() and (error := task.exception()):
             rest = self._refusal(error)

@@ -55,10 +55,10 @@ class KafkaTopic(BatchAdapter):
             "error_cb": self._on_error,
         }
         if parts.options.get("enable.idempotence", "true").lower() not in ("true", "t", "1"):
-            parts.warn("enable.idempotence", "the order of messages needs it")
+            parts.warn("enable.idempotence", "idempotence is required to keep messages in order")
         if parts.login:
             for option in sorted(parts.options.keys() & {"sasl.username", "sasl.password"}):
-                parts.warn(option, "the URL has a login before its '@'")
+                parts.warn(option, "the URL already has a login before the '@'")
             name, _, password = parts.login.partition(":")
             self._settings |= {"sasl.username": unquote(name), "sasl.password": unquote(password)}
             if "sasl.mechanism" not in self._settings:  # both names are valid
@@ -69,7 +69,7 @@ class KafkaTopic(BatchAdapter):
                 if option.startswith("ssl."):
                     parts.warn(option, "the connection is not encrypted without security.protocol=SSL or SASL_SSL")
         if any(parts.hosts) and "bootstrap.servers" in parts.options:
-            log.warning("bootstrap.servers replaces the hosts in the URL of Kafka; keep one of the two")
+            log.warning("bootstrap.servers overrides the hosts in the Kafka URL; specify only one of them")
         self._trouble = ""
         """The last error of the connection."""
         self._producer = self._new_producer()
@@ -83,7 +83,7 @@ class KafkaTopic(BatchAdapter):
         try:
             return self._kafka.Producer(self._settings, logger=self._log)
         except (self._kafka.KafkaException, TypeError, ValueError) as error:
-            raise ConfigError(f"the URL of Kafka cannot be used: {_kafka_text(error)}") from None
+            raise ConfigError(f"the Kafka URL cannot be used: {_kafka_text(error)}") from None
 
     def _on_error(self, error: Any) -> None:
         if not self._trouble or error.code() != self._kafka.KafkaError._ALL_BROKERS_DOWN:  # which follows the cause
@@ -122,7 +122,8 @@ class KafkaTopic(BatchAdapter):
         cause = (self._topic_trouble(topic) if is_unexplained else "") or self._trouble
         cause = cause and f" ({cause})"
         return [
-            None if each is None else NotDelivered(f"Kafka has not accepted it: {each.str()}{cause}") for each in errors
+            None if each is None else NotDelivered(f"Kafka did not accept the message: {each.str()}{cause}")
+            for each in errors
         ]
 
     def _produce(self, topic: str, messages: Sequence[OutboxMessage], cancelled: threading.Event) -> list[Any]:

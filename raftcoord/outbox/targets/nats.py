@@ -57,7 +57,7 @@ class NatsSubject(common.AsyncAdapter):
         self._subject = unquote(parts.path.strip("/"))
         if {"*", ">"} & set(self._subject.split(".")) or any(map(str.isspace, self._subject)):
             raise ConfigError(
-                f"NATS cannot publish to the subject {self._subject!r}: write one without wildcards and spaces"
+                f"NATS cannot publish to the subject {self._subject!r}; a subject must not contain wildcards or spaces"
             )
         self._servers = [f"{parts.scheme}://{host}" for host in parts.hosts]
         self._announced: list[str] = []
@@ -112,7 +112,7 @@ class NatsSubject(common.AsyncAdapter):
         await client.subscribe(f"{inbox}.*", cb=self._on_answer)
         if client is not self._client:  # another batch has timed out
             self._in_background(client.close())
-            raise NotDelivered("there is no connection to NATS: no server has answered in time")
+            raise NotDelivered("there is no connection to NATS: no server responded in time")
         self._inbox = inbox
         return client
 
@@ -128,8 +128,8 @@ class NatsSubject(common.AsyncAdapter):
                 # The client counts only the body. The server also counts the headers, and closes the connection.
                 if (size := len(body) + _HEADER_BYTES + len(message.id) + len(key)) > client.max_payload:
                     results[position] = NotDelivered(
-                        f"the message has {size} bytes with its headers, and NATS accepts {client.max_payload}: raise "
-                        "max_payload of the servers"
+                        f"the message has {size} bytes with its headers, but NATS accepts at most "
+                        f"{client.max_payload}; increase max_payload on the servers"
                     )
                     continue
                 headers = {"Nats-Msg-Id": message.id, "Raftcoord-Key": key}
@@ -172,10 +172,10 @@ def _refusal_in(answer: Any, subject: str) -> NotDelivered | None:
         content = None
     match content:
         case {"error": {"description": why}} | {"error": why}:
-            return NotDelivered(f"NATS has not accepted it: {why}")
+            return NotDelivered(f"NATS did not accept the message: {why}")
         case {"stream": _, "seq": _}:
             return None
-    return NotDelivered(f"a subscriber of {subject!r} has answered instead of a JetStream stream: use another subject")
+    return NotDelivered(f"a subscriber of {subject!r} responded instead of a JetStream stream: use another subject")
 
 
 def _credentials(url: BrokerUrl) -> dict[str, Any]:
@@ -189,7 +189,7 @@ def _credentials(url: BrokerUrl) -> dict[str, Any]:
             ) from None
     found: dict[str, Any] = {name: url.options[option] for option, name in _KEY_FILES.items() if option in url.options}
     if len(found) + bool(url.login) > 1:
-        raise ConfigError("the URL of NATS has several logins: keep one of USER:PASSWORD@, creds and nkey")
+        raise ConfigError("the NATS URL has several logins; use only one of USER:PASSWORD@, creds and nkey")
     if found and find_spec("nkeys") is None:
         raise ConfigError("the options creds and nkey for NATS need another package: pip install 'nats-py[nkeys]'")
     if url.login:
@@ -202,11 +202,13 @@ def _credentials(url: BrokerUrl) -> dict[str, Any]:
 
 def _tls_context(files: Mapping[str, str]) -> ssl.SSLContext:
     if "keyfile" in files and "certfile" not in files:
-        raise ConfigError("the URL of NATS has a keyfile without a certificate: add certfile=PATH")
+        raise ConfigError("the NATS URL has a keyfile without a certificate: add certfile=PATH")
     try:
         context = ssl.create_default_context(cafile=files.get("cafile"))
         if "certfile" in files:
             context.load_cert_chain(files["certfile"], files.get("keyfile"), password="")  # no prompt
     except OSError as error:
-        raise ConfigError(f"the TLS files for NATS cannot be used ({error}): give unencrypted PEM files") from None
+        raise ConfigError(
+            f"the TLS files for NATS cannot be used ({error}); they must be unencrypted PEM files"
+        ) from None
     return context

@@ -53,7 +53,7 @@ class RabbitMqExchange(common.AsyncAdapter):
         self._url.keep_only(_OPTIONS + _TLS_OPTIONS if self._url.scheme == "amqps" else _OPTIONS)
         self._url.options.setdefault("heartbeat", str(common.HEARTBEAT_S))
         if not self._url.options["heartbeat"].isdecimal():  # the client would turn heartbeats off
-            self._url.warn("heartbeat", "it is not a whole number of seconds")
+            self._url.warn("heartbeat", "the value must be a whole number of seconds")
             self._url.options["heartbeat"] = str(common.HEARTBEAT_S)
         self._exchange_name = self._url.options.pop("exchange", "")
         self._routing_key = self._url.options.pop("routing_key", "")
@@ -140,7 +140,7 @@ class RabbitMqExchange(common.AsyncAdapter):
         except self._pika.exceptions.DeliveryError:
             # A channel opened just after a quorum queue's leader failed can be refused even after the election.
             self._renew_at = min(self._renew_at, asyncio.get_running_loop().time() + _RENEW_S)
-            return NotDelivered("RabbitMQ has refused it; the usual reason is a full queue or one without a leader")
+            return NotDelivered("RabbitMQ refused the message, usually because a queue is full or has no leader")
         except Exception as error:
             if found := _TOO_LARGE.search(str(error)):
                 self._body_bytes_max = int(found[1])

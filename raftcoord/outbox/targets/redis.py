@@ -54,17 +54,17 @@ class RedisStream(BatchAdapter):
             pool = redis.ConnectionPool(**self._options)
             pool.connection_class(**pool.connection_kwargs)  # checks the options, and does not connect
         except TypeError as error:
-            raise ConfigError(f"the URL of Redis has an unknown option ({error}): remove or correct it") from None
+            raise ConfigError(f"the Redis URL has an unknown option ({error}): remove or correct it") from None
         except (ValueError, redis.RedisError):
-            raise ConfigError("the URL of Redis cannot be used: write redis://HOST:PORT/DATABASE") from None
+            raise ConfigError("the Redis URL cannot be used: expected redis://HOST:PORT/DATABASE") from None
         path = parts.path.strip("/")
         if path and not path.isdecimal():
             log.warning(
-                "the path in the URL of Redis is ignored, because it is not the number of a database. Messages go to "
-                "the stream with the name of their topic"
+                "the path in the Redis URL is ignored, because it is not a database number. Messages go to the stream "
+                "named after their topic"
             )
         elif path and "db" in parts.options:
-            log.warning("the option db replaces the database in the path of the URL of Redis; keep one of the two")
+            log.warning("the option db overrides the database in the Redis URL's path; specify only one of them")
         self._connection_class = self._options.pop("connection_class", redis.Connection)
         self._is_cluster = False
         self._has_checked_eviction = False
@@ -92,7 +92,7 @@ class RedisStream(BatchAdapter):
                 break
             unsent, first = list(failed), next(iter(failed.values()))
             causes[host] = self._cause(first)
-            refusal = NotDelivered(f"Redis has not accepted it: {'; '.join(sorted(set(causes.values())))}")
+            refusal = NotDelivered(f"Redis did not accept the message: {'; '.join(sorted(set(causes.values())))}")
             for position in unsent:
                 results[position] = refusal
             if cancellations != self._cancellations or not self._fail_over(client, first):

@@ -17,7 +17,7 @@ log: Final = logging.getLogger("raftcoord.outbox")
 
 _SECRET_OPTION: Final = re.compile(r"password|passphrase|secret|token$")
 _SPECIAL_IN_QUERY: Final = re.compile(r"[+&#\s]|%(?![0-9A-Fa-f]{2})")
-_LIST: Final = "write the scheme and the login once, as in SCHEME://USER:PASSWORD@HOST:PORT,HOST:PORT/PATH"
+_LIST: Final = "specify the scheme and the login once, as in SCHEME://USER:PASSWORD@HOST:PORT,HOST:PORT/PATH"
 _ENCODE: Final = "In a password, write '/' as %2F, '?' as %3F and '#' as %23, or pass it as ${VARIABLE}"
 
 
@@ -48,14 +48,14 @@ class BrokerUrl:
             raise self._unreadable()
         self.scheme, self.login, self.path = read.scheme, read.login, read.path
         if len(self.hosts) > 1 and read.host_list.endswith(":") and self.path.startswith("//"):
-            raise ConfigError(f"the URL of {broker} is a list of URLs: {_LIST}")
+            raise ConfigError(f"the {broker} URL is a list of URLs: {_LIST}")
         if re.fullmatch(r"([^@]+)(@[^@]+,\1)+", self.login):
-            log.warning("the URL of %s repeats its login, so only the last host is used: %s", broker, _LIST)
+            log.warning("the %s URL repeats its login, so only the last host is used: %s", broker, _LIST)
         # After a '/' in a password, the beginning of the password would be looked up as a host, and logged.
         if re.search(r"@.*(:[0-9]|/.)" if path_has_at else "@", self.path) or "@" in read.fragment:
             raise self._unreadable()
         if read.fragment:
-            log.warning("the end of the URL of %s, from '#' on, has no effect; remove it. %s", broker, _ENCODE)
+            log.warning("the part of the %s URL after '#' has no effect; remove it. %s", broker, _ENCODE)
         self.options: dict[str, str] = {}
         for written, _, value in (each.partition("=") for each in read.query.split("&") if each):
             if "@" in (name := unquote_plus(written)):
@@ -64,7 +64,7 @@ class BrokerUrl:
                 self.warn(name, "it has no value")
                 continue
             if name in self.options:
-                self.warn(name, "it is given again later")
+                self.warn(name, "a later value overrides it")
             self.options[name] = unquote(value) if _SECRET_OPTION.search(name) else unquote_plus(value)
 
     def keep_only(self, known: Collection[str]) -> None:
@@ -76,7 +76,7 @@ class BrokerUrl:
     def warn(self, option: str, why: str) -> None:
         """Log that an option has no effect. It is not refused, so that a relay still starts after an upgrade."""
         log.warning(
-            "the option %s in the URL of %s has no effect: %s. Correct or remove it",
+            "the option %s in the %s URL has no effect: %s. Correct or remove it",
             sanitize(option),
             self._broker,
             why,
@@ -89,5 +89,5 @@ class BrokerUrl:
 
     def _unreadable(self) -> ConfigError:
         return ConfigError(
-            f"the URL of {self._broker} is invalid: write SCHEME://USER:PASSWORD@HOST:PORT,HOST:PORT/PATH. {_ENCODE}"
+            f"the {self._broker} URL is invalid: expected SCHEME://USER:PASSWORD@HOST:PORT,HOST:PORT/PATH. {_ENCODE}"
         )

@@ -102,7 +102,7 @@ def _signing_keys(secret: bytes) -> list[bytes]:
 
 def _checked_header(name: str, value: str) -> tuple[str, str]:
     if not _HEADER_NAME.fullmatch(name):
-        raise ConfigError("the name of a header is invalid: use letters, digits and '-'")
+        raise ConfigError("a header name is invalid: use letters, digits and '-'")
     if _OWN_HEADER.fullmatch(name):
         raise ConfigError(f"the relay sets the header {name} itself: remove it")
     if not (value.isascii() and value.isprintable()):

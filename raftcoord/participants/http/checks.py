@@ -78,52 +78,50 @@ def check_all(service: ServiceUnderTest) -> Iterator[CheckedObligation]:
 def _check_join(service: ServiceUnderTest) -> None:
     first = join_service(service.service, {"identity": "a" * 32}, CALL_S)
     cluster = join_service(service.service, {"cluster": CLUSTER}, CALL_S).cluster
-    require(bool(cluster), 'POST join with a "cluster" was answered without one')
+    require(bool(cluster), 'POST join was sent a "cluster", but the response has none')
     service.restart()
     again = join_service(service.service, {"identity": "b" * 32, "cluster": "00000000000000c2"}, CALL_S)
-    require(
-        again.identity == first.identity, "the first identity was lost, or POST join has replaced it by a second one"
-    )
-    require(again.cluster == cluster, "the first cluster was lost, or POST join has replaced it by a second one")
+    require(again.identity == first.identity, "the first identity was lost, or POST join overwrote it")
+    require(again.cluster == cluster, "the first cluster was lost, or POST join overwrote it")
 
 
 def _check_yes(service: ServiceUnderTest) -> None:
     done, undone = service.prepare_new(), service.prepare_new()
     killed = service.restart()
     lost = {done, undone} - service.prepared()
-    require(not lost, f"GET prepared does not list {min(lost, default='')}, which got a yes{killed}")
-    require(service.commit(done) is COMMITTED, "a branch that got a yes could not be committed")
-    require(service.abort(undone) is ABORTED, "a branch that got a yes could not be aborted")
+    require(not lost, f"GET prepared does not list {min(lost, default='')}, which voted yes{killed}")
+    require(service.commit(done) is COMMITTED, "a branch that voted yes could not be committed")
+    require(service.abort(undone) is ABORTED, "a branch that voted yes could not be aborted")
     require(not {done, undone} & service.prepared(), "GET prepared still lists a branch after its outcome")
 
 
 def _check_commit(service: ServiceUnderTest) -> None:
     before, txid = service.page(), service.prepare_new()
-    require(service.page() == before, "the page of --watch shows a branch that is not committed yet")
+    require(service.page() == before, "the --watch page shows a branch that is not committed yet")
     require(service.commit(txid) is COMMITTED, "a prepared branch is not committed after POST commit")
     after = service.page()
-    require(not service.watch or after != before, "the page of --watch does not show committed work")
+    require(not service.watch or after != before, "the --watch page does not show committed work")
     for restart in (False, True):
         killed = service.restart() if restart else ""
-        require(service.commit(txid) is COMMITTED, f"a repeated POST commit was not answered committed{killed}")
-        require(service.page() == after, f"a repeated POST commit has changed the page of --watch{killed}")
+        require(service.commit(txid) is COMMITTED, f"a repeated POST commit did not return committed{killed}")
+        require(service.page() == after, f"a repeated POST commit changed the --watch page{killed}")
 
 
 def _check_abort(service: ServiceUnderTest) -> None:
     before, txid = service.page(), service.prepare_new()
     for restart in (False, False, True):
         killed = service.restart() if restart else ""
-        require(service.abort(txid) is ABORTED, f"POST abort was not answered aborted{killed}")
-        require(service.page() == before, f"an aborted branch has changed the page of --watch{killed}")
+        require(service.abort(txid) is ABORTED, f"POST abort did not return aborted{killed}")
+        require(service.page() == before, f"an aborted branch changed the --watch page{killed}")
 
 
 def _check_commit_of_unprepared(service: ServiceUnderTest) -> None:
     state = service.commit(TxId.new())
-    require(state is UNKNOWN, f"POST commit of a txid that was never prepared was answered {state}, not unknown")
+    require(state is UNKNOWN, f"POST commit of a txid that was never prepared returned {state}, not unknown")
     txid = service.prepare_new()
     service.abort(txid)
     state = service.commit(txid)
-    require(state is ABORTED, f"POST commit of an aborted txid was answered {state}, not aborted")
+    require(state is ABORTED, f"POST commit of an aborted txid returned {state}, not aborted")
 
 
 def _check_abort_of_committed(service: ServiceUnderTest) -> None:
@@ -131,14 +129,14 @@ def _check_abort_of_committed(service: ServiceUnderTest) -> None:
     service.commit(txid)
     after = service.page()
     state = service.abort(txid)
-    require(state is COMMITTED, f"POST abort of a committed txid was answered {state}, not committed")
-    require(service.page() == after, "POST abort of a committed txid has changed the page of --watch")
+    require(state is COMMITTED, f"POST abort of a committed txid returned {state}, not committed")
+    require(service.page() == after, "POST abort of a committed txid changed the --watch page")
 
 
 def _check_late_prepare(service: ServiceUnderTest) -> None:
     txid = TxId.new()
     state = service.abort(txid)
-    require(state is ABORTED, f"POST abort of an unknown txid was answered {state}, not aborted")
+    require(state is ABORTED, f"POST abort of an unknown txid returned {state}, not aborted")
     _must_refuse(service, txid, f"was aborted before{service.restart()}")
 
 
@@ -158,17 +156,18 @@ def _check_repeated_prepare(service: ServiceUnderTest) -> None:
     votes.append(service.prepare(txid, payload))
     require(
         all(vote.kind is VoteKind.YES for vote in votes),
-        f"the same prepare was sent {_THREADS} times at once, and once more: "
+        f"the same prepare, sent {_THREADS} times concurrently and then once more, returned: "
         f"{', '.join(vote.kind.name for vote in votes)}",
     )
     require(
         all(vote.result == votes[0].result for vote in votes),
-        "the same prepare got different results: store the result with the branch, and answer with that one",
+        "a repeated prepare returned a different result; store the result with the branch, and return the stored "
+        "result",
     )
     other = service.payload()
     if other != payload:
         vote = service.prepare(txid, other)
-        require(vote.kind is VoteKind.NO, f"a prepared txid with another payload was answered {vote.kind.name}, not no")
+        require(vote.kind is VoteKind.NO, f"a prepared txid with another payload returned {vote.kind.name}, not no")
     service.abort(txid)
 
 
@@ -180,10 +179,10 @@ def _check_abort_during_prepare(service: ServiceUnderTest) -> None:
             aborting = threads.submit(service.abort, txid)
             preparing.result()
             state = aborting.result()
-        require(state is ABORTED, f"POST abort at the same time as POST prepare was answered {state}")
+        require(state is ABORTED, f"POST abort concurrent with POST prepare returned {state}")
         require(
             txid not in service.prepared(),
-            "a branch is still prepared after POST abort at the same time as POST prepare",
+            "a branch is still prepared after concurrent POST abort and POST prepare requests",
         )
 
 
@@ -196,13 +195,13 @@ def _check_invalid_payload(service: ServiceUnderTest) -> None:
             service.abort(txid)
         require(
             vote.kind is not VoteKind.NO or has_reason(answer),
-            f'the payload {junk!r} was answered no without a "reason"',
+            f'the payload {junk!r} received a no vote without a "reason"',
         )
 
 
 def _check_kills(service: ServiceUnderTest) -> None:
     if not service.can_restart:
-        raise NotChecked("give --run, so that it can be killed")
+        raise NotChecked("pass --run so that the check can kill the service")
     for _ in range(_ROUNDS):
         branches = _load_until_killed(service)
         service.start()
@@ -213,13 +212,13 @@ def _check_kills(service: ServiceUnderTest) -> None:
 
 def _check_signatures(service: ServiceUnderTest) -> None:
     if not service.service.is_signed:
-        raise NotChecked("there is no secret, which is only acceptable on one machine: give --secret-file")
+        raise NotChecked("no secret is set, which is safe only for a local service; pass --secret-file")
     for secret, what in ((b"another secret of some length", "with another secret"), (b"", "without a signature")):
         other = Service(service.service.url, secret)
         try:
             join_service(other, {}, CALL_S)
         except ServiceFailed as error:
-            require(error.status in (401, 403), f"a request {what} was not answered 401: {error}")
+            require(error.status in (401, 403), f"a request {what} did not return 401: {error}")
         else:
             raise ObligationBroken(f"a request {what} was accepted")
         finally:
@@ -254,9 +253,7 @@ def _load_until_killed(service: ServiceUnderTest) -> list[_LoadBranch]:
                     continue
                 branch.outcome = random.choice(("commit", "commit", "abort"))
                 state = service.commit(branch.txid) if branch.outcome == "commit" else service.abort(branch.txid)
-                require(
-                    state is _END[branch.outcome], f"POST {branch.outcome} of a prepared branch was answered {state}"
-                )
+                require(state is _END[branch.outcome], f"POST {branch.outcome} of a prepared branch returned {state}")
                 branch.is_done = True
             except ServiceFailed:
                 if over.wait(0.01):
@@ -281,51 +278,51 @@ def _check_branch(service: ServiceUnderTest, branch: _LoadBranch, prepared: froz
     """Compare the state after the kill with the answers before it, then end the branch."""
     txid = branch.txid
     if branch.is_done:
-        require(txid not in prepared, f"{txid} was answered {_END[branch.outcome]}, but is prepared after kill -9")
+        require(txid not in prepared, f"{txid} was reported as {_END[branch.outcome]}, but is prepared after kill -9")
     elif branch.is_yes and not branch.outcome:
-        require(txid in prepared, f"{txid} got a yes, but GET prepared does not list it after kill -9")
+        require(txid in prepared, f"{txid} voted yes, but GET prepared does not list it after kill -9")
     outcome = branch.outcome or "abort"
     state = service.commit(txid) if outcome == "commit" else service.abort(txid)
-    require(state is _END[outcome], f"{txid} should be {_END[outcome]} after kill -9, and is {state}")
+    require(state is _END[outcome], f"{txid} should be {_END[outcome]} after kill -9, but is {state}")
 
 
 def _must_refuse(service: ServiceUnderTest, txid: TxId, why: str) -> None:
     vote = service.prepare(txid, service.payload())
-    require(vote.kind is VoteKind.NO, f"POST prepare of a txid that {why} was answered {vote.kind.name}, not no")
+    require(vote.kind is VoteKind.NO, f"POST prepare of a txid that {why} returned {vote.kind.name}, not no")
 
 
 OBLIGATIONS: Final = (
     Obligation(
         "it stores the identity of its state and its cluster",
-        "store the first identity and the first cluster that POST join sends, and answer every POST join with both",
+        "store the first identity and the first cluster that POST join sends, and return both from every POST join",
         _check_join,
     ),
     Obligation(
         "a yes is a promise",
-        "before you answer yes, write the branch to disk and sync it (COMMIT in a database, fsync of a file); read "
-        "it at each start",
+        "before voting yes, write the branch to disk and sync it (COMMIT in a database, fsync of a file); reload it "
+        "at startup",
         _check_yes,
     ),
     Obligation(
         "a commit lasts, and takes effect once",
-        "change your data and mark the txid as committed in one local transaction; if it is already marked, "
-        "answer committed",
+        "change your data and mark the txid as committed in one local transaction; if it is already marked, return "
+        "committed",
         _check_commit,
     ),
     Obligation(
         "an abort leaves no trace",
-        "undo the reservation and store the txid as aborted in one local transaction; if it is already stored, "
-        "answer aborted",
+        "undo the reservation and store the txid as aborted in one local transaction; if it is already stored, return "
+        "aborted",
         _check_abort,
     ),
     Obligation(
         "a branch that is not prepared is never committed",
-        "answer POST commit with the stored state, unknown or aborted, and change nothing",
+        "return the stored state (unknown or aborted) from POST commit, and change nothing",
         _check_commit_of_unprepared,
     ),
     Obligation(
         "a committed branch is never aborted",
-        "answer POST abort of a committed txid with committed, and change nothing",
+        "if POST abort names a committed txid, return committed and change nothing",
         _check_abort_of_committed,
     ),
     Obligation(
@@ -351,18 +348,18 @@ OBLIGATIONS: Final = (
     ),
     Obligation(
         "an invalid payload gets a no with a reason",
-        'check the payload first, and answer 200 with {"txid": ..., "vote": "no", "reason": "which field is wrong"}',
+        'check the payload first, and return 200 with {"txid": ..., "vote": "no", "reason": "which field is wrong"}',
         _check_invalid_payload,
     ),
     Obligation(
         "it survives kill -9 under load",
-        "change your data and the state of the txid in one local transaction, and answer after its commit",
+        "change your data and the state of the txid in one local transaction, and respond after it commits",
         _check_kills,
     ),
     Obligation(
         "it refuses requests without a valid signature",
-        "compare the header Raftcoord-Signature with the HMAC-SHA256 of method, path, time and body; answer "
-        "401 if it differs",
+        "compare the Raftcoord-Signature header with the HMAC-SHA256 of method, path, time and body; return 401 if it "
+        "differs",
         _check_signatures,
     ),
 )

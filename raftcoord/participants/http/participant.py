@@ -99,9 +99,8 @@ class HttpParticipant(Participant):
         known = self._join({"cluster": checked_cluster_id(cluster)}).cluster
         if known != cluster:
             raise WrongCluster(
-                f"the state of {self._service.url} belongs to cluster {sanitize(known) or '(none)'}, not to {cluster}: "
-                "connect it "
-                "to its own cluster, or start this one with an empty state"
+                f"the state of {self._service.url} belongs to cluster {sanitize(known) or '(none)'}, not to "
+                f"{cluster}: connect it to its own cluster, or start the service with an empty state"
             )
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
@@ -114,7 +113,8 @@ class HttpParticipant(Participant):
         match state:
             case ServiceState.PREPARED:
                 raise ServiceFailed(
-                    f"transaction {txid} is still prepared after POST commit: let the service commit, then answer"
+                    f"transaction {txid} is still prepared after POST commit; the service must commit before it "
+                    "responds"
                 )
             case ServiceState.ABORTED | ServiceState.UNKNOWN:
                 raise NotPrepared(table.not_prepared(BranchState(state.value), txid))
@@ -128,8 +128,8 @@ class HttpParticipant(Participant):
                 raise AlreadyCommitted(table.already_committed(txid))
             case ServiceState.PREPARED | ServiceState.UNKNOWN:
                 raise ServiceFailed(
-                    f"transaction {txid} is {state} after POST abort: the service must store it as aborted, even if it "
-                    "was unknown, and then answer"
+                    f"transaction {txid} is {state} after POST abort: the service must store it as aborted, even if "
+                    "it was unknown, before it responds"
                 )
         self._known.discard(txid)
 
@@ -140,8 +140,8 @@ class HttpParticipant(Participant):
             found = list_prepared(self._service, CALL_S)
             if self._identity and found.identity != self._identity:
                 raise AnotherState(
-                    f"the state of {self._service.url} has the identity {found.identity[:8]}, and had "
-                    f"{self._identity[:8]} when this process started: give the service its state back, or see "
+                    f"the state of {self._service.url} has the identity {found.identity[:8]}, but had "
+                    f"{self._identity[:8]} when this process started: restore the service's original state, or see "
                     "`raftcoord participant replace`"
                 )
             return found.txids

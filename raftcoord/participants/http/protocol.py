@@ -74,14 +74,14 @@ def read_vote(service: Service, answer: dict[str, Any]) -> Vote:
         case {"vote": "no"}:
             retryable = answer.get("retryable")
             if not isinstance(retryable, bool | None):
-                _refuse(what, answer, '"retryable" is true or false')
+                _refuse(what, answer, '"retryable" must be true or false')
             reason = sanitize(answer["reason"]) if has_reason(answer) else _NO_REASON
             cause = AbortCause.UNAVAILABLE if retryable else AbortCause.VOTED_NO
             try:
                 return Vote.no(reason, answer.get("code"), cause=cause)
             except ValueError as error:
                 _refuse(what, answer, str(error))
-    _refuse(what, answer, 'the "vote" is "yes", "no" with a "reason", or "read-only"')
+    _refuse(what, answer, 'the "vote" must be "yes", "no" with a "reason", or "read-only"')
 
 
 def has_reason(answer: dict[str, Any]) -> bool:
@@ -97,7 +97,7 @@ def send_outcome(service: Service, verb: str, txid: TxId, timeout_s: float) -> S
     state = answer.get("state")
     if isinstance(state, str) and state in tuple(ServiceState):
         return ServiceState(state)
-    _refuse(f"POST {verb}", answer, f'the "state" is one of {", ".join(ServiceState)}')
+    _refuse(f"POST {verb}", answer, f'the "state" must be one of {", ".join(ServiceState)}')
 
 
 def list_prepared(service: Service, timeout_s: float) -> PreparedList:
@@ -110,7 +110,9 @@ def list_prepared(service: Service, timeout_s: float) -> PreparedList:
             except LocalProtocolError as error:
                 _refuse("GET prepared", answer, str(error))
     _refuse(
-        "GET prepared", answer, '"identity" is the first one that POST join sent, and "prepared" is a list of txids'
+        "GET prepared",
+        answer,
+        '"identity" must be the first identity that POST join sent, and "prepared" must be a list of txids',
     )
 
 
@@ -120,15 +122,13 @@ def join_service(service: Service, given: dict[str, str], timeout_s: float) -> J
     match answer:
         case {"identity": identity} if is_identity(identity) and isinstance(answer.get("cluster", ""), str):
             return JoinReply(identity, answer.get("cluster", ""))
-    _refuse(
-        "POST join", answer, 'store the first "identity" and the first "cluster" that you get, and answer with both'
-    )
+    _refuse("POST join", answer, 'store the first "identity" and the first "cluster" that you receive, and return both')
 
 
 def _check_txid(what: str, answer: dict[str, Any], txid: TxId) -> None:
     if answer.get("txid") != str(txid):
-        _refuse(what, answer, f'the "txid" is that of the request, {txid}')
+        _refuse(what, answer, f'the "txid" must match the request\'s txid, {txid}')
 
 
 def _refuse(what: str, answer: dict[str, Any], rule: str) -> NoReturn:
-    raise ServiceFailed(f"{what} was answered {sanitize(answer, _QUOTED_MAX)}: correct the service: {rule}")
+    raise ServiceFailed(f"{what} returned {sanitize(answer, _QUOTED_MAX)}; correct the service: {rule}")

@@ -69,7 +69,7 @@ class ServiceUnderTest:
         try:
             self._command = shlex.split(command)
         except ValueError as error:
-            raise ConfigError(f"--run cannot be read ({error}): write it as in a shell") from None
+            raise ConfigError(f"--run cannot be parsed ({error}); use shell quoting") from None
         try:
             self.payload()
         except ValueError as error:
@@ -121,15 +121,15 @@ class ServiceUnderTest:
             except ServiceFailed as error:
                 if self._process is not None and self._process.poll() is not None:
                     raise ConfigError(
-                        f"the service has ended with exit code {self._process.returncode}: {self._last_output()}"
+                        f"the service exited with code {self._process.returncode}: {self._last_output()}"
                     ) from None
                 if self._process is None or time.monotonic() > until:
-                    raise ConfigError(f"the service does not answer: {error}") from None
+                    raise ConfigError(f"the service is not responding: {error}") from None
                 time.sleep(_POLL_S)
         if reply.cluster not in ("", CLUSTER):
             raise ConfigError(
-                f"the service takes part in cluster {sanitize(reply.cluster)}, and is left alone: start it "
-                "with a new state"
+                f"the service belongs to cluster {sanitize(reply.cluster)} and was not tested; start it with an empty "
+                "state"
             )
 
     def restart(self) -> str:
@@ -154,7 +154,7 @@ class ServiceUnderTest:
     def _last_output(self) -> str:
         size = self._output.seek(0, os.SEEK_END)
         self._output.seek(max(0, size - _OUTPUT_MAX))
-        return sanitize(self._output.read().decode("utf-8", "replace").strip()) or "it printed nothing"
+        return sanitize(self._output.read().decode("utf-8", "replace").strip()) or "no output"
 
     # -- requests -------------------------------------------------------------------------------------------------
 
@@ -172,8 +172,8 @@ class ServiceUnderTest:
         vote = self.prepare(txid, self.payload())
         if vote.kind is not VoteKind.YES:
             raise ConfigError(
-                f"the service answers --payload with {vote.kind.name} ({vote.reason or 'without a reason'}): give one "
-                "that it says yes to, with {n} for each value that must be new"
+                f"the service voted {vote.kind.name} on --payload ({vote.reason or 'without a reason'}); use a "
+                "payload that it accepts, with {n} for each value that must be unique"
             )
         self.abort(txid)
 
@@ -183,8 +183,9 @@ class ServiceUnderTest:
         vote = self.prepare(txid, self.payload())
         require(
             vote.kind is VoteKind.YES,
-            f"--payload got a yes before, and now {vote.kind.name} ({vote.reason or 'without a reason'}): undo aborted "
-            "branches, and let there be enough for a few hundred",
+            f"the service accepted --payload earlier, but now votes {vote.kind.name} "
+            f"({vote.reason or 'without a reason'}); make sure that it undoes aborted branches and has capacity for a "
+            "few hundred reservations",
         )
         return txid
 
@@ -209,5 +210,5 @@ class ServiceUnderTest:
                 return bytes(page.read(ANSWER_BYTES_MAX))
         except (OSError, ValueError, urllib.error.URLError) as error:
             raise ConfigError(
-                f"--watch {sanitize(self.watch)} cannot be read ({error}): name a page of the service"
+                f"--watch {sanitize(self.watch)} cannot be read ({error}); specify one of the service's URLs"
             ) from None

@@ -101,10 +101,10 @@ def test_a_backup_describes_itself_and_only_its_owner_can_read_it(backup: Path) 
 
 def test_a_backup_replaces_no_file_and_leaves_no_partial_one(config: Config, backup: Path) -> None:
     before = backup.read_bytes()
-    with pytest.raises(ConfigError, match="replaces nothing"):
+    with pytest.raises(ConfigError, match="never overwrites"):
         archive.write(config.node("n1").data_dir, backup)
     assert backup.read_bytes() == before
-    with pytest.raises(ConfigError, match="no node has its data"):
+    with pytest.raises(ConfigError, match="no node data"):
         archive.write(config.node("n2").data_dir, backup.with_name("other"))
     with pytest.raises(ConfigError, match="has not been created yet"):
         archive.write(made(config, "n2", entries=1, cluster=""), backup.with_name("other"))
@@ -131,7 +131,7 @@ def test_a_backup_copies_the_most_recent_ledger_and_reports_its_age(config: Conf
         done = backed_up(config, tmp_path / "oldest", "--node", "n1")
         said = json.loads(done.stdout)
         assert (said["node"], said["index"], said["node_runs"]) == ("n1", 4, False)
-        assert "node n1 does not run" in done.stderr
+        assert "node n1 is not running" in done.stderr
         (stopped / "node.db").write_bytes(b"x" * 5000)
         done = backed_up(config, tmp_path / "another")
         assert (json.loads(done.stdout)["node"], "left out" in done.stderr) == ("n2", True)
@@ -218,7 +218,7 @@ def test_a_backup_that_cannot_be_renamed_leaves_no_file(
     with monkeypatch.context() as patch:
         patch.setattr(os, "link", refuse)
         patch.setattr(Path, "replace", refuse)
-        with pytest.raises(StorageError, match="no file was made"):
+        with pytest.raises(StorageError, match="no file was created"):
             archive.write(directory, tmp_path / "new")
     archive.write(directory, tmp_path / "new")
 
@@ -234,7 +234,7 @@ def test_a_backup_is_made_on_a_file_system_without_links_and_locks(
     with archive.opened(tmp_path / "new") as (found, _):
         assert found == manifest
     monkeypatch.setattr(Path, "exists", lambda path: path.name != "new")  # another one has just got that name
-    with pytest.raises(ConfigError, match="replaces nothing"):
+    with pytest.raises(ConfigError, match="never overwrites"):
         archive.write(directory, tmp_path / "new")
     with archive.opened(tmp_path / "new") as (found, _):
         assert found == manifest
@@ -292,7 +292,7 @@ def test_of_two_concurrent_backups_to_one_file_only_one_succeeds(
     finally:
         may_go_on.set()
         second.join()
-    assert "replaces nothing" in str(refused)
+    assert "never overwrites" in str(refused)
     with archive.opened(target) as (found, _):
         assert found == manifest
 
@@ -334,9 +334,9 @@ def test_a_flipped_bit_in_the_directory_of_the_archive_is_damage(backup: Path, b
     ("changed", "why"),
     [
         ({"form": 2}, "newer version"),
-        ({"form": "1"}, "not what raftcoord writes"),
-        ({"more": 1}, "not what raftcoord writes"),
-        ({"index": "6"}, "not what raftcoord writes"),
+        ({"form": "1"}, "has an unexpected format"),
+        ({"more": 1}, "has an unexpected format"),
+        ({"index": "6"}, "has an unexpected format"),
         ({"index": 7}, "ends at index 6"),
         ({"cluster": "ffffffffffffffff"}, "it belongs to cluster"),
         ({"cluster_name": "other"}, "it belongs to cluster"),
@@ -350,7 +350,7 @@ def test_a_manifest_that_does_not_fit_is_refused(backup: Path, changed: dict[str
 
 
 def test_a_file_that_is_not_a_backup_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="there is no file"), archive.opened(tmp_path / "missing"):
+    with pytest.raises(ConfigError, match="does not exist"), archive.opened(tmp_path / "missing"):
         pass
     with pytest.raises(RaftcoordError), archive.opened(tmp_path):
         pass
@@ -361,7 +361,7 @@ def test_a_full_temporary_directory_is_reported_with_advice(backup: Path, monkey
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(shutil, "copyfileobj", full)
-    with pytest.raises(StorageError, match="TMPDIR can name another directory"), archive.opened(backup):
+    with pytest.raises(StorageError, match="TMPDIR to use another directory"), archive.opened(backup):
         pass
 
 
@@ -650,7 +650,7 @@ def test_a_disk_is_only_read(config: Config, tmp_path: Path) -> None:
     with pytest.raises(CorruptionError):
         survivors.survey(directory)
     shutil.rmtree(directory)
-    with pytest.raises(ConfigError, match="no node has its data"):
+    with pytest.raises(ConfigError, match="no node data"):
         survivors.survey(directory)
 
 
@@ -740,7 +740,7 @@ def test_recover_refuses_a_clock_that_is_behind(
 
     for command in (["recover"], ["restore", str(file), "--node", "n2"]):
         done = run(command, decided_ms - 120_000)
-        assert (done.exit_code, "set the clock" in done.output) == (2, True)
+        assert (done.exit_code, "Correct the clock" in done.output) == (2, True)
         assert sorted(path.name for path in config.data_dir.iterdir()) == before
         assert json.loads(run(command, decided_ms - 30_000).stdout)["lost_until_ms"] == decided_ms
         before = sorted(path.name for path in config.data_dir.iterdir())

@@ -198,7 +198,7 @@ def test_each_cluster_sees_its_own_branches_in_a_file_of_several(tmp_path: Path)
     assert (west.prepared(), west.committed(bytes(16), b"\xff" * 16, 9)) == (set(), [both])
     assert east.effects([both]) == {both: BranchStatus.PREPARED}
     assert west.effects([both, east_only]) == {both: BranchStatus.COMMITTED, east_only: BranchStatus.ABSENT}
-    with pytest.raises(ConfigError, match="is not the file of a participant of cluster"):
+    with pytest.raises(ConfigError, match="does not belong to a participant of cluster"):
         AccountsReader("till", file, "0" * 16)
     till.close()
 
@@ -214,7 +214,7 @@ def test_the_advice_is_never_a_command_that_would_be_refused(tmp_path: Path) -> 
         till.close()
         nodes.append(AdvanceHorizon(now_ms - 4000))
         _, (found,) = audited(nodes, AccountsReader("till", file, CLUSTER))
-        assert (found.txid, "txn record" in found.fix, "by hand" in found.fix) == (old, False, True)
+        assert (found.txid, "txn record" in found.fix, "manually" in found.fix) == (old, False, True)
         with pytest.raises(RaftcoordError, match="by hand"):
             nodes.client.record_outcome(old, Verdict.ABORT, ["till"], "ann", "nobody has it")
 
@@ -251,7 +251,7 @@ def test_the_file_of_another_participant_is_not_compared_under_a_name(tmp_path: 
         assert audit(cluster.config, files, print).agree == 2
         report = audit(cluster.config, {"till": files["safe"]}, print)
     assert report.agree == 0
-    assert "is not the file of participant 'till'" in report.unheard["till"]
+    assert "belongs to a participant other than 'till'" in report.unheard["till"]
 
 
 def test_files_and_databases_of_others_are_refused(bank: Bank, tmp_path: Path) -> None:
@@ -259,7 +259,7 @@ def test_files_and_databases_of_others_are_refused(bank: Bank, tmp_path: Path) -
     with pytest.raises(ConfigError, match="cannot be opened"):
         AccountsReader("till", file, CLUSTER)
     SqliteParticipant(file).close()
-    with pytest.raises(ConfigError, match="is not the file of a participant of cluster"):
+    with pytest.raises(ConfigError, match="does not belong to a participant of cluster"):
         AccountsReader("till", file, CLUSTER)
     with pytest.raises(ConfigError, match="resource init"):
         ResourceReader(ResourceConfig(Branch("ledger"), bank.url), CLUSTER)

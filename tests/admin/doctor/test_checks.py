@@ -212,7 +212,7 @@ def test_the_advice_for_a_removed_node_is_to_edit_the_file() -> None:
 
 def test_without_a_leader_it_says_how_many_nodes_are_needed() -> None:
     rows = nodes.judge({"n1": told("candidate"), "n2": Unavailable("gone"), "n3": Unavailable("gone")})
-    row = having(rows, LEADER, "1 of 3 nodes answer, 2 are needed")
+    row = having(rows, LEADER, "1 of 3 nodes are reachable, but 2 are needed")
     assert row.verdict is Severity.ERROR
     assert DoctorReport(rows).fails(LEADER)
 
@@ -245,7 +245,7 @@ def test_the_advice_for_a_node_without_its_data_is_to_replace_it() -> None:
 
 def test_a_missing_link_between_two_running_nodes_is_reported() -> None:
     at = {"n1": told("leader", peers={"n2": link(up=False, why="refused")}), "n2": told(), "n3": told()}
-    row = having(nodes.judge(at), "node n1", "no link to n2: refused")
+    row = having(nodes.judge(at), "node n1", "the node is not connected to n2: refused")
     assert row.verdict is Severity.WARNING
     assert "firewall" in row.fix
 
@@ -257,11 +257,11 @@ def test_a_link_that_is_refused_is_not_blamed_on_the_firewall() -> None:
         "n2": told(peers={"n1": link(up=False, why=why)}),
     }
     for row in (
-        having(nodes.judge(at), "no link to n2: node n2 was"),
-        having(nodes.judge(at), "no link to n1: node n2 was"),
+        having(nodes.judge(at), "the node is not connected to n2: node n2 was"),
+        having(nodes.judge(at), "the node is not connected to n1: node n2 was"),
     ):
         assert "firewall" not in row.fix
-        assert row.fix.startswith("follow the message")
+        assert row.fix.startswith("follow the advice in the message")
 
 
 def test_an_address_of_another_cluster_is_to_be_corrected() -> None:
@@ -288,7 +288,7 @@ def test_a_possible_upgrade_is_reported_when_every_node_supports_it() -> None:
 
 
 def test_another_release_is_reported() -> None:
-    row = having(nodes.judge({"n1": told("leader", version="0.0.1")}), "release 0.0.1, and this is")
+    row = having(nodes.judge({"n1": told("leader", version="0.0.1")}), "release 0.0.1, but this command is")
     assert row.verdict is Severity.WARNING
 
 
@@ -345,9 +345,9 @@ def test_free_space_is_judged_at_its_limits(free: int, verdict: Severity) -> Non
 @pytest.mark.parametrize(
     ("median_s", "part", "verdict"),
     [
-        (disks.HONEST_S * 0.99, "no disk is that fast", Severity.WARNING),
-        (disks.HONEST_S, "no check can tell whether the disk", Severity.OK),
-        (disks.SLOW_S, "no check can tell whether the disk", Severity.OK),
+        (disks.HONEST_S * 0.99, "this is too fast for a real disk", Severity.WARNING),
+        (disks.HONEST_S, "raftcoord cannot check whether the disk", Severity.OK),
+        (disks.SLOW_S, "raftcoord cannot check whether the disk", Severity.OK),
         (disks.SLOW_S * 1.01, "each decision waits", Severity.WARNING),
     ],
 )
@@ -390,7 +390,7 @@ def test_a_full_disk_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
     monkeypatch.setattr(disks, "speed", full)
     row = having(disks.look("node n1", tmp_path), "No space left")
-    assert (row.verdict, row.fix) == (Severity.ERROR, "make room on it")
+    assert (row.verdict, row.fix) == (Severity.ERROR, "free up disk space")
 
 
 def test_the_longest_mount_point_is_that_of_the_directory(tmp_path: Path) -> None:
@@ -445,7 +445,7 @@ def test_each_device_is_measured_once_and_remote_nodes_are_skipped(tmp_path: Pat
         config.node(name).data_dir.mkdir(parents=True)
     rows = disks.directories(config)
     assert [row.subject for row in rows if row.check == "fsync"] == ["node n1"]
-    assert having(rows, "node n2", "can be written")
+    assert having(rows, "node n2", "is writable")
     assert having(rows, "node n3").verdict is Severity.NOTE
 
 
@@ -532,7 +532,7 @@ def test_good_settings_have_no_findings() -> None:
         ({"version": 150003}, "server 15.3", False),
         ({"version": 140012}, "after a savepoint", False),
         ({"version": 170000}, "leave a file behind", False),
-        ({"version": 180006}, "prepared again that was rolled back", False),
+        ({"version": 180006}, "restore a rolled-back transaction as prepared", False),
     ],
 )
 def test_each_setting_of_postgresql_is_judged(changed: dict[str, Any], part: str, fatal: bool) -> None:
@@ -558,7 +558,7 @@ def test_a_postgresql_that_has_all_fixes_for_prepared_transactions_is_fine(versi
 @pytest.mark.parametrize(("version", "fixed"), [(140008, "14.14"), (150019, "15.20"), (160003, "16.16")])
 def test_the_advice_for_an_old_postgresql_names_the_release_with_all_fixes(version: int, fixed: str) -> None:
     (finding,) = postgresql(version=version)
-    assert finding.fix == f"update it to {fixed} or later"
+    assert finding.fix == f"update the server to {fixed} or later"
 
 
 @pytest.mark.parametrize(
@@ -725,10 +725,10 @@ def test_without_a_leader_there_is_no_row_about_members() -> None:
         (
             said("n1", "n2", "n3"),
             ("n1", "n2", "n3", "n4"),
-            "cluster.yaml names n4, which is not a member",
+            "cluster.yaml lists n4, which is not a member",
             "node add n4",
         ),
-        (said("n1", "n2", "n3"), ("n1", "n2"), "n3 is a member, and cluster.yaml does not name it", "node remove n3"),
+        (said("n1", "n2", "n3"), ("n1", "n2"), "n3 is a member, but is not listed in cluster.yaml", "node remove n3"),
         (said("n1", "n2", "n3", learner="n4"), ("n1", "n2", "n3", "n4"), "n4 is catching up", "node logs n4"),
         (
             said("n1", "n2", "n3", "n4"),

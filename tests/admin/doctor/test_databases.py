@@ -154,20 +154,20 @@ def test_a_healthy_postgresql_has_no_other_trouble(bank: PostgreSqlBank) -> None
 
 
 def test_a_user_without_delete_gets_the_grant_that_fixes_it(bank: PostgreSqlBank, app: str) -> None:
-    row = having(look(app).rows, "right to DELETE")
+    row = having(look(app).rows, "lacks privileges on raftcoord.marks: DELETE")
     assert row.verdict is Severity.WARNING
     bank.sql(row.fix)
-    lacking(look(app).rows, "right to")
+    lacking(look(app).rows, "lacks privileges")
 
 
 def test_a_user_without_rights_on_the_markers_cannot_take_part(bank: PostgreSqlBank, app: str) -> None:
     bank.sql("REVOKE ALL ON raftcoord.marks FROM PUBLIC")
     bank.sql("REVOKE ALL ON SCHEMA raftcoord FROM PUBLIC")
-    row = having(look(app).rows, "right to SELECT, INSERT, DELETE")
+    row = having(look(app).rows, "lacks privileges on raftcoord.marks: SELECT, INSERT, DELETE")
     assert row.verdict is Severity.ERROR
     for statement in row.fix.split("; "):
         bank.sql(statement)
-    lacking(look(app).rows, "right to")
+    lacking(look(app).rows, "lacks privileges")
 
 
 def test_a_read_only_user_is_an_error_and_all_checks_still_run(bank: PostgreSqlBank, app: str) -> None:
@@ -201,12 +201,12 @@ def test_an_old_branch_of_ours_is_an_orphan_with_its_age_and_what_the_ledger_say
     found = look(bank.url).found
     assert found is not None
     assert branches.questions(found, OURS) == [gid.txid]
-    row = having(judged(bank.url, {gid.txid: State.FORGOTTEN}), "orphan", str(gid), "the ledger says FORGOTTEN")
+    row = having(judged(bank.url, {gid.txid: State.FORGOTTEN}), "orphan", str(gid), "the ledger records FORGOTTEN")
     assert f"raftcoord txn show {gid.txid}" in row.fix
-    row = having(judged(bank.url, {gid.txid: State.COMMITTED}), "orphan", str(gid), "the ledger says COMMITTED")
+    row = having(judged(bank.url, {gid.txid: State.COMMITTED}), "orphan", str(gid), "the ledger records COMMITTED")
     assert row.verdict is Severity.ERROR
     assert row.fix.startswith("raftcoord resolver run --once")
-    assert having(judged(bank.url), "orphan", "could not be asked")
+    assert having(judged(bank.url), "orphan", "could not be queried")
 
 
 def test_a_branch_that_this_user_cannot_finish_names_the_right_user(
@@ -214,10 +214,10 @@ def test_a_branch_that_this_user_cannot_finish_names_the_right_user(
 ) -> None:
     monkeypatch.setattr(branches, "ORPHAN_S", 0.0)
     leave_prepared(bank, new_gid())
-    row = having(judged(app), "orphan", "user postgres has prepared it")
+    row = having(judged(app), "orphan", "it was prepared by user postgres")
     assert "postgres" in row.fix
     assert having(judged(app), "not a superuser").verdict is Severity.NOTE
-    lacking(judged(bank.url), "not a superuser", "has prepared it")
+    lacking(judged(bank.url), "not a superuser", "it was prepared by user")
 
 
 def test_a_branch_prepared_in_another_database_says_which(
@@ -233,7 +233,7 @@ def test_a_branch_without_a_resource_names_the_missing_one(
 ) -> None:
     monkeypatch.setattr(branches, "ORPHAN_S", 0.0)
     leave_prepared(bank, new_gid(branch="unnamed"))
-    assert "'unnamed', in cluster.yaml" in having(judged(bank.url), "orphan").fix
+    assert "'unnamed' to cluster.yaml" in having(judged(bank.url), "orphan").fix
 
 
 @pytest.mark.parametrize("kind", ["bank", "maria"])
@@ -247,14 +247,14 @@ def test_other_clusters_and_programs_are_only_counted(
     PREPARE_FOREIGN[kind](bank)
     rows = judged(bank.url)
     try:
-        row = having(rows, f"2 of cluster {OTHER}")
+        row = having(rows, f"2 prepared by cluster {OTHER}")
         assert row.verdict is Severity.NOTE
         if kind == "maria":
-            assert "the oldest for 5 min" in row.what
+            assert "the oldest 5 min" in row.what
         row = having(rows, "other programs", "1 prepared", "somebody")
         assert row.verdict is Severity.NOTE
         assert not troubles(rows)
-        unknown = having(judged(bank.url, cluster=""), f"2 prepared, of cluster {OTHER}")
+        unknown = having(judged(bank.url, cluster=""), f"2 prepared by cluster {OTHER}")
         assert unknown.verdict is Severity.NOTE
     finally:
         bank.sql({"bank": "ROLLBACK PREPARED 'somebody'", "maria": "XA ROLLBACK 'somebody'"}[kind])
@@ -361,7 +361,7 @@ def test_an_old_branch_in_mariadb_is_an_orphan_by_the_age_of_its_transaction(mar
     rows = judged(maria.url, {old.txid: State.UNDECIDED})
     assert having(rows, "orphan", str(old), "UNDECIDED").verdict is Severity.ERROR
     lacking(rows, str(fresh))
-    assert having(rows, "1 of this cluster, for less than").verdict is Severity.OK
+    assert having(rows, "1 prepared by this cluster less than").verdict is Severity.OK
 
 
 def test_a_branch_that_is_just_being_committed_is_not_an_orphan(

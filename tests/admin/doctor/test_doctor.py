@@ -88,7 +88,7 @@ def test_a_healthy_cluster_is_reported_as_text_and_json(cluster: LocalCluster) -
     assert {"cluster.yaml", REACHABLE, LEADER, DAMAGE, "clock", "directory", "file system", "room", "fsync"} <= checked
     text = Shell(cluster.config).run("doctor").stdout
     assert "0 errors" in text.splitlines()[-1]
-    assert "leads, 3 of 3 nodes answer" in text
+    assert "is the leader, 3 of 3 nodes are reachable" in text
 
 
 @pytest.mark.slow("the doctor waits 3 s for a node that is paused")
@@ -213,9 +213,9 @@ def test_a_hanging_driver_and_a_hanging_file_system_are_rows(
     monkeypatch.setattr(disks, "directories", lambda *_: never.wait())
     report = runner.examine(with_resources(cluster.config, tmp_path, audit="sqlite:///audit.db"))
     never.set()
-    assert having(report.rows, "resource audit", REACHABLE, "did not answer within 0.2 s").verdict is Severity.ERROR
-    assert having(report.rows, "their file system hangs").verdict is Severity.ERROR
-    assert having(report.rows, "3 of 3 nodes answer")
+    assert having(report.rows, "resource audit", REACHABLE, "did not respond within 0.2 s").verdict is Severity.ERROR
+    assert having(report.rows, "their file system is unresponsive").verdict is Severity.ERROR
+    assert having(report.rows, "3 of 3 nodes are reachable")
 
 
 def test_an_unreadable_pid_file_is_a_row(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -321,7 +321,7 @@ def test_an_orphan_is_shown_with_its_decision_and_stays_undecided(
         connection.close()
         report = runner.examine(config)
         assert having(report.rows, "resource audit", "orphan", str(gid), "UNDECIDED").verdict is Severity.ERROR
-        assert having(report.rows, "resolver", "none was started").verdict is Severity.WARNING
+        assert having(report.rows, "resolver", "no resolver was started").verdict is Severity.WARNING
         assert client.status(gid.txid).state is State.UNDECIDED
         assert bank.prepared() == [gid.txid]
         client.resolve(gid.txid)

@@ -91,7 +91,7 @@ def test_a_holder_from_before_it_is_refused_by_the_fences_that_it_has_passed(cli
         late = [fence(lock.token), *ADD]
     ours = {"bank": [fence({"$lock": "token"}), *ADD]}
     assert client.submit(ours, locks=["order"])
-    assert "a later holder of the lock has been here" in client.submit({"bank": late}).reason
+    assert "a later holder of the lock has used this fence" in client.submit({"bank": late}).reason
     with client.lock("order") as lock:
         assert client.submit({"bank": [fence(lock.token), *ADD]})
     assert "is not an integer" in client.submit(ours).reason

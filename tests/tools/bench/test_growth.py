@@ -96,7 +96,7 @@ def test_ctrl_c_shows_what_was_measured_and_leaves_nothing(tmp_path: Path, decis
         said, also = process.communicate()
     assert (process.returncode, also) == (130, ""), said
     assert any(line.startswith(row) for line in said.splitlines()), said
-    assert said.endswith("interrupted; what was started is stopped, and its files are removed\n")
+    assert said.endswith("interrupted; the benchmark's processes were stopped and its files removed\n")
     assert running(tmp_path) == []
     assert list(tmp_path.iterdir()) == []
 
