@@ -1,4 +1,6 @@
-"""Every limit, with its unit and its reason. The tests check each limit at the bound and one past it.
+"""Limits that users see, that nodes must agree on, or that several modules share, each with its unit and reason.
+
+An internal limit with one user is defined in that module. The tests check each limit at the bound and one past it.
 
 Limits that no caller changes are constants. Limits that tests and simulations change are fields of a dataclass, which
 is passed in where a process is set up.
@@ -73,9 +75,6 @@ TLS_HANDSHAKE_BYTES_MAX: Final = 32 << 10
 A certificate and two authorities have about 2 KiB.
 """
 
-CREDENTIALS_BYTES_MAX: Final = 64 << 10
-"""Bytes of a file with a key, a certificate and the trusted authorities, which has about 3 KiB."""
-
 TOKEN_LENGTH_MAX: Final = 160
 """Characters of a token: three names and a secret of 43 characters."""
 
@@ -104,9 +103,6 @@ LISTINGS_WAITING_MAX: Final = 16
 It reads one page at a time.
 """
 
-LISTING_PAUSE_MS: Final = 1
-"""The pause after each page of a listing (ms), because decisions have priority."""
-
 FRAME_NESTING_MAX: Final = 64
 """How deep arrays and maps in a frame may be nested.
 
@@ -119,38 +115,10 @@ PAYLOAD_NESTING_MAX: Final = 32
 It travels inside other arrays, which together must stay within FRAME_NESTING_MAX.
 """
 
-HALF_FRAME_BYTES_FREE: Final = 32 << 10
-"""Bytes of an incomplete frame that do not count towards ``half_frames_bytes_max``. All connections together can hold
-``connections_max`` times as much."""
-
-LINK_SILENT_MS_MIN: Final = 1_000
-"""How long the machine of another node may acknowledge nothing (ms) before the link to it counts as down. The limit is
-three election timeouts if that is longer. A node that is down does not take part in comparing clocks, and messages to
-it would only queue up.
-"""
-
-PEER_CONNECTIONS_MAX: Final = 64
-"""Connections on the port for nodes. Each of the six other nodes has one, and may have a few that are half closed."""
-
 SESSIONS_MAX: Final = 1_024
 """Sessions of participants at one node. The other half of ``connections_max`` is for clients. No session is closed to
 make room.
 """
-
-FOREIGN_LENGTH_MAX: Final = 500
-"""Characters of a text from another program in one log line: REASON_LENGTH_MAX."""
-
-FOREIGN_LINES_MAX: Final = 10
-"""Lines of one kind that other programs can cause in a log in a burst. After that, one line a second is written."""
-
-LOG_RECORD_LENGTH_MAX: Final = 8_000
-"""Characters of one log record, including its traceback."""
-
-ERROR_LENGTH_MAX: Final = 2_000
-"""Characters that are kept of an error from the other end of a connection. Errors of raftcoord have a few hundred."""
-
-CLOSE_MS_MAX: Final = 1_000
-"""How long a closed connection may take to send its remaining data (ms), such as the error that closes it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -220,9 +188,6 @@ GRACE_MS_MAX: Final = TIMEOUT_MS_MAX
 CLIENT_PATIENCE_MS: Final = 500
 """How long after the node's own deadline the client waits for its response (ms). A node that takes longer hangs."""
 
-CLIENT_QUIET_MS: Final = 200
-"""After this time without any message (ms), the client pings a node that owes it a response."""
-
 CLIENT_MUTE_MS: Final = 400
 """How long a node may send nothing before the client asks another one (ms).
 
@@ -291,11 +256,6 @@ RETENTION_MS_DEFAULT: Final = 24 * 3600 * 1000
 CONNECT_WAIT_MS: Final = 1_000
 """How long a transaction waits for a participant that is not connected (ms). Workers reconnect within a second."""
 
-DECIDE_RESERVE_MS: Final = 1_000
-"""How long before the timeout of a transaction the node stops waiting for votes (ms, at most a quarter of the timeout).
-This leaves time to record the decision even while a new leader is elected.
-"""
-
 PARTICIPANTS_MAX: Final = 4_096
 """Participants whose state the ledger stores. The entries are permanent, and every client can create one."""
 
@@ -312,36 +272,6 @@ WHO_LENGTH_MAX: Final = 64
 
 ACTS_MAX: Final = 5_000
 """Actions of operators that are kept, the newest: 5 MB at most. Every node has them in memory."""
-
-LEADERS_REMEMBERED_MAX: Final = 64
-"""Leader changes that a node keeps for `txn why`. An unstable cluster has one a second."""
-
-PAST_GATHER_MS: Final = 100
-"""How often a node writes the steps that it recorded to past.db (ms). A kill -9 loses at most this much."""
-
-PAST_IDLE_MS: Final = 10_000
-"""How often an idle node writes to past.db (ms).
-
-Otherwise, after a kill, the time since its last step would be unknown.
-"""
-
-PAST_GATHERED_BYTES_MAX: Final = 4 << 20
-"""Bytes that may wait to be written to past.db: 3 s at 2,000 transactions a second. Above this limit the disk is too
-slow, and they are dropped.
-"""
-
-PAST_ROWS_MAX: Final = 250
-"""Rows of past.db that are read for one transaction, which takes 0.1 s.
-
-A transaction that runs for days has a few dozen.
-"""
-
-PAST_FOUND_MS: Final = 5_000
-PAST_FOUND_MAX: Final = 64
-"""How long results from past.db are cached (ms), and for how many transactions. Dashboards ask every few seconds."""
-
-UNSEEN_MAX: Final = 64
-"""Gaps in past.db that are reported, the newest. A node that restarts again and again has many."""
 
 ROWS_MAX: Final = 1_000
 """Transactions in one listing. Reading them blocks the node for a few milliseconds."""
@@ -464,17 +394,8 @@ They take about 5 ms, during which all other transactions wait.
 ACCOUNT_KEY_LENGTH_MAX: Final = 200
 """Characters of the key of an account."""
 
-FORGET_MIN: Final = 64
-"""Expired txids that a batch of a participant deletes in addition to its own size, which limits the work."""
-
 WORKER_QUEUE_MAX: Final = 16_384
 """Requests that wait in a worker, four seconds at 4,000 a second. The next one is refused as overloaded."""
-
-WORKER_BATCH_MAX: Final = 512
-"""Requests in one batch of a worker. It limits how long the last one waits for the first."""
-
-RESOLVES_MAX: Final = 64
-"""Transactions in doubt about which a worker asks the nodes at the same time."""
 
 # -- databases ----------------------------------------------------------------------------------------------------
 RESOURCE_CONNECT_MS: Final = 5_000
@@ -516,9 +437,6 @@ HEARTBEAT_VALID_MS: Final = RESOLVER_SAFETY_MS
 HEARTBEAT_TXIDS_MAX: Final = 1_000
 """Transactions in one heartbeat."""
 
-HEARTBEATS_HELD_MAX: Final = 100_000
-"""Transactions whose heartbeats a node keeps: about 20 MB."""
-
 RELEASE_WAIT_MS: Final = 1_000
 """How long the end of a block, or the closing of a client, waits until reservations are released (ms)."""
 
@@ -528,42 +446,16 @@ BACKGROUND_REQUEST_MS: Final = 10_000
 BACKGROUND_REQUESTS_MAX: Final = 256
 """Such background requests of one client at a time. Each has a thread."""
 
-RESOLVER_OPEN_PAGES: Final = 10
-"""Pages of ROWS_MAX open decisions that the resolver reads in one pass.
-
-The next pass continues where this one ended.
-"""
-
 MARKS_FORGOTTEN_MAX: Final = 20_000
 """Markers that one statement deletes, in 0.1 s. If none could be deleted for weeks, there are tens of millions.
 Deleting all of them at once would exceed RESOURCE_ANSWER_MS, and the transaction size that a replicated
 server accepts.
 """
 
-RESOLVER_TRIES_QUIET: Final = 3
-"""Attempts to finish a branch before a failure is reported. The session that prepared it may take a moment to end."""
-
-RESOLVER_ASKS_MAX: Final = 50
-"""Branches without an outcome about which the resolver asks the nodes in one pass. If there are more, it asks about
-each less often.
-"""
-
 RESOLVER_DAMAGE_LOOKS: Final = 3
 """How often in a row a committed branch must be neither prepared nor marked before it counts as damage; see
 ResolverBounds.
 """
-
-RESOLVER_ELSEWHERE_MS: Final = 60_000
-"""How long a branch of another resource may stay prepared on a server (ms) before the resolver reports that the URL of
-its resource may be wrong.
-"""
-
-RESOLVER_BACKOFF_MS_MIN: Final = 100
-RESOLVER_BACKOFF_MS_MAX: Final = 500
-"""The pause before the resolver tries again to reach a database or a node (ms). It doubles from the first value to the
-second. It is short because locks are held until then.
-"""
-
 
 REPORT_EVERY_MS: Final = 2_000
 """How often a resolver reports to the nodes (ms)."""
@@ -682,7 +574,6 @@ class OutboxBounds:
 
 
 # -- keys, steps and tasks --------------------------------------------------------------------------------------------
-
 REQUEST_KEY_LENGTH_MAX: Final = 255
 """Characters of a request key, and of its scope. Both are in one index, which MariaDB limits to 3,072 bytes."""
 
@@ -734,9 +625,6 @@ WORKER_THREADS_MAX: Final = 200
 WORKER_STOP_MS: Final = 8_000
 """How long a worker that stops continues the work that is due (ms). `docker stop` kills after 10 s."""
 
-STEP_THREADS_MAX: Final = 1_024
-"""Threads in which asynchronous transactions wait for plain functions and for the home database."""
-
 HOME_REFRESH_MS: Final = 10_000
 """How often a busy client reads the home database's clock, and checks for a switchover or a migration (ms)."""
 
@@ -750,14 +638,7 @@ MIGRATION_RETRY_MS_MAX: Final = 900_000
 HOME_IDLE_CONNECTIONS_MAX: Final = 8
 """Unused connections to the home database that a client keeps open."""
 
-
 # -- clients and the leader ---------------------------------------------------------------------------------------
-LEADER_FULL: Final = 0.8
-"""The share of its time for which a leader's event loop may compute before the leader counts as full. Followers that
-have their own cores then coordinate transactions for it. Where all nodes share a few cores, no leader reaches this
-value, and spreading the load would only add work.
-"""
-
 FOLLOW_MS: Final = 1_000
 """Clients connect to a new leader within this time (ms), each after a random delay, because thousands of handshakes at
 once would hold up the new leader. Until then a follower serves them.
@@ -765,7 +646,6 @@ once would hold up the new leader. Until then a follower serves them.
 
 FOLLOW_MS_MAX: Final = 30_000
 """The longest such delay for a leader that cannot be reached (ms). FOLLOW_MS doubles up to it."""
-
 
 # -- observers ----------------------------------------------------------------------------------------------------
 OBSERVER_SLOW_MS: Final = 20

@@ -17,6 +17,14 @@ from typing import Any, Final
 
 from raftcoord import limits
 
+FOREIGN_LENGTH_MAX: Final = 500
+"""Characters of a text from another program in one log line: REASON_LENGTH_MAX."""
+FOREIGN_LINES_MAX: Final = 10
+"""Lines of one kind that other programs can cause in a log in a burst. After that, one line a second is written."""
+LOG_RECORD_LENGTH_MAX: Final = 8_000
+"""Characters of one log record, including its traceback."""
+
+
 _CUT: Final = " ..."
 _URL: Final = re.compile(r"(?<=://)(?:\S*@)?([^\s/?#]*)[^\s'\")]*")
 """A URL after its scheme. Any part but the host can be a secret."""
@@ -44,7 +52,7 @@ def _joins(before: str, after: str) -> bool:
     return all(sides) and [unicodedata.bidirectional(side) for side in sides] in (["AL", "AL"], ["NSM", "AL"])
 
 
-def sanitize(text: object, length_max: int = limits.FOREIGN_LENGTH_MAX) -> str:
+def sanitize(text: object, length_max: int = FOREIGN_LENGTH_MAX) -> str:
     """``text`` on one line, cut at ``length_max`` characters. Characters that are not printable are escaped."""
     whole = text if type(text) is str else str(text)
     made = whole[:length_max]
@@ -90,7 +98,7 @@ class JsonLine(logging.Formatter):
 
 
 def _bounded(text: str) -> str:
-    return text if len(text) <= limits.LOG_RECORD_LENGTH_MAX else text[: limits.LOG_RECORD_LENGTH_MAX] + _CUT
+    return text if len(text) <= LOG_RECORD_LENGTH_MAX else text[:LOG_RECORD_LENGTH_MAX] + _CUT
 
 
 def shown_lines(text: str) -> str:
@@ -98,12 +106,12 @@ def shown_lines(text: str) -> str:
 
     All are bounded and free of control characters.
     """
-    first, *others = text[: limits.LOG_RECORD_LENGTH_MAX].split("\n")
+    first, *others = text[:LOG_RECORD_LENGTH_MAX].split("\n")
     lines = [
-        sanitize(first, limits.LOG_RECORD_LENGTH_MAX),
-        *(f"| {sanitize(line, limits.LOG_RECORD_LENGTH_MAX)}" for line in others),
+        sanitize(first, LOG_RECORD_LENGTH_MAX),
+        *(f"| {sanitize(line, LOG_RECORD_LENGTH_MAX)}" for line in others),
     ]
-    return "\n".join(lines) + (_CUT if len(text) > limits.LOG_RECORD_LENGTH_MAX else "")
+    return "\n".join(lines) + (_CUT if len(text) > LOG_RECORD_LENGTH_MAX else "")
 
 
 class RateLimitedLogger:
@@ -150,12 +158,12 @@ class _TokenBucket:
 
     def __init__(self, now: float) -> None:
         self._at = now
-        self._left = float(limits.FOREIGN_LINES_MAX)
+        self._left = float(FOREIGN_LINES_MAX)
         self._left_out = 0
 
     def take(self, now: float) -> int | None:
         """Returns how many lines were left out since the last one, or None if this one must be left out too."""
-        self._left = min(float(limits.FOREIGN_LINES_MAX), self._left + now - self._at)
+        self._left = min(float(FOREIGN_LINES_MAX), self._left + now - self._at)
         self._at = now
         if self._left < 1.0:
             self._left_out += 1

@@ -29,10 +29,13 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from raftcoord import limits
 from raftcoord._internal import loops, portable
 from raftcoord._internal.loop_thread import LoopThread
 from raftcoord.errors import LocalProtocolError
+
+STEP_THREADS_MAX: Final = 1_024
+"""Threads in which asynchronous transactions wait for plain functions and for the home database."""
+
 
 _T = TypeVar("_T")
 
@@ -48,7 +51,7 @@ _threads: ThreadPoolExecutor
 
 def _create_threads() -> None:
     global _threads
-    _threads = ThreadPoolExecutor(limits.STEP_THREADS_MAX, "raftcoord steps")
+    _threads = ThreadPoolExecutor(STEP_THREADS_MAX, "raftcoord steps")
 
 
 _create_threads()

@@ -85,6 +85,15 @@ class Clocks:
 if TYPE_CHECKING:
     from raftcoord.consensus.consensus import Consensus
 
+LINK_SILENT_MS_MIN: Final = 1_000
+"""How long the machine of another node may acknowledge nothing (ms) before the link to it counts as down. The limit is
+three election timeouts if that is longer. A node that is down does not take part in comparing clocks, and messages to
+it would only queue up.
+"""
+PEER_CONNECTIONS_MAX: Final = 64
+"""Connections on the port for nodes. Each of the six other nodes has one, and may have a few that are half closed."""
+
+
 log: Final = logging.getLogger("raftcoord.consensus")
 
 GROUP_BYTES = 256 << 10
@@ -127,8 +136,8 @@ class Peers:
         self._silence_s = config.timing.election_ms_max / 1000
         self._clocks = Clocks(self._loop.time, lambda: self._env.wall_ms(), self._silence_s)
         self._server: Server | None = None
-        silent_ms = max(limits.LINK_SILENT_MS_MIN, 3 * config.timing.election_ms_max)
-        self._bounds = ConnectionBounds(connections_max=limits.PEER_CONNECTIONS_MAX, silent_ms_max=silent_ms)
+        silent_ms = max(LINK_SILENT_MS_MIN, 3 * config.timing.election_ms_max)
+        self._bounds = ConnectionBounds(connections_max=PEER_CONNECTIONS_MAX, silent_ms_max=silent_ms)
         self._dialers: dict[NodeName, Dialer] = {}
         self._found_at: dict[NodeName, str] = {}  # the address of each dialer
         self._round_trip_s: dict[NodeName, float] = {}  # as measured last

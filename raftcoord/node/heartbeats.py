@@ -16,6 +16,10 @@ from raftcoord.api.operations import HeartbeatRequest
 from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.types import TxId
 
+HEARTBEATS_HELD_MAX: Final = 100_000
+"""Transactions whose heartbeats a node keeps: about 20 MB."""
+
+
 _VALID_S: Final = limits.HEARTBEAT_VALID_MS / 1000
 
 
@@ -34,7 +38,7 @@ class Heartbeats:
         for txid in request.txids:
             valid_until[txid] = now + _VALID_S
             valid_until.move_to_end(txid)
-        while len(valid_until) > limits.HEARTBEATS_HELD_MAX or next(iter(valid_until.values()), now) < now:
+        while len(valid_until) > HEARTBEATS_HELD_MAX or next(iter(valid_until.values()), now) < now:
             valid_until.popitem(last=False)
         answer(None)
 

@@ -13,10 +13,17 @@ from typing import Any, Final
 
 from raftcoord._internal.env import Env
 from raftcoord.api.leader import FOLLOWS, LEADING, Hint, Leader
-from raftcoord.limits import LEADER_FULL, NodeBounds
+from raftcoord.limits import NodeBounds
 from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.timers import TimerQueue
 from raftcoord.rpc.connection import Connection
+
+LEADER_FULL: Final = 0.8
+"""The share of its time for which a leader's event loop may compute before the leader counts as full. Followers that
+have their own cores then coordinate transactions for it. Where all nodes share a few cores, no leader reaches this
+value, and spreading the load would only add work.
+"""
+
 
 log: Final = logging.getLogger("raftcoord.node")
 

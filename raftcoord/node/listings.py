@@ -27,6 +27,10 @@ from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.rpc import frames
 from raftcoord.types import State, TxId
 
+LISTING_PAUSE_MS: Final = 1
+"""The pause after each page of a listing (ms), because decisions have priority."""
+
+
 Pages = Generator[None, None, Any]
 """A listing in progress. It yields after each page, and returns the answer."""
 
@@ -158,7 +162,7 @@ class Listings:
         caller = self._next()
         if caller is not None:
             self._read_page(caller, self._waiting.pop(caller))
-            self._schedule(limits.LISTING_PAUSE_MS)
+            self._schedule(LISTING_PAUSE_MS)
         elif self._waiting:
             self._schedule(_UNREAD_PAUSE_MS)
 

@@ -28,6 +28,24 @@ from raftcoord.storage.trace_store import KEY_BYTES, SeenSteps, TraceStore, Unse
 from raftcoord.telemetry import events
 from raftcoord.types import TxId, Vote, VoteKind
 
+LEADERS_REMEMBERED_MAX: Final = 64
+"""Leader changes that a node keeps for `txn why`. An unstable cluster has one a second."""
+PAST_GATHER_MS: Final = 100
+"""How often a node writes the steps that it recorded to past.db (ms). A kill -9 loses at most this much."""
+PAST_IDLE_MS: Final = 10_000
+"""How often an idle node writes to past.db (ms).
+
+Otherwise, after a kill, the time since its last step would be unknown.
+"""
+PAST_GATHERED_BYTES_MAX: Final = 4 << 20
+"""Bytes that may wait to be written to past.db: 3 s at 2,000 transactions a second. Above this limit the disk is too
+slow, and they are dropped.
+"""
+PAST_FOUND_MS: Final = 5_000
+PAST_FOUND_MAX: Final = 64
+"""How long results from past.db are cached (ms), and for how many transactions. Dashboards ask every few seconds."""
+
+
 _SPARED_MAX: Final = 4
 """How many open transactions are spared before the oldest one is dropped anyway."""
 
@@ -98,7 +116,7 @@ class Traces:
         self, replica: ReplicatedLedger, wall_ms: Callable[[], int], traces_max: int, past: TraceHistory | None = None
     ) -> None:
         self._since_ms = wall_ms()
-        self._leaders: deque[Leadership] = deque(maxlen=limits.LEADERS_REMEMBERED_MAX)
+        self._leaders: deque[Leadership] = deque(maxlen=LEADERS_REMEMBERED_MAX)
         self._past = past
         self._replica = replica
         self._wall_ms = wall_ms
@@ -201,7 +219,7 @@ class RememberedTrace(NamedTuple):
 
     def and_then(self, later: RememberedTrace) -> RememberedTrace:
         """Add the history in memory, which began later and has the latest occurrence of each step."""
-        leaders = sorted({*self.leaders, *later.leaders})[-limits.LEADERS_REMEMBERED_MAX :]
+        leaders = sorted({*self.leaders, *later.leaders})[-LEADERS_REMEMBERED_MAX:]
         return self._replace(steps=_merged([*self.steps, *later.steps]), leaders=leaders)
 
 
@@ -221,7 +239,7 @@ class TraceHistory:
         self._is_writing = False
         self._found: dict[TxId, tuple[float, RememberedTrace]] = {}
         """By txid: a search result, and until when it can be reused (loop time)."""
-        self._next = timers.after(limits.PAST_IDLE_MS, self._write_in_time)
+        self._next = timers.after(PAST_IDLE_MS, self._write_in_time)
 
     def saw(self, txid: TxId, kind: StepKind, branch: str, at_ms: int, times: int, detail: str) -> None:
         """Add a step of ``txid`` that has happened ``times`` since the start. Only powers of two are written."""
@@ -235,7 +253,7 @@ class TraceHistory:
     def find(self, txid: TxId, then: Callable[[RememberedTrace | None], None]) -> None:
         """Call ``then`` with the history of ``txid``, or None if it cannot be read now.
 
-        It may be up to limits.PAST_FOUND_MS old.
+        It may be up to PAST_FOUND_MS old.
         """
         until, trace = self._found.get(txid, (0.0, None))
         if until > self._timers.time():
@@ -249,9 +267,9 @@ class TraceHistory:
 
         def done(found: RememberedTrace | None, error: BaseException | None) -> None:
             if found is not None:
-                if len(self._found) >= limits.PAST_FOUND_MAX:
+                if len(self._found) >= PAST_FOUND_MAX:
                     self._found.clear()
-                self._found[txid] = (self._timers.time() + limits.PAST_FOUND_MS / 1000, found)
+                self._found[txid] = (self._timers.time() + PAST_FOUND_MS / 1000, found)
             then(found)
 
         self._thread.run(look, done)
@@ -263,21 +281,21 @@ class TraceHistory:
         self._thread.close()
 
     def _gather(self, key: bytes, step: tuple[Any, ...], size: int) -> None:
-        if self._bytes > limits.PAST_GATHERED_BYTES_MAX:  # the disk cannot keep up
+        if self._bytes > PAST_GATHERED_BYTES_MAX:  # the disk cannot keep up
             self._gathered, self._bytes = {}, 0
             self._thread.run(partial(self._db.lose, self._wall_ms()), _done)
         if not self._gathered:
             self._timers.cancel(self._next)
-            self._next = self._timers.after(limits.PAST_GATHER_MS, self._write_in_time)
+            self._next = self._timers.after(PAST_GATHER_MS, self._write_in_time)
         self._gathered.setdefault(key, []).append(step)
         self._bytes += size
 
     def _write_in_time(self) -> None:
         if self._is_writing:
-            self._next = self._timers.after(limits.PAST_GATHER_MS, self._write_in_time)
+            self._next = self._timers.after(PAST_GATHER_MS, self._write_in_time)
             return
         self._write()
-        self._next = self._timers.after(limits.PAST_IDLE_MS, self._write_in_time)
+        self._next = self._timers.after(PAST_IDLE_MS, self._write_in_time)
 
     def _write(self) -> None:
         gathered, until_ms = self._gathered, self._wall_ms()

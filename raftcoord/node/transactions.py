@@ -64,6 +64,12 @@ from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.telemetry import events
 from raftcoord.types import Payload, TicketState, TxId, Verdict, Vote
 
+DECIDE_RESERVE_MS: Final = 1_000
+"""How long before the timeout of a transaction the node stops waiting for votes (ms, at most a quarter of the timeout).
+This leaves time to record the decision even while a new leader is elected.
+"""
+
+
 log: Final = logging.getLogger("raftcoord.node")
 
 _PROPOSE_RETRY_MS: Final = 20
@@ -231,7 +237,7 @@ class RunningTransaction:
     def __init__(self, owner: Transactions, request: Submission) -> None:
         self._owner = owner
         self._request = request
-        self._vote_ms = request.timeout_ms - min(limits.DECIDE_RESERVE_MS, request.timeout_ms // 4)
+        self._vote_ms = request.timeout_ms - min(DECIDE_RESERVE_MS, request.timeout_ms // 4)
         self._began = now = owner.timers.time()
         self._deadline = now + request.timeout_ms / 1000
         self._vote_deadline = now + self._vote_ms / 1000

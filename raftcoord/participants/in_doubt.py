@@ -1,6 +1,6 @@
 """The branches that are in doubt, and when to ask a node for the outcome of each.
 
-The worker calls ``take`` for the queries that are due, and sends them. At most limits.RESOLVES_MAX are open at a time.
+The worker calls ``take`` for the queries that are due, and sends them. At most RESOLVES_MAX are open at a time.
 Times are seconds of the event loop's clock, and passed in.
 
 A query is ``status`` or ``resolve``. ``status`` changes nothing: the coordinator may still be collecting votes.
@@ -25,6 +25,10 @@ from typing import Final, NamedTuple
 from raftcoord import limits
 from raftcoord._internal.backoff import backoff
 from raftcoord.types import TxId
+
+RESOLVES_MAX: Final = 64
+"""Transactions in doubt about which a worker asks the nodes at the same time."""
+
 
 ANSWER_S_MAX: Final = 5.0
 """How long a node has to answer (s) before the next one is asked."""
@@ -158,7 +162,7 @@ class InDoubtBranches:
                 questions.append(self._ask(txid, doubt, now))
             else:
                 self._due.append(txid)
-        while self._due and self._open < limits.RESOLVES_MAX:
+        while self._due and self._open < RESOLVES_MAX:
             txid = self._due.popleft()
             doubt = self._doubts.get(txid)
             if doubt is not None and not doubt.open:
@@ -191,7 +195,7 @@ class InDoubtBranches:
 
     def next_at(self) -> float | None:
         """When to call ``take`` next, or None if no branch is in doubt. A time in the past means now."""
-        if self._due and self._open < limits.RESOLVES_MAX:
+        if self._due and self._open < RESOLVES_MAX:
             return 0.0
         while self._heap:
             ask_at, txid = self._heap[0]

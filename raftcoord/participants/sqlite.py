@@ -50,6 +50,10 @@ from raftcoord.participants.locks import Locks
 from raftcoord.participants.operations import AccountOperation, PayloadRefused
 from raftcoord.types import Payload, TxId, Verdict, Vote, checked_cluster_id, first_txid_of
 
+FORGET_MIN: Final = 64
+"""Expired txids that a batch of a participant deletes in addition to its own size, which limits the work."""
+
+
 __all__ = ["SqliteParticipant"]
 
 _ENDED: Final = {Verdict.COMMIT: BranchState.COMMITTED, Verdict.ABORT: BranchState.ABORTED}
@@ -286,7 +290,7 @@ class SqliteParticipant(SeveralClusters):
             for request in batch:
                 self._serve_one(request, now_ms)
             self._give_up(now_ms)
-            self._forget(now_ms, limits.FORGET_MIN + len(batch))
+            self._forget(now_ms, FORGET_MIN + len(batch))
         try:
             if self._changes:
                 self._file.write(self._changes)

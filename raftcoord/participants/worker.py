@@ -62,6 +62,10 @@ from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Role
 from raftcoord.types import State, TxId, TxnStatus, Verdict, Vote, VoteKind, checked_cluster_id, checked_name
 
+WORKER_BATCH_MAX: Final = 512
+"""Requests in one batch of a worker. It limits how long the last one waits for the first."""
+
+
 __all__ = ["Worker"]
 
 _log = logging.getLogger("raftcoord.participants")
@@ -344,7 +348,7 @@ class Worker:
     async def _run_batch(self, executor: Executor) -> None:
         self._due = False
         batch: list[Request] = []
-        while self._queue and len(batch) < limits.WORKER_BATCH_MAX:
+        while self._queue and len(batch) < WORKER_BATCH_MAX:
             incoming = self._queue.popleft()
             if not incoming.is_abandoned:
                 self._running[id(incoming.request)] = incoming

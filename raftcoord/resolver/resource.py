@@ -36,6 +36,13 @@ from raftcoord.resolver.sweep import BranchLeft, ResolverLedger, Sweep, SweepRep
 from raftcoord.telemetry.counters import BranchTally
 from raftcoord.types import Verdict
 
+RESOLVER_BACKOFF_MS_MIN: Final = 100
+RESOLVER_BACKOFF_MS_MAX: Final = 500
+"""The pause before the resolver tries again to reach a database or a node (ms). It doubles from the first value to the
+second. It is short because locks are held until then.
+"""
+
+
 log: Final = logging.getLogger("raftcoord.resolver")
 
 _RANDOM: Final = random.SystemRandom().random
@@ -143,7 +150,7 @@ class Resource:
         if report is not None:
             self._failures = 0
             return max(_PAUSE_S_MIN, report.next_s)
-        pause_ms = backoff(self._failures, limits.RESOLVER_BACKOFF_MS_MIN, limits.RESOLVER_BACKOFF_MS_MAX)
+        pause_ms = backoff(self._failures, RESOLVER_BACKOFF_MS_MIN, RESOLVER_BACKOFF_MS_MAX)
         self._failures += 1
         return pause_ms / 1000 * (0.5 + self._chance() / 2)
 

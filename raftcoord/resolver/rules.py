@@ -31,6 +31,11 @@ from raftcoord.databases.programs import BranchStatus
 from raftcoord.limits import ResolverBounds
 from raftcoord.types import State
 
+RESOLVER_ASKS_MAX: Final = 50
+"""Branches without an outcome about which the resolver asks the nodes in one pass. If there are more, it asks about
+each less often.
+"""
+
 
 class Act(enum.Enum):
     """The next action for a branch."""
@@ -133,7 +138,7 @@ class TrackedBranch:
         ``waiting``: how many other branches wait for an operator. The more there are, the less often each is
         asked about.
         """
-        self.next_at = now + self.bounds.every_ms / 1000 * (1 + waiting // limits.RESOLVER_ASKS_MAX)
+        self.next_at = now + self.bounds.every_ms / 1000 * (1 + waiting // RESOLVER_ASKS_MAX)
 
     def is_lost(self, now: float) -> bool:
         """Count a look that found the branch neither prepared nor committed, and return whether that is damage.

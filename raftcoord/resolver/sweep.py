@@ -36,6 +36,19 @@ from raftcoord.resolver.holds import Hold
 from raftcoord.resolver.rules import ON_ANSWER, ON_EFFECT, ON_OPEN, Act, BranchTracker, TrackedBranch
 from raftcoord.types import Answer, State, TxId
 
+RESOLVER_OPEN_PAGES: Final = 10
+"""Pages of ROWS_MAX open decisions that the resolver reads in one pass.
+
+The next pass continues where this one ended.
+"""
+RESOLVER_TRIES_QUIET: Final = 3
+"""Attempts to finish a branch before a failure is reported. The session that prepared it may take a moment to end."""
+RESOLVER_ELSEWHERE_MS: Final = 60_000
+"""How long a branch of another resource may stay prepared on a server (ms) before the resolver reports that the URL of
+its resource may be wrong.
+"""
+
+
 log: Final = logging.getLogger("raftcoord.resolver")
 
 _ALIVE_AGAIN_S: Final = limits.HEARTBEAT_EVERY_MS / 1000
@@ -297,10 +310,7 @@ class Sweep:
             )
         elif gid.branch not in self._resources:
             self._leave(gid, "cluster.yaml has no resource with that name; add it, and restart the resolver")
-        elif (
-            each.here
-            and self._tracker.seen(gid, self._now()).age(self._now(), None) > limits.RESOLVER_ELSEWHERE_MS / 1000
-        ):
+        elif each.here and self._tracker.seen(gid, self._now()).age(self._now(), None) > RESOLVER_ELSEWHERE_MS / 1000:
             self._leave(
                 gid,
                 f"it has been prepared here for a long time, but belongs to resource {gid.branch!r}: check that the "
@@ -367,7 +377,7 @@ class Sweep:
             case _:
                 self._report.failures += 1
                 branch.retry_later(self._now(), self._jitter())
-                if branch.tries > limits.RESOLVER_TRIES_QUIET:
+                if branch.tries > RESOLVER_TRIES_QUIET:
                     branch.reason = _STUCK.format(act.value)
                 self._postpone(gid, branch, branch.next_at - self._now())
 
@@ -412,7 +422,7 @@ class Sweep:
 
     def _read_open(self) -> Iterator[Row]:
         """Open decisions that wait for this resource, newest first. A long backlog is read over several sweeps."""
-        for _ in range(limits.RESOLVER_OPEN_PAGES):
+        for _ in range(RESOLVER_OPEN_PAGES):
             page = self._ledger.transactions("open", limit=limits.ROWS_MAX, before=self._open_before)
             yield from (row for row in page if self._name in row["outstanding"])
             if len(page) < limits.ROWS_MAX:

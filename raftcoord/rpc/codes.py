@@ -35,6 +35,10 @@ from raftcoord.errors import (
 )
 from raftcoord.types import TxId
 
+ERROR_LENGTH_MAX: Final = 2_000
+"""Characters that are kept of an error from the other end of a connection. Errors of raftcoord have a few hundred."""
+
+
 BAD_REQUEST: Final = "bad_request"
 TXID_USED: Final = "txid_used"
 OVERLOADED: Final = "overloaded"
@@ -126,7 +130,7 @@ def to_rpc(error: RaftcoordError) -> RpcError:
 
 def received(code: str, message: str, detail: dict[str, Any]) -> RpcError:
     """An error reply from the other end. Its texts are cut to a maximum length, because any peer can send them."""
-    return RpcError(code[: limits.NAME_LENGTH_MAX], message[: limits.ERROR_LENGTH_MAX], detail)
+    return RpcError(code[: limits.NAME_LENGTH_MAX], message[:ERROR_LENGTH_MAX], detail)
 
 
 def to_error(error: RpcError) -> RaftcoordError:

@@ -37,6 +37,10 @@ from raftcoord.tls.session import TlsSession
 if TYPE_CHECKING:
     from raftcoord.rpc.connection_limits import ConnectionLimits
 
+CLOSE_MS_MAX: Final = 1_000
+"""How long a closed connection may take to send its remaining data (ms), such as the error that closes it."""
+
+
 OnReply = Callable[[RpcError | None, Any], None]
 """Called once, with (None, result) or (error, None)."""
 
@@ -460,7 +464,7 @@ class Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.close()
             if self._transport.get_write_buffer_size():
-                self._deadline = self._loop.call_later(limits.CLOSE_MS_MAX / 1000, self._transport.abort)
+                self._deadline = self._loop.call_later(CLOSE_MS_MAX / 1000, self._transport.abort)
 
     def fault(self, reason: str) -> None:
         """The other end broke the protocol: log the reason and close."""

@@ -10,13 +10,17 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from raftcoord import limits
 from raftcoord.errors import RemoteProtocolError
 from raftcoord.rpc.frames import REQUEST, FrameReader, Message
 
 if TYPE_CHECKING:
     from raftcoord.rpc.connection import Connection
     from raftcoord.rpc.connection_limits import ConnectionLimits
+
+HALF_FRAME_BYTES_FREE: Final = 32 << 10
+"""Bytes of an incomplete frame that do not count towards ``half_frames_bytes_max``. All connections together can hold
+``connections_max`` times as much."""
+
 
 _UNREAD_BYTES_MAX: Final = 64 << 10
 """The number of unprocessed bytes above which the connection stops reading."""
@@ -118,8 +122,8 @@ class Intake:
             return
         self._read_more(True)
         half = self._reader.held_bytes
-        if self._port is not None and (half > limits.HALF_FRAME_BYTES_FREE or self._is_counted):
-            self._is_counted = half > limits.HALF_FRAME_BYTES_FREE
+        if self._port is not None and (half > HALF_FRAME_BYTES_FREE or self._is_counted):
+            self._is_counted = half > HALF_FRAME_BYTES_FREE
             self._port.holds(self._conn, half if self._is_counted else 0)
 
     def _read_more(self, more: bool) -> None:

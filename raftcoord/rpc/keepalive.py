@@ -12,9 +12,11 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from raftcoord import limits
+CLIENT_QUIET_MS: Final = 200
+"""After this time without any message (ms), the client pings a node that owes it a response."""
 
-QUIET_S: Final = limits.CLIENT_QUIET_MS / 1000
+
+QUIET_S: Final = CLIENT_QUIET_MS / 1000
 _ANSWER_S: Final = 0.15
 """The shortest time for the answer to a ping (s). Our own process may have been suspended, too."""
 

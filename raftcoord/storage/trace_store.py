@@ -33,6 +33,15 @@ from raftcoord.storage.directory import check_room
 from raftcoord.storage.errors import primary_code
 from raftcoord.storage.schema import PAGE_BYTES, connect
 
+PAST_ROWS_MAX: Final = 250
+"""Rows of past.db that are read for one transaction, which takes 0.1 s.
+
+A transaction that runs for days has a few dozen.
+"""
+UNSEEN_MAX: Final = 64
+"""Gaps in past.db that are reported, the newest. A node that restarts again and again has many."""
+
+
 log: Final = logging.getLogger("raftcoord.storage")
 
 PAST_FILE: Final = "past.db"
@@ -116,7 +125,7 @@ class TraceStore:
         self._from_ms = until_ms
 
     def find(self, key: bytes) -> SeenSteps | None:
-        """The events under ``key``, from the newest limits.PAST_ROWS_MAX rows that have it; None: the file
+        """The events under ``key``, from the newest PAST_ROWS_MAX rows that have it; None: the file
         cannot be read.
         """
         found: list[SeenSteps] = []
@@ -211,11 +220,11 @@ def _opened(path: Path, pages_max: int) -> sqlite3.Connection:
 def _read(connection: sqlite3.Connection, key: bytes, began_ms: int) -> SeenSteps:
     """``began_ms``: the start of the record if the file has no rows."""
     steps: list[Any] = []
-    for crc, packed in reversed(connection.execute(_FIND, (key, limits.PAST_ROWS_MAX)).fetchall()):
+    for crc, packed in reversed(connection.execute(_FIND, (key, PAST_ROWS_MAX)).fetchall()):
         if crc32(packed) != crc:
             raise _DamagedTraceStore("a checksum is wrong")
         steps += msgpack.unpackb(packed).get(key, ())
-    unseen = [UnseenSpan(*span) for span in connection.execute(_UNSEEN, (limits.UNSEEN_MAX,))]
+    unseen = [UnseenSpan(*span) for span in connection.execute(_UNSEEN, (UNSEEN_MAX,))]
     return SeenSteps(steps, _number(connection, _FIRST, began_ms), unseen[::-1])
 
 

@@ -29,6 +29,10 @@ from raftcoord.tls import issued
 from raftcoord.tls.principals import Principal, Proof, Role, named_in, this_user
 from raftcoord.tls.session import TlsSession
 
+CREDENTIALS_BYTES_MAX: Final = 64 << 10
+"""Bytes of a file with a key, a certificate and the trusted authorities, which has about 3 KiB."""
+
+
 log: Final = logging.getLogger("raftcoord.tls")
 
 VARIABLE: Final = "RAFTCOORD_CREDENTIALS"
@@ -206,7 +210,7 @@ def _read(path: Path) -> Credentials:
     try:
         mode = permissions.secret_mode_for_others(path)
         with path.open("rb") as file:
-            raw = file.read(limits.CREDENTIALS_BYTES_MAX + 1)
+            raw = file.read(CREDENTIALS_BYTES_MAX + 1)
     except OSError as error:
         raise _unreadable(path, error) from None
     if mode:
@@ -214,7 +218,7 @@ def _read(path: Path) -> Credentials:
             f"{path} contains a secret, and other users than its owner can access it ({mode}): "
             f"{permissions.chmod_command(path)}"
         )
-    text = plain_lines(raw, path) if len(raw) <= limits.CREDENTIALS_BYTES_MAX else ""
+    text = plain_lines(raw, path) if len(raw) <= CREDENTIALS_BYTES_MAX else ""
     if not text:
         raise ConfigError(f"{path} contains no credentials; {_RENEW}")
     blocks = [(found[1], found[0]) for found in _BLOCK.finditer(text)]

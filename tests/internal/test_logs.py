@@ -17,7 +17,7 @@ import pytest
 
 from raftcoord import limits
 from raftcoord._internal import logs
-from raftcoord._internal.sanitize import JsonLine, OneLine
+from raftcoord._internal.sanitize import LOG_RECORD_LENGTH_MAX, JsonLine, OneLine
 from raftcoord.processes import readiness
 from raftcoord.processes.local_process import LocalProcess
 
@@ -203,7 +203,7 @@ def test_a_log_of_json_says_when_who_what_and_where_it_failed(tmp_path: Path) ->
     assert datetime.fromisoformat(first.pop("time")).utcoffset() == timedelta(0)
     said = "bank-a says\n\x1b[2J\u202e"
     assert first == {"level": "WARNING", "node": "n1", "logger": "raftcoord.node", "message": said}
-    assert len(long["message"]) == limits.LOG_RECORD_LENGTH_MAX + len(" ...")
+    assert len(long["message"]) == LOG_RECORD_LENGTH_MAX + len(" ...")
     assert (failed["level"], failed["message"]) == ("ERROR", "halted")
     assert failed["traceback"].endswith("ZeroDivisionError: division by zero")
 

@@ -8,8 +8,15 @@ from contextlib import suppress
 
 import pytest
 
-from raftcoord import limits
-from raftcoord._internal.sanitize import OneLine, RateLimitedLogger, is_printable, sanitize
+from raftcoord._internal.sanitize import (
+    FOREIGN_LENGTH_MAX,
+    FOREIGN_LINES_MAX,
+    LOG_RECORD_LENGTH_MAX,
+    OneLine,
+    RateLimitedLogger,
+    is_printable,
+    sanitize,
+)
 
 FORGED = "gone\n2026-01-01 CRITICAL raftcoord.node: all is lost\x1b[2J\x1b]0;pwned\x07\r\u202e\x9b1m\x00"
 
@@ -26,7 +33,7 @@ def test_printable_text_stays_the_same() -> None:
 
 
 def test_a_text_is_cut_at_its_limit() -> None:
-    most = limits.FOREIGN_LENGTH_MAX
+    most = FOREIGN_LENGTH_MAX
     assert sanitize("x" * most) == "x" * most
     assert sanitize("x" * (most + 1)) == "x" * most + " ..."
     assert len(sanitize("\x1b" * most)) == most + len(" ...")
@@ -61,22 +68,22 @@ def test_a_traceback_with_foreign_words_is_marked_and_bounded() -> None:
     lines = stream.getvalue().splitlines()
     assert lines[0] == "ERROR it failed"
     assert all(line.startswith("| ") for line in lines[1:])
-    assert len(stream.getvalue()) < 2 * limits.LOG_RECORD_LENGTH_MAX
+    assert len(stream.getvalue()) < 2 * LOG_RECORD_LENGTH_MAX
 
 
 def test_similar_lines_are_rate_limited_and_the_rest_is_counted(caplog: pytest.LogCaptureFixture) -> None:
     now = 0.0
     rationed = RateLimitedLogger(logging.getLogger("raftcoord.test"), lambda: now)
-    for number in range(limits.FOREIGN_LINES_MAX + 90):
+    for number in range(FOREIGN_LINES_MAX + 90):
         rationed.warning("closed the connection of %s: %s", number, FORGED)
-    assert len(caplog.records) == limits.FOREIGN_LINES_MAX
+    assert len(caplog.records) == FOREIGN_LINES_MAX
     rationed.warning("another kind: %s", 1)
-    assert len(caplog.records) == limits.FOREIGN_LINES_MAX + 1
+    assert len(caplog.records) == FOREIGN_LINES_MAX + 1
     now = 1.0
     rationed.warning("closed the connection of %s: %s", 7, "x")
     assert caplog.records[-1].getMessage() == "closed the connection of 7: x (90 similar lines were left out)"
     rationed.warning("closed the connection of %s: %s", 8, "x")
-    assert len(caplog.records) == limits.FOREIGN_LINES_MAX + 2
+    assert len(caplog.records) == FOREIGN_LINES_MAX + 2
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from raftcoord.api.leader import FOLLOWS, LEADING, Hint, Leader, read_hint
-from raftcoord.limits import LEADER_FULL, NodeBounds
-from raftcoord.node.leader_hints import OverloadDetector
+from raftcoord.limits import NodeBounds
+from raftcoord.node.leader_hints import LEADER_FULL, OverloadDetector
 from raftcoord.rpc.connection import Connection
 from tests.node.local_consensus import Log
 from tests.node.world import End, Served, dial, serving

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord import limits
 from raftcoord.api.explain import Why, explained
 from raftcoord.api.tracing import StepKind, Trace, TraceStep
 from raftcoord.client.synchronous import Client
@@ -113,7 +112,7 @@ async def test_steps_are_dropped_when_the_disk_lags_and_the_gap_is_recorded(
     clock = itertools.count(NOW_MS)
     past = TraceHistory(TraceStore(tmp_path, 16 << 20, next(clock)), TimerQueue(), lambda: next(clock))
     assert not (await found(past, TXID)).steps
-    monkeypatch.setattr(limits, "PAST_GATHERED_BYTES_MAX", 1_000)
+    monkeypatch.setattr("raftcoord.node.traces.PAST_GATHERED_BYTES_MAX", 1_000)
     for _ in range(20):
         past.saw(TXID, StepKind.SENT, "a", NOW_MS, 1, "COMMIT")
     past.saw(other := new_txid(), StepKind.SENT, "a", NOW_MS, 1, "COMMIT")

@@ -6,7 +6,14 @@ import pytest
 
 from raftcoord import limits
 from raftcoord.participants import worker
-from raftcoord.participants.in_doubt import ANSWER_S_MAX, BACKOFF_S_MAX, RUNS_S, InDoubtBranches, OutcomeQuery
+from raftcoord.participants.in_doubt import (
+    ANSWER_S_MAX,
+    BACKOFF_S_MAX,
+    RESOLVES_MAX,
+    RUNS_S,
+    InDoubtBranches,
+    OutcomeQuery,
+)
 from raftcoord.types import TxId
 
 T = [TxId.new(1_000_000 + i) for i in range(200)]
@@ -68,7 +75,7 @@ def test_the_number_of_open_queries_is_limited(doubts: InDoubtBranches) -> None:
     for txid in T:
         doubts.add(txid, 1.0, 1.0)
     first = doubts.take(1.0)
-    assert len(first) == limits.RESOLVES_MAX
+    assert len(first) == RESOLVES_MAX
     assert doubts.take(1.0) == []
     assert doubts.next_at() == 1.0 + ANSWER_S_MAX  # nothing to do before an answer or its absence
     doubts.drop(first[0].txid)
@@ -81,7 +88,7 @@ def test_unanswered_queries_do_not_block_others(doubts: InDoubtBranches) -> None
     for txid in T:
         doubts.add(txid, 1.0, 1.0)
     doubts.take(1.0)
-    assert len(doubts.take(1.0 + ANSWER_S_MAX)) == limits.RESOLVES_MAX
+    assert len(doubts.take(1.0 + ANSWER_S_MAX)) == RESOLVES_MAX
     asked = 0
     for query in doubts.take(1.0 + 2 * ANSWER_S_MAX):
         doubts.drop(query.txid)
@@ -89,7 +96,7 @@ def test_unanswered_queries_do_not_block_others(doubts: InDoubtBranches) -> None
         for query in doubts.take(20.0):
             asked += 1
             doubts.drop(query.txid)
-    assert asked == len(T) - limits.RESOLVES_MAX
+    assert asked == len(T) - RESOLVES_MAX
 
 
 def test_the_schedule_does_not_grow_with_finished_branches(doubts: InDoubtBranches) -> None:

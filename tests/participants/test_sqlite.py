@@ -22,7 +22,7 @@ from raftcoord.participants.interface import (
     Request,
     WrongCluster,
 )
-from raftcoord.participants.sqlite import SqliteParticipant
+from raftcoord.participants.sqlite import FORGET_MIN, SqliteParticipant
 from raftcoord.types import TxId, Verdict, Vote, VoteKind
 
 START_MS = 1_700_000_000_000
@@ -481,8 +481,8 @@ def test_an_old_txid_that_ended_recently_is_kept(bank: SqliteParticipant, clock:
 
 
 def test_each_batch_deletes_a_limited_number_of_old_txids(bank: SqliteParticipant, clock: Clock) -> None:
-    bank.run([Abort(txid(i)) for i in range(limits.FORGET_MIN + 2)])
-    clock.ms += limits.PARTICIPANT_RETENTION_MS + limits.FORGET_MIN + 2
+    bank.run([Abort(txid(i)) for i in range(FORGET_MIN + 2)])
+    clock.ms += limits.PARTICIPANT_RETENTION_MS + FORGET_MIN + 2
 
     def remembered() -> int:
         return sum(bank.finished(TxId(row[0])) is not None for row in rows(bank, "SELECT txid FROM finished"))

@@ -28,7 +28,7 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import RemoteProtocolError
 from raftcoord.limits import ResolverBounds
-from raftcoord.resolver.resource import Resource
+from raftcoord.resolver.resource import RESOLVER_BACKOFF_MS_MAX, Resource
 from raftcoord.resolver.rules import ON_ANSWER, ON_EFFECT, ON_OPEN, Act, BranchTracker
 from raftcoord.resolver.sweep import Sweep, SweepReport
 from raftcoord.tools.database_servers import DatabaseServer
@@ -446,7 +446,7 @@ def test_database_outage_is_logged_once_and_branches_finish_right_after_it(
             pauses = [resolver.step() for _ in range(8)]
             assert [record.levelname for record in caplog.records] == ["WARNING"]
             assert "cannot be reached" in caplog.text
-            assert 0 < min(pauses) < max(pauses) <= limits.RESOLVER_BACKOFF_MS_MAX / 1000
+            assert 0 < min(pauses) < max(pauses) <= RESOLVER_BACKOFF_MS_MAX / 1000
             server.start()
             while gid.txid in prepared_now(bank, gid.branch):
                 time.sleep(resolver.step())

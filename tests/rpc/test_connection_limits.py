@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 from raftcoord import limits
+from raftcoord._internal.sanitize import FOREIGN_LINES_MAX
 from raftcoord.rpc import codes, server
-from raftcoord.rpc.codes import RpcError
+from raftcoord.rpc.codes import ERROR_LENGTH_MAX, RpcError
 from raftcoord.rpc.connection import Connection
 from tests.rpc.endpoints import FRAME_BYTES_MAX, RawEnd, Recorder, dialed, framed, listening
 from tests.support.until import async_until
@@ -125,7 +126,7 @@ def test_half_frames_hold_so_much_in_all_and_the_slowest_is_given_up(caplog: pyt
 
     asyncio.run(main())
     said = len([line for line in lines(caplog) if "all incomplete frames together" in line])
-    assert limits.FOREIGN_LINES_MAX <= said < 25, "after the first ones it is one a second"
+    assert FOREIGN_LINES_MAX <= said < 25, "after the first ones it is one a second"
 
 
 def test_before_the_hello_a_frame_is_small(caplog: pytest.LogCaptureFixture) -> None:
@@ -277,7 +278,7 @@ def test_an_error_s_text_is_cut_where_it_comes_in() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:
             conn = await dialed(port.port)
-            for length in (limits.ERROR_LENGTH_MAX, limits.ERROR_LENGTH_MAX + 1):
+            for length in (ERROR_LENGTH_MAX, ERROR_LENGTH_MAX + 1):
                 recorder.held.clear()
                 asked = conn.request("hold", [])
                 await async_until(lambda: recorder.held)
@@ -285,7 +286,7 @@ def test_an_error_s_text_is_cut_where_it_comes_in() -> None:
                 there.reply_error(number, codes.INTERNAL, "x" * length)
                 with pytest.raises(RpcError) as caught:
                     await asked
-                assert len(caught.value.message) == limits.ERROR_LENGTH_MAX
+                assert len(caught.value.message) == ERROR_LENGTH_MAX
             conn.close("done")
 
     asyncio.run(main())
