@@ -19,8 +19,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
-from enum import Enum, auto
-from functools import lru_cache, partial
+from enum import Enum, Flag, auto
+from functools import lru_cache, partial, reduce
+from operator import or_
 from typing import Any, Final, NoReturn
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -53,6 +54,9 @@ _UNSTORED: Final = ["unstored"]
 
 It is taken from the payload as it was sent.
 """
+
+_CLASS_OF_MEMBER: Final = ".__objclass__"
+"""The path "shop:Currency.EUR.__objclass__" names an enum's member, and release 0.3.0 follows it to the class."""
 
 _Fallback = Callable[[], Any]
 """Returns the value at the same place in a payload that was validated again."""
@@ -146,9 +150,10 @@ class Snapshots:
     def _of_class(self, value: Any) -> Payload:
         kind = type(value)
         name = f"{kind.__module__}:{kind.__qualname__}"
+        has_names = self._detail is Detail.TYPES and not self._is_payload
         if _has_fields(kind) and (self._is_payload or _class_named(name) is kind):
             if isinstance(value, Enum):
-                return ["enum", name, self.of(value.value)]
+                return ["enum", _with_members(name, value) if has_names else name, self.of(value.value)]
             if _is_named_tuple(kind):
                 snapshot = ["instance", name, self._of_each(value._asdict())]
                 if subclasses.attributes_of(value):
@@ -162,7 +167,12 @@ class Snapshots:
                     snapshot.append(self._of_each(value.__pydantic_extra__))
                 return snapshot
             fields = {field: getattr(value, field) for field in _fields(kind) if hasattr(value, field)}
-            snapshot = ["instance", name, self._of_each(fields | getattr(value, "__dict__", {}))]
+            attributes = self._of_each(fields | getattr(value, "__dict__", {}))
+            if is_struct(kind) and self._detail is Detail.COPY:
+                return _Copied(Restorer().instance(kind, [attributes], value.__copy__))
+            snapshot = ["instance", name, attributes]
+            if has_names and (len(attributes) > len(fields) or hasattr(kind, "__post_init__")):
+                snapshot += [{}, list(fields)]  # the form of a model; see _check_not_renamed
             if subclasses.base_of(kind) is None or self._detail is Detail.RELEASE_0_3:
                 return snapshot
             self.has_more_data = True  # the dataclass is also a dict or another built-in type
@@ -274,6 +284,15 @@ class Snapshots:
         raise LocalProtocolError(f"a {kind.__name__} cannot be stored{self._purpose}; {_fix(kind)}")
 
 
+def _with_members(name: str, value: Enum) -> str:
+    """The class's ``name`` with the members in ``value``, if ``auto()`` can give them other numbers after a deploy."""
+    members: list[Any] = list(value) if isinstance(value, Flag) else [value]
+    if type(value.value) is not int or not members or reduce(or_, members) != value:
+        return name
+    path = name + "".join(f".{each.name}{_CLASS_OF_MEMBER}" for each in members)
+    return path if _class_named(path) is type(value) else name
+
+
 def _fix(kind: type) -> str:
     is_local = "<locals>" in kind.__qualname__
     return "define its class at the top level of a module" if is_local else "use text, an id or a dataclass"
@@ -298,7 +317,8 @@ def _is_only_an_offset(zone: tzinfo) -> bool:
 class Restorer:
     """``near``: the module that is searched first for a class that has moved."""
 
-    def __init__(self, near: str = "") -> None:
+    def __init__(self, near: str = "", *, is_discarded: bool = False) -> None:
+        self._is_discarded = is_discarded
         self._near = near
         self._moved: dict[str, type | None] = {}
 
@@ -309,11 +329,7 @@ class Restorer:
             case ["instance", name, *state]:
                 return self.instance(self._class_of(name, fallback, state[0]), state, fallback)
             case ["enum", name, value]:
-                kind = self._class_of(name, fallback, None)
-                try:
-                    return kind(self.value(value, _part(fallback, getattr, "value")))
-                except (TypeError, ValueError):
-                    raise DoesNotFit(f"the enum {kind.__name__} lacks the stored value; keep its old members") from None
+                return self._enum(name, self.value(value, _part(fallback, getattr, "value")), fallback)
             case _Copied(value):
                 return value
             case ["subclass", [name, content, state, has_access]]:
@@ -351,6 +367,8 @@ class Restorer:
                 attributes.setdefault(name, extra.pop(name))
             if name not in attributes:  # the field is new
                 attributes[name] = getattr(fallback(), name, None) if fallback else default()
+                if not fallback:
+                    _check_not_renamed(kind, name, state)
         if _is_named_tuple(kind):
             return kind._make(attributes[name] for name in kind._fields)
         if is_model(kind):
@@ -373,7 +391,7 @@ class Restorer:
             import msgspec
 
             # A Struct cannot be created without its __post_init__, which has accepted the payload as it was sent.
-            made = fallback() if fallback else kind(**{name: attributes[name] for name in kind.__struct_fields__})
+            made = fallback() if fallback else self._new_struct(kind, attributes, state[0])
             put: Callable[[Any, str, Any], None] = msgspec.structs.force_setattr
         else:
             made, put = object.__new__(kind), object.__setattr__
@@ -383,6 +401,22 @@ class Restorer:
             except AttributeError:
                 raise DoesNotFit(f"{kind.__name__} has no field {name!r}; keep the old field") from None
         return made
+
+    def _enum(self, path: str, value: Any, fallback: _Fallback | None) -> Any:
+        name, *members = path.replace(_CLASS_OF_MEMBER, "").rsplit(".", path.count(_CLASS_OF_MEMBER))
+        kind = self._class_of(name, fallback, None)
+        try:
+            by_value = kind(value)  # a number that is gone may have been an amount, so the name is not enough
+            return reduce(or_, (kind[each] for each in members)) if members else by_value
+        except (KeyError, TypeError, ValueError):
+            raise DoesNotFit(f"the enum {kind.__name__} lacks the stored value; keep its old members") from None
+
+    def _new_struct(self, kind: Any, attributes: dict[str, Any], snapshots: dict[str, Payload]) -> Any:
+        """An instance whose fields the caller replaces. ``__post_init__`` gets copies, because it can change them."""
+        if hasattr(kind, "__post_init__") and not self._is_discarded:
+            copier = Restorer(self._near, is_discarded=True)
+            attributes = attributes | {name: copier.value(each, None) for name, each in snapshots.items()}
+        return kind(**{name: attributes[name] for name in kind.__struct_fields__})
 
     def _subclass(self, name: str, content: Any, state: dict[str, Payload] | None, has_access: bool) -> Any:
         def fits(kind: type) -> bool:
@@ -463,6 +497,18 @@ def _fields(kind: Any) -> dict[str, Callable[[], Any]]:
     else:
         names = kind.__struct_fields__ if is_struct(kind) else kind._fields
     return {name: partial(default, name) for name in names}
+
+
+def _check_not_renamed(kind: type, new: str, state: list[Any]) -> None:
+    """Raise DoesNotFit if a stored field is gone, because its value may belong to the field ``new``."""
+    # Release 0.3.0 did not record which attributes are fields, and __post_init__ can set others.
+    stored = state[2] if state[2:] else () if hasattr(kind, "__post_init__") else state[0]
+    fields = _fields(kind)
+    for old in stored:
+        if old in state[0] and old not in fields and not hasattr(kind, old):
+            raise DoesNotFit(
+                f"the field {old!r} of {kind.__name__} may have been renamed to {new!r}; keep the old field"
+            )
 
 
 def _missing(kind: type, name: str) -> NoReturn:

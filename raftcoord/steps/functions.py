@@ -6,6 +6,7 @@ import inspect
 import math
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar, overload
 
 from raftcoord import limits
@@ -13,8 +14,8 @@ from raftcoord._internal.user_code import check_signature
 from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.errors import LocalProtocolError, Refused
 from raftcoord.steps import values
-from raftcoord.steps.identity import Source
-from raftcoord.steps.registry import Registry, check_schedulable
+from raftcoord.steps.identity import Captures, Decorated, Source
+from raftcoord.steps.registry import Registry, check_schedulable, source_of, update
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -33,7 +34,7 @@ TASKS: Final[Registry[Task[...]]] = Registry()
 """The functions of this process, by name."""
 
 
-class _Registered:
+class _Registered(Decorated):
     """The common part of Step and Task."""
 
     _KIND: str
@@ -72,13 +73,17 @@ class _Registered:
             raise LocalProtocolError(
                 f"the {self._KIND} {self.name} needs a first parameter, in which it receives its idempotency key"
             ) from None
-        self._identity = Source.of(function, is_named=name is not None, is_strict=is_strict)
+        self._captures = Captures()
+        self._captures.add(function)
+        self._identity = self._captures.added_to(Source.of(function, is_named=name is not None, is_strict=is_strict))
+        self._replaced: Self | None = None
+        """An earlier definition with equal values. It returns if this one captures more, for example in its undo."""
         self._definitions: dict[tuple[str, str], Self] = {}
 
     @property
     def _source(self) -> str:
         """The text that a job stores to identify this function."""
-        return self._identity.text
+        return source_of(self).text
 
     def _callables(self) -> tuple[object, ...]:
         return (self.function,)
@@ -170,6 +175,8 @@ class Step(_Registered, Generic[_P, _R]):
         """
         check_signature(function, ["key", "result"])
         self._undo = function
+        self._captures.add(function, "undo")
+        update(self)
         return function
 
     def lookup(
@@ -184,21 +191,23 @@ class Step(_Registered, Generic[_P, _R]):
         parameters = self._signature.parameters.values()
         by_position = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
         check_signature(function, by_position, [each.name for each in parameters if each.kind is each.KEYWORD_ONLY])
-        self._lookup = function
+        self._lookup = _with_defaults(function, self._signature)
+        self._captures.add(function, "lookup")
+        update(self)
         return function
 
     def _callables(self) -> tuple[object, ...]:
-        return self.function, self._undo, self._lookup
+        return self.function, self._undo, self._lookup and inspect.unwrap(self._lookup)
 
     def _digest(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
         """The hash by which release 0.3.0 recognizes this call."""
         return values.fingerprints(self._bind(args, kwargs))[-1]
 
     def _is_same_call(self, stored: str, new: str) -> bool:
-        """Whether two stored calls give each parameter the same value."""
+        """Whether two stored calls give each parameter the same value, of the same type."""
         try:
             return (
-                stored == new or len({values.fingerprints(self._load_arguments(each)) for each in (stored, new)}) == 1
+                stored == new or len({values.typed_digest(self._load_arguments(each)) for each in (stored, new)}) == 1
             )
         except DoesNotFit:
             return False
@@ -208,6 +217,24 @@ class Task(_Registered, Generic[_P]):
     """Work that follows a commit. ``@raftcoord.task`` creates it, and ``tx.after_commit`` schedules it."""
 
     _KIND, _USAGE = "task", "after_commit"
+
+
+def _with_defaults(lookup: Callable[..., Any], signature: inspect.Signature) -> Callable[..., Any]:
+    """Pass the defaults of the step's ``signature`` to a lookup that cannot be called without them."""
+    if all(each.default is each.empty for each in signature.parameters.values()):
+        return lookup
+
+    @wraps(lookup)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        try:
+            inspect.signature(lookup).bind(*args, **kwargs)
+        except (TypeError, ValueError):
+            bound = signature.bind(*args, **kwargs)
+            bound.apply_defaults()
+            args, kwargs = bound.args, bound.kwargs
+        return lookup(*args, **kwargs)
+
+    return call
 
 
 def _one_or_many(given: Any) -> tuple[Any, ...]:

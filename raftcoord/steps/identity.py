@@ -8,18 +8,19 @@ from __future__ import annotations
 
 import inspect
 import json
+import re
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import date, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import partial
+from functools import cached_property, partial
 from hashlib import blake2b
 from itertools import islice
 from logging import Logger
 from pathlib import PurePath
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple, Self
 from uuid import UUID
 
@@ -27,9 +28,14 @@ from raftcoord.api import modules
 from raftcoord.api.subclasses import attributes_of, base_of, content_of
 
 _DEPTH_MAX: Final = 6
+_HELPER_DEPTH_MAX: Final = 2
 _VALUES_MAX: Final = 2_000
 """A captured object can refer to the whole application. Only the nearest values are read."""
 _USED_MAX: Final = 16
+_CREDENTIAL: Final = re.compile(
+    r"(api|access|private|signing|\b)_?keys?\b|secret|token|passw|credential", re.IGNORECASE
+)
+"""The names of values that a deploy may rotate."""
 
 
 class Source(NamedTuple):
@@ -53,18 +59,13 @@ class Source(NamedTuple):
 
     @classmethod
     def of(cls, function: Callable[..., Any], *, is_named: bool, is_strict: bool) -> Self:
+        """The source without the captured values, which ``Captures`` adds."""
         inner = innermost(function)
-        code = _code_of(function)
-        words = set(_words(code)) - {inner.__doc__} if code else set()
-        used = {path: _hash(text, 3) for path, text in islice(_plain_values(_used(function), words), _USED_MAX)}
-        captured = sorted(_plain_values(_parts(function), None))
         module = str(getattr(inner, "__module__", ""))
         return cls(
             module=modules.importable(module),
             function=inner.__qualname__,
-            code=_hash(sorted(map(repr, words)), 4),
-            captured=_hash((captured, sorted(used.items())), 8) if captured or used else "",
-            used=used or None,
+            code=_hash(sorted(map(repr, _words_of(function))), 4),
             is_named=is_named,
             is_script=module in modules.MAIN,
             is_strict=is_strict,
@@ -106,6 +107,77 @@ class Source(NamedTuple):
 _TYPES: Final = {name: type(each) for name, each in Source(used={})._asdict().items()}
 
 
+class Decorated:
+    """A step or task. If a function captures one, only its ``function`` is compared."""
+
+    function: Callable[..., Any]
+
+
+class Captures:
+    """The values that a function, its undo and its lookup have captured. Each is read once, because objects change."""
+
+    def __init__(self) -> None:
+        self._hashes: set[str] = set()
+        self._used: dict[str, str] = {}
+        self._unassigned: dict[tuple[str, str], tuple[CellType, Callable[..., Any]]] = {}
+
+    def add(self, function: Callable[..., Any], role: str = "") -> None:
+        """``role``: "undo", "lookup", or "" for the function itself."""
+        used = {name: each if _CREDENTIAL.search(name) else _frozen(each) for name, each in _used(function).items()}
+        self._read(function, role, _parts(function), used)
+        if type(inner := _python_function(function)) is FunctionType:
+            assigned = _parts(inner)
+            for name, cell in zip(inner.__code__.co_freevars, inner.__closure__ or (), strict=True):
+                if name not in assigned:
+                    self._unassigned[role, name] = cell, function
+
+    def read_assigned(self) -> bool:
+        """Read the variables that had no value when the decorator ran. Returns whether there was a new one."""
+        has_read = False
+        for (role, name), (cell, function) in self._unassigned.copy().items():
+            try:
+                roots = {name: cell.cell_contents}
+            except ValueError:
+                continue
+            self._read(function, role or "later", roots, roots)
+            self._unassigned.pop((role, name), None)
+            has_read = True
+        return has_read
+
+    def added_to(self, source: Source) -> Source:
+        captured = _hash(sorted(self._hashes), 8) if self._hashes else ""
+        return source._replace(captured=captured, used=self._used.copy() or None)
+
+    def _read(self, function: Callable[..., Any], role: str, parts: dict[str, Any], used: dict[str, Any]) -> None:
+        named = {} if role else dict(_plain_values(used, _words_of(function)))
+        for path, text in _plain_values(used, _words_with_helpers(function), with_properties=True):
+            if not _CREDENTIAL.search(path.rpartition(".")[2]):
+                named.setdefault(path, text)
+        nearest = list(islice(named.items(), _USED_MAX))
+        for path, text in nearest:
+            if self._used.setdefault(path, short := _hash(text, 3)) != short:
+                self._used[f"{role}.{path}"] = short
+        # One hash for each variable, so that a new lookup with the step's variables changes nothing.
+        by_variable: dict[str, set[tuple[str, str]]] = {}
+        for path, text in (*_plain_values(parts, None), *nearest):
+            by_variable.setdefault(path.partition(".")[0], set()).add((path, text))
+        self._hashes.update([_hash(sorted(each), 8) for each in by_variable.values()])
+
+
+def used_hash(function: Callable[..., Any]) -> str:
+    """A hash of the captured values that the code of ``function`` names."""
+    return _hash(sorted(_plain_values(_used(function), _words_of(function))), 4)
+
+
+def wrapped_names(function: Any, depth: int = 0) -> set[str]:
+    """The top-level functions and methods that a local function has captured, directly or through other wrappers."""
+    if type(function) is not FunctionType or depth == _DEPTH_MAX:
+        return set()
+    if "<locals>" not in function.__qualname__:
+        return {function.__qualname__}
+    return {name for each in _parts(function).values() for name in wrapped_names(each, depth + 1)}
+
+
 def innermost(function: Any) -> Any:
     """The function inside any partials, or the class of a callable object."""
     while isinstance(function, partial):
@@ -120,17 +192,27 @@ def are_interchangeable(one: Any, other: Any, depth: int = 0) -> bool:
     if depth == 0 and _globals_of(one) is not _globals_of(other):  # the module was imported twice
         return True
     kind = type(one)
-    if kind is not type(other):
+    if kind is not type(other) or issubclass(kind, type):
         return False
     if (text := _plain_text(one)) is not None:
         return text == _plain_text(other)
     if kind is FunctionType and one.__code__ != other.__code__:
         return False
-    is_frozen = getattr(getattr(kind, "__dataclass_params__", None), "frozen", False)
-    if depth == _DEPTH_MAX or not (is_frozen or kind in (FunctionType, MethodType, partial, tuple)):
+    if depth == _DEPTH_MAX or not (_is_frozen(kind) or kind in (FunctionType, MethodType, partial, tuple)):
         return False
     ours, theirs = _parts(one), _parts(other)
     return ours.keys() == theirs.keys() and all(are_interchangeable(ours[at], theirs[at], depth + 1) for at in ours)
+
+
+def _is_frozen(kind: type) -> bool:
+    return getattr(getattr(kind, "__dataclass_params__", None), "frozen", False)
+
+
+def _frozen(value: Any) -> Any:
+    """A list or set as a value that can be plain."""
+    if type(value) in (list, set) and len(value) <= _VALUES_MAX:
+        return tuple(value) if type(value) is list else frozenset(value)
+    return value
 
 
 def _python_function(function: Any) -> Any:
@@ -144,6 +226,40 @@ def _code_of(function: Any) -> CodeType | None:
 
 def _globals_of(function: Any) -> object:
     return getattr(_python_function(function), "__globals__", None)
+
+
+def _words_of(function: Any) -> set[object]:
+    code = _code_of(function)
+    return set(_words(code)) - {innermost(function).__doc__} if code else set()
+
+
+def _words_with_helpers(function: Any) -> set[object]:
+    """Also the words of the application's functions that it names, to which it can pass a whole object."""
+    words: set[object] = set()
+    level = {_python_function(function)} if _code_of(function) else set()
+    package = str(getattr(innermost(function), "__module__", ""))
+    for _ in range(_HELPER_DEPTH_MAX + 1):
+        found: list[Any] = []
+        for each in level:
+            words |= (own := _words_of(each))
+            names = [word for word in own if type(word) is str]
+            near = [*map(getattr(each, "__globals__", {}).get, names), *_parts(each).values()]
+            found += near
+            found += [modules.namespace(one).get(name) for one in near if type(one) is ModuleType for name in names]
+        helpers = {each for each in found if type(each) is FunctionType}
+        level = {inspect.unwrap(each) for each in helpers if modules.is_of_application(str(each.__module__), package)}
+    return words
+
+
+def _words_with_properties(kind: type, words: set[object]) -> set[object]:
+    """Also the words of the named properties. Methods count only in a frozen class: others use state that changes."""
+    for _ in range(_HELPER_DEPTH_MAX):
+        for member in [each for base in kind.__mro__ for name, each in list(vars(base).items()) if name in words]:
+            if type(member) in (property, cached_property):
+                words = words | _words_of(member.fget if type(member) is property else member.func)
+            elif type(member) is FunctionType and _is_frozen(kind):
+                words = words | _words_of(member)
+    return words
 
 
 def _words(code: CodeType) -> Iterator[object]:
@@ -187,6 +303,10 @@ def _parts(value: Any) -> dict[str, Any]:
         return {"self": value.__self__, "function": value.__func__}
     if issubclass(kind, partial):
         return {"<function>": value.func, "<args>": value.args, **value.keywords}
+    if issubclass(kind, Decorated):
+        return {"function": value.function}
+    if kind in (set, frozenset) and len(value) <= _VALUES_MAX:
+        return {"<items>": frozenset(map(_item_text, list(value)))}
     if issubclass(kind, dict):
         items = list(islice(dict.items(value), _VALUES_MAX))
         return {key if type(key) is str else str(_plain_text(key)): each for key, each in items}
@@ -196,7 +316,16 @@ def _parts(value: Any) -> dict[str, Any]:
     return {} if issubclass(kind, Logger) else attributes_of(value)
 
 
-def _plain_values(roots: dict[str, Any], words: set[object] | None) -> Iterator[tuple[str, str]]:
+def _item_text(item: Any) -> str:
+    """A text for an item of a set, which has no position to use as its path."""
+    if (text := _plain_text(item)) is not None:
+        return text
+    return repr([_plain_text(each) for each in _parts(item).values()])
+
+
+def _plain_values(
+    roots: dict[str, Any], words: set[object] | None, *, with_properties: bool = False
+) -> Iterator[tuple[str, str]]:
     """The path and text of each plain value, nearest first. ``words``: follow only these attributes and keys."""
     queue = deque((name, each, 1) for name, each in roots.items())
     seen: dict[int, object] = {}
@@ -205,12 +334,15 @@ def _plain_values(roots: dict[str, Any], words: set[object] | None) -> Iterator[
         path, value, depth = queue.popleft()
         if (text := _plain_text(value)) is not None:
             yield path, text
+            if words is None and issubclass(type(value), type):  # not a used value, because a class can move
+                yield path, modules.importable(str(value.__module__))
         elif id(value) not in seen:
             seen[id(value)] = value
             if words is None:
                 yield path, (value if type(value) is FunctionType else type(value)).__qualname__
             if depth < _DEPTH_MAX and room:
-                parts = [each for each in _parts(value).items() if words is None or each[0] in words][:room]
+                names = _words_with_properties(type(value), words) if words and with_properties else words
+                parts = [each for each in _parts(value).items() if names is None or each[0] in names][:room]
                 room -= len(parts)
                 queue.extend((f"{path}.{name}", each, depth + 1) for name, each in parts)
 

@@ -43,6 +43,7 @@ class Registry(dict[str, _F]):
                     f"@{new._KIND}(name=...)"
                 )
         new._definitions = self.setdefault(new.name, new)._definitions
+        _read_assigned(new)
         _keep(new)
         self[new.name] = new
         return new
@@ -75,6 +76,8 @@ class Registry(dict[str, _F]):
         """The function, or the reason why there is none."""
         job = Source.parse(source) if source else None
         current = self.get(name)
+        if current:
+            _read_assigned(current)
         if job and current and (exact := current._definitions.get((job.module, job.captured))):
             return exact
         renamed = [each for each in self.copy().values() if name in _aliases(each)]
@@ -103,6 +106,9 @@ class Registry(dict[str, _F]):
 
 def check_schedulable(function: _Registered) -> None:
     """Raise LocalProtocolError if a worker would run another definition instead of ``function``."""
+    function._captures.read_assigned()
+    update(function)  # even if another thread has just read the variables
+    _read_assigned(function)
     kept = function._definitions.get((function._identity.module, function._identity.captured))
     if kept is None:  # newer definitions have displaced it
         _keep(function)
@@ -114,15 +120,42 @@ def check_schedulable(function: _Registered) -> None:
         )
 
 
+def update(function: _Registered) -> None:
+    """Register ``function`` again after its captured values were extended."""
+    definitions, earlier = function._definitions, (function._identity.module, function._identity.captured)
+    function._identity = function._captures.added_to(function._identity)
+    if function._identity.captured == earlier[1]:
+        return
+    if definitions.get(earlier) is function:
+        replaced = function._replaced
+        if replaced is not None and replaced._identity.captured == earlier[1]:
+            definitions[earlier] = replaced
+        else:
+            definitions.pop(earlier, None)
+    _keep(function)
+
+
+def source_of(function: _Registered) -> Source:
+    """The source for a new job, which records whether the name has other definitions."""
+    own = function._identity
+    others = [
+        each._identity for each in function._definitions.copy().values() if each._identity.captured != own.captured
+    ]
+    return own._replace(has_others=bool(others), has_twin=any(each.used == own.used for each in others))
+
+
+def _read_assigned(function: _Registered) -> None:
+    for each in function._definitions.copy().values():
+        if each._captures.read_assigned():
+            update(each)
+
+
 def _keep(new: _Registered) -> None:
-    definitions = new._definitions
-    for other in definitions.copy().values():
-        if other._identity.captured != new._identity.captured:
-            is_twin = other._identity.used == new._identity.used
-            for each in (other, new):
-                if not (each._identity.has_twin if is_twin else each._identity.has_others):
-                    each._identity = each._identity._replace(has_others=True, has_twin=is_twin)
-    definitions[new._identity.module, new._identity.captured] = new
+    definitions, key = new._definitions, (new._identity.module, new._identity.captured)
+    new._replaced = replaced = definitions.get(key)
+    if replaced is not None:
+        replaced._replaced = None  # a chain would keep every definition in memory
+    definitions[key] = new
     for oldest in list(definitions)[:-DEFINITIONS_MAX]:
         definitions.pop(oldest, None)
 
@@ -131,6 +164,7 @@ def _choose(name: str, job: Source | None, functions: list[_F]) -> _F | str:
     """The definition that has captured the values of ``job``, or the reason why there is none."""
     if len(functions) > 1:
         return f"{' and '.join(each.name for each in functions)} have the former name {name}; keep it on only one"
+    _read_assigned(functions[0])
     definitions = {each._identity.captured: each for each in functions[0]._definitions.copy().values()}
     if job and job.captured in definitions:
         return definitions[job.captured]

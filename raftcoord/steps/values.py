@@ -57,6 +57,11 @@ def fingerprints(value: object) -> tuple[str, ...]:
     return (_digest(packed), _digest(pack(Detail.RELEASE_0_3)[0])) if has_more_data else (_digest(packed),)
 
 
+def typed_digest(value: object) -> str:
+    """A hash of ``value`` that includes the classes that can be stored. Raises LocalProtocolError."""
+    return _digest(_packed(value, "the arguments", _FINGERPRINT_BYTES_MAX, Detail.TYPES)[0])
+
+
 def copy_of(value: object, stored: str) -> Any:
     """A new copy of ``value``, which ``dump`` has turned into ``stored``. It keeps the types that cannot be stored."""
     try:

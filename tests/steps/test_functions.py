@@ -132,12 +132,12 @@ def test_replaced_definition_is_refused_unless_it_is_interchangeable() -> None:
 def test_step_that_was_replaced_with_another_undo_is_refused() -> None:
     gateway = Gateway("")
 
-    def define(account: str) -> Step[..., Any]:
+    def define(account: object) -> Step[..., Any]:
         step = raftcoord.step(gateway.pay)
         step.undo(lambda key, result: account)
         return step
 
-    europe, _ = define("europe"), define("america")
+    europe, _ = define(object()), define(object())
     with pytest.raises(LocalProtocolError, match="cannot distinguish the two"):
         step_arguments(europe, (), {})
 

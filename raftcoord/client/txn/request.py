@@ -20,7 +20,7 @@ from raftcoord.client.txn.abort_reason import explained
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.steps import ConnectionLost, SqlError
 from raftcoord.errors import ConfigError, InDoubt, KeyReused, LocalProtocolError, RequestInProgress, Unavailable
-from raftcoord.steps import values
+from raftcoord.steps import operations, values
 from raftcoord.steps.home import Home
 from raftcoord.steps.store import Store, StoredKey
 from raftcoord.steps.tables import RequestId
@@ -30,6 +30,7 @@ from raftcoord.types import TxId
 _log: Final = logging.getLogger("raftcoord.steps")
 
 _POLL_S: Final = 0.02
+_VARIANT: Final = " with "
 _HTTP: Final = "HTTP request "
 
 DUPLICATE_WAIT_S: Final = 2.0
@@ -56,6 +57,8 @@ class _OneFunction(NamedTuple):
     importable: str
     here: str
     qualname: str
+    variant: str
+    """It is stored only in the column ``operation``, so the hash stays that of release 0.3.0."""
 
     def was_at(self, name: str) -> bool:
         """Whether the function has moved from ``name``: that module exists, and no longer defines it."""
@@ -82,7 +85,9 @@ def function_key(function: Callable[..., Any], key: object, scope: Callable[[], 
     if key is None:
         return KeyOptions()
     here = f"{getattr(function, '__module__', '')}.{user_code.name_of(function)}"
-    fingerprint = _OneFunction(values.importable_name(function), here, user_code.name_of(function))
+    fingerprint = _OneFunction(
+        values.importable_name(function), here, user_code.name_of(function), operations.variant_of(function)
+    )
     return KeyOptions(id_text(key, "key"), id_text(scope(), "scope") if scope else "", fingerprint)
 
 
@@ -103,7 +108,7 @@ class Request:
         self,
         services: ClientServices,
         key: str | None = None,
-        scope: str = "",
+        scope: str | int | UUID = "",
         fingerprint: object = None,
         *,
         function: Callable[..., Any] | None = None,
@@ -122,7 +127,7 @@ class Request:
         self._is_decorated = is_http or isinstance(fingerprint, _OneFunction)
         self._operation = "an HTTP request"
         if isinstance(fingerprint, _OneFunction):
-            self._operation = fingerprint.importable
+            self._operation = fingerprint.importable + (fingerprint.variant and _VARIANT + fingerprint.variant)
         elif self._http is not None:
             self._operation = _HTTP + self._http.current
         elif function is not None and self.has_key:
@@ -213,17 +218,24 @@ class Request:
             if other:
                 raise key_reused(self.id)
             return
-        if other and self._function is not None and self._function.was_at(other):
-            return
+        name, _, variant = (other or "").partition(_VARIANT)
+        other = None if name == self._operation.partition(_VARIANT)[0] else name
+        function, is_other_variant = self._function, False
+        if function is not None:
+            is_other_variant = bool(variant and function.variant and variant != function.variant)
+            if is_other_variant and operations.are_different(function.qualname, variant, function.variant):
+                raise key_reused(self.id, name)
+            if other and function.was_at(other):
+                return
         are_comparable = bool(row.fingerprint and self._fingerprints[0])
         if row.fingerprint not in self._fingerprints if are_comparable else other and self._is_decorated:
             raise key_reused(self.id, None if self.is_http else other)
-        if other and not self._is_decorated:
+        if is_other_variant or (other and not self._is_decorated):
             _log.warning(
                 "%s did not run, and returns the result that %s stored under the same key. If these are different "
                 'operations, give each its own keys, such as "pay-4711" and "cancel-4711"',
                 self._operation,
-                other,
+                row.operation,
             )
 
     def stored_after(self, error: Exception) -> StoredResult | None:
@@ -314,11 +326,14 @@ def key_reused(request: RequestId, operation: str | None = None) -> KeyReused:
 
 def checked_id(key: object, scope: object) -> RequestId:
     """Raises LocalProtocolError if the key or the scope is invalid."""
+    if isinstance(scope, int | UUID) and not isinstance(scope, bool):
+        scope = str(scope)
     for name, text, least in (("key", key, 1), ("scope", scope, 0)):
         is_valid = isinstance(text, str) and least <= len(text) <= limits.REQUEST_KEY_LENGTH_MAX
         if not (is_valid and isinstance(text, str) and is_printable(text) and text == text.strip()):
+            shown = repr(text) if len(repr(text)) <= 60 else f"{text!r:.56}...{repr(text)[-1]}"
             raise LocalProtocolError(
-                f"the {name} {text!r:.60} is invalid: use a str of {least} to {limits.REQUEST_KEY_LENGTH_MAX} "
+                f"the {name} {shown} is invalid: use a str of {least} to {limits.REQUEST_KEY_LENGTH_MAX} "
                 "printable characters, without spaces at its ends. Nothing was done"
             )
     return RequestId(str(key), str(scope))

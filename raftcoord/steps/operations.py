@@ -1,0 +1,36 @@
+"""Distinguishes the functions with a key that one ``def`` has created, in a decorator or in a factory.
+
+A function that is defined in each request can capture other values in a retry. So different values do not prove
+that a key belongs to another operation.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from types import FunctionType
+from typing import Any
+
+from raftcoord.api import modules
+from raftcoord.steps.identity import used_hash, wrapped_names
+
+
+def variant_of(function: Callable[..., Any]) -> str:
+    """A hash of the values that a local function uses, then the functions that it wraps. "" for other functions."""
+    if "<locals>" not in getattr(function, "__qualname__", ""):
+        return ""
+    return " ".join([used_hash(function), *sorted(wrapped_names(inspect.unwrap(function)))])
+
+
+def are_different(qualname: str, one: str, other: str) -> bool:
+    """Whether two unequal variants wrap different functions, or are both assigned to global variables."""
+    ours, theirs = set(one.split()[1:]), set(other.split()[1:])
+    if ours - theirs and theirs - ours:
+        return True
+    return {one, other} <= {
+        variant_of(each)
+        for module in list(sys.modules.values())
+        for each in list(modules.namespace(module).values())
+        if type(each) is FunctionType and each.__qualname__ == qualname
+    }

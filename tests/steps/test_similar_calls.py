@@ -1,0 +1,236 @@
+"""Functions, values and keys that look alike are not mistaken for each other."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, make_dataclass
+from enum import Enum, Flag
+from functools import reduce
+from typing import Any
+from uuid import UUID
+
+import msgpack
+import msgspec
+import pytest
+
+import raftcoord
+from raftcoord.api.object_snapshots import DoesNotFit
+from raftcoord.client.txn.request import checked_id
+from raftcoord.errors import KeyReused, LocalProtocolError
+from raftcoord.steps import functions, registry, values
+from raftcoord.steps.undo import ask_provider
+from tests.steps.shop import SQLITE, Shop
+
+Factory = Callable[..., Any]
+
+
+@pytest.fixture(autouse=True)
+def _one_empty_registry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(functions, "STEPS", registry.Registry())
+    monkeypatch.setattr(functions, "TASKS", functions.STEPS)
+
+
+@dataclass
+class Merchant:
+    _account: str
+    api_key: str
+
+    @property
+    def login(self) -> object:
+        return self._account, self.api_key
+
+
+def transfer(merchant: Merchant) -> object:
+    return merchant._account, merchant.api_key
+
+
+def debit(key: str, amount: object = 950) -> Any:
+    return amount
+
+
+def by_undo(account: str, api_key: str = "") -> Any:
+    step = raftcoord.step(debit)
+    step.undo(lambda key, result: (account, api_key))
+    return step
+
+
+def by_lookup(account: str, api_key: str = "") -> Any:
+    step = by_undo("")
+    step.lookup(lambda key, amount: (account, api_key))
+    return step
+
+
+def by_helper(account: str, api_key: str = "") -> Any:
+    merchant = Merchant(account, api_key)
+
+    def pay(key: str) -> object:
+        return transfer(merchant)
+
+    return raftcoord.task(pay)
+
+
+def by_property(account: str, api_key: str = "") -> Any:
+    merchant = Merchant(account, api_key)
+
+    def pay(key: str) -> object:
+        return merchant.login
+
+    return raftcoord.task(pay)
+
+
+def by_closure(value: object) -> Any:
+    def pay(key: str) -> object:
+        return value
+
+    return raftcoord.task(pay)
+
+
+def by_set(account: str, api_key: str = "") -> Any:
+    return by_closure({account})
+
+
+def by_later_variable(account: str, api_key: str = "") -> Any:
+    @raftcoord.task
+    def pay(key: str) -> object:
+        return payee, secret
+
+    payee, secret = account, api_key
+    return pay
+
+
+def schedule(function: Any) -> tuple[str, str]:
+    function._dump_arguments((), {})
+    return function.name, function._source
+
+
+def dump(value: object) -> str:
+    return values.dump(value, "the value", 1000)
+
+
+@pytest.mark.parametrize("factory", [by_undo, by_lookup, by_helper, by_property, by_set, by_later_variable])
+def test_job_keeps_its_account_and_survives_a_new_api_key(factory: Factory) -> None:
+    job = schedule(ann := factory("ann"))
+    schedule(factory("bob"))
+    assert functions.STEPS.find(*job) is ann
+    functions.STEPS.clear()
+    factory("bob")
+    assert functions.STEPS.find(*job) is None
+    restarted, _ = factory("ann", "rotated"), factory("eve")
+    assert functions.STEPS.find(*job) is restarted
+
+
+def test_incomplete_definition_does_not_replace_another() -> None:
+    job = schedule(without_lookup := by_undo(""))
+    by_lookup("bob")
+    assert functions.STEPS.find(*job) is without_lookup
+
+
+def test_classes_with_one_name_are_distinguished_or_refused() -> None:
+    europe, america, _ = (by_closure(type("Gateway", (), {"__module__": each})) for each in ("eu", "us", "us"))
+    assert functions.STEPS.find(*schedule(europe)) is europe
+    with pytest.raises(LocalProtocolError, match="cannot distinguish the two"):
+        schedule(america)
+
+
+def test_lookup_gets_the_defaults_that_it_lacks() -> None:
+    step = by_undo("")
+    for lookup, expected in ((lambda key, amount: amount, 950), (lambda key, amount=1: amount, 1)):
+        step.lookup(lookup)
+        assert ask_provider(step, "key", step._dump_arguments((), {})) == expected
+
+
+@pytest.fixture
+def define(monkeypatch: pytest.MonkeyPatch) -> Factory:
+    """Creates or replaces a top-level class of this module."""
+
+    def define(create: Factory, name: str, *args: Any, **kwargs: Any) -> Any:
+        kind = create(name, *args, **kwargs)
+        kind.__module__ = __name__
+        monkeypatch.setitem(globals(), name, kind)
+        return kind
+
+    return define
+
+
+def test_retry_with_another_class_is_another_call(define: Factory) -> None:
+    step = by_undo("")
+    euros, yen = (define(type, name, (int,), {})(950) for name in ("Euros", "Yen"))
+    assert step._is_same_call(dump(([euros], {})), step._dump_arguments((euros,), {}))
+    assert not step._is_same_call(dump(([euros], {})), step._dump_arguments((yen,), {}))
+
+
+@pytest.mark.parametrize(("base", "number", "name"), [(Enum, 1, "EUR"), (Flag, 3, "EUR|USD")])
+def test_renumbered_enum_member_keeps_its_name(define: Factory, base: type, number: int, name: str) -> None:
+    old = define(base, "Currency", "EUR USD")
+    stored = dump(old(number))
+    _, path, value = msgpack.unpackb(bytes.fromhex(stored))  # as release 0.3.0 reads it
+    kind = reduce(lambda owner, part: vars(owner)[part], path.split(":")[1].split("."), sys.modules[__name__])
+    assert (kind, value) == (old, number)
+    define(base, "Currency", "CHF EUR USD")
+    assert values.load(stored).name == name
+    define(base, "Currency", "USD YEN")
+    with pytest.raises(DoesNotFit, match="keep its old members"):
+        values.load(stored)
+
+
+@pytest.mark.parametrize("namespace", [{}, {"__post_init__": lambda self: setattr(self, "fee", 1)}])
+def test_renamed_field_is_reported_and_added_field_is_not(define: Factory, namespace: dict[str, Any]) -> None:
+    def payout(*names: str) -> Any:
+        return define(make_dataclass, "Payout", [(each, int, 0) for each in names], namespace=namespace)
+
+    stored = dump(payout("cents")(950))
+    assert payout("cents", "tip")(950, 0) == values.load(stored)
+    payout("amount")
+    with pytest.raises(DoesNotFit, match="renamed to 'amount'"):
+        values.load(stored)
+
+
+class Bill(msgspec.Struct):
+    lines: list[Any]
+
+    def __post_init__(self) -> None:
+        self.lines.append(50)
+
+
+def test_post_init_does_not_change_a_restored_struct() -> None:
+    bill = Bill([Bill([900])])
+    assert values.load(dump(bill)) == values.copy_of(bill, dump(bill)) == bill == Bill([Bill([900])])
+
+
+def transition(state: str) -> Any:
+    return raftcoord.transactional(key=str)(lambda tx, order: state)
+
+
+def wrapped(function: Factory) -> Any:
+    return raftcoord.transactional(key=str)(lambda tx, order: function(order))
+
+
+pay_order, cancel_order = transition("paid"), transition("cancelled")
+
+
+@SQLITE
+def test_functions_from_one_def_do_not_share_a_key(shop: Shop) -> None:
+    for order, (first, second) in enumerate([(pay_order, cancel_order), (wrapped(debit), wrapped(dump))]):
+        assert first(shop.client, order) == first(shop.client, order)
+        with pytest.raises(KeyReused):
+            second(shop.client, order)
+
+
+@SQLITE
+def test_retry_of_a_closure_with_other_values_gets_the_result(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+    assert [transition(trace)(shop.client, 1) for trace in ("a", "b")] == ["a", "a"]
+    assert "did not run" in caplog.text
+
+
+@SQLITE
+def test_scope_can_be_an_int_or_a_uuid(shop: Shop) -> None:
+    scopes: list[Any] = [0, UUID(int=1)]
+    for scope in scopes:
+        assert shop.client.run(lambda tx: 1, key="k", scope=scope) == 1
+        assert shop.client.run(lambda tx: 2, key="k", scope=str(scope)) == 1
+
+
+def test_long_key_is_shown_with_both_quotes() -> None:
+    with pytest.raises(LocalProtocolError, match=r"the key 'k+\.\.\.' is invalid"):
+        checked_id("k" * 1000, "")
