@@ -179,3 +179,30 @@ async def test_mock_of_a_transaction_has_awaitable_methods() -> None:
     tx = mock.create_autospec(raftcoord.AsyncTransaction, instance=True)
     await tx.step(charge)
     tx.step.assert_awaited_once()
+
+
+@SERVER
+async def test_unfinished_rollback_of_a_savepoint_prevents_the_commit(shop: Shop, provider: Provider) -> None:
+    is_paid, may_fail, has_failed = asyncio.Event(), asyncio.Event(), asyncio.Event()
+    strays: list[asyncio.Task[None]] = []
+
+    async def extra(tx: Any) -> None:
+        async with tx.savepoint():
+            await tx.step(charge, "visa", 1)
+            is_paid.set()
+            await may_fail.wait()
+            has_failed.set()
+            raise KeyError
+
+    async def work(tx: Any) -> None:
+        strays.append(asyncio.create_task(extra(tx)))
+        await is_paid.wait()
+        async with tx._operations.turn:  # as during a statement, so the rollback must wait
+            may_fail.set()
+            await has_failed.wait()
+
+    async with runner(shop, "client") as run:
+        with pytest.raises(raftcoord.Aborted, match="the rollback of a savepoint"):
+            await run(work)
+        await asyncio.gather(*strays, return_exceptions=True)
+    assert (shop.run_worker(), provider.paid) == ([], [])

@@ -91,3 +91,13 @@ def test_job_under_another_search_path_gets_a_warning_without_a_hook(shop: Shop,
             tx.after_commit(confirm, 2)
         with pytest.warns(RuntimeWarning, match="search_path"):
             tx.step(charge, "visa", 1)
+
+
+@pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
+def test_search_path_is_not_read_for_every_job(shop: Shop) -> None:
+    HOOKS.clear()
+    with shop.client.transaction(timeout=60) as tx:
+        shop.spend(tx).execute("SET search_path = tenant")
+        with pytest.warns(RuntimeWarning, match="search_path") as caught:
+            list(map(tx.after_commit, [confirm] * 40, range(40)))
+    assert len(caught) < 30

@@ -277,3 +277,12 @@ def test_options_of_a_step() -> None:
 def test_importable_name_contains_no_address() -> None:
     assert values.importable_name(partial(Gateway("").pay, "key")) == f"{__name__}.Gateway.pay"
     assert values.importable_name(Gateway("")) == f"{__name__}.Gateway"
+
+
+def test_definitions_differ_by_a_captured_frozenset() -> None:
+    europe, america = by_closure(frozenset({"de", "fr"})), by_closure(frozenset({"us", "ca"}))
+    assert (found(europe), found(america)) == (europe, america)
+
+
+def test_deeply_nested_values_do_not_change_the_source() -> None:
+    assert by_closure([[[[[[1]]]]]])._source == by_closure([[[[[[2]]]]]])._source

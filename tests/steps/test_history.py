@@ -104,3 +104,13 @@ def test_a_locked_outbox_leaves_no_waiting_session(shop: Shop, owed: OwedWork) -
         assert not shop.orders.sql(
             "SELECT 1 FROM pg_locks WHERE NOT granted AND relation = 'raftcoord.rc_outbox'::regclass"
         )
+
+
+@pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
+@pytest.mark.usefixtures("provider")
+def test_a_backlog_of_hundreds_hides_no_other_function(shop: Shop) -> None:
+    buy(shop)
+    (task,) = shop.store.tasks.select("1 = 1")
+    for number, name in enumerate(["backlog"] * 300 + ["other"]):
+        shop.store.tasks.insert(task._replace(id=str(TxId.new()), name=name, due_ms=number))
+    assert "other" in {job.name for job in history.overdue(shop.store, shop.store.tasks, 300)}

@@ -16,7 +16,7 @@ import raftcoord
 from raftcoord import Attempt, ConnectionLost, KeyReused, LocalProtocolError, RequestInProgress
 from raftcoord.client.txn.io import ThreadIO
 from tests.databases.connections import sync_drivers
-from tests.steps.provider import CardDeclined
+from tests.steps.provider import CardDeclined, throw
 from tests.steps.shop import EACH, Shop
 from tests.support.until import until
 
@@ -214,3 +214,18 @@ def test_moved_function_keeps_its_keys(shop: Shop) -> None:
         run_in(other, other)
         with pytest.raises(raftcoord.KeyReused):
             run_in(__name__, other)
+
+
+@SQLITE
+@pytest.mark.parametrize("option", ["scope", "fingerprint"])
+def test_scope_or_fingerprint_without_a_key_is_refused(shop: Shop, option: str) -> None:
+    with pytest.raises(LocalProtocolError, match="also pass key="):
+        shop.client.run(lambda tx: 1, **{option: "alice"})
+
+
+@SQLITE
+@pytest.mark.parametrize("kind", [ConnectionLost, CardDeclined])
+def test_only_an_unknown_outcome_gets_the_advice_to_repeat(shop: Shop, kind: type[Exception]) -> None:
+    with pytest.raises(kind) as raised:
+        shop.client.run(lambda tx: throw(kind("failed")), key="k", attempts=1, timeout=60)
+    assert ("safe to repeat" in str(getattr(raised.value, "__notes__", ""))) is (kind is ConnectionLost)

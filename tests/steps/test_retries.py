@@ -6,14 +6,16 @@ import asyncio
 import threading
 from contextlib import suppress
 from typing import Any
+from unittest import mock
 
 import pytest
 
 import raftcoord
 from raftcoord import Attempt, Unavailable
 from raftcoord.client.txn.request import KeyOptions
+from raftcoord.client.txn.step_calls import StepCalls
 from tests.steps.engines import sessions_of
-from tests.steps.provider import Provider, charge, fail_once, throw
+from tests.steps.provider import Provider, charge, charge_with_lookup, fail_once, throw
 from tests.steps.shop import EACH, SQLITE, Crash, Shop
 
 events: list[str] = []
@@ -162,3 +164,31 @@ def test_rolled_back_step_is_not_reused_without_the_one_before_it(shop: Shop) ->
             tx.step(grant_access, "a"), tx.step(grant_access, "b"), throw(KeyError)
         tx.step(grant_access, "b")
     assert events == ["+a", "+b", "-b", "-a", "+b"]
+
+
+@SQLITE
+def test_step_of_an_earlier_attempt_is_not_reused_after_a_rollback_of_the_one_before_it(shop: Shop) -> None:
+    def retry(tx: Attempt) -> None:
+        with suppress(KeyError), tx.savepoint():
+            tx.step(grant_access, "a"), throw(KeyError)
+        tx.step(grant_access, "b")
+
+    crash_after(shop, lambda tx: [tx.step(grant_access, each) for each in "ab"])
+    shop.client.run(retry, key="k", timeout=60)
+    assert events == ["+a", "+b", "-b", "-a", "+b"]
+
+
+@SQLITE
+def test_another_step_with_the_same_arguments_is_not_reused(shop: Shop, provider: Provider) -> None:
+    for step in (charge, charge_with_lookup, charge):
+        crash_after(shop, lambda tx, step=step: tx.step(step, "visa", 500))
+    assert (provider.refunded, provider.paid) == (["charge-1", "charge-2"], [500])
+
+
+@SQLITE
+def test_wait_for_an_undo_leaves_half_of_the_timeout(shop: Shop) -> None:
+    crash_after(shop, lambda tx: tx.step(grant_access, "a"))
+    with mock.patch.object(StepCalls, "_undo_apart", autospec=True, side_effect=StepCalls._undo_apart) as undo:
+        shop.client.run(lambda tx: tx.step(grant_access, "b"), key="k", timeout=60)
+    *_, wait_s = undo.call_args.args
+    assert 10 < wait_s <= 30

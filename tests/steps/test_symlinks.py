@@ -51,6 +51,7 @@ def test_file_next_to_the_link_is_merged_without_a_wrong_refund(shop: Shop, prov
         clients = [shop.new_client(resources={"orders": f"sqlite:///{link}"}) for _ in range(4)]
         with ThreadPoolExecutor(4) as threads:
             list(threads.map(lambda client: client._settings.home.open(), clients))
+        assert sorted(job.state for job in shop.steps()) == ["committed", "held", "held", "open"]
         shop.run_worker()
         found = running.run(lambda session: execute(session, "SELECT state FROM rc_steps ORDER BY state", reads=True))
     assert (provider.paid, [state for (state,) in found.rows]) == ([1, 2, 3], ["committed", "held", "held", "undone"])

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
 
 from raftcoord import Attempt, limits
 from raftcoord._internal.env import wall_ms
+from raftcoord.databases.session import execute
+from raftcoord.databases.steps import SqlError
 from raftcoord.steps import clock, setup, tables
 from raftcoord.steps.jobs import Job
 from raftcoord.steps.tables import JobState
 from tests.databases.connections import sync_drivers
 from tests.steps.provider import Provider, charge, confirm
-from tests.steps.shop import EACH, Shop
+from tests.steps.shop import EACH, SQLITE, Shop, buy
 
 
 @EACH
@@ -46,6 +49,8 @@ def test_step_is_not_undone_while_its_transaction_holds_the_claim(
     with shop.client.transaction(timeout=60) as tx:
         tx.step(charge, "visa", 500)
         assert shop.store.claim_for_undo(shop.steps()[0].id) is None
+        shop.pass_time(3600)
+        assert (shop.steps()[0].state, provider.paid) == (JobState.OPEN, [500])
     assert (shop.run_worker(), provider.paid) == ([], [500])
 
 
@@ -101,3 +106,40 @@ def test_clean_up_and_tasks_do_not_wait_for_an_open_transaction(shop: Shop, prov
 def test_time_comes_from_the_database(shop: Shop, monkeypatch: pytest.MonkeyPatch, skew_ms: int) -> None:
     monkeypatch.setattr(clock, "wall_ms", lambda: wall_ms() + skew_ms)
     assert abs(shop.store.now_ms() - wall_ms()) < 60_000
+
+
+def test_clock_does_not_drift_between_measurements(monkeypatch: pytest.MonkeyPatch) -> None:
+    made, steady_s = clock.DatabaseClock(), clock._steady_s
+    monkeypatch.setattr(clock, "_steady_s", lambda: steady_s() + 10**6)
+    assert made.now_ms() - wall_ms() == pytest.approx(10**9, abs=60_000)
+
+
+@SQLITE
+@pytest.mark.usefixtures("provider")
+def test_finished_jobs_are_kept_as_long_as_keys(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    buy(shop)
+    now_ms = 2**42 - 1
+    for jobs in (shop.store.steps, shop.store.tasks):
+        monkeypatch.setattr(jobs, "_now_ms", lambda: now_ms)
+    shop.run_worker()
+    finished = [*shop.steps(), *shop.store.tasks.select("1 = 1")]
+    assert [job.due_ms - now_ms for job in finished] == [shop.store.kept_ms] * 2
+
+
+@SQLITE
+@pytest.mark.parametrize("failures", [2, 3])
+def test_creation_of_the_tables_is_tried_three_times(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, failures: int
+) -> None:
+    resource, create, tries = shop.client._settings.home.resources[0], setup.messages.ensure_tables, []
+
+    def collide(session: Any) -> None:
+        tries.append(None)
+        if len(tries) <= failures:
+            execute(session, "CREATE TABLE accounts (name text)")  # it exists already
+        create(session)
+
+    monkeypatch.setattr(setup.messages, "ensure_tables", collide)
+    with setup.connected(resource) as session, pytest.raises(SqlError) if failures == 3 else nullcontext():
+        setup.create_tables(session, resource)
+    assert len(tries) == 3

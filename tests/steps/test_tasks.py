@@ -11,7 +11,7 @@ import raftcoord
 from raftcoord import limits
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.outbox.messages import waiting_in
-from raftcoord.steps import setup
+from raftcoord.steps import setup, worker
 from raftcoord.steps.functions import TASKS
 from tests.steps.provider import CardDeclined, Provider, async_confirm, confirm, fail_once
 from tests.steps.shop import EACH, Shop
@@ -113,6 +113,8 @@ def test_task_waits_for_the_commit_in_the_other_database(
     (job,) = shop.run_worker()
     assert ([gid.branch for gid in order], provider.mails, job.failures) == (["orders", "stock"], {}, 0)
     assert "committed in orders" in str(job.last_error)
+    now_ms = shop.store.now_ms()
+    assert job.due_ms <= now_ms + (now_ms - job.at_ms) // 4
     shop.orders.sql(f"COMMIT PREPARED '{order[0]}'")
     assert (shop.run_worker(), len(provider.mails)) == ([], 1)
 
@@ -123,3 +125,34 @@ def test_worker_reports_a_renamed_function_at_its_start(shop: Shop, caplog: pyte
     shop.store.tasks.update("1 = 1", "due_ms = due_ms + 3600000", name="renamed")
     shop.new_client(worker=True)
     until(lambda: "cannot run the pending task renamed" in caplog.text, "the report")
+
+
+@SQLITE
+def test_pause_after_a_failure_doubles_up_to_its_limit(shop: Shop) -> None:
+    shop.client.run(lambda tx: tx.after_commit(confirm, 1))
+    store = shop.store
+    (job,) = store.tasks.select("1 = 1")
+    for failures in range(12):
+        before_ms, pause_ms = store.now_ms(), min(limits.JOB_RETRY_MS_MIN * 2**failures, limits.JOB_RETRY_MS_MAX)
+        store.tasks.fail(job, "the server is down")
+        (job,) = store.tasks.select("1 = 1")
+        assert before_ms + pause_ms // 2 <= job.due_ms <= store.now_ms() + pause_ms
+
+
+@SQLITE
+def test_worker_renews_a_lease_before_half_of_it_has_passed(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop.client.run(lambda tx: tx.after_commit(confirm, 1))
+    store, monotonic = shop.store, worker.monotonic
+    busy = worker.StepWorker(shop.client._settings.home)  # without threads, so the task stays leased
+    busy._round(store)
+    store.tasks.update("1 = 1", due_ms=0)
+    monkeypatch.setattr(worker, "monotonic", lambda: monotonic() + limits.JOB_LEASE_MS / 2000)
+    busy._round(store)
+    assert store.tasks.select("1 = 1")[0].is_leased(store.now_ms())
+
+
+@SQLITE
+def test_worker_pauses_while_its_database_is_missing(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+    client = shop.new_client(resources={"stock": f"{shop.stock.url}-missing"})
+    has_more = worker.StepWorker(client._settings.home)._try_round()
+    assert (has_more, "waits for its database" in caplog.text) == (False, True)

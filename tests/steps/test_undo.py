@@ -210,3 +210,52 @@ def test_operator_can_end_the_pause_of_a_lookup(shop: Shop, provider: Provider) 
     fail_after_charge(shop, charge_with_lookup)
     assert Homes([shop.store], {}).retry(provider.calls) == 1
     assert shop.steps()[0].settled_ms < shop.store.now_ms() + 2 * HOUR_S * 1000  # release 0.3.0 pauses until then
+
+
+def crash_after_two_charges(shop: Shop) -> None:
+    with pytest.raises(Crash):
+        shop.client.run(lambda tx: (tx.step(charge, "visa", 1), tx.step(charge, "visa", 2), throw(Crash)), timeout=60)
+
+
+@SQLITE
+def test_refund_does_not_wait_for_the_second_try_of_a_later_undo(shop: Shop, provider: Provider) -> None:
+    crash_after_two_charges(shop)
+    fail_once(provider.hooks, "refund", OSError("503"))
+    shop.pass_time(HOUR_S)
+    shop.store.steps.update("number = 2", due_ms=shop.store.now_ms() + HOUR_S * 1000)
+    shop.pass_time(limits.UNDO_ORDER_WAIT_MS / 1000 + 1)
+    assert provider.paid == [2]
+
+
+@SQLITE
+def test_later_step_without_a_function_does_not_stop_the_refund(shop: Shop, provider: Provider) -> None:
+    crash_after_two_charges(shop)
+    shop.store.steps.update("number = 2", name="removed")
+    shop.pass_time(HOUR_S)
+    assert provider.paid == [2]
+
+
+@SQLITE
+def test_refund_waits_for_the_grace_period_of_a_later_step(shop: Shop, provider: Provider) -> None:
+    crash_after_two_charges(shop)
+    shop.store.steps.update("number = 2", due_ms=shop.store.now_ms() + 2 * HOUR_S * 1000)
+    shop.pass_time(HOUR_S)
+    assert provider.refunded == []
+    shop.pass_time(2 * HOUR_S)
+    assert provider.refunded == ["charge-2", "charge-1"]
+
+
+@SQLITE
+def test_result_that_cannot_be_stored_or_compared_is_undone(shop: Shop) -> None:
+    class Booking:
+        __hash__ = object.__hash__
+
+        def __eq__(self, other: object) -> bool:
+            raise TypeError
+
+    cancelled: list[type] = []
+    book = raftcoord.step(name="undo-book")(lambda key: Booking())
+    book.undo(lambda key, booking: cancelled.append(type(booking)))
+    with pytest.raises(raftcoord.LocalProtocolError):
+        shop.client.run(lambda tx: tx.step(book), timeout=60)
+    assert cancelled == [Booking]
