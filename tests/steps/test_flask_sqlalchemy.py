@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from flask import Flask, abort, current_app
@@ -36,8 +38,9 @@ def test_views_and_jobs_use_the_extensions_session(
         SQLALCHEMY_BINDS={"stock": shop.stock.url},
         SQLALCHEMY_ENGINE_OPTIONS={"poolclass": NullPool},
     )
-    names: dict[str, Any] = {"app": app}
-    exec(block("python flask_sqlalchemy"), names)
+    names: dict[str, Any] = {"app": app, "charge": charge, "current_user": SimpleNamespace(id=1)}
+    exec(block("python flask_sqlalchemy") + block("python flask_form"), names)
+    names["init_app"](app)
     db, names["client"] = names["db"], lambda: shop.client
     provider.hooks["refund"] = lambda: db.session.execute(text("SELECT 1"))
 
@@ -60,3 +63,7 @@ def test_views_and_jobs_use_the_extensions_session(
     statuses = [app.test_client().post(each).status_code for each in ("/fail", "/commit", "/key", "/key")]
     assert (statuses, provider.paid, shop.spent) == ([403, 200, 200, 200], [500, 500], (2, 2))
     assert (shop.run_worker(), shop.spent) == ([], (4, 2))
+    key = str(uuid4())
+    forms = [{"key": ""}, *({"key": key, "card": card} for card in ("declined", "visa", "visa", "other"))]
+    statuses = [app.test_client().post("/pay", data=each).status_code for each in forms]
+    assert (statuses, provider.paid) == ([400, 409, 302, 302, 422], [500, 500, 950])
