@@ -17,7 +17,7 @@ from django.db import connections
 from django.db.models.signals import post_migrate
 from django.utils import timezone, translation
 
-from raftcoord.django import checks, conf, runtime
+from raftcoord.django import checks, conf, handover, rendering, runtime
 from raftcoord.errors import RaftcoordError
 from raftcoord.steps import setup
 from raftcoord.steps.context import job_context
@@ -38,6 +38,8 @@ class RaftcoordConfig(AppConfig):  # type: ignore[misc]
         django_checks.register(checks.check_deployment, "raftcoord", deploy=True)
         post_migrate.connect(create_tables, sender=self)
         request_started.connect(runtime.start_worker_soon)
+        request_started.connect(handover.watch_requests)
+        rendering.skip_repeated_hooks()
         job_context("django.language", _language, translation.override, required=False)
         job_context("django.time_zone", _time_zone, _in_time_zone, required=False)
 

@@ -33,6 +33,20 @@ def caller(place: Placement, scope: object, *, has_scope: bool, check_host: bool
     )
 
 
+def was_ambiguous(place: Placement, found: idempotency.Caller) -> bool:
+    """Whether the caller is identified by something that release 0.3.0 does not store with a key."""
+    if found.scope is not None:
+        return False
+    if found.tenant:
+        return True
+    return found.user_id is None and any(found.credentials) and not has_released_credentials(place.request)
+
+
+def has_released_credentials(request: Any) -> bool:
+    """Whether the request has credentials that release 0.3.0 compares."""
+    return bool(request.headers.get("Authorization") or request.COOKIES.get(settings.SESSION_COOKIE_NAME))
+
+
 def principal(request: Any) -> Any:
     """The result of the framework's authentication, or None."""
     user = getattr(request, "user", None)

@@ -21,6 +21,7 @@ from raftcoord._internal.user_code import await_result, call_blocking
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.failures import cannot_connect, unavailable
+from raftcoord.django import handover
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.integrations.common import CallLog
 from raftcoord.types import checked_branch
@@ -62,6 +63,8 @@ class BlockConnection:
                 f"{what}: its pool has close_returns, so a connection in doubt cannot be closed; set it to False in "
                 "OPTIONS. Nothing was changed"
             )
+        if any(map(handover.is_offered, self.wrapper.atomic_blocks[-1:])):
+            return
         if self.wrapper.in_atomic_block:
             raise LocalProtocolError(
                 f"{what} is already in a transaction of Django, which cannot become part of this one. If it is "
@@ -86,12 +89,14 @@ class BlockConnection:
             raise
 
     def take(self, tx: Transaction, calls: CallLog, advice: str) -> None:
-        """Start the branch, and enter an outermost Atomic. ``advice``: see Block."""
+        """Start the branch, and enter or continue an outermost Atomic. ``advice``: see Block."""
         wrapper = self.wrapper
-        wrapper.set_autocommit(False)
+        self._atomic = handover.take(wrapper)
+        if self._atomic is None:
+            wrapper.set_autocommit(False)
         self.raw = wrapper.connection
         try:
-            given = tx.enlist(self.raw, self.branch)
+            given = tx.enlist(self.raw, self.branch) if self._atomic is None else self._enlist_begun(tx)
         except (ConfigError, LocalProtocolError) as error:
             if advice:
                 error.args = (f"{advice.format(alias=wrapper.alias)}: {error}",)
@@ -101,15 +106,23 @@ class BlockConnection:
 
             wrapper.connection = Recorded(given)
         wrapper.rollback_exc = None
-        atomic = transaction.atomic(using=wrapper.alias)
-        # The Atomic is entered last and sends nothing, so it cannot fail after a cache has noted the new transaction.
-        with _replaced(wrapper, get_autocommit=lambda: True, set_autocommit=_do_nothing):
-            atomic.__enter__()
-            self._atomic = atomic
+        if self._atomic is None:
+            atomic = transaction.atomic(using=wrapper.alias)
+            # It is entered last and sends nothing, so it cannot fail after a cache has noted the new transaction.
+            with _replaced(wrapper, get_autocommit=lambda: True, set_autocommit=_do_nothing):
+                atomic.__enter__()
+                self._atomic = atomic
         wrapper.close = self._refuse_to_close
         wrapper.savepoint = functools.partial(self._set_savepoint, wrapper.savepoint, calls)
         wrapper.savepoint_commit = functools.partial(self._release_savepoint, wrapper.savepoint_commit)
         wrapper.savepoint_rollback = functools.partial(self._roll_back_to, wrapper.savepoint_rollback, calls)
+
+    def _enlist_begun(self, tx: Transaction) -> Any:
+        session = drivers.session(self.raw, self.branch)
+        session.joined = True
+        with _replaced(session, check_fit=_do_nothing):  # it refuses an open transaction
+            tx.enlist_session(session)
+        return self.raw
 
     def _set_savepoint(self, original: Callable[[], str], calls: CallLog) -> str:
         sid = original()

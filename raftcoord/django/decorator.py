@@ -11,7 +11,7 @@ import functools
 import itertools
 import threading
 from collections.abc import Awaitable, Callable, Collection
-from contextlib import AsyncExitStack, ExitStack, nullcontext, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from typing import Any, Final, ParamSpec, Self, TypeVar, cast, overload
 
 from asgiref.sync import async_to_sync, iscoroutinefunction, sync_to_async
@@ -19,15 +19,16 @@ from django.db import DatabaseError, connections, transaction
 
 from raftcoord._internal.user_code import await_result, call_blocking, name_of
 from raftcoord.api import fields
+from raftcoord.client.transport.deadlines import TIMEOUT_S
 from raftcoord.client.txn.operations import current_task
 from raftcoord.client.txn.request import KeyOptions, Request, function_key
-from raftcoord.django import bodies, conf, placement, rehearsal, runtime, views
+from raftcoord.django import bodies, conf, handover, placement, rehearsal, runtime, views
 from raftcoord.django.block import Block, entered, in_thread, open_transactions
 from raftcoord.django.connections import BlockConnection
 from raftcoord.django.current import CurrentTransaction, tx
 from raftcoord.errors import ConfigError, LocalProtocolError, Unavailable
 from raftcoord.integrations.common import run_in_blocks
-from raftcoord.integrations.exchange import Rules
+from raftcoord.integrations.exchange import Rules, warn_once
 from raftcoord.integrations.http import Failure
 from raftcoord.integrations.idempotency import ErrorResponse
 
@@ -44,36 +45,8 @@ _ADVICE: Final = (
 )
 
 
-class atomic:
-    """One transaction over the databases ``aliases``, by default all: a decorator, ``with`` or ``async with``.
-
-    It can replace Django's ``atomic``, and takes its options ``using``, ``savepoint`` and ``durable``. Inside another
-    block it is a savepoint. ``timeout`` and ``wait``: see Client.transaction. The other options need the decorator.
-
-    A view that calls ``set_rollback(True)`` is rolled back, and its response is sent. A ``with`` block raises Aborted.
-
-    Args:
-        key: The header with the idempotency key, ``form_key``, or a function that computes the key from the arguments.
-            The work is committed once, and a repeat gets the stored result. In a view with a key, Refused and
-            raftcoord's own errors become JSON responses.
-        scope: A function of the arguments that returns the caller's id. For a view the default is ``request.user.pk``.
-        attempts: As in Client.run.
-        fingerprint: A function of a view's arguments. Retries are compared by its result instead of query and body.
-        check_host: Whether a retry must have the same host name.
-        rollback_statuses: The statuses that roll a view back. The default is 400 and above with a key, otherwise none.
-        render_error: Takes the request and a Failure. Returns a response, or None for the default.
-    """
-
-    @overload
-    def __new__(cls, function: Callable[_P, _T], /) -> Callable[_P, _T]: ...  # type: ignore[misc]
-
-    @overload
-    def __new__(cls, *aliases: str | None, **options: Any) -> Self: ...
-
-    def __new__(cls, *aliases: Any, **options: Any) -> Any:
-        if len(aliases) == 1 and callable(aliases[0]):  # @atomic without parentheses
-            return cls(**options)(aliases[0])
-        return super().__new__(cls)
+class _Arguments:
+    """The arguments of ``atomic``. mypy ignores the overloads of ``__new__`` if the same class defines ``__init__``."""
 
     def __init__(
         self,
@@ -114,7 +87,54 @@ class atomic:
         self._entered: list[tuple[object, Any]] = []
         """The open blocks with their threads or tasks, which can share this object."""
 
-    vars(__new__)["__wrapped__"] = __init__  # so that help() and inspect show the options
+
+class atomic(_Arguments):
+    """One transaction over the databases ``aliases``, by default all: a decorator, ``with`` or ``async with``.
+
+    It can replace Django's ``atomic``, and takes its options ``using``, ``savepoint`` and ``durable``. Inside another
+    block it is a savepoint. ``timeout`` and ``wait``: see Client.transaction. The other options need the decorator.
+
+    A view that calls ``set_rollback(True)`` is rolled back, and its response is sent. A ``with`` block raises Aborted.
+
+    Args:
+        key: The header with the idempotency key, ``form_key``, or a function that computes the key from the arguments.
+            The work is committed once, and a repeat gets the stored result. In a view with a key, Refused and
+            raftcoord's own errors become JSON responses.
+        scope: A function of the arguments that returns the caller's id. For a view the default is ``request.user.pk``.
+        attempts: As in Client.run.
+        fingerprint: A function of a view's arguments. Retries are compared by its result instead of query and body.
+        check_host: Whether a retry must have the same host name.
+        rollback_statuses: The statuses that roll a view back. The default is 400 and above with a key, otherwise none.
+        render_error: Takes the request and a Failure. Returns a response, or None for the default.
+    """
+
+    @overload
+    def __new__(cls, function: Callable[_P, _T], /) -> Callable[_P, _T]: ...  # type: ignore[misc]
+
+    @overload
+    def __new__(
+        cls,
+        *aliases: str | None,
+        using: str | None = None,
+        savepoint: bool = True,
+        durable: bool = False,
+        key: str | Callable[..., object] | None = None,
+        scope: Callable[..., object] | None = None,
+        fingerprint: Callable[..., object] | None = None,
+        check_host: bool = True,
+        rollback_statuses: Collection[int] | None = None,
+        render_error: Callable[[Any, Failure], Any] | None = None,
+        attempts: int = 1,
+        timeout: float = 10.0,
+        wait: str = fields.DECIDED,
+    ) -> Self: ...
+
+    def __new__(cls, *aliases: Any, **options: Any) -> Any:
+        if len(aliases) == 1 and callable(aliases[0]):  # @atomic without parentheses
+            return cls(**options)(aliases[0])
+        return super().__new__(cls)
+
+    vars(__new__)["__wrapped__"] = _Arguments.__init__  # so that help() and inspect show the options
 
     def _block(self, request: Request | None = None) -> Block:
         return Block(
@@ -127,14 +147,24 @@ class atomic:
             advice=_ADVICE,
         )
 
+    def _can_be_savepoint(self) -> bool:
+        return len(conf.load().branches(self._aliases)) == 1 and self._options.key is None and self._attempts == 1
+
     def _inside_django(self) -> Any:
         """Django's own block, if this one is only a savepoint in a transaction that Django commits. Otherwise None."""
-        alias, *others = conf.load().branches(self._aliases)
-        if others or self._options.key is not None or self._attempts != 1 or open_transactions():
+        if not self._can_be_savepoint() or open_transactions():
             return None
+        (alias,) = conf.load().branches(self._aliases)
         wrapper = connections[alias]
         is_manual = wrapper.connection is not None and not wrapper.autocommit and not wrapper.in_atomic_block
-        return transaction.atomic(alias, self._savepoint) if is_manual or placement.open_blocks(alias) else None
+        if not (is_manual or placement.open_blocks(alias)):
+            return None
+        if self._timeout != TIMEOUT_S:
+            warn_once(
+                f"atomic(timeout={self._timeout:g}) is a savepoint in a transaction that Django started, so the "
+                "timeout does not apply. Use raftcoord's atomic for the outermost block"
+            )
+        return transaction.atomic(alias, self._savepoint)
 
     def _check_block(self) -> None:
         if self._options.key is not None or self._attempts != 1 or self._needs_view:
@@ -243,13 +273,20 @@ class atomic:
         blocks: list[Block] = []
 
         def work() -> Any:
+            if is_continued and len(blocks) > 1:
+                raise Unavailable(
+                    f"{name_of(function)} cannot be retried, because the request's earlier writes and locks were "
+                    "rolled back. To retry those too, put @atomic on dispatch"
+                )
             if next(attempts) and request is not None:
                 bodies.rewind(request)
             result = calling()
             is_view = place is not None and place.is_handler
             return blocks[-1]._unless_rolled_back(result, is_view=is_view) if blocks else result
 
-        with runtime.awaiting_like_django(), nullcontext() if place is None else place.own_transaction(branches):
+        of_request = {} if place is None else place.request_blocks(branches)
+        handing_over = handover.handing_over(of_request, can_be_savepoint=self._can_be_savepoint())
+        with runtime.awaiting_like_django(), handing_over as is_continued:
             if place is not None and (options.key is not None or self._needs_view):
                 run = functools.partial(self._run, blocks, is_http=options.key is not None)
                 result = views.ViewExchange(place, options, work, run).respond_within(self._timeout)

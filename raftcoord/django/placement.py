@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterable, Mapping
 from inspect import unwrap
 from typing import Any, Final
 
@@ -14,6 +13,7 @@ from django.http import HttpRequest, HttpResponse
 
 from raftcoord._internal import user_code
 from raftcoord.django.block import open_transactions
+from raftcoord.django.handover import is_offered
 
 _OPERATION: Final = "_raftcoord_operation"
 """The attribute of the request that holds django-ninja's Operation."""
@@ -52,28 +52,20 @@ class Placement:
         )
         return is_api_view or any(unwrap(each) is function for each in handlers)
 
-    @contextmanager
-    def own_transaction(self, aliases: Iterable[str]) -> Iterator[None]:
-        """Leave the transactions of ATOMIC_REQUESTS for the duration of a handler.
-
-        Django can only exempt a whole view, and the other methods of a class must keep their transaction. The
-        framework's earlier writes are committed, as in an exempt view.
-        """
+    def request_blocks(self, aliases: Iterable[str]) -> dict[str, Any]:
+        """By alias: the Atomic of ATOMIC_REQUESTS. It is empty unless the function is a handler directly inside it."""
         exempt = getattr(self._view, "_non_atomic_requests", ())
-        with ExitStack() as stack:
-            found = {alias: blocks for alias in aliases if (blocks := open_blocks(alias))}
-            are_of_request = all(
-                connections.settings[alias]["ATOMIC_REQUESTS"]
-                and alias not in exempt
-                and len(blocks) == 1
-                and not connections[alias].needs_rollback
-                for alias, blocks in found.items()
-            )
-            if found and are_of_request and self._match is not None and self.is_handler and not open_transactions():
-                for (block,) in found.values():
-                    stack.callback(block.__enter__)
-                    block.__exit__(None, None, None)
-            yield
+        found = {alias: blocks for alias in aliases if (blocks := open_blocks(alias))}
+        are_of_request = all(
+            connections.settings[alias]["ATOMIC_REQUESTS"]
+            and alias not in exempt
+            and len(blocks) == 1
+            and not connections[alias].needs_rollback
+            for alias, blocks in found.items()
+        )
+        if found and are_of_request and self._match is not None and self.is_handler and not open_transactions():
+            return {alias: block for alias, (block,) in found.items()}
+        return {}
 
     def as_response(self, result: Any) -> Any:
         """Serialise the result of a django-ninja handler, which is otherwise done after the commit."""
@@ -99,8 +91,8 @@ class Placement:
 
 
 def open_blocks(alias: str) -> list[Any]:
-    """Django's open Atomic objects, without those of a TestCase."""
-    return [block for block in connections[alias].atomic_blocks if not block._from_testcase]
+    """Django's open Atomic objects, without those of a TestCase and those that the next block continues."""
+    return [block for block in connections[alias].atomic_blocks if not (block._from_testcase or is_offered(block))]
 
 
 def join_ninja(view: Any) -> None:

@@ -18,6 +18,7 @@ from raftcoord import limits
 from raftcoord._internal import user_code
 from raftcoord.client.txn.operations import Operation, Operations, Turn
 from raftcoord.client.txn.request import KeyOptions, checked_id, fingerprint_digests, key_reused
+from raftcoord.django import handover
 from raftcoord.django.connections import NEEDS_ROLLBACK
 from raftcoord.django.transaction import around_step
 from raftcoord.errors import Aborted, LocalProtocolError
@@ -86,6 +87,8 @@ class Rehearsal:
         self._work: list[_Work] = []
         self._operations = Operations(Turn(False, None))
         self._savepoints = contextlib.ExitStack()
+        for block in filter(None, (handover.take(connections[alias]) for alias in branches)):
+            self._savepoints.push(block)
         self._savepoints.enter_context(self.savepoint())
         self._depths = {alias: len(connections[alias].atomic_blocks) for alias in branches}
 
@@ -93,8 +96,8 @@ class Rehearsal:
     def is_on(branches: Mapping[str, str]) -> bool:
         """Whether all these aliases are in transactions that only a TestCase has started."""
         return bool(branches) and all(
-            connections[alias].in_atomic_block
-            and all(block._from_testcase for block in connections[alias].atomic_blocks)
+            {each._from_testcase for each in connections[alias].atomic_blocks if not handover.is_offered(each)}
+            == {True}
             for alias in branches
         )
 
@@ -221,7 +224,8 @@ def run_once(
     alias: str, options: KeyOptions, block: contextlib.AbstractContextManager[Any], work: Callable[[], Any]
 ) -> Any:
     """Call ``work`` in ``block``, unless this test has a result for the key already."""
-    results = vars(connections[alias].atomic_blocks[-1]).setdefault("_raftcoord_results", {})
+    of_test = [each for each in connections[alias].atomic_blocks if each._from_testcase]
+    results = vars(of_test[-1]).setdefault("_raftcoord_results", {})
     request, fingerprint = checked_id(options.key, options.scope), fingerprint_digests(options.fingerprint)[0]
     if request not in results:
         with block:

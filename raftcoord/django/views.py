@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from contextlib import suppress
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
 from django.conf import settings
-from django.core.exceptions import MiddlewareNotUsed
 from django.db import connections, router
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.http.response import HttpResponseBase
-from django.utils.module_loading import import_string
 
-from raftcoord._internal import user_code
 from raftcoord.client.txn.request import KeyOptions, id_text
-from raftcoord.django import bodies, callers, conf
+from raftcoord.django import bodies, callers, conf, rendering
 from raftcoord.django.placement import Placement
 from raftcoord.errors import KeyReused, LocalProtocolError
 from raftcoord.integrations import fingerprints, idempotency
@@ -87,6 +83,8 @@ class ViewExchange(Exchange):
         scope = given.scope() if given.scope else None
         caller = callers.caller(self._place, scope, has_scope=given.scope is not None, check_host=given.check_host)
         released = self._released(is_anonymous=caller.scope is None and caller.user_id is None)
+        if callers.was_ambiguous(self._place, caller) and not idempotency.is_random(key):
+            released = None
         bodies.rewind(request)
         query = request.META.get("QUERY_STRING", "").encode(errors="surrogateescape")
         content = (
@@ -112,33 +110,49 @@ class ViewExchange(Exchange):
             raise LocalProtocolError(
                 f"this view must return an HttpResponse, not a {type(response).__name__}. Nothing was committed"
             )
-        return response
+        if self._options.key is None or response.streaming or self.rolls_back(response.status_code):
+            return response
+        request = self.request
+        if not isinstance(request, HttpRequest):  # Django REST framework chooses the renderer after the view
+            request.parser_context["view"].finalize_response(request, response)
+        if getattr(response, "is_rendered", True):
+            return response
+        return rendering.rendered(getattr(request, "_request", request), response)
 
     def parts(self, response: Any) -> tuple[int, list[tuple[str, str]], bytes | None]:
         request = self.request
         if response.streaming:
             return response.status_code, [], None
-        if not isinstance(request, HttpRequest):  # Django REST framework chooses the renderer after the view
-            request.parser_context["view"].finalize_response(request, response)
-        if not getattr(response, "is_rendered", True):
-            response = _rendered(getattr(request, "_request", request), response)
         if self._is_form:
             _save_session(getattr(request, "session", None))
         headers = [*response.items(), *((_COOKIE, each.OutputString()) for each in response.cookies.values())]
-        if self._place.precedes_authentication and self._given.scope is None:
+        if self._place.precedes_authentication:
             headers.append((_CALLER, self._authenticated() or "unknown"))
         return response.status_code, headers, response.content
 
     def _authenticated(self) -> str | None:
         """A hash of the authenticated caller, or None if nothing distinguishes it from others."""
         who = callers.principal(self.request)
-        if who is not None and callers.id_of(who) is None and not any(callers.credentials(self._place)):
-            return None
-        return sha256(f"{self._options.key} {callers.kind_of(who)} {callers.id_of(who)}".encode()).hexdigest()
+        identity: object = callers.id_of(who)
+        if who is not None and identity is None:
+            identity = sent = callers.credentials(self._place)
+            if not (any(sent) or self._options.scope):
+                return None
+        return sha256(f"{self._options.key} {callers.kind_of(who)} {identity}".encode()).hexdigest()
+
+    def _is_same_caller(self, stored: str | None) -> bool:
+        if stored is not None:
+            return stored == self._authenticated()
+        if not self._place.precedes_authentication or callers.principal(self.request) is None:
+            return True
+        key, scope, _ = self._options  # release 0.3.0 has stored the response, without its caller
+        return bool(scope) or callers.has_released_credentials(self.request) or idempotency.is_random(key or "")
 
     def replayed(self, status: int, headers: list[tuple[str, str]], body: bytes) -> Any:
         if self._place.precedes_authentication and (refusal := self._place.authenticate()) is not None:
             return refusal
+        if not self._is_same_caller(dict(headers).get(_CALLER)):
+            return self._failed(KeyReused("the key may belong to another caller; use a new key. Nothing was done"))
         response = HttpResponse(body, status=status)
         del response["Content-Type"]
         for name, value in headers:
@@ -146,34 +160,10 @@ class ViewExchange(Exchange):
                 response.cookies.load(value)
             elif name != _CALLER:
                 response[name] = value
-            elif value != self._authenticated():
-                return self._failed(KeyReused("the key may belong to another caller; use a new key. Nothing was done"))
         return response
 
     def json_response(self, failure: Failure) -> Any:
         return JsonResponse(failure.body, status=failure.status, headers=failure.headers)
-
-
-def _rendered(request: Any, response: Any) -> Any:
-    """Render a TemplateResponse as Django would after the view, which is too late to store it with the key."""
-    final, data = response, getattr(response, "data", None)
-    for hook in _template_hooks(tuple(settings.MIDDLEWARE)) if request.resolver_match else ():
-        final = user_code.call(hook, request, final)
-    final = final.render()
-    if data is not None:  # Django calls the hooks again, and one that renders by itself must not wrap the data twice
-        response.data = data
-    return final
-
-
-@functools.cache
-def _template_hooks(names: tuple[str, ...]) -> list[Callable[..., Any]]:
-    """A view cannot reach the handler's middleware objects, so these are separate ones."""
-    hooks = []
-    for middleware in map(import_string, reversed(names)):
-        if hasattr(middleware, "process_template_response"):
-            with suppress(MiddlewareNotUsed):
-                hooks.append(middleware(lambda _: HttpResponse()).process_template_response)
-    return hooks
 
 
 def _save_session(session: Any) -> None:

@@ -26,6 +26,7 @@ from raftcoord.client.synchronous import Client
 from raftcoord.errors import LocalProtocolError, Refused
 from raftcoord.fastapi import keys
 from raftcoord.fastapi.call import Call, Context
+from raftcoord.fastapi.other_sessions import OtherSessions
 from raftcoord.fastapi.sessions import SessionSource, synchronous
 from raftcoord.integrations import sqlalchemy
 from raftcoord.integrations.exchange import Rules
@@ -99,17 +100,14 @@ def atomic(
             if is_new:
                 context.to_close.append(session)
             args, named = source.bind(session, arguments)
-
-            def work() -> Any:
-                result = invoke(functools.partial(endpoint, *args, **named))
-                source.warn_of_others(session, arguments)
-                return result
+            others = OtherSessions(source.name, context.request, context.background, session, source.among(arguments))
+            work = functools.partial(invoke, functools.partial(endpoint, *args, **named))
 
             def respond() -> Any:
-                with SharedSession(synchronous(session), source.name) as shared:
-                    if sessions is not None and isinstance(session, Session):
-                        shared.expire_loaded()
-                    return Call(context, rules, shared, work, attempts).respond()
+                with others, SharedSession(synchronous(session), source.name) as shared:
+                    if sessions is not None:
+                        shared.read_current_rows(can_expire=isinstance(session, Session))
+                    return Call(context, rules, shared, others, work, attempts).respond()
 
             return session, respond
 

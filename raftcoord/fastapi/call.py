@@ -13,8 +13,10 @@ from pydantic import TypeAdapter
 
 from raftcoord.client.txn.request import KeyOptions
 from raftcoord.fastapi.keys import route_of
+from raftcoord.fastapi.other_sessions import OtherSessions
 from raftcoord.integrations.exchange import Exchange, Rules
 from raftcoord.integrations.http import Failure
+from raftcoord.integrations.idempotency import ErrorResponse
 from raftcoord.integrations.sqlalchemy.shared import SharedSession
 
 _WITHOUT_BODY: Final = (204, 205, 304)
@@ -37,7 +39,13 @@ class Call(Exchange):
     """Its methods block. For an asynchronous endpoint they run in SQLAlchemy's greenlet."""
 
     def __init__(
-        self, context: Context, rules: Rules, shared: SharedSession, endpoint: Callable[[], Any], attempts: int
+        self,
+        context: Context,
+        rules: Rules,
+        shared: SharedSession,
+        others: OtherSessions,
+        endpoint: Callable[[], Any],
+        attempts: int,
     ) -> None:
         super().__init__(context.request, rules)
         self._route = route_of(context.request)
@@ -45,6 +53,7 @@ class Call(Exchange):
         self._background = context.background
         self._key_options = context.key_options
         self._shared = shared
+        self._others = others
         self._endpoint = endpoint
         self._attempts = attempts
         self._earlier_status = self._settings.status_code
@@ -58,17 +67,21 @@ class Call(Exchange):
         self.running = self._shared.session._new_request(options, None)
         try:
             return self._shared.run(self.running, work, self._attempts)
-        except Exception:
+        except Exception as error:
             self._forget_attempt()
+            if not isinstance(error, ErrorResponse):
+                self._others.roll_back()
             raise
 
     def call_view(self) -> Response:
         self._forget_attempt()
+        self._others.begin_attempt()
         result = self._endpoint()
         status = result.status_code if isinstance(result, Response) else self._settings.status_code
         status = status or self._route.status_code
         if not self.rolls_back(status or 200):
             self._shared.session.flush()  # new objects in the result get their ids
+            self._others.check()
         return result if isinstance(result, Response) else self._rendered(result, status)
 
     def parts(self, response: Response) -> tuple[int, Iterable[tuple[str, str]], bytes | None]:

@@ -38,9 +38,15 @@ def dependency(
         credentials = [*idempotency.credentials(request.headers), *_api_keys(request, route_of(request).dependant)]
         host = request.headers.get("host", "") if check_host else ""
         caller = idempotency.Caller(host, user, credentials=credentials)
-        return lambda: idempotency.key_options(
-            idempotency.header_key(header, key), caller, request.method, request.scope["path"], content, released
-        )
+        # Release 0.3.0 does not store API keys, so its rows may belong to another caller.
+        was_ambiguous = user is None and any(credentials) and not request.headers.get("authorization")
+
+        def options() -> KeyOptions:
+            sent = idempotency.header_key(header, key)
+            earlier = None if was_ambiguous and not idempotency.is_random(sent) else released
+            return idempotency.key_options(sent, caller, request.method, request.scope["path"], content, earlier)
+
+        return options
 
     return identify
 

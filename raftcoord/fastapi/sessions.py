@@ -13,7 +13,6 @@ from sqlalchemy import orm
 from raftcoord._internal.user_code import name_of
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations import sqlalchemy as integration
-from raftcoord.integrations.exchange import warn_once
 
 _USUAL_NAMES: Final = ("session", "db")
 
@@ -47,7 +46,7 @@ class SessionSource:
 
     def choose(self, arguments: dict[str, Any]) -> tuple[Any, bool]:
         """The request's session, and whether it is new. Raises LocalProtocolError."""
-        usable = [each for each in self._among(arguments) if isinstance(each, self._kind) and _can_continue(each)]
+        usable = [each for each in self.among(arguments) if isinstance(each, self._kind) and _can_continue(each)]
         declared = arguments[self._parameter.name] if self._parameter and self._is_declared else None
         if self._factory is None and declared in usable:
             return declared, False
@@ -60,7 +59,7 @@ class SessionSource:
                 if found._engines == wanted._engines and found._atomic.take_settings(wanted._atomic):
                     return each, False
             return new, True
-        if any(isinstance(each, self._kind) and not _can_continue(each) for each in self._among(arguments)):
+        if any(isinstance(each, self._kind) and not _can_continue(each) for each in self.among(arguments)):
             raise LocalProtocolError(
                 f"a dependency of {self.name} has left a step, task, message or savepoint in the session; move it into "
                 "the endpoint. The endpoint did not run"
@@ -79,19 +78,7 @@ class SessionSource:
         is_positional = parameter is self._parameters[0] and parameter.kind is not parameter.KEYWORD_ONLY
         return [named.pop(parameter.name)] if is_positional and self._factory else [], named
 
-    def warn_of_others(self, session: Any, arguments: dict[str, Any]) -> None:
-        """Warn if another session has uncommitted changes. Its dependency may still commit them."""
-        for other in [synchronous(each) for each in self._among(arguments) if each is not session]:
-            begun = other.get_transaction()
-            if other.new or other.dirty or other.deleted or (begun and (begun._new or begun._dirty or begun._deleted)):
-                warn_once(
-                    f"{self.name} has changed objects of a second session. These changes are not part of its "
-                    "transaction, and are lost unless you commit that session. Give the endpoint and its dependencies "
-                    f"the same session dependency, with class_=raftcoord.fastapi.{self._kind.__name__}, and pass no "
-                    "session factory to atomic"
-                )
-
-    def _among(self, arguments: dict[str, Any]) -> list[Any]:
+    def among(self, arguments: dict[str, Any]) -> list[Any]:
         """The sessions among the arguments, and those of ORM objects."""
         found = []
         for value in arguments.values():

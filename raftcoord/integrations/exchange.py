@@ -97,17 +97,17 @@ class Exchange(ABC):
             stored = self._run_until(
                 None if form_timeout_s is None else monotonic() + form_timeout_s + DUPLICATE_WAIT_S
             )
+            if self._made is not None and self._made[0] == stored:
+                warn_of_steps(getattr(self._made[1], "status_code", 0), self.running)
+                return self._made[1]
+            replay = idempotency.to_replay(stored, self._options)
         except ErrorResponse as error:
             return error.response
         except idempotency.ANSWERED as error:
             if (response := self._failed(error)) is None:
                 raise
             return response
-        if self._made is not None and self._made[0] == stored:
-            warn_of_steps(getattr(self._made[1], "status_code", 0), self.running)
-            return self._made[1]
-        status, headers, body = stored
-        return self.replayed(status, [*headers, (idempotency.REPLAYED, "true")], body)
+        return self.replayed(*replay)
 
     def _run_until(self, until: float | None) -> Any:
         while True:  # each wait has a new transaction, so that the view has its time if the first request fails

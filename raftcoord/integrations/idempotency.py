@@ -11,9 +11,10 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
+from uuid import UUID
 
 from raftcoord import limits
-from raftcoord.client.txn.request import HttpFingerprint, KeyOptions, checked_id, id_text
+from raftcoord.client.txn.request import HttpFingerprint, KeyOptions, checked_id, id_text, key_reused
 from raftcoord.databases.steps import ConnectionLost
 from raftcoord.errors import InDoubt, KeyReused, LocalProtocolError, Refused
 from raftcoord.integrations import http
@@ -22,12 +23,14 @@ from raftcoord.steps import values
 REPLAYED: Final = "Idempotent-Replayed"
 """The header that marks a stored response."""
 SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
-FIRST_ERROR_STATUS: Final = 400
 ANSWERED: Final[tuple[type[Exception], ...]] = (*http.NOT_COMMITTED, Refused, KeyReused, ConnectionLost)
 """The errors to pass to ``answer``."""
 
 StoredResponse = tuple[int, list[tuple[str, str]], bytes]
 """Status, headers and body. A class would store its module's name in every row."""
+
+_REQUEST: Final = "Idempotent-Request"
+"""A stored header with the current fingerprint, for tables that are not migrated and so cannot compare it."""
 
 _log: Final = logging.getLogger("raftcoord.http")
 
@@ -64,6 +67,14 @@ def checked_key(key: object) -> str:
         ) from None
 
 
+def is_random(key: str) -> bool:
+    """Whether the key is a random UUID, which two callers do not choose by accident."""
+    try:
+        return UUID(key).version in (4, 7)
+    except ValueError:
+        return False
+
+
 class Caller(NamedTuple):
     """The sender of a request, after the framework's authentication.
 
@@ -95,7 +106,7 @@ def key_options(key: str, caller: Caller, method: str, path: str, content: objec
 
     ``content``: ``[fingerprints.of_query(...), fingerprints.of_body(...)]``, or the result of the application's
     ``fingerprint`` function. ``released``: exactly the fingerprint that release 0.3.0 computes for this request, so
-    that each release replays the keys of the other; None if that release cannot process the request.
+    that each release replays the keys of the other; None if neither may replay them.
     """
     owner = caller.user_id if caller.scope is None else caller.scope
     if owner is None and caller.user_class and not any(caller.credentials):
@@ -121,7 +132,21 @@ def _site(host: str) -> str:
 
 def to_store(status: int, headers: Iterable[tuple[str, str]], body: bytes, options: KeyOptions) -> StoredResponse:
     """Cookies are not stored for anonymous callers, because another caller with the same key would get them."""
-    return int(status), [each for each in headers if options.scope or each[0].lower() != "set-cookie"], bytes(body)
+    kept = [each for each in headers if options.scope or each[0].lower() != "set-cookie"]
+    return int(status), [*kept, (_REQUEST, _short_fingerprint(options))], bytes(body)
+
+
+def to_replay(stored: StoredResponse, options: KeyOptions) -> StoredResponse:
+    """The response for a retry. Raises KeyReused if it was stored for another caller or request."""
+    status, headers, body = stored
+    if any(name == _REQUEST and value != _short_fingerprint(options) for name, value in headers):
+        raise key_reused(checked_id(options.key, options.scope))
+    return status, [*(each for each in headers if each[0] != _REQUEST), (REPLAYED, "true")], body
+
+
+def _short_fingerprint(options: KeyOptions) -> str:
+    assert isinstance(options.fingerprint, HttpFingerprint)
+    return options.fingerprint.current[:16]
 
 
 def answer(error: Exception, *, has_key: bool) -> tuple[dict[str, str], int, dict[str, str]]:

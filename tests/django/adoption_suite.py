@@ -12,6 +12,7 @@ from typing import Any
 
 import ninja
 import pytest
+from asgiref.sync import async_to_sync
 from django.contrib.sessions.backends.db import SessionStore
 from django.core import checks
 from django.core.management import call_command
@@ -20,7 +21,7 @@ from django.db import IntegrityError, connection, connections, transaction
 from django.http import HttpResponse, HttpResponseRedirect
 from django.template import engines
 from django.template.response import TemplateResponse
-from django.test import Client, RequestFactory
+from django.test import AsyncClient, Client, RequestFactory
 from django.test.client import encode_multipart
 from django.urls import clear_url_caches, path
 from django.utils import timezone, translation
@@ -36,7 +37,7 @@ from rest_framework.response import Response
 from shop.models import Order
 from test_suite import COMMITS, KEY, ROLLS_BACK, either, order, provider  # noqa: F401
 
-from raftcoord import Aborted, LocalProtocolError, Refused
+from raftcoord import Aborted, LocalProtocolError, Refused, Unavailable
 from raftcoord.client.txn.request import Request
 from raftcoord.django import atomic, conf, form_key, runtime, task, tx
 from raftcoord.integrations import django as integration
@@ -155,6 +156,76 @@ def test_atomic_requests_still_covers_other_methods_and_called_functions(atomic_
     assert (serve(atomic(invalid))().status_code, items(), providers.current.paid) == (400, [], [])
 
 
+def after(earlier: Callable[[], object], decorator: Any, handler: Callable[[], object]) -> Any:
+    """A view whose ``dispatch`` calls ``earlier`` before the decorated method."""
+
+    class Buy(View):
+        def dispatch(self, request: Any) -> Any:
+            earlier()
+            return super().dispatch(request)
+
+        @decorator
+        def post(self, request: Any) -> Any:
+            return HttpResponse(handler())
+
+    return Buy.as_view()
+
+
+@EITHER
+def test_write_before_the_handler_commits_only_with_it(atomic_requests: None) -> None:
+    cards, hooks = ["visa", "declined"], []
+
+    def spend_voucher() -> None:
+        Order.objects.create(item="voucher")
+        transaction.on_commit(lambda: hooks.append(1))
+
+    with pytest.raises(ZeroDivisionError):
+        serve(after(spend_voucher, atomic("default"), lambda: 1 / 0))()
+    send = serve(after(spend_voucher, atomic(key=KEY, timeout=60), lambda: order(cards.pop())))
+    if connection.vendor != "postgresql":
+        with pytest.raises(LocalProtocolError, match="on dispatch"):
+            send()
+        assert (items(), providers.current.calls) == ([], [])
+        return
+    assert [send(key).status_code == 200 for key in ("", "k", "k", "k")] == [False, False, True, True]
+    assert (items(), providers.current.paid) == (["tea", "voucher"], [500])
+    assert hooks == ([] if connection.in_atomic_block else [1])
+    serve(after(spend_voucher, atomic("default"), str))()
+    assert items().count("voucher") == 2
+
+
+@COMMITS
+def test_handler_is_retried_only_if_the_request_has_only_read(raftcoord_django: Any, atomic_requests: None) -> None:
+    def fails_once() -> None:
+        if errors:
+            raise errors.pop()
+
+    errors, keyed = [Unavailable("try again")], atomic(key=KEY, attempts=2, timeout=60)
+    assert serve(after(items, keyed, fails_once))().status_code == 200
+    if connection.vendor == "postgresql":
+        errors.append(Unavailable("try again"))
+        assert serve(after(Order.objects.select_for_update().first, keyed, fails_once))("lock").status_code == 503
+        raftcoord_django.fail_next("before-decision")
+        assert (serve(after(Order.objects.create, keyed, lambda: order("visa")))("abort").status_code, items()) == (
+            503,
+            [],
+        )
+
+
+@COMMITS
+def test_handler_keeps_the_local_settings_of_its_request(raftcoord_django: Any, atomic_requests: None) -> None:
+    if connection.vendor == "postgresql":
+        run = connection.cursor().execute
+        view = after(lambda: run("SET LOCAL app.tenant = north"), atomic, lambda: run("SHOW app.tenant").fetchone())
+        assert serve(view)().content == b"north"
+
+
+@ROLLS_BACK
+def test_timeout_inside_a_transaction_of_django_logs_a_warning(caplog: Any) -> None:
+    with transaction.atomic(), atomic("default"), atomic("default", timeout=3):
+        assert caplog.text.count("does not apply") == 1
+
+
 def checkout(request: Any) -> Any:
     with suppress(Refused):
         number = order(request.POST["card"])
@@ -257,6 +328,26 @@ def test_stored_page_has_the_context_of_middleware(settings: Any) -> None:
     assert send().content == send().content == b"12"
 
 
+class Frame(MiddlewareMixin):
+    def process_template_response(self, request: Any, response: Any) -> Any:
+        return TemplateResponse(request, response.template_name, {"total": Order.objects.create().id})
+
+
+@ROLLS_BACK
+def test_template_middleware_runs_once(settings: Any) -> None:
+    settings.TEMPLATES, settings.MIDDLEWARE = TEMPLATES, [f"{__name__}.Frame"]
+    page = engines["django"].from_string("{{ total }}")
+    serve(atomic(key=KEY)(lambda request: TemplateResponse(request, page)))
+
+    async def over_asgi(*args: Any, **options: Any) -> Any:
+        return await AsyncClient().generic(*args, **options)
+
+    for key, send in (("wsgi", Client().generic), ("asgi", async_to_sync(over_asgi))):
+        first, again, without_key = (int(send(each, "/", headers={KEY: key}).content) for each in ("PUT", "PUT", "GET"))
+        assert first == again == without_key - 1
+    assert Order.objects.count() == 4
+
+
 @EITHER
 def test_tenants_and_kinds_of_users_do_not_share_responses(monkeypatch: Any) -> None:
     def send(host: str, kind: str = "User", key: str = "k", **options: Any) -> int:
@@ -296,10 +387,12 @@ def test_replay_follows_the_authentication_of_the_framework() -> None:
 
         return [asynchronous, lambda request: Order.objects.create().id]
 
+    # Around the framework, the scope is computed before the user is known.
+    scoped = [atomic(key=KEY, scope=scope)(rest()) for scope in (lambda _: None, lambda _: "north None")]
     of_ninja = [
         ninja_urls(wrap(each), auth=NinjaKey()) for wrap in (keyed, decorate_view(keyed)) for each in handlers()
     ]
-    for count, view in enumerate([rest(keyed), keyed(rest()), *of_ninja], 1):
+    for count, view in enumerate([rest(keyed), keyed(rest()), *scoped, *of_ninja], 1):
         partners.update(a=SimpleNamespace(id=1), b=SimpleNamespace(id=2))
         send = serve(view)
         assert [send(str(count), Partner=each).status_code for each in "aab"] == [200, 200, 422]

@@ -1,6 +1,6 @@
 """One process of a Django site, in this release or in 0.3.0. The argument is its settings as JSON.
 
-Each line of input is a key or a number of sessions, and gets one line of output.
+Each line of input is a key, TENANT/KEY, or a number of sessions, and gets one line of output.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Any
 
 import django
 from django.conf import settings
+from django.db import connection
 from django.http import HttpResponse
 from django.test import RequestFactory
 
@@ -38,6 +39,13 @@ def send_each_kind(key: str) -> list[tuple[int, bool]]:
 
     keyed = atomic(key=KEY, timeout=60)
     scoped = [atomic(key=KEY, timeout=60, scope=scope)(view) for scope in (lambda _: "north", lambda _: None)]
+    if connection.schema_name:
+        request, placed = RequestFactory().post("/", headers={KEY: key}), keyed(view)
+        if key.startswith("partner"):  # the name is a user's, and only REST framework can read it
+            request._force_auth_user, connection.schema_name = SimpleNamespace(pk=connection.schema_name), ""
+            placed = keyed(rest(view))
+        response = placed(request)
+        return [(response.status_code, response.has_header("Idempotent-Replayed"))]
     found: list[tuple[int, bool]] = []
     for placed in (keyed(view), rest(keyed(view)), keyed(rest(view)), *scoped):
         for user in (None, SimpleNamespace(pk=1, is_active=True), SimpleNamespace(is_active=True)):
@@ -74,6 +82,5 @@ if __name__ == "__main__":
     settings.configure(INSTALLED_APPS=["raftcoord.django"], REST_FRAMEWORK=rest_settings, **json.loads(sys.argv[1]))
     django.setup()
     for line in sys.stdin:
-        print(
-            json.dumps(fill_the_pool(int(line)) if line.strip().isdigit() else send_each_kind(line.strip())), flush=True
-        )
+        connection.schema_name, _, given = line.strip().rpartition("/")  # as in django-tenants
+        print(json.dumps(fill_the_pool(int(given)) if given.isdigit() else send_each_kind(given)), flush=True)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import secrets
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -20,6 +22,20 @@ def test_shop_passes_its_tests_without_starting_a_node(tmp_path: Path) -> None:
     shop = Example(tmp_path)
     assert "Ran 5 tests" in shop.run("manage.py", "test")
     assert not (shop.path / "raftcoord-data").exists()
+
+
+def test_mypy_accepts_atomic_without_parentheses() -> None:
+    program = """
+from raftcoord.django import atomic
+@atomic
+def bare(cents: int) -> int: return cents
+@atomic(timeout="wrong")
+def called(cents: int) -> int: return bare(cents)
+bare("wrong")
+"""
+    command = [sys.executable, "-m", "mypy", "--config-file=", "--follow-imports=silent", "--cache-dir=/dev/null"]
+    output = subprocess.run([*command, "-c", program], capture_output=True, text=True).stdout
+    assert [line.split(":")[1] for line in output.splitlines() if ": error:" in line] == ["5", "7"], output
 
 
 def test_guide_shows_the_code_of_the_shop() -> None:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import psycopg
 import pytest
@@ -57,6 +58,15 @@ def test_each_release_replays_the_keys_of_the_other(site: dict[str, Any], tmp_pa
     with running(unpack(BEFORE, tmp_path), site) as old, running(ROOT, site) as new:
         for key, first, second in (("before", old, new), ("new", new, old), ("during", old, new)):
             assert (first(key), second(key)) == ([[201, False]], [[201, True]])
+
+
+def test_tenants_do_not_share_responses_across_releases(site: dict[str, Any], tmp_path: Path) -> None:
+    with running(unpack(BEFORE, tmp_path), site) as old, running(ROOT, site) as new:
+        for key, first, second in (("old", old, new), ("new", new, old)):
+            assert (first(f"north/{key}"), second(f"south/{key}")) == ([[201, False]], [[422, False]])
+            random = f"north/{uuid4()}"
+            assert (first(random), second(random)) == ([[201, False]], [[201, True]])
+        assert (old("ann/partner"), new("bob/partner")) == ([[201, False]], [[422, False]])
 
 
 def test_steps_do_not_wait_for_a_full_pool(site: dict[str, Any], postgresql: DatabaseServer) -> None:

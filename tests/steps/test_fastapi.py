@@ -6,6 +6,7 @@ import asyncio
 import threading
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import httpx
 import pytest
@@ -270,3 +271,28 @@ async def test_example_of_the_manual_needs_no_setup(
         engine.dispose()
         LocalCluster(Config.load("raftcoord-data")).stop_all()
     assert (provider.paid, list(provider.mails.values())) == ([950], [1])
+
+
+@pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
+async def test_hosts_do_not_share_responses_before_the_migration(shop: Shop) -> None:
+    app, store = FastAPI(), shop.store
+    app.post("/")(atomic(sessions_of(shop), key=KEY, scope=lambda: 1)(lambda session: "secret"))
+    shop.orders.sql(f"ALTER TABLE {store.prefix}rc_keys DROP COLUMN operation")
+    store.refresh()
+    try:
+        async with web_client(app) as web:
+            sent = [await web.post("/", headers={KEY: "k", "Host": host}) for host in "aab"]
+    finally:
+        store.migrate()
+    assert [each.status_code for each in sent] == [200, 200, 422]
+    assert set(sent[1].headers) - set(sent[0].headers) == {"idempotent-replayed"}
+
+
+@pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
+async def test_released_key_without_its_api_key_is_replayed_only_if_it_is_random(shop: Shop) -> None:
+    app = FastAPI()
+    app.post("/")(atomic(sessions_of(shop), key=KEY, scope=None)(lambda session: None))
+    async with web_client(app) as web:
+        for key, status in (("order-1", 422), (str(uuid4()), 201)):
+            shop.client.run(lambda tx: (201, [], b""), key=key, fingerprint=("POST", "/", "", b"", None))
+            assert (await web.post("/", headers={KEY: key, "X-API-Key": "partner"})).status_code == status

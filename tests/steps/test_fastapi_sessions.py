@@ -4,13 +4,14 @@ import asyncio
 import importlib
 import logging
 from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
 from typing import Annotated, Any
 
 import pytest
 from fastapi import BackgroundTasks, Depends, FastAPI, Header, HTTPException
 from sqlalchemy import create_engine, orm, select, text, update
 
-from raftcoord import LocalProtocolError, Unavailable
+from raftcoord import LocalProtocolError, Refused, Unavailable
 from raftcoord.fastapi import AsyncSession, Session, atomic, attach
 from raftcoord.integrations.exchange import warn_once
 from tests.steps.engines import Account, async_sessions_of, engine_of, sessions_of, web_client
@@ -201,7 +202,7 @@ async def test_background_task_can_use_the_decorators_own_session(site: Site) ->
 
 
 @on_postgresql
-async def test_session_that_cannot_be_shared_is_reported(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+async def test_session_that_cannot_be_shared_is_reported(site: Site) -> None:
     def top_up(session: Session = site.session, user: Account = site.user) -> None:
         user.amount += 100
 
@@ -217,8 +218,84 @@ async def test_session_that_cannot_be_shared_is_reported(site: Site, caplog: pyt
         await site.post()
     site.app = FastAPI()
     site.app.post("/")(atomic(site.sessions)(top_up))
-    assert await site.post() == 200
-    assert "objects of a second session" in caplog.text
+    with pytest.raises(LocalProtocolError, match="second session"):
+        await site.post()
+
+
+@on_postgresql
+@pytest.mark.parametrize("how", ["attribute", "flush", "statement", "text"])
+async def test_payment_is_undone_if_a_second_session_would_lose_its_write(
+    site: Site, provider: Provider, how: str
+) -> None:
+    site.open, commits = orm.sessionmaker(engine_of(site.shop.orders, "orders")), False
+
+    @site.app.post("/")
+    @atomic(site.sessions, key=KEY, scope=None)
+    def top_up(session: Session, other: orm.Session = site.session, user: Account = site.user) -> None:
+        session.step(charge, "visa", 100)
+        if how in ("attribute", "flush"):
+            user.amount += 100
+        else:
+            other.execute(
+                text("UPDATE accounts SET amount = 100") if how == "text" else update(Account).values(amount=100)
+            )
+        if how == "flush":
+            other.flush()
+        if commits:
+            session.merge(user) if how == "attribute" else other.commit()
+
+    with pytest.raises(LocalProtocolError, match="second session"):
+        await site.post()
+    assert (site.amount(), provider.paid) == (0, [])
+    commits = True
+    assert (await site.post(), site.amount(), provider.paid) == (200, 100, [100])
+
+
+@on_postgresql
+@pytest.mark.parametrize("has_block", [False, True])
+async def test_second_session_does_not_commit_the_changes_of_a_failed_attempt(site: Site, has_block: bool) -> None:
+    plain, errors = orm.sessionmaker(engine_of(site.shop.orders, "orders")), [Unavailable("try again"), Refused()]
+
+    @contextmanager
+    def committing() -> Iterator[orm.Session]:
+        with plain() as session:
+            yield session
+            session.commit()
+
+    site.open = plain.begin if has_block else committing
+
+    @site.app.post("/")
+    @atomic(site.sessions, attempts=2)
+    def top_up(session: Session, user: Account = site.user) -> None:
+        user.amount += 100
+        if errors:
+            raise errors.pop()
+
+    assert [(await site.post(), site.amount()) for _ in range(3)] == [(Refused.status, 0), (503, 0), (200, 100)]
+
+
+@on_postgresql
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("how", ["get", "select"])
+async def test_endpoint_with_a_factory_reads_current_rows(site: Site, how: str, is_async: bool) -> None:
+    def top_up(session: Session, user: Account = site.user) -> None:
+        name = user.name
+        site.shop.orders.sql("UPDATE accounts SET amount = 5")
+        session.execute(text("SELECT pg_advisory_xact_lock(1)"))
+        query = select(Account).filter_by(name=name)
+        (session.get_one(Account, name) if how == "get" else session.scalars(query).one()).amount += 100
+
+    async def get_user() -> AsyncIterator[Any]:
+        async with sessions() as session:
+            yield await session.get(Account, "me")
+
+    async def async_top_up(session: AsyncSession, user: Annotated[Account, Depends(get_user)]) -> None:
+        await session.run_sync(top_up, user)
+
+    async with site.shop.async_client() as client:
+        sessions = async_sessions_of(site.shop, client)
+        site.app.post("/")(atomic(sessions)(async_top_up) if is_async else atomic(site.sessions)(top_up))
+        assert (await site.post(), site.amount()) == (200, 105)
 
 
 @on_postgresql

@@ -185,6 +185,8 @@ class Atomic:
         """Replaces a commit inside that function, which is otherwise refused."""
         self.reloads_locked_rows = False
         """Dependencies have loaded objects. SQLAlchemy would keep their old values after SELECT ... FOR UPDATE."""
+        self.before_load: Callable[[Any], None] | None = None
+        """Is called with the entity of each ORM query and ``get``."""
         self.has_only_loaded = True
         """The transaction has only loaded ORM objects, without locks."""
 

@@ -218,7 +218,18 @@ class Session(orm.Session):
         ):
             self.flush()
             statement = statement.execution_options(populate_existing=True)
+        elif self._atomic.before_load and is_unlocked:
+            is_refresh = getattr(statement._compile_options, "_for_refresh_state", False)
+            self._before_load(None if is_refresh else statement._propagate_attrs.get("plugin_subject"))
         return super()._execute_internal(statement, *args, **options)
+
+    def _get_impl(self, entity: Any, *args: Any, **options: Any) -> Any:
+        self._before_load(entity)
+        return super()._get_impl(entity, *args, **options)
+
+    def _before_load(self, entity: Any) -> None:
+        if entity is not None and self._atomic.before_load and not self._flushing:
+            self._atomic.before_load(entity)
 
     @contextmanager
     def _attempt(self, request: Request) -> Iterator[Transaction]:

@@ -7,11 +7,11 @@ not run again. A second attempt is therefore only possible if they have done not
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Self, TypeVar
 
 from sqlalchemy import inspect
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import SessionTransaction
 
 from raftcoord.client.txn.request import Request
@@ -33,6 +33,7 @@ class SharedSession:
         self._block = session._trans_context_manager
         self._expires = session.expire_on_commit
         self._has_work = not session._atomic.has_only_loaded or bool(session.new or session.dirty or session.deleted)
+        self._loaded: list[Any] = []
         self._is_committed = False
         self._has_deferred_commit = False
 
@@ -50,7 +51,7 @@ class SharedSession:
                 self._end_unused()
         finally:
             session.expire_on_commit, session._atomic.instead_of_commit = self._expires, None
-            session._atomic.reloads_locked_rows = False
+            session._atomic.reloads_locked_rows, session._atomic.before_load = False, None
             if isinstance(self._block, SessionTransaction):
                 # A dependency's `with sessions.begin()` must still commit the writes that follow the endpoint.
                 vars(self._block).update(
@@ -67,11 +68,30 @@ class SharedSession:
                 "dependencies was rolled back. If a dependency must write on every request, let it commit"
             )
 
-    def expire_loaded(self) -> None:
-        """Let the endpoint read current rows, as it would in a new session."""
-        for each in list(self.session.identity_map.all_states()):
-            if not each.modified and (instance := each.obj()) is not None:
-                self.session.expire(instance, each.mapper.column_attrs.keys())
+    def read_current_rows(self, *, can_expire: bool) -> None:
+        """Let the endpoint's queries return current rows, as in a new session, instead of the dependencies' copies.
+
+        ``can_expire``: False for asynchronous code, which cannot load expired attributes.
+        """
+        self._loaded = list(self.session)
+        self.session._atomic.before_load = self._reload
+        for each in self._loaded if can_expire else ():
+            if not inspect(each).modified:
+                self.session.expire(each, inspect(each).mapper.column_attrs.keys())
+
+    def _reload(self, entity: Any) -> None:
+        """The endpoint may have taken a lock of any kind since these objects were read."""
+        loaded, self._loaded = self._loaded, []  # refresh is a query too
+        try:
+            for each in loaded:
+                state = inspect(each)
+                if each in self.session and state.persistent and state.mapper.isa(inspect(entity).mapper):
+                    names = state.unmodified.intersection(state.mapper.column_attrs.keys(), state.dict)
+                    with suppress(InvalidRequestError):  # the row is deleted
+                        if names:
+                            self.session.refresh(each, names)
+        finally:
+            self._loaded = loaded
 
     def _end_unused(self) -> None:
         loaded = [] if self._has_work else list(self.session)

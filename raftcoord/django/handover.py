@@ -1,0 +1,92 @@
+"""Hands the transactions of ATOMIC_REQUESTS over to a decorated handler.
+
+Django can only exempt a whole view, and the other methods of a class must keep their transaction. So ``dispatch`` and
+the authentication classes run in Django's transaction. If they have only read, it ends before the handler. Otherwise
+the handler's block continues it. Only PostgreSQL can prepare a transaction that has already begun.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from typing import Any, Final
+
+from django.db import connections
+
+from raftcoord.databases import registry
+from raftcoord.errors import LocalProtocolError
+
+_HAS_WORK: Final = "_raftcoord_has_work"
+_IS_OFFERED: Final = "_raftcoord_is_offered"
+"""Attributes of Django's Atomic, which is a new object for each request."""
+
+_READS: Final = re.compile(
+    r"[\s(]*(SELECT\b.*\bFROM\b|SELECT VERSION\(|(RELEASE |ROLLBACK TO )?SAVEPOINT\b|SET search_path\b)", re.I | re.S
+)
+_LOCKS_OR_SETS: Final = re.compile(r"\bFOR\s+(UPDATE|SHARE|NO|KEY)\b|\bLOCK\s+IN\b|advisory_xact|set_config", re.I)
+
+
+def watch_requests(**_: Any) -> None:
+    """For the signal ``request_started``: detect the statements that do more than read."""
+    for alias, entry in connections.settings.items():
+        if entry["ATOMIC_REQUESTS"] and _watch not in connections[alias].execute_wrappers:
+            connections[alias].execute_wrappers.insert(0, _watch)  # Django's execute_wrapper removes the last one
+
+
+def _watch(execute: Callable[..., Any], sql: object, params: Any, many: bool, context: Any) -> Any:
+    if not (isinstance(sql, str) and _READS.match(sql)) or _LOCKS_OR_SETS.search(sql):
+        for block in context["connection"].atomic_blocks:
+            setattr(block, _HAS_WORK, True)
+    return execute(sql, params, many, context)
+
+
+def _has_work(wrapper: Any, block: Any) -> bool:
+    savepoints = set(wrapper.savepoint_ids)  # a TestCase keeps the hooks of earlier requests
+    has_hooks = any(savepoints <= sids for sids, *_ in wrapper.run_on_commit)
+    return has_hooks or hasattr(block, _HAS_WORK) or _watch not in wrapper.execute_wrappers
+
+
+@contextmanager
+def handing_over(blocks: Mapping[str, Any], *, can_be_savepoint: bool) -> Iterator[bool]:
+    """Surround a handler. Yields whether its block continues earlier work. Raises LocalProtocolError.
+
+    ``blocks``: the request's Atomic for each alias. ``can_be_savepoint``: the handler also works inside that Atomic.
+    """
+    used = [alias for alias, block in blocks.items() if _has_work(connections[alias], block)]
+    vendors = [each.django for each in registry.DATABASES if each.joins]
+    if unfit := [alias for alias in used if connections[alias].vendor not in vendors]:
+        if not can_be_savepoint:
+            raise LocalProtocolError(
+                f'the request has written or locked rows in DATABASES["{unfit[0]}"] before the decorated handler, and '
+                "this database cannot add the transaction of ATOMIC_REQUESTS to raftcoord's. To include that work, "
+                "put @atomic on dispatch, or in django-ninja's decorate_view. To commit it separately, use "
+                "transaction.non_atomic_requests. The handler did not run"
+            )
+        yield False
+        return
+    with ExitStack() as stack:
+        for alias, block in blocks.items():
+            stack.callback(block.__enter__)  # Django leaves it after the view
+            if alias in used:
+                setattr(block, _IS_OFFERED, True)
+                stack.callback(_roll_back_unless_taken, connections[alias])
+            else:
+                block.__exit__(None, None, None)
+        yield bool(used)
+
+
+def is_offered(block: Any) -> bool:
+    """Whether the next block of raftcoord continues this Atomic."""
+    return hasattr(block, _IS_OFFERED)
+
+
+def take(wrapper: Any) -> Any:
+    """The Atomic to continue on this connection, or None. The caller must leave it."""
+    return next((block for block in wrapper.atomic_blocks[-1:] if vars(block).pop(_IS_OFFERED, False)), None)
+
+
+def _roll_back_unless_taken(wrapper: Any) -> None:
+    """The request was refused or has a stored response, so its earlier writes must not be committed."""
+    if (block := take(wrapper)) is not None:
+        block.__exit__(Exception, Exception(), None)
