@@ -155,7 +155,7 @@ class Block:
 
     def __enter__(self) -> Transaction | Rehearsal:
         if self._transaction is not None:
-            raise LocalProtocolError("a block is entered once; write atomic(...) again")
+            raise LocalProtocolError("a block can be entered only once; call atomic(...) again")
         self._entered_before = entered.get()
         for alias in self._branches:
             if (outermost := getattr(connections[alias], _OUTERMOST, None)) is not None:

@@ -139,7 +139,7 @@ def _resources(given: Any) -> dict[str, str]:
     for alias in given:
         if alias not in usable:
             raise ConfigError(
-                f'RAFTCOORD["DATABASES"] names {alias!r}, which is no alias with a supported ENGINE; choose from: '
+                f'RAFTCOORD["DATABASES"] names {alias!r}, which is not an alias with a supported ENGINE; choose from: '
                 f"{', '.join(usable)}"
             )
     found = (

@@ -56,7 +56,7 @@ class BlockConnection:
         vendors = [database.django for database in registry.DATABASES if database.django]
         if self.wrapper.vendor not in vendors:
             raise LocalProtocolError(
-                f"{what}: Django's backend {self.wrapper.vendor} is not supported here; {', '.join(vendors)} are"
+                f"{what}: Django's backend {self.wrapper.vendor} is not supported; use {', '.join(vendors)}"
             )
         if getattr(getattr(self.wrapper, "pool", None), "close_returns", False):
             raise LocalProtocolError(
@@ -67,16 +67,16 @@ class BlockConnection:
             return
         if self.wrapper.in_atomic_block:
             raise LocalProtocolError(
-                f"{what} is already in a transaction of Django, which cannot become part of this one. If it is "
-                "ATOMIC_REQUESTS, decorate the view with raftcoord.django.atomic or transaction.non_atomic_requests; "
-                "if it is an atomic() block, leave it first; if it is a TestCase, list all aliases in its databases. "
-                "Nothing was changed"
+                f"{what} is already in a transaction of Django, which raftcoord cannot join. With "
+                "ATOMIC_REQUESTS, decorate the view with raftcoord.django.atomic or "
+                "transaction.non_atomic_requests. In transaction.atomic(), leave that block first. In a "
+                "TestCase, list all aliases in its databases. Nothing was changed"
             )
         self._connect()
         if not self.wrapper.get_autocommit():
             raise LocalProtocolError(
-                f"{what} is not in autocommit, as the program or its AUTOCOMMIT has set; this block switches it by "
-                "itself. Nothing was changed"
+                f"{what} is not in autocommit mode, which this block requires; remove set_autocommit(False), or "
+                "the AUTOCOMMIT setting. Nothing was changed"
             )
 
     def _connect(self) -> None:
@@ -152,8 +152,8 @@ class BlockConnection:
         """A pool would give the connection, with its open branch, to another request."""
         self.wrapper.needs_rollback = True
         raise TransactionManagementError(
-            f"the connection of alias {self.wrapper.alias!r} is in a transaction of raftcoord, which ends "
-            "with its block"
+            f"cannot close the connection of alias {self.wrapper.alias!r} during a raftcoord transaction, which "
+            "ends with its block"
         )
 
     def why_not(self) -> str:

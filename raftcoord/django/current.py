@@ -23,7 +23,10 @@ _T = TypeVar("_T")
 
 
 class CurrentTransaction:
-    """The class of ``tx``. Transaction describes these methods. Asynchronous code awaits those that begin with "a"."""
+    """The class of ``tx``, whose methods act on the surrounding ``atomic`` block.
+
+    See Transaction for details. In asynchronous code, use the methods with the prefix "a", such as ``astep``.
+    """
 
     @property
     def _operations(self) -> Operations:
@@ -36,7 +39,7 @@ class CurrentTransaction:
             return _current("step").step(step, *args, **kwargs)
 
     def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
-        """Have a worker run a task if the transaction commits."""
+        """Schedule a task, which a worker runs if the transaction commits."""
         _current("after_commit").after_commit(task, *args, **kwargs)
 
     def publish(self, topic: str, key: str, message: Payload) -> None:
@@ -93,9 +96,9 @@ def _current(method: str) -> Transaction | Rehearsal:
     found = open_transactions()
     if len(found) != 1:
         raise LocalProtocolError(
-            f"tx.{method} works only inside one transaction of raftcoord.django.atomic, in its thread; Django's own "
-            "transaction.atomic is not enough, and must not be the outermost block. With ATOMIC_REQUESTS, decorate the "
-            "view itself. Nothing was called"
+            f"tx.{method} works only inside a raftcoord.django.atomic block, in that block's thread. The "
+            "outermost block must not be Django's transaction.atomic. With ATOMIC_REQUESTS, decorate the "
+            "view function or dispatch. Nothing was called"
         )
     if (own := entered.get()) is not None and own._operations.is_closed:  # a task of an earlier block
         raise LocalProtocolError(ENDED)

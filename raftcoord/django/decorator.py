@@ -89,23 +89,34 @@ class _Arguments:
 
 
 class atomic(_Arguments):
-    """One transaction over the databases ``aliases``, by default all: a decorator, ``with`` or ``async with``.
+    """Run a function, or a ``with`` or ``async with`` block, in one transaction over Django's databases.
 
-    It can replace Django's ``atomic``, and takes its options ``using``, ``savepoint`` and ``durable``. Inside another
-    block it is a savepoint. ``timeout`` and ``wait``: see Client.transaction. The other options need the decorator.
+    It can replace Django's ``atomic``. Inside another block, it creates a savepoint. Only the decorator accepts ``key``
+    and the options that are listed after it.
 
     A view that calls ``set_rollback(True)`` is rolled back, and its response is sent. A ``with`` block raises Aborted.
 
     Args:
+        aliases: The databases that take part. The default is all configured databases.
+        using: One alias, as in Django.
+        savepoint: Whether a nested block creates a savepoint.
+        durable: Whether to raise RuntimeError if the block is nested.
+        timeout: The transaction timeout, in seconds.
+        wait: When the commit returns. See Client.transaction.
         key: The header with the idempotency key, ``form_key``, or a function that computes the key from the arguments.
             The work is committed once, and a repeat gets the stored result. In a view with a key, Refused and
             raftcoord's own errors become JSON responses.
         scope: A function of the arguments that returns the caller's id. For a view the default is ``request.user.pk``.
-        attempts: As in Client.run.
+        attempts: The maximum number of attempts when failures are temporary.
         fingerprint: A function of a view's arguments. Retries are compared by its result instead of query and body.
         check_host: Whether a retry must have the same host name.
         rollback_statuses: The statuses that roll a view back. The default is 400 and above with a key, otherwise none.
         render_error: Takes the request and a Failure. Returns a response, or None for the default.
+
+    Raises:
+        Aborted: Nothing was committed.
+        InDoubt: The outcome is unknown. Retry with the same key, or pass the txid to Client.resolve.
+        LocalProtocolError: An option is invalid, or the block cannot join a transaction that Django has started.
     """
 
     @overload

@@ -30,10 +30,18 @@ _ERRORS: Final = 400
 
 
 class AtomicRequests:
-    """For MIDDLEWARE. ``client``, ``branches``, ``timeout`` and ``wait``: see ``atomic``. ``ask``: see ``http.answer``.
+    """A middleware that runs each request in one transaction. Put it last in MIDDLEWARE.
 
-    ``request.raftcoord_transaction`` is the Transaction. It is None in views that @transaction.non_atomic_requests
-    exempts for one of the aliases.
+    ``request.raftcoord_transaction`` is the Transaction. It is None if @transaction.non_atomic_requests exempts the
+    view for one of the aliases.
+
+    Args:
+        client: A Client, or a function that returns one. Pass a function if the server forks after it has imported
+            your code, because a client cannot be used after a fork.
+        branches: Maps each alias in DATABASES to its resource in cluster.yaml.
+        timeout: The transaction timeout, in seconds.
+        wait: When the commit returns. See Client.transaction.
+        ask: The path of your transaction status page. See ``http.answer``.
     """
 
     sync_capable = async_capable = True
@@ -62,8 +70,8 @@ class AtomicRequests:
         for name in settings.MIDDLEWARE[settings.MIDDLEWARE.index(names[0]) + 1 :] if names else ():
             if hasattr(import_string(name), "process_exception"):
                 raise ImproperlyConfigured(
-                    f"{name} comes after {names[0]} in MIDDLEWARE and may answer an exception first, so that the work "
-                    f"of a view that has failed would be committed; name {names[0]} last"
+                    f"{name} comes after {names[0]} in MIDDLEWARE. If it handled a view's exception, the failed view "
+                    f"would be committed; name {names[0]} last"
                 )
         return _Middleware(self, get_response)
 

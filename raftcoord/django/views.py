@@ -27,7 +27,7 @@ _CALLER: Final = "Idempotent-Caller"
 
 
 def form_key(*args: Any, **_: Any) -> str | None:
-    """For ``@atomic(key=form_key)``: the key that the template tag ``{% idempotency_key %}`` has put into a form."""
+    """Return the key that ``{% idempotency_key %}`` has put into a form. Use it as ``@atomic(key=form_key)``."""
     request = request_among(args)
     if request is None:
         raise LocalProtocolError("form_key needs the request; decorate the view, or its method post")

@@ -64,16 +64,20 @@ def atomic(
     Args:
         sessions: Creates the endpoint's session, unless a dependency has one with the same engines and client.
         key: The header with the idempotency key. A repeat gets the stored response.
-        scope: A dependency that returns the user's id, so that each user has separate keys. None: there are no users.
-        attempts: As in Client.run. There is only one if a dependency has uncommitted writes or locks.
+        scope: A dependency that returns the user's id, so that each user has separate keys. With None, keys are shared.
+        attempts: The maximum number of attempts. It is 1 if a dependency has uncommitted writes or locks.
         fingerprint: A dependency whose result is compared instead of the query and the body.
         check_host: Whether a key that was used under another host name is refused.
         rollback_statuses: The statuses of returned responses that roll back. The default is 400 and higher.
         render_error: Returns the response for one of raftcoord's errors, or None for the default.
+
+    Raises:
+        LocalProtocolError: An option is invalid, or the endpoint has no usable session. During a request, it is also
+            raised if the endpoint leaves uncommitted changes in a second session.
     """
     rules = Rules(rollback_statuses, render_error)
     if key is None and (fingerprint is not None or not check_host):
-        raise LocalProtocolError("fingerprint and check_host belong to a key; also pass key=...")
+        raise LocalProtocolError("fingerprint and check_host require a key; also pass key=...")
     if not (fingerprint is None or callable(fingerprint)):
         raise LocalProtocolError("fingerprint must be a dependency function that returns the value to compare")
     if key is not None and not isinstance(key, str):

@@ -31,23 +31,27 @@ _T = TypeVar("_T")
 
 
 class atomic(Block):
-    """A block, or a decorator for views, that commits the databases of several aliases in one transaction.
+    """Commit several of Django's databases in one transaction, with a client that the application manages.
 
-    It also works with ``async with`` and asynchronous views, for Django's asynchronous queries.
+    Use it as a decorator, or in a ``with`` or ``async with`` statement, which returns the Transaction. The transaction
+    commits if the block ends without an exception.
 
-    ``client``: a Client, or a function that returns one. Decorators run before a server forks, and a client does not
-    survive a fork, so use a function there. ``branches``: alias in DATABASES -> resource in cluster.yaml. ``timeout``:
-    seconds until the decision. ``wait``: see Client.transaction.
+    Inside another such block, or under AtomicRequests, it creates a savepoint and returns the same Transaction. The
+    outer block must include all of its aliases, and the outer ``timeout`` and ``wait`` apply. In a TestCase, it creates
+    a savepoint in each database and needs no cluster (see Rehearsal).
 
-    ``with`` returns the Transaction. If the block ends without an exception, everything is committed. Otherwise it
-    raises Aborted (nothing was committed) or InDoubt (``resolve`` its txid).
+    Args:
+        client: A Client, or a function that returns one. Pass a function if the server forks after it has imported
+            your code, because a client cannot be used after a fork.
+        branches: Maps each alias in DATABASES to its resource in cluster.yaml.
+        timeout: The transaction timeout, in seconds.
+        wait: When the commit returns. See Client.transaction.
 
-    Inside another such block, or under AtomicRequests, it is a savepoint and returns the same Transaction. The outer
-    block must have all of its aliases, and the outer ``timeout`` and ``wait`` apply.
-
-    It raises LocalProtocolError, and changes nothing, if one of the connections is already in a plain Django
-    transaction, because of ATOMIC_REQUESTS or ``transaction.atomic``. A TestCase rolls everything back, so there the
-    block is a savepoint in each database and needs no cluster (see Rehearsal).
+    Raises:
+        Aborted: Nothing was committed.
+        InDoubt: The outcome is unknown. Pass the txid to Client.resolve.
+        LocalProtocolError: ATOMIC_REQUESTS or ``transaction.atomic`` has already started a transaction on one of the
+            connections. Nothing was changed.
     """
 
     def __init__(

@@ -113,16 +113,19 @@ def after_commit(error: Exception) -> RuntimeError:
 
 
 def answer(error: Exception, ask: str = "") -> tuple[dict[str, str], int, dict[str, str]]:
-    """The body (JSON), the status and the headers for ``error``.
+    """Convert an error to an HTTP response.
 
-    ``error`` is one of NOT_COMMITTED, a Refused, KeyReused, or a driver's error for a failed connection, which is
-    answered like Unavailable. Any other error is raised again.
+    The error's own message can name nodes and commands, so it is only logged.
 
-    The body has a text for customers in ``error``, and the error's ``cause``, ``branch`` and ``code`` if it has them.
-    The error itself, which can name nodes and commands, is only logged.
+    Args:
+        error: One of NOT_COMMITTED, Refused, KeyReused, or a driver's connection error, which is treated as
+            Unavailable. Any other error is raised again.
+        ask: The path of your transaction status page, such as ``/transactions/``. The txid is appended to form the
+            Location header. Without it, only the body contains the txid.
 
-    ``ask``: the path under which your application reports the outcome of a transaction, such as ``/transactions/``; the
-    txid is appended. Without it there is no Location header, but the body still has the txid.
+    Returns:
+        The JSON body, the status and the headers. The body contains a text for customers in ``error`` and, where
+        available, ``cause``, ``branch`` and ``code``.
     """
     if isinstance(error, Refused):
         return {"error": str(error) or REFUSED.text, "code": error.code}, error.status, {}

@@ -57,12 +57,15 @@ _AT_ENLISTMENT: Final = "raftcoord_0"
 
 
 def join(client: Client, manager: Any = None, *, timeout: float = 10.0, wait: str = fields.DECIDED) -> DataManager:
-    """The data manager for the current transaction of ``manager`` (default: ``transaction.manager``).
+    """Return raftcoord's data manager for the current Zope transaction. The first call creates it.
 
-    The first call creates it.
+    If the manager has no transaction, the manager's own error is raised.
 
-    ``timeout``: seconds from then until the decision. ``wait``: see Client.transaction. "completed" applies if any call
-    passes it. Raises the manager's error if it has no transaction.
+    Args:
+        client: A synchronous Client.
+        manager: The transaction manager. The default is ``transaction.manager``.
+        timeout: The transaction timeout, in seconds from the first call.
+        wait: When the commit returns. See Client.transaction. "completed" applies if any call passes it.
     """
     synchronous_client(client, "join")
     wait = fields.WAIT.give(wait)
@@ -129,8 +132,8 @@ class DataManager:
         for each in current._resources:
             if each is not self and each.sortKey().startswith(_ONE_PHASE):
                 raise LocalProtocolError(
-                    f"{each!r} may commit in its vote, as its sort key {each.sortKey()!r} says, and would stand if the "
-                    "branches are aborted; enlist its connection as a branch instead. Nothing was committed"
+                    f"{each!r} may commit in its vote (sort key {each.sortKey()!r}), so an abort could not undo its "
+                    "changes; enlist its connection as a branch instead. Nothing was committed"
                 )
 
     def commit(self, current: Any) -> None:
@@ -141,8 +144,8 @@ class DataManager:
         for each in current._resources:
             if each is not self and id(each) not in current._voted:
                 raise LocalProtocolError(
-                    f"{each!r} would vote after the branches are decided, by its sort key {each.sortKey()!r}; it must "
-                    f"sort before {SORT_KEY!r}. Nothing was committed"
+                    f"{each!r} would vote after the commit decision; its sort key {each.sortKey()!r} must sort before "
+                    f"{SORT_KEY!r}. Nothing was committed"
                 )
         self.is_over = True
         self._transaction.__exit__(None)

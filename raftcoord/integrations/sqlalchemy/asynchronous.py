@@ -28,7 +28,7 @@ _T = TypeVar("_T")
 
 
 class AsyncSession(sa_asyncio.AsyncSession):
-    """Session for ``async_sessionmaker(class_=AsyncSession, client=..., timeout=...)`` with an AsyncClient."""
+    """The asynchronous Session. Pass it as ``class_`` to ``async_sessionmaker``, with an AsyncClient as ``client``."""
 
     sync_session_class = Session
     sync_session: Session

@@ -54,10 +54,12 @@ _E = TypeVar("_E", bound="Engine | AsyncEngine")
 
 
 def attach(engine: _E, name: str) -> _E:
-    """Register ``engine`` (synchronous or not) as the resource ``name`` of cluster.yaml, and return it.
+    """Register ``engine`` as the resource ``name`` in cluster.yaml, and return it.
 
-    It then works as before, and also in a Session of this module. Raises LocalProtocolError if its driver is
-    not supported.
+    The engine can be synchronous or asynchronous. It can still be used without raftcoord's Session.
+
+    Raises:
+        LocalProtocolError: The driver is not supported, or the engine is already attached under another name.
     """
     branch = checked_branch(name)
     sync_engine = engine if isinstance(engine, Engine) else engine.sync_engine
@@ -79,17 +81,21 @@ def attach(engine: _E, name: str) -> _E:
 
 
 class Session(orm.Session):
-    """For ``sessionmaker(class_=Session, client=..., timeout=...)``: commit() commits in all of its
-    engines, or in none.
+    """A SQLAlchemy session that commits all of its engines atomically.
 
-    With one PostgreSQL engine it behaves exactly like sqlalchemy.orm.Session. ``client``: a Client (with AsyncSession,
-    an AsyncClient). ``timeout``: seconds (0.001 to 600) from the first branch until an undecided transaction is
-    aborted. ``twophase=True``: make the first engine a branch immediately, instead of when a second engine joins.
-    ``wait``: see Client.transaction.
+    Create it with ``sessionmaker(class_=Session, client=...)``. With one PostgreSQL engine, it behaves like
+    sqlalchemy.orm.Session.
 
-    With several engines, commit() raises Aborted if nothing was committed anywhere; the session is rolled back and can
-    be used again. It raises InDoubt if the outcome is not known: ask ``client.resolve(error.txid)``. The session is
-    then invalidated and its objects are detached.
+    With several engines, commit() raises Aborted if nothing was committed. The session is then rolled back and can be
+    used again. If the outcome is unknown, commit() raises InDoubt, invalidates the session and detaches its objects.
+    Call ``client.resolve(error.txid)`` to get the outcome.
+
+    Args:
+        client: A Client. AsyncSession takes an AsyncClient.
+        timeout: The transaction timeout, in seconds (0.001 to 600). It starts with the first branch.
+        wait: When the commit returns. See Client.transaction.
+        options: SQLAlchemy's options. With ``twophase=True``, the first engine becomes a branch immediately, instead
+            of when a second engine joins.
     """
 
     def __init__(
@@ -113,11 +119,13 @@ class Session(orm.Session):
 
     @property
     def txid(self) -> TxId | None:
-        """The id of the transaction, from its first connection until the next transaction starts.
+        """The transaction's id, which is available from its first connection until the next transaction starts.
 
-        If you read it, the nodes decide the commit, even with one engine. None: there is no transaction yet; or one
-        engine has committed it and the txid was not read before; or the session is bound to a Connection, whose
-        transaction is committed elsewhere.
+        If you read it, the nodes decide the commit, even with one engine. It is None in these cases:
+
+        - No transaction has started.
+        - A single engine committed the transaction before the id was read.
+        - The session is bound to a Connection whose transaction is committed elsewhere.
         """
         return self._atomic.txid
 
@@ -136,7 +144,7 @@ class Session(orm.Session):
         if name not in found:
             known = ", ".join(sorted(found)) or "none"
             raise LocalProtocolError(
-                f"no engine of this session is attached as {str(name)[:60]!r}; attached are: {known}"
+                f"no engine of this session is attached as {str(name)[:60]!r}; the names attached are: {known}"
             )
         self.connection(bind_arguments={"bind": found[name]})
         transaction = self.get_transaction()
@@ -145,7 +153,7 @@ class Session(orm.Session):
             self._atomic.fence(transaction, name, lock)
 
     def call(self, participant: str, payload: Payload, timeout: float | None = None) -> Payload:
-        """Let ``participant`` process ``payload`` as part of this session's transaction; returns its result.
+        """Send ``payload`` to ``participant`` as part of this session's transaction, and return its result.
 
         See Transaction.call. A rollback of ``begin_nested`` cancels the calls made inside it.
         """
@@ -198,7 +206,11 @@ class Session(orm.Session):
     ) -> _T:
         """``function``: the application's, which ``work`` calls; None for an HTTP request."""
         if self.in_transaction():
-            raise LocalProtocolError("run() begins its own transaction; use a new session. Nothing was done")
+            raise LocalProtocolError(
+                "run() begins its own transaction, but this session is already in one; use a new session, or "
+                "commit first. Reading an object's attribute after the commit starts another transaction. "
+                "Nothing was done"
+            )
         request = self._new_request(options, function)
         return run_in_blocks(request, partial(self._attempt, request), work, attempts, DBAPIError)
 
@@ -304,8 +316,8 @@ def _after_commit(session: orm.Session) -> None:
     found = {str(each.branch) for bind in _binds_of(transaction) if (each := Attached.of(bind.dialect))}
     if len(found) > 1:
         warnings.warn(
-            f"this session has committed {' and '.join(sorted(found))} one at a time, and a crash in between leaves "
-            "half of a transaction; make it with "
+            f"this session has committed {' and '.join(sorted(found))} one at a time, and a crash could commit "
+            "only some of them; create it with "
             "sessionmaker(class_=raftcoord.integrations.sqlalchemy.Session, client=...)",
             RuntimeWarning,
             stacklevel=_level_of_program(),
