@@ -82,7 +82,7 @@ def test_the_node_gets_two_more_while_programs_run(home: Path) -> None:
     subprocess.run([*command, "before"], cwd=home, check=True)
     for name in "n2", "n3":
         added = raftcoord("node", "add", name, "--here", "-c", str(home / "raftcoord-data"))
-        assert f"node {name} votes" in added.stdout, added.stderr
+        assert f"node {name} is a voting member" in added.stdout, added.stderr
     cluster = LocalCluster(Config.load(home / "raftcoord-data"))
     cluster.kill("n1")
     with Client.from_config(cluster.config) as client:

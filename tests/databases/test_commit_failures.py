@@ -279,7 +279,7 @@ def test_an_object_that_is_not_a_connection_is_refused_with_a_list_of_drivers(wo
 def test_a_failed_transaction_is_refused(world: World) -> None:
     with pytest.raises(psycopg.Error):
         world.pg.execute("SELECT 1/0")
-    with world.client.transaction() as tx, pytest.raises(LocalProtocolError, match="failed transaction; rollback"):
+    with world.client.transaction() as tx, pytest.raises(LocalProtocolError, match="failed transaction; call rollback"):
         tx.enlist(world.pg, "ledger")
 
 

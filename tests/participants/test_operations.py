@@ -141,4 +141,4 @@ def test_the_length_of_a_key_is_limited() -> None:
 def test_the_length_of_a_payload_is_limited() -> None:
     most = [add("alice", 1)] * limits.OPERATIONS_MAX
     assert run(*most) == {"alice": 100 + limits.OPERATIONS_MAX}
-    assert f"at most {limits.OPERATIONS_MAX}" in refusal_of(*most, add("alice", 1))
+    assert f"the limit is {limits.OPERATIONS_MAX}" in refusal_of(*most, add("alice", 1))
