@@ -13,6 +13,7 @@ from importlib import import_module
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from uuid import UUID
 
 from raftcoord import limits
 from raftcoord._internal import portable
@@ -618,7 +619,7 @@ class AsyncClient(AsyncAdmin):
         timeout: float = TIMEOUT_S,
         wait: str = "decided",
         key: str | None = None,
-        scope: str = "",
+        scope: str | int | UUID = "",
         fingerprint: object = None,
     ) -> _T:
         """Call ``work(tx)`` in a transaction, retrying after temporary failures.

@@ -15,6 +15,7 @@ from pathlib import Path
 from time import sleep
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from uuid import UUID
 
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
@@ -499,7 +500,7 @@ class Client(Admin):
         timeout: float = TIMEOUT_S,
         wait: str = "decided",
         key: str | None = None,
-        scope: str = "",
+        scope: str | int | UUID = "",
         fingerprint: object = None,
     ) -> _T:
         """Call ``work(tx)`` in a transaction, retrying after temporary failures.

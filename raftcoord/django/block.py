@@ -244,8 +244,10 @@ class Block:
         aliases = self._branches
         is_possible = not any(connections[alias].needs_rollback for alias in aliases)
         self._savepoint = tx.savepoint() if self._wants_savepoint and is_possible else without_savepoint(aliases)
+        scopes, depth = tx._operations.savepoints, len(tx._operations.savepoints)
         self._savepoint.__enter__()
-        self._scope = tx._operations.savepoint_set() if self._is_async else None
+        if self._is_async:  # only this thread has entered the savepoint's scope, if it has one
+            self._scope = scopes[depth] if len(scopes) > depth else tx._operations.savepoint_set()
         self._transaction, self._held, self._open = tx, outermost._held, outermost._open
         self._open.append(self)
         return tx

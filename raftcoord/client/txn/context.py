@@ -59,15 +59,17 @@ class TransactionBlock:
 
     @property
     def txid(self) -> TxId | None:
-        """The transaction's id. After you have read it, the nodes decide the transaction, even over one database, so
-        that ``client.resolve(txid)`` returns the outcome after any crash. None: a single database had already
-        committed it.
+        """The transaction's id.
+
+        If you read it before the commit, the cluster records the outcome even when only one database takes part. You
+        can then call ``client.resolve(txid)`` after a crash. The id is None if a single database has already committed
+        the transaction without the cluster.
         """
         return self._coordinator.txid
 
     @property
     def outcome(self) -> Outcome | None:
-        """The outcome that the ledger has recorded. None: it has recorded none, or the block has not ended."""
+        """The recorded outcome, or None if the block has not ended or the cluster did not need to record one."""
         return self._coordinator.outcome
 
     def mark_calls(self) -> Callable[[], None]:

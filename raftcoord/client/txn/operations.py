@@ -134,7 +134,7 @@ class Operations:
         self.around_thread: Callable[[], AbstractContextManager[None]] = nullcontext
         """Surrounds the application's code in a temporary thread, so that a framework can close its connections."""
         self._unfinished: dict[Coroutine[Any, Any, Any], str] = {}
-        self._savepoints: list[Scope] = []
+        self.savepoints: list[Scope] = []
         self._mistake = ""
         self._still_running = ""
 
@@ -178,16 +178,17 @@ class Operations:
         scopes = _scopes.get()
         if scopes and any(each.is_rolled_back and each.owner is self.owner for each in scopes):
             raise LocalProtocolError(ENDED)
-        for savepoint in self._savepoints if is_work else ():
+        for savepoint in self.savepoints if is_work else ():
             savepoint.has_foreign_work |= savepoint not in scopes
 
     def savepoint_set(self) -> Scope:
         """Return the scope of a new savepoint, which its task must enter."""
-        self._savepoints.append(scope := Scope(self.owner))
+        self.savepoints.append(scope := Scope(self.owner))
         return scope
 
     def savepoint_ended(self, scope: Scope, *, is_rolled_back: bool) -> None:
-        self._savepoints.remove(scope)
+        if scope in self.savepoints:  # a framework may report the end too
+            self.savepoints.remove(scope)
         if is_rolled_back and scope.has_foreign_work:
             self._mistake = _SHARED_SAVEPOINT
 
@@ -202,7 +203,7 @@ class Operations:
                 self._mistake = f"`await` is missing before {name}(...). Nothing was committed"
             elif state != inspect.CORO_CLOSED:
                 self._still_running = f"{name}(...)"
-        if self._savepoints and any(each.is_rolled_back for each in self._savepoints):
+        if self.savepoints and any(each.is_rolled_back for each in self.savepoints):
             self._still_running = "the rollback of a savepoint"
 
     def abandon(self) -> None:

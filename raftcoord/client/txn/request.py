@@ -47,7 +47,7 @@ class KeyOptions(NamedTuple):
     """The arguments of ``Client.run`` that identify a request."""
 
     key: str | None = None
-    scope: str = ""
+    scope: str | int | UUID = ""
     fingerprint: object = None
 
 

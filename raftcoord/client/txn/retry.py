@@ -105,7 +105,7 @@ def giving_back(branch: str) -> Iterator[None]:
 
 
 class Attempt(Transaction):
-    """The transaction that ``Client.run`` gives to the function: one attempt."""
+    """The transaction that ``Client.run`` passes to your function. Each attempt gets a new one."""
 
     def __init__(
         self, client: BlockClient, timeout: float, wait: str = DECIDED, *, request: Request | None = None
@@ -114,7 +114,7 @@ class Attempt(Transaction):
         self._borrowed = ExitStack()
 
     def borrow(self, source: AbstractContextManager[_T], branch: str) -> _T:
-        """Take a connection from ``source``, such as ``pool.connection()``, and enlist it. It goes back when the
+        """Take a connection from ``source``, such as ``pool.connection()``, and enlist it. It is returned when the
         transaction has ended.
         """
         if not isinstance(source, AbstractContextManager):
@@ -281,7 +281,7 @@ def _is_repeated(request: Request, error: Exception) -> bool:
 
 
 class AsyncAttempt(AsyncTransaction):
-    """The transaction that ``AsyncClient.run`` gives to the function: one attempt."""
+    """The transaction that ``AsyncClient.run`` passes to your function. Each attempt gets a new one."""
 
     def __init__(
         self, client: BlockClient, timeout: float, wait: str = DECIDED, *, request: Request | None = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
+from uuid import UUID
 
 from sqlalchemy.ext import asyncio as sa_asyncio
 from sqlalchemy.util import await_only
@@ -79,7 +80,7 @@ class AsyncSession(sa_asyncio.AsyncSession):
         *,
         attempts: int = ATTEMPTS,
         key: str | None = None,
-        scope: str = "",
+        scope: str | int | UUID = "",
         fingerprint: object = None,
     ) -> _T:
         """See Session.run."""

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Final, NoReturn, ParamSpec, Self, TypeVar
+from uuid import UUID
 
 from sqlalchemy import Select, event, orm
 from sqlalchemy.engine import Connection, Engine, ExceptionContext, RootTransaction
@@ -187,7 +188,7 @@ class Session(orm.Session):
         *,
         attempts: int = ATTEMPTS,
         key: str | None = None,
-        scope: str = "",
+        scope: str | int | UUID = "",
         fingerprint: object = None,
     ) -> _T:
         """Call ``work(session)`` in a new transaction and commit it, with the retries and the key of Client.run.

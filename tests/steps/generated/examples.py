@@ -39,6 +39,7 @@ EXAMPLES = [
     requests("sqlalchemy-block-async", [Interrupt("cancel", 1), Gather([Raise(), Step()])]),
     requests("django-view-async", [Try([Timeout([Step()])]), Try([Timeout([Task()], 0)])]),
     requests("client-run-async", [Gather([Step(), rolled_back(Step(amount=2))])]),
+    requests("django-block-async", [rolled_back(Step()), Step(amount=2)]),
     # The order of calls and undos
     requests("client-run", [Step("grant"), CRASH], [Step("grant", 2)]),
     requests("client-run", [rolled_back(Step("grant"), Step("grant", 2)), Step("grant", 2)]),
