@@ -191,7 +191,7 @@ def link(*, up: bool = True, awaited: bool = False, refused: str = "", why: str 
 def test_a_healthy_cluster_is_fine() -> None:
     rows = nodes.judge({"n1": told("leader"), "n2": told(), "n3": told()})
     assert not troubles(rows)
-    assert having(rows, "n1 leads").check == LEADER
+    assert having(rows, "n1 is the leader").check == LEADER
 
 
 def test_a_node_that_does_not_answer_is_an_error_with_its_start() -> None:
