@@ -131,6 +131,7 @@ def test_worker_reports_a_renamed_function_at_its_start(shop: Shop, caplog: pyte
 def test_pause_after_a_failure_doubles_up_to_its_limit(shop: Shop) -> None:
     shop.client.run(lambda tx: tx.after_commit(confirm, 1))
     store = shop.store
+    store.tasks.update("1 = 1", at_ms=0)  # a pause is not much longer than the job's age
     (job,) = store.tasks.select("1 = 1")
     for failures in range(12):
         before_ms, pause_ms = store.now_ms(), min(limits.JOB_RETRY_MS_MIN * 2**failures, limits.JOB_RETRY_MS_MAX)
