@@ -608,6 +608,9 @@ UNDO_ORDER_WAIT_MS: Final = 3_000
 JOB_LEASE_MS: Final = 15_000
 """How long an undo or task stays with a worker that has died (ms). A running worker renews its leases."""
 
+JOB_DEATHS_MAX: Final = 3
+"""An undo or task is held after its process has ended during so many tries in a row."""
+
 JOB_RETRY_MS_MIN: Final = 1_000
 JOB_RETRY_MS_MAX: Final = 300_000
 """The pause after the first failure of an undo or task, and the longest one (ms)."""
@@ -620,7 +623,7 @@ JOB_PAGE_ROWS: Final = 500
 
 WORKER_THREADS_DEFAULT: Final = 8
 WORKER_THREADS_MAX: Final = 200
-"""Undos and tasks that one worker runs at a time."""
+"""Tasks that one worker runs at a time. Undos have as many threads again."""
 
 WORKER_STOP_MS: Final = 8_000
 """How long a worker that stops continues the work that is due (ms). `docker stop` kills after 10 s."""

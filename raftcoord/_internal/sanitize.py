@@ -129,16 +129,16 @@ class RateLimitedLogger:
     def info(self, line: str, *args: Any) -> None:
         self._write(logging.INFO, line, args)
 
-    def warning(self, line: str, *args: Any) -> None:
-        self._write(logging.WARNING, line, args)
+    def warning(self, line: str, *args: Any, exc_info: BaseException | None = None) -> None:
+        self._write(logging.WARNING, line, args, exc_info)
 
-    def error(self, line: str, *args: Any) -> None:
-        self._write(logging.ERROR, line, args)
+    def error(self, line: str, *args: Any, exc_info: BaseException | None = None) -> None:
+        self._write(logging.ERROR, line, args, exc_info)
 
     def critical(self, line: str, *args: Any) -> None:
         self._write(logging.CRITICAL, line, args)
 
-    def _write(self, level: int, line: str, args: tuple[Any, ...]) -> None:
+    def _write(self, level: int, line: str, args: tuple[Any, ...], exc_info: BaseException | None = None) -> None:
         if not self._log.isEnabledFor(level):
             return
         left_out = self._kinds.setdefault(line, _TokenBucket(self._clock())).take(self._clock())
@@ -146,9 +146,9 @@ class RateLimitedLogger:
             return
         made = tuple(arg if isinstance(arg, (int, float)) else sanitize(arg) for arg in args)
         if left_out:
-            self._log.log(level, line + " (%d similar lines were left out)", *made, left_out)
+            self._log.log(level, line + " (%d similar lines were left out)", *made, left_out, exc_info=exc_info)
         else:
-            self._log.log(level, line, *made)
+            self._log.log(level, line, *made, exc_info=exc_info)
 
 
 class _TokenBucket:

@@ -213,6 +213,15 @@ class StepSql(NamedTuple):
     """Joins a table to a list of keys, if an UPDATE or DELETE would wait for all uncommitted rows that it scans."""
     for_update: str = ""
     """Makes a query read the newest rows. Only necessary if UPDATE does not count the rows that it leaves unchanged."""
+    no_sort: str = ""
+    """Precedes a statement that must take its order from an index, whatever the statistics say."""
+    due_index: str = ""
+    """The same as a hint after the name of a table of jobs."""
+    update_unlocked: str = "UPDATE {table} SET {changes} WHERE id IN ({chosen})"
+    """Changes the rows whose ids the query ``{chosen}`` returns, and makes that query skip locked rows."""
+    notify: str = ""
+    """Wakes the sessions that have run ``listen``."""
+    listen: str = ""
 
 
 class SchemaSql(NamedTuple):

@@ -164,6 +164,9 @@ class DriverSession(BaseSession):
         """
         return False
 
+    def forget_notifications(self) -> None:
+        """Drop the notifications that the driver has collected."""
+
     def enter(self) -> None:
         """Prepare the connection for a branch, before its first statement."""
 

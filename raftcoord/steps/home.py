@@ -15,8 +15,8 @@ from raftcoord import limits
 from raftcoord._internal.backoff import backoff
 from raftcoord._internal.env import monotonic
 from raftcoord.databases import schema
+from raftcoord.databases.programs import ConnectionLost, Occupied, SqlError
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.steps import ConnectionLost, Occupied, SqlError
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable, did_you_mean
 from raftcoord.steps import journal, setup, tables
 from raftcoord.steps.functions import STEPS, TASKS

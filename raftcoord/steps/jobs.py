@@ -1,13 +1,15 @@
 """The rows of steps and tasks, outside of the transactions that created them.
 
 A worker leases a row before it calls its function: it writes a random ``owner``, and moves ``due_ms`` to the end of the
-lease. A lease only avoids needless repeats. Undos and tasks have stable keys, so a repeat is harmless.
+lease. A lease only avoids needless repeats. Undos and tasks have stable keys, so a repeat is harmless. A lease that
+has expired counts as a failed try. The next owner then ends with one "!" for each such try in a row.
 
 Every statement can be repeated, because the pool does that after a lost connection.
 """
 
 from __future__ import annotations
 
+import enum
 import random
 import secrets
 from collections.abc import Callable, Collection
@@ -16,9 +18,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 from raftcoord import limits
 from raftcoord._internal.backoff import backoff
 from raftcoord._internal.sanitize import sanitize
-from raftcoord.databases.steps import Steps
+from raftcoord.databases.programs import SqlProgram
 from raftcoord.steps.pool import SessionPool
-from raftcoord.steps.tables import FINISHED, UNFINISHED, JobState, RequestId, Table, Value
+from raftcoord.steps.tables import FINISHED, UNFINISHED, JobState, RequestId, Table, Value, has_state
 
 _T = TypeVar("_T")
 
@@ -37,6 +39,43 @@ BY_OPERATOR: Final = "operator"
 
 Function = tuple[str, str | None]
 """The name and source of a job."""
+
+_LEASE_LENGTHS: Final = range(16, 32)
+"""The lengths of the owner of a lease. A txid is longer, and the other owners are shorter."""
+_DIED: Final = "its process ended or lost the database while the job was leased"
+
+
+class Stage(enum.IntEnum):
+    """Why a row is due."""
+
+    FIRST = 0
+    REPEAT = 1
+    EXPIRED = 2
+    """Its lease has expired."""
+
+    @property
+    def condition(self) -> str:
+        return f"{_STAGE} = {self}"
+
+
+_STAGE: Final = (
+    f"CASE WHEN LENGTH(owner) BETWEEN {_LEASE_LENGTHS[0]} AND {_LEASE_LENGTHS[-1]} THEN {Stage.EXPIRED} "
+    f"WHEN failures > 0 THEN {Stage.REPEAT} ELSE {Stage.FIRST} END"
+)
+_GROUPS: Final = (
+    "SELECT name, source, stage, MIN(due_ms), MAX(due_ms), COUNT(*) FROM ({}) AS page GROUP BY name, source, stage"
+)
+
+
+class DueRows(NamedTuple):
+    """The due rows of one function and stage, with the range of their ``due_ms``."""
+
+    name: str
+    source: str | None
+    stage: Stage
+    first_ms: int
+    last_ms: int
+    rows: int
 
 
 class Job(NamedTuple):
@@ -89,7 +128,12 @@ class Job(NamedTuple):
     @property
     def has_only_failed(self) -> bool:
         """Whether neither the step nor its repeats have returned a result."""
-        return self.result is None and self.undo_ms is None and self.failures > 0
+        return self.result is None and self.undo_ms is None and self.failures > self.deaths
+
+    @property
+    def deaths(self) -> int:
+        """How many leases in a row had expired before the present one."""
+        return self.owner.count("!")
 
     def is_leased(self, now_ms: int) -> bool:
         return self.was_tried and self.owner not in ("", BY_OPERATOR) and self.due_ms > now_ms
@@ -118,16 +162,16 @@ class Jobs:
         self._kept_ms = kept_ms
         self._now_ms = now_ms
         self._is_step = is_step
-        self._unfinished = table.where(state=UNFINISHED)
+        self._unfinished = has_state(*UNFINISHED)
+        self.noun = "undo of step" if is_step else "task"
 
-    def _run(self, protocol: Callable[..., Steps[_T]], *args: Any, **kwargs: Any) -> _T:
+    def _run(self, protocol: Callable[..., SqlProgram[_T]], *args: Any, **kwargs: Any) -> _T:
         return self._pool.run(lambda session: session.run(protocol(*args, **kwargs)))
 
     def select(self, condition: str, *, has_values: bool = True) -> list[Job]:
         """``has_values``: False omits the arguments and the fields that only steps have."""
         columns = _STEP_COLUMNS if self._is_step else _TASK_COLUMNS
-        rows: list[Any] = self._run(self.table.select, columns if has_values else _WITHOUT_VALUES, condition)
-        return [Job(*row)._replace(state=JobState(row[5])) for row in rows]
+        return _jobs(self._run(self.table.select, columns if has_values else _WITHOUT_VALUES, condition))
 
     def update(self, condition: str, *expressions: str, **columns: Value) -> int:
         return self._run(self.table.update, condition, *expressions, **columns)
@@ -157,32 +201,53 @@ class Jobs:
         found: list[Any] = self._run(self.table.select, "DISTINCT name, source", condition)
         return found
 
-    def due(self, names: Collection[str], skipped: Collection[Function], limit: int) -> list[Job]:
-        """The unfinished rows of the functions ``names`` that are due, except those of ``skipped``."""
-        if not names:
-            return []
-        which = self.table.where(name=names)
-        for name in {name for name, _ in skipped}:
-            which += f" AND NOT ({self.of_function(name, *(source for its, source in skipped if its == name))})"
-        return self.select(
-            f"{self._unfinished} AND due_ms <= {self._now_ms()} AND {which} ORDER BY due_ms LIMIT {limit}"
-        )
+    def due_between(self, state: JobState, first_ms: int, last_ms: int) -> str:
+        """The condition for a range of the index."""
+        return f"{self.table.where(state=state)} AND due_ms BETWEEN {first_ms} AND {last_ms}"
 
-    def lease(self, jobs: Collection[Job], **changes: Value) -> list[Job]:
-        """Lease those of ``jobs`` that were not leased or taken over since they were read. Returns the new rows."""
-        if not jobs:
-            return []
-        owner, where = secrets.token_hex(8), self.table.where
-        unchanged = " OR ".join(f"({where(id=job.id, owner=(job.owner, owner))})" for job in jobs)
-        self.update(
-            f"({unchanged}) AND {self._unfinished}", owner=owner, due_ms=self._now_ms() + limits.JOB_LEASE_MS, **changes
-        )
-        return self.select(f"{where(id=[job.id for job in jobs], owner=owner)} AND {self._unfinished}")
+    def count_due(
+        self, state: JobState, first_ms: int, last_ms: int, count: int | None, *, newest: bool = False
+    ) -> list[DueRows]:
+        """Group the oldest or newest ``count`` rows of a range by function and stage."""
+        columns, due = f"name, source, {_STAGE} AS stage, due_ms", self.due_between(state, first_ms, last_ms)
+        rows: list[Any] = self._run(self.table.select_due, columns, due, count, newest=newest, around=_GROUPS)
+        return [DueRows(name, source, Stage(stage), *rest) for name, source, stage, *rest in rows]
+
+    def oldest(self, condition: str, count: int) -> list[Job]:
+        """The rows that are due first, without their values. ``condition`` must include ``due_between``."""
+        return _jobs(self._run(self.table.select_due, _WITHOUT_VALUES, condition, count))
+
+    def lease_oldest(self, condition: str, count: int) -> list[Job]:
+        """Lease the tasks of ``oldest``, except those that another worker is leasing."""
+        owner, until_ms = secrets.token_hex(8), self._now_ms() + limits.JOB_LEASE_MS
+        self._run(self.table.update_due, condition, count, owner=owner, due_ms=until_ms)
+        leased = self.select(self.table.where(state=JobState.WAITING, due_ms=until_ms, owner=owner))
+        return sorted(leased, key=lambda job: job.at_ms)
+
+    def deaths_of(self, job: Job) -> int:
+        """How many leases of the row have expired in a row, or 0 if the present one has not."""
+        return job.deaths + 1 if len(job.owner) in _LEASE_LENGTHS and job.due_ms <= self._now_ms() else 0
+
+    def lease(self, job: Job, **changes: Value) -> Job | None:
+        """Lease the row, unless it was leased or taken over since it was read. Returns the new row."""
+        deaths, now_ms = self.deaths_of(job), self._now_ms()
+        owner, unchanged = secrets.token_hex(8) + "!" * deaths, self.unchanged(job)
+        if deaths:
+            changes |= {"failures": job.failures + 1, "last_error": _DIED, "changed_ms": now_ms}
+            unchanged += f" AND due_ms <= {now_ms}"  # its worker may have renewed it
+        self.update(unchanged, owner=owner, due_ms=now_ms + limits.JOB_LEASE_MS, **changes)
+        return next(iter(self.select(self.unchanged(job._replace(owner=owner)))), None)
 
     def renew(self, jobs: Collection[Job]) -> None:
         """Extend the leases."""
-        leased = self.table.where(id=[job.id for job in jobs], owner=[job.owner for job in jobs])
-        self.update(f"{leased} AND {self._unfinished}", due_ms=self._now_ms() + limits.JOB_LEASE_MS)
+        self.update(self._still_leased(jobs), due_ms=self._now_ms() + limits.JOB_LEASE_MS)
+
+    def give_back(self, jobs: Collection[Job]) -> None:
+        """End the leases of tasks that were not started. They return to the front of the queue."""
+        self.update(self._still_leased(jobs), "due_ms = at_ms", owner="")
+
+    def _still_leased(self, jobs: Collection[Job]) -> str:
+        return self.table.where(id=[job.id for job in jobs], owner={job.owner for job in jobs}, state=UNFINISHED)
 
     def fail(self, job: Job, error: str, **columns: Value) -> None:
         """Record a failure of a leased row, and end its lease."""
@@ -218,6 +283,10 @@ class Jobs:
         """Delete a page of old finished rows. Returns whether there may be more."""
         more = [delete_due(self._pool, self.table, self._now_ms(), self.table.where(state=state)) for state in FINISHED]
         return any(more)
+
+
+def _jobs(rows: list[Any]) -> list[Job]:
+    return [Job(*(*row[:5], JobState(row[5]), *row[6:])) for row in rows]
 
 
 def delete_due(pool: SessionPool, table: Table, now_ms: int, condition: str = "1 = 1") -> bool:

@@ -16,8 +16,8 @@ from raftcoord import limits
 from raftcoord._internal import permissions
 from raftcoord.databases import drivers, schema
 from raftcoord.databases.database import Database
+from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.databases.session import DriverSession, execute
-from raftcoord.databases.steps import ConnectionLost, SqlError
 from raftcoord.steps import tables
 from raftcoord.steps.tables import UNDO, JobState, Table
 

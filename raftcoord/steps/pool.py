@@ -16,8 +16,8 @@ from typing import Final, TypeVar
 
 from raftcoord import limits
 from raftcoord._internal import portable
+from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import ConnectionLost, SqlError
 
 _T = TypeVar("_T")
 

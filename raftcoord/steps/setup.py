@@ -7,9 +7,9 @@ from contextlib import closing, contextmanager, suppress
 
 from raftcoord.databases import drivers, schema
 from raftcoord.databases.database import Database
+from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession, execute
-from raftcoord.databases.steps import ConnectionLost, SqlError
 from raftcoord.errors import ConfigError
 from raftcoord.outbox import messages
 from raftcoord.steps import tables

@@ -13,13 +13,16 @@ from typing import Final
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
 from raftcoord.databases import drivers
+from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.steps import ConnectionLost, SqlError
 from raftcoord.errors import ConfigError
-from raftcoord.steps.jobs import Job
+from raftcoord.steps.jobs import Job, error_text
 from raftcoord.steps.pool import SessionPool
+from raftcoord.steps.store import Store
 
 _log: Final = logging.getLogger("raftcoord.steps")
+
+_PAUSE_MS_MIN: Final = 50
 
 
 class Siblings:
@@ -31,15 +34,29 @@ class Siblings:
         self._unchecked: set[str] = set()
         self._outages: dict[str, tuple[float, str]] = {}
         """By resource: when to ask it again, and its error. Otherwise each task would wait for the same timeout."""
+        self._prepared: dict[str, tuple[float, set[str]]] = {}
+        """By resource: when it was last asked, and its prepared txids."""
 
-    def why_not_yet(self, task: Job) -> str:
-        """Why the task must wait, or ""."""
+    def have_committed(self, store: Store, task: Job, read_at: float) -> bool:
+        """Whether a leased task can run. Otherwise its lease is ended, and it is listed if the wait lasts.
+
+        ``read_at``: a time of ``monotonic`` after its row was read.
+        """
+        if not (reason := self._why_not_yet(task, read_at)):
+            return True
+        now_ms = store.now_ms()
+        due_ms = now_ms + min(max((now_ms - task.at_ms) // 4, _PAUSE_MS_MIN), limits.JOB_LEASE_MS)
+        listed = error_text(reason) if now_ms - task.at_ms >= limits.OVERDUE_MS else task.last_error
+        store.tasks.update(store.tasks.unchanged(task), owner="", due_ms=due_ms, last_error=listed)
+        return False
+
+    def _why_not_yet(self, task: Job, read_at: float) -> str:
         for name in (task.branches or "").split():
             again_at, error = self._outages.get(name, (0.0, ""))
             try:
                 if monotonic() < again_at:
                     return error
-                if name not in self._unchecked and self._is_prepared(name, task.txid):
+                if name not in self._unchecked and self._is_prepared(name, task.txid, read_at):
                     return f"waits until its transaction is committed in {name}; check that the resolver runs"
             except ConfigError as mistake:
                 self._unchecked.add(name)
@@ -52,7 +69,11 @@ class Siblings:
                 return error
         return ""
 
-    def _is_prepared(self, name: str, txid: str) -> bool:
+    def _is_prepared(self, name: str, txid: str, read_at: float) -> bool:
+        asked_at, txids = self._prepared.get(name, (read_at, set()))
+        if asked_at > read_at and txid not in txids:  # one query serves a batch of tasks
+            return False
+        asked_at = monotonic()
         if name not in self._pools:
             if (resource := self._resources.get(name)) is None:
                 raise ConfigError("this worker has no URL for that resource; add it to `resources`")
@@ -61,7 +82,9 @@ class Siblings:
         if self._pools[name].run(lambda session: session.run(session.dialect.refuses_writes())):
             self._pools[name].reconnect()  # its address may lead to a new primary
         prepared = self._pools[name].run(lambda session: session.run(session.dialect.list_prepared(None)))
-        return any(str(each.gid.txid) == txid for each in prepared)
+        txids = {str(each.gid.txid) for each in prepared}
+        self._prepared[name] = asked_at, txids
+        return txid in txids
 
     def close(self) -> None:
         for pool in list(self._pools.values()):

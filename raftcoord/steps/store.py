@@ -11,15 +11,16 @@ from raftcoord import limits
 from raftcoord._internal.env import monotonic
 from raftcoord.databases import drivers, schema
 from raftcoord.databases.database import Database
+from raftcoord.databases.programs import ConnectionLost, LoginRefused, SqlError, SqlProgram, Statement, text_of
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import ConnectionLost, LoginRefused, SqlError, Statement, Steps, text_of
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.steps import journal, tables
 from raftcoord.steps.clock import DatabaseClock
 from raftcoord.steps.jobs import Jobs, delete_due, error_text
 from raftcoord.steps.pool import SessionPool
-from raftcoord.steps.tables import UNDO, JobState, RequestId, Table, Value, is_locked
+from raftcoord.steps.tables import UNDO, JobState, RequestId, Table, Value, has_state, is_locked
+from raftcoord.steps.wakeups import Wakeups
 from raftcoord.types import TxId
 
 _T = TypeVar("_T")
@@ -67,6 +68,8 @@ class Store:
             self._journal = SessionPool(partial(journal.connect, database, file), is_file=True)
         self.branches = SessionPool(self._connect_for_branch, is_file=is_file)
         """Sessions to enlist if the program does not enlist the home."""
+        self._listening = SessionPool(partial(drivers.connect, self._url), is_file=is_file)
+        self.wakeups = Wakeups(database.statements.steps, self._home, self._listening)
         self._missing: dict[str, set[str]] = {}
         for each in schema.MIGRATIONS:
             self._missing.setdefault(each.table, set()).add(each.name)
@@ -108,7 +111,7 @@ class Store:
 
     def _reconnect(self) -> None:
         self._identity = ""
-        for pool in (self._home, self.branches):
+        for pool in (self._home, self.branches, self._listening):
             pool.reconnect()
 
     def _pool_of(self, table: str) -> SessionPool:
@@ -136,7 +139,8 @@ class Store:
         return self._clock.now_ms()
 
     def close(self) -> None:
-        for pool in (self._home, self._journal, self.branches):
+        self.wakeups.close()
+        for pool in (self._home, self._journal, self.branches, self._listening):
             pool.close()
 
     def in_branch(self, table: str) -> Table:
@@ -165,10 +169,10 @@ class Store:
         session.branch, session.answer_s = self.resource.name, None
         return session
 
-    def _in_home(self, protocol: Callable[..., Steps[_T]], *args: Any) -> _T:
+    def _in_home(self, protocol: Callable[..., SqlProgram[_T]], *args: Any) -> _T:
         return self._home.run(lambda session: session.run(protocol(*args)))
 
-    def _in_journal(self, protocol: Callable[..., Steps[_T]], *args: Any) -> _T:
+    def _in_journal(self, protocol: Callable[..., SqlProgram[_T]], *args: Any) -> _T:
         return self._journal.run(lambda session: session.run(protocol(*args)))
 
     def has_identity(self, identity: str) -> bool:
@@ -217,7 +221,7 @@ class Store:
     def wait_for_key(self, row: StoredKey, wait_ms: int) -> bool:
         """Wait until no transaction has an uncommitted row for the same request. False: one still has."""
 
-        def insert_and_roll_back() -> Steps[bool]:
+        def insert_and_roll_back() -> SqlProgram[bool]:
             is_begun = False
             try:
                 yield Statement(self.database.statements.own.begin)
@@ -280,9 +284,7 @@ class Store:
         if committed:
             committed = [str(each) for (each,) in self._in_journal(self.steps.table.select, "id", where(id=committed))]
         if committed:
-            self.steps.finish(
-                committed, JobState.COMMITTED, where(state=(JobState.OPEN, JobState.HELD)), last_error=None
-            )
+            self.steps.finish(committed, JobState.COMMITTED, has_state(JobState.OPEN, JobState.HELD), last_error=None)
         if undone := [str(step_id) for step_id, owner in claims if owner == UNDO]:
             self.steps.update(where(id=undone, state=JobState.OPEN), state=JobState.UNDOING)
         if settled := [*committed, *undone]:
@@ -309,7 +311,7 @@ class Store:
         return keys or attempts or steps or tasks
 
 
-def identity_of(store: Store) -> Steps[str]:
+def identity_of(store: Store) -> SqlProgram[str]:
     """A text that differs between databases, even between a database and its copy."""
     return text_of((yield Statement(store.database.statements.steps.identity, reads=True)).rows[0][0])
 

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 from raftcoord import limits
 from raftcoord.databases import schema
 from raftcoord.databases.database import Database
-from raftcoord.databases.steps import Result, SqlError, Statement, Steps, text_of
+from raftcoord.databases.programs import Result, SqlError, SqlProgram, Statement, text_of
 
 KEYS: Final = "rc_keys"
 CLAIMS: Final = "rc_claims"
@@ -41,6 +41,11 @@ Value = str | int | None
 Conditions = Mapping[str, Value | Iterable[str]]
 
 _NO_CONDITIONS: Final[Conditions] = MappingProxyType({})
+
+_UNINDEXED_STATE: Final = "LOWER(state)"
+"""When an outage begins, the statistics show no unfinished rows. A query for one row could then use the index on the
+state, and read the whole backlog.
+"""
 
 
 class JobState(enum.StrEnum):
@@ -68,6 +73,12 @@ class JobState(enum.StrEnum):
 
 UNFINISHED: Final = (JobState.OPEN, JobState.UNDOING, JobState.RECHECK, JobState.WAITING)
 FINISHED: Final = tuple(state for state in JobState if state not in (*UNFINISHED, JobState.HELD))
+
+
+def has_state(*states: JobState) -> str:
+    """The condition that a row, which is found by its id, has one of these states."""
+    listed = ", ".join(f"'{each}'" for each in states)
+    return f"{_UNINDEXED_STATE} IN ({listed})"
 
 
 class RequestId(NamedTuple):
@@ -159,7 +170,7 @@ class Table:
         self._join = database.statements.steps.by_primary_key if name in _BRANCH_KEYS and not in_branch else ""
         self.name = name
 
-    def _run(self, sql: str, *, reads: bool = False) -> Steps[Result]:
+    def _run(self, sql: str, *, reads: bool = False) -> SqlProgram[Result]:
         try:
             return (yield Statement(sql, reads=reads, given=self._in_branch and not reads))
         except SqlError as error:
@@ -187,6 +198,8 @@ class Table:
 
     def where(self, **columns: Value | Iterable[str]) -> str:
         """The condition that each column has its value, or one of several."""
+        if "state" in columns and ("id" in columns or "request_key" in columns):
+            columns[_UNINDEXED_STATE] = columns.pop("state")
         return " AND ".join(self._condition(name, value) for name, value in columns.items())
 
     def _condition(self, name: str, value: Value | Iterable[str], alias: str = "") -> str:
@@ -197,7 +210,7 @@ class Table:
             return f"{name} = {self.literal(value)}"
         return f"{name} IN ({', '.join(map(self.literal, value)) or 'NULL'})"
 
-    def insert_new(self, row: Mapping[str, Value], wait_ms: int | None = None) -> Steps[bool]:
+    def insert_new(self, row: Mapping[str, Value], wait_ms: int | None = None) -> SqlProgram[bool]:
         """Insert ``row``; False if its key exists. It waits for a transaction that has inserted the same key.
 
         ``wait_ms``: limits that wait, which then ends with an SqlError; None: the connection's limit applies.
@@ -221,7 +234,7 @@ class Table:
         if_equal: Conditions = _NO_CONDITIONS,
         unless_equal: Conditions = _NO_CONDITIONS,
         is_expected: bool = False,
-    ) -> Steps[bool]:
+    ) -> SqlProgram[bool]:
         """Insert ``row``, or apply ``changes`` to the row with the same ``key`` columns. Returns whether it did either.
 
         The existing row must match all of ``if_equal`` and none of ``unless_equal``. ``is_expected``: it probably
@@ -251,16 +264,43 @@ class Table:
             or (sql.for_update and (yield from self.select("1", condition + sql.for_update)))
         )
 
-    def select(self, columns: str, condition: str) -> Steps[list[tuple[Value, ...]]]:
-        if self._missing:
-            columns = ",".join(each if self.has(each.strip()) else "NULL" for each in columns.split(","))
-        found = yield from self._run(f"SELECT {columns} FROM {self.name} WHERE {condition}", reads=True)
+    def select(self, columns: str, condition: str) -> SqlProgram[list[tuple[Value, ...]]]:
+        return self._read(f"SELECT {self._readable(columns)} FROM {self.name} WHERE {condition}")
+
+    def select_due(
+        self, columns: str, condition: str, count: int | None, *, newest: bool = False, around: str = "{}"
+    ) -> SqlProgram[list[tuple[Value, ...]]]:
+        """Read the first rows in the order of ``due_ms``. ``condition`` must name one state.
+
+        ``around``: a query that contains this one.
+        """
+        query = around.format(self._by_due(self._readable(columns), condition, count, newest=newest))
+        return self._read(self._database.statements.steps.no_sort + query)
+
+    def update_due(self, condition: str, count: int, **columns: Value) -> SqlProgram[int]:
+        """Change the rows of ``select_due``, but skip those that another statement is changing."""
+        sql, changes = self._database.statements.steps, ", ".join(self._assignments(columns))
+        chosen = self._by_due("id AS key0", condition, count)
+        update = sql.update_unlocked.format(table=self.name, chosen=chosen, changes=changes, condition=condition)
+        return (yield from self._run(sql.no_sort + update)).touched
+
+    def _by_due(self, columns: str, condition: str, count: int | None, *, newest: bool = False) -> str:
+        first = "" if count is None else f" ORDER BY due_ms{' DESC' * newest} LIMIT {count}"
+        return f"SELECT {columns} FROM {self.name}{self._database.statements.steps.due_index} WHERE {condition}{first}"
+
+    def _readable(self, columns: str) -> str:
+        if not self._missing:
+            return columns
+        return ",".join(each if self.has(each.strip()) else f"NULL AS {each}" for each in columns.split(","))
+
+    def _read(self, query: str) -> SqlProgram[list[tuple[Value, ...]]]:
+        found = yield from self._run(query, reads=True)
         return [
             tuple(each if each is None or isinstance(each, int) else text_of(each) for each in row)
             for row in found.rows
         ]
 
-    def update(self, condition: str, *expressions: str, **columns: Value) -> Steps[int]:
+    def update(self, condition: str, *expressions: str, **columns: Value) -> SqlProgram[int]:
         """Returns the number of rows. MariaDB counts only those that it has changed.
 
         ``expressions``: assignments in SQL, which come first. In rc_steps, MariaDB evaluates them from left to right.
@@ -270,12 +310,12 @@ class Table:
             return len((yield from self.select("1", condition)))
         return (yield from self._change("UPDATE", f"SET {changes} WHERE", condition))
 
-    def delete(self, condition: str) -> Steps[int]:
+    def delete(self, condition: str) -> SqlProgram[int]:
         return (
             yield from self._change(f"DELETE {self.name} FROM" if self._join else "DELETE FROM", "WHERE", condition)
         )
 
-    def _change(self, before: str, after: str, condition: str) -> Steps[int]:
+    def _change(self, before: str, after: str, condition: str) -> SqlProgram[int]:
         """Run an UPDATE or DELETE. Outside of a branch, it does not wait for the new rows of branches."""
         if not self._join:
             return (yield from self._run(f"{before} {self.name} {after} {condition}")).touched

@@ -14,10 +14,9 @@ The undo's own key has the same lifetime, from its first use.
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Collection, Mapping
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -28,9 +27,8 @@ from raftcoord.steps import context, values
 from raftcoord.steps.functions import STEPS, Step, is_strict
 from raftcoord.steps.jobs import BY_OPERATOR, IN_LINE, Job, error_text
 from raftcoord.steps.store import Store
-from raftcoord.steps.tables import UNDO, UNFINISHED, JobState, RequestId, Value
-
-log: Final = logging.getLogger("raftcoord.steps")
+from raftcoord.steps.tables import UNDO, UNFINISHED, JobState, RequestId, Value, has_state
+from raftcoord.steps.tries import Tries
 
 UNKNOWN: Final = object()
 """Stands for the result of a call whose response was not received."""
@@ -69,23 +67,22 @@ class _NeedsOperator(Exception):
 
 
 class Undoer:
-    """``known``: the program's own steps, by id. ``leasing``: surrounds the work on a leased row."""
+    """``known``: the program's own steps, by id."""
 
-    def __init__(
-        self,
-        store: Store,
-        known: Mapping[str, KnownStep] | None = None,
-        leasing: Callable[[Job], AbstractContextManager[None]] = lambda job: nullcontext(),
-    ) -> None:
+    def __init__(self, store: Store, known: Mapping[str, KnownStep] | None = None, tries: Tries | None = None) -> None:
         self._store = store
         self._steps = store.steps
         self._known = known or {}
-        self._leasing = leasing
+        self._tries = tries or Tries()
+        self._deferred: set[str] = set()
+        """The steps whose functions had no room."""
 
     def undo_due(self, request: RequestId, until_ms: int) -> None:
         """Undo the request's steps that are due by ``until_ms``."""
         jobs = self._steps.unfinished_of(request)
         for job in self._in_order(jobs, lambda job: job.due_ms <= until_ms or job.owner == IN_LINE, until_ms):
+            if job.id in self._deferred:
+                continue
             if job.state is JobState.OPEN and self._step_of(job) is not None:  # a transaction may hold its claim
                 now_ms, unchanged = self._store.now_ms(), self._steps.unchanged(job)
                 self._steps.update(f"{unchanged} AND due_ms <= {now_ms}", due_ms=now_ms + limits.CLAIM_WAIT_MS)
@@ -146,7 +143,8 @@ class Undoer:
             return now_ms < later.changed_ms + limits.JOB_LEASE_MS
         if later.owner != IN_LINE and later.due_ms > now_ms:  # it is in its grace period
             return job.owner != IN_LINE
-        return self._step_of(later) is not None or now_ms < later.due_ms + limits.JOB_UNSERVED_MS
+        is_served = self._step_of(later) is not None and not self._tries.is_stalled(later)
+        return is_served or now_ms < later.due_ms + limits.JOB_UNSERVED_MS
 
     def _wait(self, job: Job, blockers: list[Job]) -> None:
         """Postpone ``job``. It is listed for operators if it waits for a step that has a problem."""
@@ -172,23 +170,26 @@ class Undoer:
     # -- one step -----------------------------------------------------------------------------------------------------
 
     def _undo(self, job: Job, step: Step[..., Any]) -> None:
+        if not self._tries.admits(job):
+            self._deferred.add(job.id)
+            return
         if job.state is JobState.OPEN and (owner := self._store.claim_for_undo(job.id)) != UNDO:
             if owner is not None:
-                is_open = self._steps.table.where(state=JobState.OPEN)
-                self._steps.finish([job.id], JobState.COMMITTED, is_open, last_error=None)
+                self._steps.finish([job.id], JobState.COMMITTED, has_state(JobState.OPEN), last_error=None)
             return
         first: dict[str, Value] = {"state": JobState.UNDOING, "changed_ms": self._store.now_ms(), "last_error": None}
-        for leased in self._steps.lease([job], **({} if job.was_tried else first)):
-            with self._leasing(leased):
-                try:
-                    self._call_undo(leased, step, was_tried=job.was_tried, is_forced=job.owner == BY_OPERATOR)
-                except _NeedsOperator as reason:
-                    log.error("the undo of step %s (%s) needs an operator: %s", job.name, job.id, reason)
-                    self._steps.fail(leased, str(reason), state=JobState.HELD)
-                except Exception as error:
-                    text = error_text(error)
-                    log.warning("the undo of step %s (%s) failed, and is repeated: %s", job.name, job.id, text)
-                    self._steps.fail(leased, text)
+
+        def call(leased: Job) -> bool:
+            try:
+                self._call_undo(leased, step, was_tried=job.was_tried, is_forced=job.owner == BY_OPERATOR)
+            except _NeedsOperator as reason:
+                self._tries.hold(self._steps, leased, str(reason))
+            except Exception as error:
+                self._tries.fail(self._steps, leased, error)
+                return False
+            return True
+
+        self._tries.run(self._steps, job, call, **({} if job.was_tried else first))
 
     def _call_undo(self, job: Job, step: Step[..., Any], *, was_tried: bool, is_forced: bool) -> None:
         """``is_forced``: an operator has allowed this try, whatever the age of the keys."""
@@ -277,13 +278,13 @@ class Undoer:
 
     def _not_found(self, job: Job, asked_ms: int, last_ms: int) -> None:
         """A program that was only paused can store a result at any moment. Then the row must stay."""
-        still_unknown = self._steps.table.where(state=UNFINISHED, result=None)
+        still_unknown = self._steps.table.where(id=job.id, state=UNFINISHED, result=None)
         if asked_ms >= last_ms:
             self._steps.finish([job.id], JobState.NOT_CALLED, still_unknown)
             return
         pause_ms = min(max((asked_ms - job.at_ms) // 2, limits.JOB_RETRY_MS_MIN), _LOOKUP_PAUSE_MS_MAX)
         self._steps.update(
-            f"{self._steps.table.where(id=job.id)} AND {still_unknown}",
+            still_unknown,
             state=JobState.RECHECK,
             owner="",
             due_ms=min(asked_ms + pause_ms, last_ms),

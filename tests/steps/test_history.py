@@ -48,7 +48,7 @@ def test_only_late_work_is_overdue(shop: Shop, provider: Provider, owed: OwedWor
 @pytest.mark.usefixtures("provider")
 def test_a_task_that_hangs_is_overdue(shop: Shop, owed: OwedWork) -> None:
     buy(shop)
-    shop.store.tasks.lease(shop.store.tasks.select("1 = 1"))
+    shop.store.tasks.lease_oldest("state = 'waiting'", 100)
     shop.store.tasks.update("1 = 1", f"at_ms = at_ms - {2 * limits.JOB_RUNNING_MS_MAX}")
     assert overdue(owed) == [("tasks", 1, True)]
 

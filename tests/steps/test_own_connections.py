@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
@@ -139,10 +140,10 @@ def test_idle_worker_leaves_a_server_that_became_read_only(shop: Shop) -> None:
     shop.client.run(lambda tx: tx.after_commit(confirm, 1), timeout=30)
     task = shop.store.tasks.select("1 = 1")[0]._replace(branches="orders")
     with closing(Siblings([shop.store.resource])) as siblings:
-        siblings.why_not_yet(task)
+        siblings.have_committed(shop.store, task, time.monotonic())
         for pool, look in (
             (shop.store._home, shop.store.refresh),
-            (siblings._pools["orders"], lambda: siblings.why_not_yet(task)),
+            (siblings._pools["orders"], lambda: siblings.have_committed(shop.store, task, time.monotonic())),
         ):
             former = pool.run(lambda session: (execute(session, "SET default_transaction_read_only = on"), session)[1])
             look()

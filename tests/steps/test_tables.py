@@ -88,7 +88,7 @@ def test_clean_up_and_tasks_do_not_wait_for_an_open_transaction(shop: Shop, prov
     def slow(tx: Attempt) -> None:
         order(tx)
         store.settle_claims()
-        leased = store.tasks.lease(store.tasks.select("1 = 1"))
+        leased = store.tasks.lease_oldest("state = 'waiting'", 100)
         assert store.tasks.finish([job.id for job in leased], JobState.DONE) == 12
         for job in leased:
             store.tasks.update(store.tasks.table.where(id=job.id), due_ms=1)

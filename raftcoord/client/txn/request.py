@@ -273,8 +273,9 @@ class Request:
     def committed(self) -> None:
         """The last attempt has committed. It does not block."""
         self.open_steps -= self.kept_steps
-        if self.has_tasks and (worker := self._services.settings.worker) is not None:
-            worker.wake()
+        worker = self._services.settings.worker
+        if self.has_tasks and not (worker and worker.wake()) and (store := self.home.opened) is not None:
+            store.wakeups.send()
 
     def must_undo(self, error: BaseException | None) -> bool:
         """Whether ``undo`` is due after the request has ended with ``error``; None: with a result.

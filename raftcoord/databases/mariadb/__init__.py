@@ -80,6 +80,10 @@ DATABASE: Final = Database(
             # With the keys in the WHERE clause, the server scans a small table despite the hint.
             by_primary_key="({keys}) AS chosen STRAIGHT_JOIN {table} FORCE INDEX (PRIMARY) ON {same}",
             for_update=" FOR UPDATE",
+            due_index=" FORCE INDEX (state)",
+            # MariaDB 10.5 cannot skip locked rows, so the condition is repeated.
+            update_unlocked="UPDATE ({chosen} /*!80001 FOR UPDATE SKIP LOCKED */ /*M!100600 FOR UPDATE SKIP LOCKED */) "
+            "AS chosen STRAIGHT_JOIN {table} FORCE INDEX (PRIMARY) ON id = key0 SET {changes} WHERE {condition}",
         ),
         schema=SchemaSql(
             columns="SELECT column_name FROM information_schema.columns WHERE table_schema = DATABASE() "

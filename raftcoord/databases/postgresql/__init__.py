@@ -119,6 +119,10 @@ DATABASE: Final = Database(
             # Under SERIALIZABLE, an UPDATE would take predicate locks on whole index pages.
             upsert="INSERT INTO {table} AS existing ({columns}) VALUES ({values}) ON CONFLICT ({key}) "
             "DO UPDATE SET {changes} WHERE {condition}",
+            no_sort="SET LOCAL enable_sort = off; SET LOCAL jit = off; ",
+            update_unlocked="UPDATE {table} SET {changes} WHERE id = ANY (ARRAY({chosen} FOR UPDATE SKIP LOCKED))",
+            notify="NOTIFY raftcoord_tasks",
+            listen="LISTEN raftcoord_tasks",
         ),
         schema=SchemaSql(
             columns="SELECT attname::text FROM pg_attribute JOIN pg_class c ON c.oid = attrelid WHERE attnum > 0 AND "

@@ -270,6 +270,9 @@ class PsycopgSession(_Psycopg, _PostgreSqlSyncSession, OverlappingSession):
     def fileno(self) -> int:
         return int(self.connection.pgconn.socket)
 
+    def forget_notifications(self) -> None:
+        self.connection.pgconn.notify_handler = None  # psycopg's own handler would collect them
+
     @classmethod
     def takes_option(cls, name: str, value: str) -> bool:
         return _libpq_takes(_psycopg().conninfo.conninfo_to_dict, _psycopg().ProgrammingError, name, value)
@@ -388,6 +391,9 @@ class Psycopg2Session(_PostgreSqlSyncSession):
         except psycopg2.Error as error:
             raise _classified(error, error.pgcode) from None
         return cls(made)
+
+    def forget_notifications(self) -> None:
+        self.connection.notifies.clear()
 
     def is_broken(self) -> bool:
         """``closed`` is 1 after close(), and 2 after a failure."""

@@ -207,9 +207,11 @@ class Play:
                 process.plan(event.crash_at, self._crash)
             _in_thread(self._run_pending).result()
         else:
-            worker = StepWorker(self.world.home, _closing_connections, threads=2)
-            worker.start()
-            worker.close(60)
+            workers = [StepWorker(self.world.home, _closing_connections, threads) for threads in (1, 2, 2)]
+            for worker in workers:
+                worker.start()
+            for closed in [_in_thread(worker.close, 60) for worker in workers]:
+                closed.result()
         self._wait_for_threads()
 
     def _wait(self, seconds: int) -> None:

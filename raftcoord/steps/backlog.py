@@ -1,0 +1,130 @@
+"""Finds the due rows of each function, at a cost that does not depend on the number of rows that wait.
+
+The index has the order (state, due_ms). A query for one function would therefore read the whole backlog of another.
+Instead, a survey reads the newest page of due rows, and notes the span of times in which each function has some. If
+there are older rows, a sweep reads them one page at a time. A fetch reads only within a span, and moves its start.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftcoord import limits
+from raftcoord._internal.env import monotonic
+from raftcoord.steps.jobs import DueRows, Function, Job, Jobs, Stage
+from raftcoord.steps.tables import JobState
+
+_SWEEP_ROWS: Final = 2_000
+_SWEEP_PAGE_S: Final = 0.1
+"""The pause between two pages of a sweep (s)."""
+_SWEEP_REST_S: Final = 1.0
+"""The shortest pause between two sweeps (s)."""
+_CHOICE_ROWS: Final = 32
+"""Rows that are leased one at a time are chosen at random among so many more, so that workers rarely collide."""
+
+
+@dataclass
+class Span:
+    """The times between which one function has due rows of one state and stage."""
+
+    state: JobState
+    name: str
+    stage: Stage
+    first_ms: int
+    last_ms: int
+    sources: set[str | None] = field(default_factory=set)
+
+
+@dataclass
+class _Sweep:
+    began_at: float
+    next_at: float
+    from_ms: int = 0
+
+
+class Backlog:
+    """The due rows of ``jobs`` in ``states``, for one thread. ``can_run``: whether this process has a function."""
+
+    def __init__(self, jobs: Jobs, states: Collection[JobState], can_run: Callable[[str, str | None], object]) -> None:
+        self.jobs = jobs
+        self._states = states
+        self._can_run = can_run
+        self._spans: dict[tuple[JobState, str, Stage], Span] = {}
+        self._sweeps: dict[JobState, _Sweep] = {}
+        self.unserved: dict[Function, str] = {}
+        """The functions that this process lacks, each with a condition for some of its overdue rows."""
+
+    @property
+    def spans(self) -> list[Span]:
+        return list(self._spans.values())
+
+    @property
+    def is_long(self) -> bool:
+        """Whether the last survey did not cover all due rows."""
+        return bool(self._sweeps)
+
+    def survey(self, now_ms: int) -> None:
+        """Look for rows that have become due."""
+        for state in self._states:
+            found = self.jobs.count_due(state, 0, now_ms, limits.JOB_PAGE_ROWS, newest=True)
+            if self._note(state, found, now_ms) < limits.JOB_PAGE_ROWS:
+                self._sweeps.pop(state, None)
+            elif state not in self._sweeps:
+                self._sweeps[state] = _Sweep(monotonic(), monotonic())
+
+    def sweep(self, now_ms: int) -> None:
+        """Read the next page of a long backlog, if its pause has ended."""
+        for state, sweep in self._sweeps.items():
+            if monotonic() < sweep.next_at:
+                continue
+            sweep.next_at = monotonic() + _SWEEP_PAGE_S
+            found = self.jobs.count_due(state, sweep.from_ms, now_ms, _SWEEP_ROWS)
+            if self._note(state, found, now_ms) < _SWEEP_ROWS:
+                sweep.began_at = sweep.next_at = monotonic() + max(_SWEEP_REST_S, monotonic() - sweep.began_at)
+                sweep.from_ms = 0
+            elif (last_ms := max(each.last_ms for each in found)) > sweep.from_ms:
+                sweep.from_ms = last_ms
+            else:  # more than a page has the same time, as after `raftcoord job retry --all`
+                count = self._note(state, self.jobs.count_due(state, last_ms, last_ms, None), now_ms)
+                sweep.from_ms, sweep.next_at = last_ms + 1, monotonic() + _SWEEP_PAGE_S * count / _SWEEP_ROWS
+
+    def _note(self, state: JobState, found: list[DueRows], now_ms: int) -> int:
+        """Returns the number of rows."""
+        for name, source, stage, first_ms, last_ms, _ in found:
+            if self._can_run(name, source):
+                span = self._spans.setdefault((state, name, stage), Span(state, name, stage, first_ms, last_ms))
+                span.first_ms, span.last_ms = min(span.first_ms, first_ms), max(span.last_ms, last_ms)
+                span.sources.add(source)
+            elif first_ms <= (late_ms := min(last_ms, now_ms - limits.JOB_UNSERVED_MS)):
+                due = f"{self.jobs.due_between(state, first_ms, late_ms)} AND {self.jobs.of_function(name, source)}"
+                self.unserved[name, source] = due
+        return sum(each.rows for each in found)
+
+    def lease(self, span: Span, count: int, receive: Callable[[list[Job]], None]) -> bool:
+        """Lease the oldest tasks of ``span``, and pass them to ``receive`` at once. Returns whether it found any."""
+        condition = self._remove(span)
+        receive(leased := self.jobs.lease_oldest(condition, count))
+        if len(leased) >= count and (following := self.jobs.oldest(condition, 1)):
+            self._keep(span, following[0].due_ms)
+        return bool(leased)
+
+    def choose(self, span: Span, count: int, is_known: Callable[[Job], bool]) -> list[Job]:
+        """Some of the oldest rows of ``span``, without their values and without a lease."""
+        rows = self.jobs.oldest(self._remove(span), count + _CHOICE_ROWS)
+        new = [job for job in rows if not is_known(job)]
+        if len(new) > count or len(rows) == count + _CHOICE_ROWS:
+            self._keep(span, new[0].due_ms if new else max(rows[-1].due_ms, span.first_ms + 1))
+        return random.sample(new, min(count, len(new)))
+
+    def _remove(self, span: Span) -> str:
+        """Returns the condition for its rows. If the fetch fails, a later survey finds them again."""
+        del self._spans[span.state, span.name, span.stage]
+        due = self.jobs.due_between(span.state, span.first_ms, span.last_ms)
+        return f"{due} AND {self.jobs.of_function(span.name, *span.sources)} AND {span.stage.condition}"
+
+    def _keep(self, span: Span, first_ms: int) -> None:
+        span.first_ms = first_ms
+        self._spans[span.state, span.name, span.stage] = span

@@ -1,0 +1,186 @@
+"""Fetches the due jobs for a worker's threads, and keeps their leases until their end is recorded.
+
+Tasks are leased in batches. An undo is leased by the thread that runs it, after it has checked the claim and the order
+of the steps. So is a job whose earlier lease has expired, because that counts as a try.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import deque
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Final
+
+from raftcoord import limits
+from raftcoord._internal.env import monotonic
+from raftcoord._internal.sanitize import RateLimitedLogger
+from raftcoord.errors import RaftcoordError
+from raftcoord.steps import context
+from raftcoord.steps.backlog import Backlog
+from raftcoord.steps.functions import STEPS, TASKS
+from raftcoord.steps.jobs import Job, Jobs, Stage
+from raftcoord.steps.scheduler import Kind, Lane, Scheduler
+from raftcoord.steps.siblings import Siblings
+from raftcoord.steps.store import Store
+from raftcoord.steps.tables import JobState, RequestId, Value
+from raftcoord.steps.tries import Tries
+from raftcoord.steps.undo import Undoer
+
+_log: Final = logging.getLogger("raftcoord.steps")
+
+_AGAIN_S: Final = 0.2
+"""The shortest pause before a row that has stayed due is chosen again (s)."""
+_RECORD_S: Final = 0.05
+"""How long a busy worker collects finished tasks for one statement (s)."""
+
+
+class Dispatcher(Tries):
+    """One thread calls ``fetch``, ``record`` and ``renew``. They raise SqlError or ConnectionLost."""
+
+    def __init__(
+        self,
+        store: Store,
+        siblings: Siblings,
+        around: Callable[[], AbstractContextManager[None]],
+        scheduler: Scheduler,
+    ) -> None:
+        super().__init__()
+        self._store = store
+        self._siblings = siblings
+        self._around = around
+        self._log = RateLimitedLogger(_log, monotonic)
+        self._scheduler = scheduler
+        self.backlogs: dict[Kind, Backlog] = {
+            "task": Backlog(store.tasks, [JobState.WAITING], TASKS.find),
+            "step": Backlog(store.steps, [JobState.OPEN, JobState.UNDOING, JobState.RECHECK], STEPS.find),
+        }
+        self._leased: dict[Kind, dict[str, Job]] = {"task": {}, "step": {}}
+        self._chosen: dict[RequestId | str, float] = {}
+        """The requests and tasks that were handed out without a lease, and when they can be chosen again."""
+        self._done: deque[str] = deque()
+        """The tasks that have returned."""
+        self._unstarted: list[Job] = []
+        """The leased tasks to give back."""
+        self._record_at = 0.0
+
+    @property
+    def is_busy(self) -> bool:
+        return self._scheduler.is_busy or bool(self._done or self._unstarted)
+
+    def fetch(self, kind: Kind, *, surveys: bool) -> bool:
+        """Give jobs to each function that has room. Returns whether to call it again at once.
+
+        ``surveys``: first look for rows that have become due.
+        """
+        backlog, has_more, store = self.backlogs[kind], False, self._store
+        if (surveys or backlog.spans) and store.missing_columns and context.has_required_hook():
+            store.refresh()  # another process may have migrated the tables
+        if surveys:
+            backlog.survey(store.now_ms())
+        backlog.sweep(store.now_ms())
+        for span in backlog.spans:
+            lane = self._scheduler.lane(kind, span.name)
+            if not (count := self._scheduler.wanted(lane, are_repeats=span.stage is Stage.REPEAT)):
+                continue
+            if kind == "task" and span.stage is not Stage.EXPIRED:
+                has_more |= backlog.lease(span, count, partial(self._add_leased, lane))
+            else:
+                chosen = {_unit(job): job for job in backlog.choose(span, count, partial(self._is_known, kind))}
+                self._chosen.update(dict.fromkeys(chosen, math.inf))
+                self._scheduler.add(lane, list(chosen.values()))
+                has_more |= bool(chosen)
+        if has_more and backlog.is_long and not backlog.spans:
+            backlog.survey(store.now_ms())
+        return has_more
+
+    def _add_leased(self, lane: Lane, jobs: list[Job]) -> None:
+        self._leased["task"].update((job.id, job) for job in jobs)
+        self._scheduler.add(lane, jobs)
+
+    def _is_known(self, kind: Kind, job: Job) -> bool:
+        return job.id in self._leased[kind] or _unit(job) in self._chosen
+
+    def record(self, *, is_last: bool = False) -> None:
+        """Record the tasks that have returned, and give back the jobs that no thread has started."""
+        now, leased = monotonic(), self._leased["task"]
+        for job in self._scheduler.take_stale():
+            if leased.get(job.id) is job:
+                self._unstarted.append(job)
+            else:
+                self._chosen.pop(_unit(job), None)
+        for unit in [unit for unit, again_at in self._chosen.copy().items() if again_at <= now]:
+            del self._chosen[unit]
+        if self._done and (is_last or now >= self._record_at or len(self._done) >= limits.JOB_PAGE_ROWS):
+            ids = [self._done[at] for at in range(len(self._done))]
+            self._store.tasks.finish(ids, JobState.DONE)
+            for _ in ids:
+                leased.pop(self._done.popleft(), None)
+            self._record_at = now + _RECORD_S
+        if self._unstarted:
+            self._store.tasks.give_back(self._unstarted)
+            while self._unstarted:
+                self._forget("task", self._unstarted.pop())
+
+    def renew(self, kind: Kind) -> None:
+        if jobs := list(self._leased[kind].copy().values()):
+            self.backlogs[kind].jobs.renew(jobs)
+
+    def _forget(self, kind: Kind, job: Job) -> None:
+        if self._leased[kind].get(job.id) is job:  # it may have been leased again already
+            self._leased[kind].pop(job.id, None)
+
+    # -- in the threads of the jobs -----------------------------------------------------------------------------------
+
+    def run_job(self, kind: Kind, job: Job, fetched_at: float) -> None:
+        is_leased, is_done, store = kind == "task" and job.arguments is not None, False, self._store
+        try:
+            with self._around():
+                if kind == "step":
+                    Undoer(store, tries=self).undo_due(job.request, store.now_ms())
+                elif not is_leased:  # its end is recorded at once, because the next job may kill the process
+                    self.run(store.tasks, job, partial(self.finish_task, store, self._siblings))
+                elif self._siblings.have_committed(store, job, fetched_at):
+                    state = self.call_task(store.tasks, job)
+                    if is_done := state is JobState.DONE:
+                        self._done.append(job.id)
+                    self._scheduler.lane(kind, job.name).record(has_failed=state is JobState.WAITING)
+        except RaftcoordError as error:  # the row is due again when its lease ends
+            self._log.warning("the worker could not record the end of a job: %s", str(error))
+        except BaseException:  # such as SystemExit from an undo
+            _log.exception("a job failed, and is repeated")
+        if not is_leased:
+            self._chosen[_unit(job)] = monotonic() + _AGAIN_S
+        elif not is_done:
+            self._forget(kind, job)
+
+    def admits(self, job: Job) -> bool:
+        return job.id not in self._leased["step"] and self._scheduler.move_to(self._scheduler.lane("step", job.name))
+
+    def is_stalled(self, job: Job) -> bool:
+        return self._scheduler.lane("step", job.name).is_stalled
+
+    def run(self, jobs: Jobs, job: Job, call: Callable[[Job], bool], **changes: Value) -> None:
+        kind: Kind = "step" if jobs is self._store.steps else "task"
+
+        def call_with_lease(leased: Job) -> bool:
+            self._leased[kind][job.id] = leased
+            self._chosen[_unit(job)] = monotonic() + _AGAIN_S  # if it hangs, the other steps need another thread
+            try:
+                has_worked = call(leased)
+            finally:
+                self._forget(kind, leased)
+            self._scheduler.lane(kind, job.name).record(has_failed=not has_worked)
+            return has_worked
+
+        is_last_try = jobs.deaths_of(job) == limits.JOB_DEATHS_MAX - 1
+        with self._scheduler.alone() if is_last_try else nullcontext(True) as may_run:
+            if may_run:
+                super().run(jobs, job, call_with_lease, **changes)
+
+
+def _unit(job: Job) -> RequestId | str:
+    """What one thread works on: a task, or the steps of a request."""
+    return job.id if job.state is JobState.WAITING else job.request

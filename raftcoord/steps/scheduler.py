@@ -1,0 +1,244 @@
+"""Shares a worker's threads among its functions, so that none of them can stop the others.
+
+Tasks and undos each have ``threads`` places. One function can use all of them while no other has work. Then:
+
+    a place becomes free             it goes to the function with the fewest running jobs
+    slow jobs occupy the places      each other function gets an equal share of additional places
+    a function keeps failing         it gets a quarter of the places, and pauses between the repeats of its jobs
+    a job may be killing workers     no other job starts for a few seconds, so that the next death has one cause
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+from raftcoord import limits
+from raftcoord._internal.backoff import backoff
+from raftcoord._internal.env import monotonic
+from raftcoord.steps.jobs import Job
+
+Kind = Literal["step", "task"]
+
+_SLOW_S: Final = 0.5
+"""After this time, a running job no longer keeps other functions from their share (s)."""
+_STALE_S: Final = 0.75
+"""A job that has not started after this time is left to other workers (s)."""
+_AHEAD_S: Final = 0.04
+"""How much work of a quick function is fetched ahead (s)."""
+_AHEAD_MAX: Final = 256
+_FAILURES: Final = 8
+"""After so many failures in a row, a function counts as failing."""
+_PAUSE_MS_MIN: Final = 10
+_PAUSE_MS_MAX: Final = 1_000
+"""The longest pause of a failing function. It is short, because the cause may be in its oldest jobs alone (ms)."""
+_ALONE_S: Final = 5.0
+"""How long a job that runs alone waits for the others to end, and then keeps new ones from starting (s)."""
+
+
+@dataclass(eq=False)
+class Lane:
+    """The jobs of one function."""
+
+    kind: Kind
+    queue: deque[tuple[Job, float]] = field(default_factory=deque)
+    """The fetched jobs, each with the time of its fetch."""
+    running: dict[int, float] = field(default_factory=dict)
+    """By thread: when its job began."""
+    started_at: float = 0.0
+    duration_s: float = _SLOW_S
+    """A moving average."""
+    failures: int = 0
+    """Since the last success."""
+    repeat_at: float = 0.0
+
+    @property
+    def is_failing(self) -> bool:
+        return self.failures >= _FAILURES
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether it keeps failing, or all of its running jobs hang."""
+        return self.is_failing or (bool(self.running) and monotonic() > self.started_at + limits.JOB_LEASE_MS / 1000)
+
+    def record(self, *, has_failed: bool) -> None:
+        self.failures = self.failures + 1 if has_failed else 0
+        if self.is_failing:
+            self.repeat_at = monotonic() + backoff(self.failures - _FAILURES, _PAUSE_MS_MIN, _PAUSE_MS_MAX) / 1000
+
+
+class Scheduler:
+    """Calls ``run`` in its threads, with each job and the time of its fetch. ``run`` must not raise an exception.
+
+    ``has_room`` is set when a function can take more jobs.
+    """
+
+    def __init__(self, threads: int, run: Callable[[Kind, Job, float], None], has_room: threading.Event) -> None:
+        self._threads = threads
+        self._run = run
+        self._has_room = has_room
+        self._lock = threading.Lock()
+        self._has_work = threading.Condition(self._lock)
+        self._has_ended = threading.Condition(self._lock)
+        self._lanes: dict[tuple[Kind, str], Lane] = {}
+        self._active: set[Lane] = set()
+        """The lanes with queued or running jobs."""
+        self._lane_of: dict[int, Lane] = {}
+        """By thread."""
+        self._idle = 0
+        self._is_closed = False
+        self._quiet_until = self._alone_until = 0.0
+
+    def start(self) -> None:
+        """Start the first threads, because Python starts none while it exits."""
+        with self._lock:
+            for _ in range(self._threads):
+                self._add_thread()
+
+    def close(self) -> None:
+        """Start no more jobs."""
+        with self._lock:
+            self._is_closed = True
+            self._has_work.notify_all()
+
+    def lane(self, kind: Kind, name: str) -> Lane:
+        return self._lanes.get((kind, name)) or self._lanes.setdefault((kind, name), Lane(kind))
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._active)
+
+    # -- for the thread that fetches ----------------------------------------------------------------------------------
+
+    def wanted(self, lane: Lane, *, are_repeats: bool) -> int:
+        """How many jobs to fetch for ``lane`` now."""
+        with self._lock:
+            now, ahead = monotonic(), self._ahead(lane)
+            room = self._room(lane, now, slow_s=0.0) - len(lane.queue)
+            if lane.is_failing and are_repeats:
+                return int(room > 0 and now >= lane.repeat_at)
+            return 0 if now < self._quiet_until or len(lane.queue) > ahead // 2 else max(0, room + ahead)
+
+    def add(self, lane: Lane, jobs: list[Job]) -> None:
+        with self._lock:
+            now = monotonic()
+            lane.queue.extend((job, now) for job in jobs)
+            self._update(lane)
+            self._call_thread()
+
+    def take_stale(self) -> list[Job]:
+        """Remove the jobs that have waited too long. Call it often, because it also detects slow jobs."""
+        with self._lock:
+            stale, oldest = [], monotonic() - _STALE_S
+            for lane in list(self._active):
+                while lane.queue and (self._is_closed or lane.queue[0][1] < oldest):
+                    stale.append(lane.queue.popleft()[0])
+                    lane.duration_s = max(lane.duration_s, _AHEAD_S * self._threads * 2)
+                self._update(lane)
+            self._call_thread()
+            return stale
+
+    # -- for a running job --------------------------------------------------------------------------------------------
+
+    def move_to(self, lane: Lane) -> bool:
+        """Count this thread for ``lane`` from now on, if that has room. The undos of a request share a thread."""
+        with self._lock:
+            thread, now = threading.get_ident(), monotonic()
+            if (own := self._lane_of[thread]) is lane:
+                return True
+            began_at = own.running.pop(thread)
+            if lane.is_failing or self._room(lane, now, slow_s=0.0) <= 0:
+                own.running[thread] = began_at
+                return False
+            self._enter(lane, now)
+            self._update(own)
+            return True
+
+    @contextmanager
+    def alone(self) -> Iterator[bool]:
+        """Let the other jobs end, and delay new ones. Yields False if another job is running alone."""
+        with self._lock:
+            now = monotonic()
+            until = now + limits.JOB_RUNNING_MS_MAX / 1000
+            if is_allowed := now >= self._alone_until:
+                self._alone_until = self._quiet_until = until
+                self._has_ended.wait_for(lambda: len(self._lane_of) == 1, _ALONE_S)
+                self._quiet_until = monotonic() + _ALONE_S
+        try:
+            yield is_allowed
+        finally:
+            with self._lock:
+                if is_allowed and self._alone_until == until:
+                    self._alone_until = self._quiet_until = 0.0
+
+    # -- the threads --------------------------------------------------------------------------------------------------
+
+    def _serve(self) -> None:
+        thread = threading.get_ident()
+        with self._lock:
+            while not self._is_closed:
+                if (lane := self._next()) is None:
+                    self._has_work.wait()
+                    continue
+                job, fetched_at = lane.queue.popleft()
+                self._enter(lane, monotonic())
+                self._idle -= 1
+                self._call_thread()
+                self._lock.release()
+                try:
+                    self._run(lane.kind, job, fetched_at)
+                finally:
+                    self._lock.acquire()
+                self._idle += 1
+                self._leave(thread)
+
+    def _enter(self, lane: Lane, now: float) -> None:
+        self._lane_of[thread := threading.get_ident()] = lane
+        lane.running[thread] = lane.started_at = now
+        self._active.add(lane)
+
+    def _leave(self, thread: int) -> None:
+        lane = self._lane_of.pop(thread)
+        lane.duration_s += (monotonic() - lane.running.pop(thread) - lane.duration_s) / 4
+        self._update(lane)
+        if self._quiet_until:
+            self._has_ended.notify_all()
+        if len(lane.queue) <= self._ahead(lane) // 2 and not self._has_room.is_set():
+            self._has_room.set()
+
+    def _update(self, lane: Lane) -> None:
+        (self._active.add if lane.queue or lane.running else self._active.discard)(lane)
+
+    def _call_thread(self) -> None:
+        if self._next() is not None:
+            if not self._idle:
+                self._add_thread()
+            self._has_work.notify()
+
+    def _add_thread(self) -> None:
+        with suppress(RuntimeError):  # the process is exiting, or is at its limit of threads
+            threading.Thread(target=self._serve, name="raftcoord job", daemon=True).start()
+            self._idle += 1
+
+    def _next(self) -> Lane | None:
+        now = monotonic()
+        ready = [lane for lane in self._active if lane.queue and self._room(lane, now, _SLOW_S) > 0]
+        return min(ready, key=lambda lane: (len(lane.running), lane.started_at), default=None)
+
+    def _room(self, lane: Lane, now: float, slow_s: float) -> int:
+        """How many more jobs of ``lane`` may run, if those of other functions are slow after ``slow_s``."""
+        if now < self._quiet_until:
+            return 0
+        room = self._threads - (own := len(lane.running))
+        if others := [each.running for each in self._active if each.kind == lane.kind and each is not lane]:
+            began = [at for running in others for at in running.values()]
+            share = max(1, self._threads // (1 + len(others)))
+            room = max(room - len(began), min(share - own, room - sum(at > now - slow_s for at in began)))
+        return min(room, max(1, self._threads // 4) - own) if lane.is_failing else room
+
+    def _ahead(self, lane: Lane) -> int:
+        return 0 if lane.failures else int(min(_AHEAD_MAX, _AHEAD_S * self._threads / max(lane.duration_s, 1e-6)))

@@ -1,0 +1,97 @@
+"""One try of an undo or task: its lease, and the record of its failure."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from raftcoord import limits
+from raftcoord._internal import user_code
+from raftcoord._internal.env import monotonic
+from raftcoord._internal.sanitize import RateLimitedLogger
+from raftcoord.errors import RaftcoordError, Refused
+from raftcoord.steps import context
+from raftcoord.steps.functions import TASKS
+from raftcoord.steps.jobs import Job, Jobs, error_text
+from raftcoord.steps.siblings import Siblings
+from raftcoord.steps.store import Store
+from raftcoord.steps.tables import JobState, Value
+
+_log: Final = logging.getLogger("raftcoord.steps")
+
+_ERROR_FAILURES: Final = 3
+"""From this failure of a job on, the log level is ERROR."""
+_KILLS_WORKERS: Final = (
+    f"its process ended during {limits.JOB_DEATHS_MAX} tries in a row; it may use too much memory, or run longer than "
+    "the process lives. Correct the cause, and use `raftcoord job release`"
+)
+
+
+class Tries:
+    """Tries each job at once, as a program does with its own undos. The worker's subclass shares its threads."""
+
+    def __init__(self) -> None:
+        self._logs: dict[str, RateLimitedLogger] = {}
+        """By function, so that the failures of one do not hide those of another."""
+
+    def admits(self, job: Job) -> bool:
+        """Whether this thread may try the undo now."""
+        return True
+
+    def is_stalled(self, job: Job) -> bool:
+        """Whether the undo's function keeps failing or hangs, so that its first try may be far away."""
+        return False
+
+    def run(self, jobs: Jobs, job: Job, call: Callable[[Job], bool], **changes: Value) -> None:
+        """Lease the row, and pass it to ``call``, which returns False after a failure."""
+        if jobs.deaths_of(job) >= limits.JOB_DEATHS_MAX:
+            self.hold(jobs, job, _KILLS_WORKERS)
+        elif (leased := jobs.lease(job, **changes)) is not None:
+            if leased.deaths:
+                self._log_failure(jobs, job, leased.last_error, None)
+            call(leased)
+
+    def fail(self, jobs: Jobs, job: Job, error: BaseException) -> None:
+        self._log_failure(jobs, job, error_text(error), error)
+        jobs.fail(job, error_text(error))
+
+    def hold(self, jobs: Jobs, job: Job, reason: str) -> None:
+        _log.error("the %s %s (%s) needs an operator: %s", jobs.noun, job.name, job.id, reason)
+        jobs.fail(job, reason, state=JobState.HELD)
+
+    def finish_task(self, store: Store, siblings: Siblings, job: Job) -> bool:
+        """Run a leased task, and record its end. Returns False after a failure."""
+        if not siblings.have_committed(store, job, monotonic()):
+            return True
+        if (state := self.call_task(store.tasks, job)) is JobState.DONE:
+            store.tasks.finish([job.id], state)
+        return state is not JobState.WAITING
+
+    def call_task(self, jobs: Jobs, job: Job) -> JobState:
+        """Call the function of a leased task, and return its new state. The caller must record DONE."""
+        try:
+            if (task := TASKS.find(job.name, job.source)) is None:
+                raise RaftcoordError(TASKS.why_not(job.name, job.source, None, None))
+            assert job.arguments is not None
+            args, kwargs = task._load_arguments(job.arguments)
+            with context.restoring(job.context):
+                user_code.call(task.function, job.id, *args, **kwargs)
+        except KeyboardInterrupt:
+            raise
+        except Refused as error:
+            _log.warning("the task %s (%s) is not repeated: %s", job.name, job.id, error_text(error))
+            jobs.finish([job.id], JobState.REFUSED, last_error=error_text(error))
+            return JobState.REFUSED
+        except BaseException as error:
+            self.fail(jobs, job, error)
+            return JobState.WAITING
+        return JobState.DONE
+
+    def _log_failure(self, jobs: Jobs, job: Job, text: str | None, error: BaseException | None) -> None:
+        log = self._logs.setdefault(job.name, RateLimitedLogger(_log, monotonic))
+        which, count = (jobs.noun, job.name, job.id), job.failures + 1
+        if count < _ERROR_FAILURES:
+            log.warning("the %s %s (%s) failed, and is repeated: %s", *which, text, exc_info=error)
+        else:
+            log.error("the %s %s (%s) failed %d times, and is repeated: %s", *which, count, text, exc_info=error)

@@ -1,0 +1,110 @@
+"""Wakes the workers of other processes after a commit, if the database has notifications.
+
+A notification only saves time: workers also poll. It is sent after the commit and on another connection, because
+PostgreSQL cannot prepare a transaction that notifies.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import selectors
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from time import sleep
+from typing import Final
+
+from raftcoord._internal.env import monotonic
+from raftcoord.databases.database import StepSql
+from raftcoord.databases.session import DriverSession, execute
+from raftcoord.errors import RaftcoordError
+from raftcoord.steps.pool import SessionPool
+
+_log: Final = logging.getLogger("raftcoord.steps")
+
+_GATHER_S: Final = 0.05
+_BURST: Final = 4
+_WAIT_S: Final = 0.5
+"""How long a thread waits before it checks whether it is still needed (s)."""
+_RECONNECT_S: Final = 5.0
+
+
+class Pace:
+    """Allows a few events at once, and then one every 50 ms. So the commits of a busy program share statements."""
+
+    def __init__(self) -> None:
+        self.next_at = 0.0
+
+    def count(self) -> None:
+        self.next_at = max(self.next_at, monotonic() - _BURST * _GATHER_S) + _GATHER_S
+
+
+class Wakeups:
+    """``sending`` and ``listening``: pools for the home database."""
+
+    def __init__(self, sql: StepSql, sending: SessionPool, listening: SessionPool) -> None:
+        self._sql = sql
+        self._sending = sending
+        self._listening = listening
+        self._wanted: dict[int, threading.Event] = {}
+        """By pid: the event that the sending thread waits for."""
+        self._is_closed = False
+
+    def send(self) -> None:
+        """Notify the workers soon. It does not block."""
+        if not self._sql.notify:
+            return
+        wanted = self._wanted.get(pid := os.getpid())
+        if wanted is None and (wanted := self._wanted.setdefault(pid, new := threading.Event())) is new:
+            with suppress(RuntimeError):  # the process is exiting
+                threading.Thread(target=self._notify, args=(new,), name="raftcoord notify", daemon=True).start()
+        wanted.set()
+
+    def close(self) -> None:
+        self._is_closed = True
+        if (wanted := self._wanted.get(os.getpid())) is not None:
+            wanted.set()
+
+    def _notify(self, wanted: threading.Event) -> None:
+        pace = Pace()
+        while wanted.wait():
+            if (pause_s := pace.next_at - monotonic()) > 0:
+                sleep(pause_s)
+            wanted.clear()
+            if self._is_closed:
+                return
+            pace.count()
+            try:
+                self._sending.run(lambda session: execute(session, self._sql.notify))
+            except RaftcoordError as error:
+                _log.debug("the workers were not notified, and find the task at their next poll: %s", type(error))
+
+    def listen(self, wake: Callable[[], object], stopping: threading.Event) -> None:
+        """Call ``wake`` after each notification, until ``stopping`` is set."""
+        subscribed: DriverSession | None = None
+
+        def wait(session: DriverSession) -> bool:
+            nonlocal subscribed
+            if session is subscribed:
+                with selectors.DefaultSelector() as selector:
+                    selector.register(session.fileno(), selectors.EVENT_READ)
+                    if not selector.select(_WAIT_S):
+                        return True
+            elif session.is_pooled():  # the subscription would stay with a connection of other clients
+                return False
+            subscribed = session
+            execute(session, self._sql.listen)  # a repeat only makes the driver read what has arrived
+            session.forget_notifications()
+            wake()
+            return True
+
+        is_possible = bool(self._sql.listen)
+        while is_possible and not stopping.is_set() and not self._is_closed:
+            try:
+                is_possible = self._listening.run(wait)
+            except (RaftcoordError, OSError, ValueError) as error:
+                _log.debug("the worker receives no notifications, and polls: %s", type(error))
+                self._listening.close_idle()
+                stopping.wait(_RECONNECT_S)
+        self._listening.close_idle()

@@ -1,0 +1,201 @@
+"""No function can stop the others, whether it hangs, fails or kills its process."""
+
+from __future__ import annotations
+
+import logging
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raftcoord
+from raftcoord import limits
+from raftcoord.config import Config
+from raftcoord.steps.store import Store
+from raftcoord.steps.worker import StepWorker
+from tests.steps.provider import Provider, charge, confirm, throw
+from tests.steps.shop import EACH, SQLITE, Crash, Shop, buy
+from tests.support.paths import program_environment
+from tests.support.until import until
+
+
+class Gate(threading.Event):
+    def __init__(self) -> None:
+        super().__init__()
+        self.waiting: list[str] = []
+
+    def hang(self, key: str, *_: Any) -> None:
+        self.waiting.append(key)
+        self.wait()
+
+
+@pytest.fixture
+def gate(shop: Shop) -> Iterator[Gate]:
+    yield (made := Gate())
+    made.set()
+
+
+def start_worker(shop: Shop, threads: int = 4) -> StepWorker:
+    worker = StepWorker(shop.client._settings.home, threads=threads)
+    shop.callback(worker.close)
+    worker.start()
+    return worker
+
+
+def schedule(shop: Shop, task: Any, *values: Any) -> None:
+    shop.client.run(lambda tx: [tx.after_commit(task, each) for each in values], timeout=60)
+
+
+@EACH
+def test_hanging_tasks_stop_neither_refunds_nor_other_tasks(shop: Shop, provider: Provider, gate: Gate) -> None:
+    schedule(shop, raftcoord.task(name="hangs")(lambda key, order: gate.hang(key)), *range(20))
+    start_worker(shop)
+    until(lambda: len(gate.waiting) == 4, "all threads hang")
+    buy(shop, Crash)
+    shop.store.steps.update("1 = 1", due_ms=1)
+    schedule(shop, confirm, *range(10))
+    until(lambda: provider.refunded and len(provider.mails) == 10, "the refund and the mails")
+    assert (len(gate.waiting), len(shop.store.tasks.select("name = 'hangs' AND owner = ''"))) == (4, 16)
+
+
+@SQLITE
+def test_hanging_undos_do_not_stop_the_other_undos_of_their_requests(
+    shop: Shop, provider: Provider, gate: Gate, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ship = raftcoord.step(name="ship-hangs")(lambda key: "label")
+    ship.undo(gate.hang)
+    for _ in range(8):
+        with suppress(Crash):
+            shop.client.run(lambda tx: (tx.step(charge, "visa", 5), tx.step(ship), throw(Crash)), timeout=60)
+    shop.store.steps.update("1 = 1", due_ms=1)
+    monkeypatch.setattr(limits, "JOB_LEASE_MS", 1_000)
+    start_worker(shop, threads=2)
+    until(lambda: len(provider.refunded) == 8, "the refunds")
+    assert len(gate.waiting) == 2
+
+
+@EACH
+def test_several_workers_undo_each_step_once_and_in_reverse_order(shop: Shop) -> None:
+    undone: dict[int, list[str]] = {order: [] for order in range(12)}
+    steps = [raftcoord.step(name=f"ordered-{name}")(lambda key, order: order) for name in "ab"]
+    steps[0].undo(lambda key, order: undone[order].append("a"))
+    steps[1].undo(lambda key, order: undone[order].append("b"))
+    for order in undone:
+        with suppress(Crash), shop.client.transaction(timeout=60) as tx:
+            raise Crash([tx.step(each, order) for each in steps])
+    shop.store.steps.update("1 = 1", due_ms=1)
+    for threads in (1, 2, 8):
+        start_worker(shop, threads)
+    until(lambda: all(job.state == "undone" for job in shop.steps()), "the undos")
+    assert list(undone.values()) == [["b", "a"]] * 12
+
+
+@SQLITE
+def test_tasks_that_were_leased_ahead_go_to_another_worker(shop: Shop, provider: Provider, gate: Gate) -> None:
+    provider.hooks["mail"] = lambda: len(provider.mails) == 60 and not gate.waiting and gate.hang("")
+    schedule(shop, confirm, *range(400))
+    start_worker(shop, threads=1)
+    until(lambda: gate.waiting, "one mail hangs")
+    start_worker(shop)
+    until(lambda: len(provider.mails) == 399, "the other mails")
+    assert shop.store.tasks.select("failures > 0") == []
+
+
+@SQLITE
+def test_failing_function_pauses_its_repeats_but_not_its_new_jobs(shop: Shop, provider: Provider) -> None:
+    calls: list[float] = []
+
+    @raftcoord.task(name="fails-for-old-orders")
+    def send(key: str, order: str) -> None:
+        calls.append(time.monotonic())
+        provider.mail(key, {"new": 1}[order])
+
+    schedule(shop, send, *["old"] * 300)
+    shop.store.tasks.update("1 = 1", failures=1)
+    start_worker(shop, threads=1)
+    until(lambda: len(calls) >= 14, "the repeats")
+    assert calls[13] - calls[12] >= 0.3
+    schedule(shop, send, "new")
+    until(lambda: provider.mails, "the new job")
+    assert len(calls) < 300
+
+
+@SQLITE
+@pytest.mark.parametrize("chore", ["settle_claims", "delete_expired"])
+@pytest.mark.parametrize("hangs", [False, True])
+def test_failing_clean_up_stops_no_job(
+    shop: Shop, provider: Provider, gate: Gate, monkeypatch: pytest.MonkeyPatch, chore: str, hangs: bool
+) -> None:
+    if not hangs:
+        gate.set()
+    monkeypatch.setattr(Store, chore, lambda store: (gate.hang(chore), throw(OSError)))
+    start_worker(shop)
+    until(lambda: gate.waiting, "the clean-up")
+    buy(shop, key="committed")
+    buy(shop, Crash)
+    shop.store.steps.update("state = 'open'", due_ms=1)
+    until(lambda: provider.refunded and provider.mails, "the refund and the mail")
+    assert provider.refunded == ["charge-2"]
+
+
+@SQLITE
+@pytest.mark.parametrize("method", ["mail", "refund"])
+def test_failures_are_logged_with_a_traceback_and_as_errors_once_they_repeat(
+    shop: Shop, provider: Provider, caplog: pytest.LogCaptureFixture, method: str
+) -> None:
+    provider.hooks[method] = lambda: throw(OSError("down"))
+    buy(shop, Crash if method == "refund" else None)
+    for _ in range(3):
+        shop.run_worker()
+    logged = [(each.levelno, each.exc_info[0]) for each in caplog.records if each.exc_info]
+    assert logged == [(logging.WARNING, OSError), (logging.WARNING, OSError), (logging.ERROR, OSError)]
+
+
+DYING = """
+import os, sys, time, raftcoord
+
+def die(*_):
+    time.sleep(0.2)
+    os._exit(9)
+
+@raftcoord.task
+def render(key): die()
+
+@raftcoord.step
+def reserve(key): return 1
+
+reserve.undo(die)
+
+@raftcoord.task
+def mail(key): time.sleep(0.6)
+
+with raftcoord.Client.from_config("cluster.yaml", resources={"orders": sys.argv[1]}, worker=not sys.argv[2:]) as client:
+    if sys.argv[2:]:
+        client.run(lambda tx: (tx.after_commit(render), tx.after_commit(mail)), timeout=60)
+        client.run(lambda tx: (tx.step(reserve), os._exit(0)), timeout=60)
+"""
+
+
+@SQLITE
+@pytest.mark.slow("starts up to twelve programs")
+def test_jobs_that_kill_their_process_are_held_and_their_neighbour_finishes(
+    shop: Shop, config: Config, tmp_path: Path
+) -> None:
+    (tmp_path / "cluster.yaml").write_text(config.to_yaml())
+    (tmp_path / "app.py").write_text(DYING)
+    command = [sys.executable, "app.py", shop.orders.url]
+    subprocess.run([*command, "buy"], cwd=tmp_path, env=program_environment(), check=True, timeout=60)
+    for _ in range(11):
+        pending = "state NOT IN ('held', 'done')"
+        if not sum(jobs.update(pending, due_ms=1) for jobs in (shop.store.steps, shop.store.tasks)):
+            break
+        subprocess.run(command, cwd=tmp_path, env=program_environment(), check=False, timeout=60)
+    assert shop.problems() == [("render", "held"), ("reserve", "held")]
+    assert [job.name for job in shop.store.tasks.select("state = 'done'")] == ["mail"]
+    assert [job.failures for job in shop.store.tasks.select("state = 'held'") + shop.steps()] == [3, 3]
