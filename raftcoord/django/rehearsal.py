@@ -25,7 +25,8 @@ from raftcoord.errors import Aborted, LocalProtocolError
 from raftcoord.outbox.messages import PendingMessage
 from raftcoord.steps import context, values
 from raftcoord.steps.functions import Step, Task, step_arguments, task_arguments
-from raftcoord.steps.undo import UNKNOWN, ask_provider, log
+from raftcoord.steps.undo import UNKNOWN, ask_provider
+from raftcoord.steps.worker import log
 from raftcoord.types import Payload, TxId, checked_branch
 
 if TYPE_CHECKING:

@@ -55,11 +55,10 @@ class Wakeups:
         """Notify the workers soon. It does not block."""
         if not self._sql.notify:
             return
-        wanted = self._wanted.get(pid := os.getpid())
-        if wanted is None and (wanted := self._wanted.setdefault(pid, new := threading.Event())) is new:
+        if (pid := os.getpid()) not in self._wanted and self._wanted.setdefault(pid, new := threading.Event()) is new:
             with suppress(RuntimeError):  # the process is exiting
                 threading.Thread(target=self._notify, args=(new,), name="raftcoord notify", daemon=True).start()
-        wanted.set()
+        self._wanted[pid].set()
 
     def close(self) -> None:
         self._is_closed = True
