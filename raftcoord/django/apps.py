@@ -1,4 +1,4 @@
-"""Connects the app to ``migrate`` and ``flush``, the system checks, the first request, and the context of jobs."""
+"""Connects the app to ``migrate`` and ``flush``, the system checks, the web server, and the context of jobs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from django.db import connections
 from django.db.models.signals import post_migrate
 from django.utils import timezone, translation
 
-from raftcoord.django import checks, conf, handover, rendering, runtime
+from raftcoord.django import checks, conf, handover, rendering, runtime, servers
 from raftcoord.errors import RaftcoordError
 from raftcoord.steps import setup
 from raftcoord.steps.context import job_context
@@ -42,6 +42,7 @@ class RaftcoordConfig(AppConfig):  # type: ignore[misc]
         rendering.skip_repeated_hooks()
         job_context("django.language", _language, translation.override, required=False)
         job_context("django.time_zone", _time_zone, _in_time_zone, required=False)
+        servers.start_worker_with_server()
 
 
 def create_tables(using: str, **_: Any) -> None:

@@ -7,7 +7,7 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -27,6 +27,8 @@ from raftcoord.steps.worker import StepWorker
 
 _log: Final = logging.getLogger("raftcoord.django")
 
+_COMMANDS_WITHOUT_WORKER: Final = ("migrate", "shell", "shell_plus")
+"""Other requests' jobs must not run on half-migrated tables, or with the code of a shell that stays open."""
 _START_AGAIN_S: Final = 10.0
 """The shortest time between two attempts of requests to start the worker (s)."""
 
@@ -56,9 +58,13 @@ def client() -> Client:
                 "raftcoord.django.testing.TransactionTestCase, or use the pytest fixture raftcoord_django. A TestCase "
                 'needs none if it lists every alias of the block, for example with databases = "__all__"'
             )
-        start(limits.WORKER_THREADS_DEFAULT if conf.load().worker else 0)
+        start(limits.WORKER_THREADS_DEFAULT if _wants_worker() else 0)
     assert process.client is not None
     return process.client
+
+
+def _wants_worker() -> bool:
+    return conf.load().worker and next(iter(sys.argv[1:]), "") not in _COMMANDS_WITHOUT_WORKER
 
 
 def start(threads: int) -> None:
@@ -103,17 +109,19 @@ def is_testing() -> bool:
     return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
 
 
-def start_worker_soon(**_: Any) -> None:
-    """Start the worker in the background at any request, so that refunds do not wait for the next order."""
+def start_worker_soon(after: Callable[[], None] = lambda: None, **_: Any) -> None:
+    """Start the worker in the background, when ``after`` has returned."""
     process = _process()
     if process.client is None and monotonic() >= process.start_at and not is_testing():
         process.start_at = monotonic() + _START_AGAIN_S
-        threading.Thread(target=_start_worker, name="raftcoord start", daemon=True).start()
+        threading.Thread(target=_start_worker, args=(after,), name="raftcoord start", daemon=True).start()
 
 
-def _start_worker() -> None:
+def _start_worker(after: Callable[[], None]) -> None:
     try:
-        if conf.load().worker:
+        after()
+        if _wants_worker():
+            import_views()
             client()
     except Exception as error:
         _log.error("the worker could not start, and a later request tries again: %s", error)
