@@ -17,6 +17,7 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.steps import journal, tables
 from raftcoord.steps.clock import DatabaseClock
+from raftcoord.steps.durations import StepDurations
 from raftcoord.steps.jobs import Jobs, delete_due, error_text
 from raftcoord.steps.pool import SessionPool
 from raftcoord.steps.tables import UNDO, JobState, RequestId, Table, Value, has_state, is_locked
@@ -73,6 +74,7 @@ class Store:
         self._missing: dict[str, set[str]] = {}
         for each in schema.MIGRATIONS:
             self._missing.setdefault(each.table, set()).add(each.name)
+        self.durations = StepDurations()
         self._clock = DatabaseClock()
         self._refreshed_at = monotonic()
         self._identity = ""

@@ -346,7 +346,7 @@ def test_step_that_returns_after_the_timeout_raises(shop: Shop, provider: Provid
         provider.mail("k", "thank you")
 
     with pytest.raises(Aborted, match="the timeout is 60 s"):
-        shop.client.run(buy, timeout=60)
+        shop.client.run(buy, timeout=60, attempts=1)
     assert (provider.mails, provider.paid, len(provider.calls)) == ({}, [], 1)
 
 

@@ -210,6 +210,7 @@ class ClientCoordinator:
         """The databases that this program could not commit after the decision."""
         self._savepoints: Savepoints | None = None
         self._fences: Fences | None = None
+        self.longest_step_s = 0.0
         self._limits_idle_time = False
         self._idle_limit_ms = 0
         self.home: HomeHooks | None = None

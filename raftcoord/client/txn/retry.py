@@ -8,6 +8,7 @@ The end of the transaction decides whether the function is repeated:
     in doubt                             resolve the transaction. Committed: return. Aborted: repeat. Unknown:
                                          raise InDoubt
     the function took too long           raise: it would take as long again
+    the same, after a step               repeat once with the step's stored result: it may have waited for a row
     with a key: another attempt has it   return its result, or repeat after a pause while it is in progress
     any other exception                  raise
 
@@ -61,22 +62,31 @@ _T = TypeVar("_T")
 
 
 class RetryPolicy:
-    """Decides whether to repeat a function, and when. It allows at most ``count`` attempts."""
+    """Decides whether to repeat a function, and when. It allows at most ``count`` attempts.
 
-    def __init__(self, count: int, rng: random.Random) -> None:
-        if type(count) is not int or count < 1:
+    None allows one attempt, and a second one if the first has passed its timeout after a step.
+    """
+
+    def __init__(self, count: int | None, rng: random.Random) -> None:
+        if count is not None and (type(count) is not int or count < 1):
             raise LocalProtocolError(f"attempts is {count!r:.60}; give a whole number from 1 on")
         self._count = count
         self._failures = 0
+        self._was_late = False
         self._rng = rng
 
-    def pause_after(self, error: Exception, *, has_key: bool = False) -> float | None:
-        """Seconds until the next attempt, after one that was not committed; None: do not repeat it."""
+    def pause_after(self, error: Exception, *, has_key: bool = False, is_late: bool = False) -> float | None:
+        """Seconds until the next attempt, after one that was not committed; None: do not repeat it.
+
+        ``is_late``: it has passed its timeout, and has steps that another attempt can reuse.
+        """
         self._failures += 1
-        if not is_retryable(error, has_key=has_key):
+        if isinstance(error, TookTooLong) and is_late and not self._was_late:
+            self._was_late = True
+        elif not is_retryable(error, has_key=has_key):
             return None
-        if self._failures == self._count:
-            error.add_note(f"given up after {self._count} attempts")
+        if self._failures >= (self._count or (2 if is_late else 1)):
+            error.add_note(f"given up after {self._failures} attempts")
             return None
         jitter = 0.5 + self._rng.random() / 2  # so that many programs do not retry at the same moment
         return backoff(self._failures - 1, PAUSE_S_MIN, PAUSE_S_MAX) * jitter
@@ -241,7 +251,7 @@ async def _what_follows(
     if stored is not None:
         return stored
     try:
-        pause_s = policy.pause_after(error, has_key=request.has_key)
+        pause_s = policy.pause_after(error, has_key=request.has_key, is_late=_is_late(request, tx))
         while True:
             if pause_s is None or tx is None or await tx._coordinator.wait_until_released():
                 break
@@ -251,6 +261,13 @@ async def _what_follows(
         return pause_s
     finally:
         del error  # its traceback has this frame, which would keep the connections alive
+
+
+def _is_late(request: Request, tx: TransactionBlock | None) -> bool:
+    """See ``RetryPolicy.pause_after``. A step that alone takes longer than the timeout needs another timeout."""
+    if tx is None or not request.open_steps:
+        return False
+    return tx._coordinator.left() <= 0 and tx._coordinator.longest_step_s < tx._coordinator.timeout
 
 
 async def _after_failure(request: Request, error: Exception) -> tuple[Exception, StoredResult | None]:

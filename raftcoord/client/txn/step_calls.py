@@ -28,7 +28,7 @@ from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.home_branch import Claim, HomeBranch
 from raftcoord.client.txn.operations import ENDED
 from raftcoord.databases.steps import ConnectionLost, SqlError
-from raftcoord.errors import LocalProtocolError, Unavailable
+from raftcoord.errors import AbortCause, LocalProtocolError, Unavailable
 from raftcoord.steps import context, values
 from raftcoord.steps.functions import STEPS, Step, is_strict, step_arguments
 from raftcoord.steps.jobs import IN_LINE, Job, error_text
@@ -80,10 +80,15 @@ class StepCalls:
             await self._home.check_context(self._home.branch, store.steps, call.context)
             claim, intent = await self._reuse(store, call) or await self._begin(store, call, operation.follows)
         try:
+            began = monotonic()
             result = await self._result(store, call, claim, intent)
+            took_s = monotonic() - began
+            if intent.result is None:
+                store.durations.record(step, took_s)
             operations.check(is_work=not operation.is_whole_task)
             if claim.is_taken_back:
                 raise LocalProtocolError(ENDED)
+            self._coordinator.longest_step_s = max(self._coordinator.longest_step_s, took_s)
             self._coordinator.check_in_time()
             self._coordinator.check_can_commit()
             claim.is_received = True
@@ -184,6 +189,7 @@ class StepCalls:
         step, request = call.step, self._request
         await self._undo(store, [*self._earlier.values(), *await self._superseded_by(step)], step)
         self._check_can_commit()
+        self._check_has_time(store, step)
         self._last_number += 1
         due_ms = self._due_ms(store)
         intent = self._home.new_job(step, call.stored, call.context, JobState.OPEN)._replace(
@@ -203,6 +209,17 @@ class StepCalls:
             await self._home.outside(store.steps.insert, intent)
         self._own[intent.id] = intent
         return claim, intent
+
+    def _check_has_time(self, store: Store, step: Step[..., Any]) -> None:
+        """After a long wait, abort while there is nothing to undo. A retry may have to wait just as long."""
+        coordinator, left_s = self._coordinator, self._coordinator.left()
+        if not self._own and left_s < coordinator.timeout / 2 and left_s < (usual_s := store.durations.usual_s(step)):
+            reason = (
+                f"step {step.name} was not called, because it takes about {usual_s:.3g} s and only {left_s:.3g} s of "
+                "the timeout were left; try again, or give it more with timeout=..."
+            )
+            coordinator.set_rollback_only(coordinator.aborted(reason, cause=AbortCause.TIMEOUT))
+            coordinator.check_can_commit()
 
     def _due_ms(self, store: Store) -> int:
         """When a worker may undo a step: a grace period after the timeout of this transaction."""
