@@ -222,6 +222,12 @@ class StepSql(NamedTuple):
     notify: str = ""
     """Wakes the sessions that have run ``listen``."""
     listen: str = ""
+    has_parameters: bool = False
+    """Its sessions accept ``Statement.values``."""
+    idle_limit: str = ""
+    """Follows an ``insert_new`` with a wait, and has the effect of ``Dialect.limit_idle_time`` if that inserts."""
+    both: str = ""
+    """Joins two statements that each write at most one row. In its row count, the first counts 1 and the second 2."""
 
 
 class SchemaSql(NamedTuple):
@@ -259,6 +265,14 @@ class Statements:
     outbox: OutboxSql = field(default_factory=OutboxSql)
     steps: StepSql = field(default_factory=StepSql)
     schema: SchemaSql = field(default_factory=SchemaSql)
+
+    def literal(self, value: str | int | None) -> str:
+        """``value`` as SQL. It can contain any characters."""
+        if value is None or isinstance(value, int):
+            return "NULL" if value is None else str(value)
+        if value.isascii() and value.replace("-", "").replace("_", "").isalnum():
+            return f"'{value}'"
+        return self.outbox.text(value)
 
 
 class ServerNotInstalled(Exception):

@@ -35,7 +35,7 @@ class Statement(NamedTuple):
 
     sql: str
     params: tuple[Any, ...] | dict[str, Any] = ()
-    """Values for ``?``, in SQLite only. For the other databases all values are in ``sql``, and were checked."""
+    """Values for ``?``, in SQLite only. The other databases have ``values``, or checked constants in ``sql``."""
     reads: bool = False
     """The caller needs the rows. Otherwise ``tag`` and ``touched`` are enough."""
     outside: bool = False
@@ -60,6 +60,8 @@ class Statement(NamedTuple):
 
     A driver that cannot read the tag sends it in the same round trip.
     """
+    values: tuple[str | int | None, ...] = ()
+    """PostgreSQL only: one for each ``%s``. A session that cannot send parameters writes them into the SQL."""
 
 
 class Result(NamedTuple):

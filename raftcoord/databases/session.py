@@ -122,6 +122,10 @@ class BaseSession(abc.ABC):
         if self.is_in_transaction():
             raise self.unfit("has an open transaction", "call commit() or rollback() before enlisting it")
 
+    def _with_literals(self, statement: Statement) -> Statement:
+        literals = tuple(map(self.database.statements.literal, statement.values))
+        return statement._replace(sql=statement.sql % literals, values=())
+
     def unfit(self, what: str, fix: str) -> LocalProtocolError:
         """The error for a connection that cannot be enlisted."""
         return LocalProtocolError(f"branch {self.branch!r}: the connection {what}; {fix}. Nothing was changed")
@@ -164,6 +168,13 @@ class DriverSession(BaseSession):
         """
         return False
 
+    def reserve(self) -> None:
+        """Only raftcoord uses this connection, and not for branches. So it may keep state in the server's session."""
+
+    def takes_values(self, statement: Statement) -> bool:
+        """Whether ``execute`` can send the values of ``statement`` as parameters. This may take a round trip."""
+        return False
+
     def forget_notifications(self) -> None:
         """Drop the notifications that the driver has collected."""
 
@@ -194,6 +205,8 @@ class DriverSession(BaseSession):
             raise
 
     def _execute_all(self, statement: Statement) -> Result:
+        if statement.values and not self.takes_values(statement):
+            statement = self._with_literals(statement)
         if self.preamble and not (statement.outside or statement.ahead or self.is_closed() or self.is_in_transaction()):
             statement = statement._replace(sql=self.preamble + statement.sql)
         try:
@@ -281,6 +294,8 @@ class AsyncDriverSession(BaseSession):
         return await run_async(program, self._execute_all)
 
     async def _execute_all(self, statement: Statement) -> Result:
+        if statement.values:
+            statement = self._with_literals(statement)
         if self.at_once or not statement.ahead:
             return await self.execute(statement)
         for sql in statement.ahead:

@@ -14,6 +14,7 @@ from raftcoord.databases.database import Database
 from raftcoord.databases.programs import ConnectionLost, LoginRefused, SqlError, SqlProgram, Statement, text_of
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
+from raftcoord.databases.timeouts import within
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.steps import journal, tables
 from raftcoord.steps.clock import DatabaseClock
@@ -188,7 +189,7 @@ class Store:
         return identity == found
 
     def keys(self, **columns: Value) -> list[StoredKey]:
-        rows: list[Any] = self._in_home(self._keys.select, ", ".join(StoredKey._fields), self._keys.where(**columns))
+        rows: list[Any] = self._in_home(self._keys.find, ", ".join(StoredKey._fields), columns)
         return [StoredKey(*row) for row in rows]
 
     def requests_of(self, txid: TxId) -> set[RequestId]:
@@ -206,6 +207,15 @@ class Store:
         rows = rows or self._in_journal(self.steps.table.select, columns, ids)
         rows = rows or self._in_home(self.tasks.table.select, columns, ids)
         return {RequestId(str(key), str(scope)) for key, scope in rows}
+
+    def has_steps(self, request: RequestId) -> bool:
+        """Whether the request has any intent. This is cheaper than reading them."""
+        return bool(self._in_journal(self.steps.table.find, "1", request.columns()))
+
+    def store_open_result(self, step_id: str, result: str) -> bool:
+        """Store the first result of a step. False: it has one, or is no longer open."""
+        is_open = {"id": step_id, "state": JobState.OPEN, "result": None}
+        return self._in_journal(self.steps.table.update_one, is_open, {"result": result})
 
     def committed_steps(self, ids: Collection[str]) -> set[str]:
         """Those of these open steps whose commit a worker has not noted yet."""
@@ -327,6 +337,9 @@ def _configured(url: str, lock_wait_ms: int | None) -> DriverSession:
     session = drivers.connect(url)
     try:
         session.preamble = session.run(session.dialect.configure(lock_wait_ms))
+        if lock_wait_ms is not None:
+            with within(session, session.answer_s):
+                session.reserve()
     except BaseException:
         session.close()
         raise

@@ -168,11 +168,12 @@ class Table:
         self._missing = missing
         self._grant = grant
         self._join = database.statements.steps.by_primary_key if name in _BRANCH_KEYS and not in_branch else ""
+        self._has_parameters = database.statements.steps.has_parameters and "%" not in name
         self.name = name
 
-    def _run(self, sql: str, *, reads: bool = False) -> SqlProgram[Result]:
+    def _run(self, sql: str, bound: Iterable[Value] = (), *, reads: bool = False) -> SqlProgram[Result]:
         try:
-            return (yield Statement(sql, reads=reads, given=self._in_branch and not reads))
+            return (yield Statement(sql, reads=reads, given=self._in_branch and not reads, values=tuple(bound)))
         except SqlError as error:
             if self._grant and error.code in self._database.statements.steps.denied:
                 raise SqlError(error.code, f"{error.text}; run: {self._grant}") from error.__cause__
@@ -185,41 +186,50 @@ class Table:
     def _present(self, row: Mapping[str, Value]) -> Mapping[str, Value]:
         return {name: value for name, value in row.items() if self.has(name)} if self._missing else row
 
-    def _assignments(self, changes: Mapping[str, Value]) -> list[str]:
-        return [f"{name} = {self.literal(value)}" for name, value in self._present(changes).items()]
+    def _bind(self, bound: list[Value] | None, *values: Value) -> str:
+        """``values`` as a list in SQL. If possible they become parameters, which are appended to ``bound``."""
+        if bound is None or not self._has_parameters:
+            return ", ".join(map(self._database.statements.literal, values))
+        bound += values
+        return ", ".join(["%s"] * len(values))
+
+    def _assignments(self, changes: Mapping[str, Value], bound: list[Value] | None = None) -> list[str]:
+        return [f"{name} = {self._bind(bound, value)}" for name, value in self._present(changes).items()]
 
     def literal(self, value: Value) -> str:
         """``value`` as SQL. It can contain any characters."""
-        if value is None or isinstance(value, int):
-            return "NULL" if value is None else str(value)
-        if value.isascii() and value.replace("-", "").replace("_", "").isalnum():
-            return f"'{value}'"
-        return self._database.statements.outbox.text(value)
+        return self._database.statements.literal(value)
 
     def where(self, **columns: Value | Iterable[str]) -> str:
         """The condition that each column has its value, or one of several."""
+        return self._where(columns, None)
+
+    def _where(self, conditions: Conditions, bound: list[Value] | None) -> str:
+        columns = dict(conditions)
         if "state" in columns and ("id" in columns or "request_key" in columns):
             columns[_UNINDEXED_STATE] = columns.pop("state")
-        return " AND ".join(self._condition(name, value) for name, value in columns.items())
+        return " AND ".join(self._condition(name, value, "", bound) for name, value in columns.items())
 
-    def _condition(self, name: str, value: Value | Iterable[str], alias: str = "") -> str:
+    def _condition(self, name: str, value: Value | Iterable[str], alias: str, bound: list[Value] | None) -> str:
         name = alias + name if self.has(name) else "NULL"
         if value is None:
             return f"{name} IS NULL"
         if isinstance(value, str | int):
-            return f"{name} = {self.literal(value)}"
+            return f"{name} = {self._bind(bound, value)}"
         return f"{name} IN ({', '.join(map(self.literal, value)) or 'NULL'})"
 
-    def insert_new(self, row: Mapping[str, Value], wait_ms: int | None = None) -> SqlProgram[bool]:
+    def insert_new(self, row: Mapping[str, Value], wait_ms: int | None = None, idle_ms: int = 0) -> SqlProgram[bool]:
         """Insert ``row``; False if its key exists. It waits for a transaction that has inserted the same key.
 
         ``wait_ms``: limits that wait, which then ends with an SqlError; None: the connection's limit applies.
+        ``idle_ms``: see ``StepSql.idle_limit``.
         """
-        row = self._present(row)
-        values = ", ".join(map(self.literal, row.values()))
-        sql = self._database.statements.steps.insert_new(f"{self.name} ({', '.join(row)})", values, wait_ms)
+        steps, row, bound = self._database.statements.steps, self._present(row), list[Value]()
+        sql = steps.insert_new(f"{self.name} ({', '.join(row)})", self._bind(bound, *row.values()), wait_ms)
+        if idle_ms:
+            sql += steps.idle_limit.format(self._bind(bound, f"{idle_ms}ms"), self._bind(bound, f"{idle_ms}ms"))
         try:
-            return (yield from self._run(sql)).touched == 1
+            return (yield from self._run(sql, bound)).touched == 1
         except SqlError as error:
             if error.code not in self._database.statements.steps.taken:
                 raise
@@ -242,21 +252,23 @@ class Table:
         """
         sql, row = self._database.statements.steps, self._present(row)
         alias, same = "existing." if sql.upsert else "", {name: row[name] for name in key}
+        bound = list[Value]() if sql.upsert else None
+        values = self._bind(bound, *row.values()) if sql.upsert else ""
+        assignments = self._assignments(changes, bound) or self._assignments(same, bound)
         condition = " AND ".join(
-            [self._condition(*each, alias) for each in (*same.items(), *if_equal.items())]
-            + [f"({self._condition(*each, alias)}) IS NOT TRUE" for each in unless_equal.items()]
+            [self._condition(*each, alias, bound) for each in (*same.items(), *if_equal.items())]
+            + [f"({self._condition(*each, alias, bound)}) IS NOT TRUE" for each in unless_equal.items()]
         )
-        assignments = self._assignments(changes) or self._assignments(same)
         if sql.upsert:
             upsert = sql.upsert.format(
                 table=self.name,
                 columns=", ".join(row),
-                values=", ".join(map(self.literal, row.values())),
+                values=values,
                 key=", ".join(key),
                 changes=", ".join(assignments),
                 condition=condition,
             )
-            return (yield from self._run(upsert)).touched == 1
+            return (yield from self._run(upsert, bound or ())).touched == 1
         return bool(
             (is_expected and (yield from self.update(condition, *assignments)))
             or (yield from self.insert_new(row))
@@ -266,6 +278,25 @@ class Table:
 
     def select(self, columns: str, condition: str) -> SqlProgram[list[tuple[Value, ...]]]:
         return self._read(f"SELECT {self._readable(columns)} FROM {self.name} WHERE {condition}")
+
+    def both(self, first: SqlProgram[bool], second: SqlProgram[bool]) -> SqlProgram[tuple[bool, bool]]:
+        """Run two calls of ``insert_new`` or ``put`` on different tables, as one statement if the database can."""
+        if not (joined := self._database.statements.steps.both):
+            return (yield from first), (yield from second)
+        one, other = next(first), next(second)
+        count = (yield from self._run(joined.format(one.sql, other.sql), one.values + other.values)).touched
+        return bool(count & 1), bool(count & 2)
+
+    def find(self, columns: str, conditions: Conditions) -> SqlProgram[list[tuple[Value, ...]]]:
+        """``select`` with parameters, for frequent queries by a key."""
+        condition = self._where(conditions, bound := list[Value]())
+        return self._read(f"SELECT {self._readable(columns)} FROM {self.name} WHERE {condition}", bound)
+
+    def update_one(self, conditions: Conditions, changes: Mapping[str, Value]) -> SqlProgram[bool]:
+        """``update`` with parameters, for a row that is found by its primary key."""
+        assignments = ", ".join(self._assignments(changes, bound := list[Value]()))
+        sql = f"UPDATE {self.name} SET {assignments} WHERE {self._where(conditions, bound)}"
+        return (yield from self._run(sql, bound)).touched == 1
 
     def select_due(
         self, columns: str, condition: str, count: int | None, *, newest: bool = False, around: str = "{}"
@@ -293,8 +324,8 @@ class Table:
             return columns
         return ",".join(each if self.has(each.strip()) else f"NULL AS {each}" for each in columns.split(","))
 
-    def _read(self, query: str) -> SqlProgram[list[tuple[Value, ...]]]:
-        found = yield from self._run(query, reads=True)
+    def _read(self, query: str, bound: Iterable[Value] = ()) -> SqlProgram[list[tuple[Value, ...]]]:
+        found = yield from self._run(query, bound, reads=True)
         return [
             tuple(each if each is None or isinstance(each, int) else text_of(each) for each in row)
             for row in found.rows

@@ -48,7 +48,7 @@ def test_settings_last_for_one_transaction(
         assert store.wait_for_key(StoredKey("other", "", "", "a", None, 1, 1), 10)
         assert pg.sql("SELECT seen FROM raftcoord.rc_steps") == [("read committed, on, 2s",)]
         assert pg.sql("SELECT seen FROM raftcoord.rc_keys")[0][0].startswith("read committed, on")
-        for pool in (store._home, store.branches):
+        for pool in [store.branches] if name == "psycopg" else [store._home, store.branches]:  # see test_statements.py
             with closing(pool.take()[0]) as session:
                 session.preamble = ""
                 assert execute(session, SETTINGS, reads=True).rows == [("serializable, off, 0",)]

@@ -360,11 +360,11 @@ class ClientCoordinator:
             raise
         self._rollback_only.end(interrupted)
 
-    async def limit_idle_time(self) -> None:
+    async def limit_idle_time(self, but: Enlisted | None = None) -> None:
         """Make the servers end the present and later branches if the program stays silent past the timeout."""
         self._limits_idle_time = True
         for branch in tuple(self._branches):
-            if not branch.has_idle_limit and branch.session.database.server is not None:
+            if branch is not but and not branch.has_idle_limit and branch.session.database.server is not None:
                 await self.run_in(branch, self._idle_limit(branch, is_new=False))
 
     def _needs_idle_limit_now(self, session: BaseSession) -> bool:
@@ -374,10 +374,14 @@ class ClientCoordinator:
             return False
         return self.home is not None or (home.has_steps and not session.joined)  # an ORM session may read for hours
 
+    def idle_limit_ms(self) -> int:
+        """The limit of ``limit_idle_time``, which is the same for all branches."""
+        self._idle_limit_ms = self._idle_limit_ms or round(self._io.time_limit_s() * 1000)
+        return self._idle_limit_ms
+
     def _idle_limit(self, branch: Enlisted, *, is_new: bool) -> Steps[None]:
         dialect = branch.session.dialect
-        self._idle_limit_ms = self._idle_limit_ms or round(self._io.time_limit_s() * 1000)
-        yield from dialect.limit_idle_time(self._idle_limit_ms)
+        yield from dialect.limit_idle_time(self.idle_limit_ms())
         branch.has_idle_limit = is_new or not dialect.has_local_settings
 
     def branch_named(self, name: str) -> Enlisted | None:

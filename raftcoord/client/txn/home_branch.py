@@ -247,6 +247,8 @@ class HomeBranch:
         store = self.request.home.opened
         if store is not None and branch.gid.branch == store.resource.name:
             await self._set_up(store, branch, self._rows)
+            # The limit was set with the key. Only a joined transaction can have an older savepoint.
+            branch.has_idle_limit |= self.request.has_key and not branch.session.joined
 
     async def before_prepare(self) -> None:
         request, coordinator = self.request, self._coordinator
@@ -260,14 +262,25 @@ class HomeBranch:
         for row in self._rows:
             if row.is_written and not isinstance(row, Claim):
                 await coordinator.run_in(branch, self._correct(row))
-        request.kept_steps = {claim.step_id for claim in self.claims.values() if await self._is_kept(claim)}
+        claims = self.claims.values()
+        with_key = next((each for each in claims if request.has_key and each.is_first and not each.is_taken_back), None)
+        request.kept_steps = {each.step_id for each in claims if each is not with_key and await self._is_kept(each)}
         request.has_tasks = any(isinstance(row, _Task) for row in self._rows)
         if request.has_key:  # a savepoint of a framework may have removed its row
-            key, result = request.key_row(store, self._result)._asdict(), {"result": self._result}
-            writing = store.in_branch(tables.KEYS).put(
-                key, tuple(request.id.columns()), result, if_equal={"txid": self._txid}, is_expected=True
-            )
-            self._note_key(is_ours=await coordinator.run_in(branch, writing))
+            self._note_key(is_ours=await coordinator.run_in(branch, self._put_result(store, with_key)))
+
+    def _put_result(self, store: Store, claim: Claim | None) -> Steps[bool]:
+        """Returns whether the key belongs to this transaction. It also checks ``claim``, as ``_is_kept`` does."""
+        request, keys = self.request, store.in_branch(tables.KEYS)
+        key, result = request.key_row(store, self._result)._asdict(), {"result": self._result}
+        writing = keys.put(key, tuple(request.id.columns()), result, if_equal={"txid": self._txid}, is_expected=True)
+        if claim is None:
+            return (yield from writing)
+        claiming = store.in_branch(tables.CLAIMS).insert_new({"id": claim.step_id, "owner": UNDO})
+        was_removed, is_ours = yield from keys.both(claiming, writing)
+        if not was_removed:
+            request.kept_steps.add(claim.step_id)
+        return is_ours
 
     def release(self) -> None:
         """Give back raftcoord's own connection, after its branch has ended."""
@@ -336,17 +349,18 @@ class HomeBranch:
                 )
             branch.facts.home = store
         if self.request.has_key:
-            await self._coordinator.limit_idle_time()
             await self._insert_key(store, branch)
         await self._write(branch, rows)
         self._branch = branch
 
     async def _insert_key(self, store: Store, branch: Enlisted) -> None:
         request, keys = self.request, store.in_branch(tables.KEYS)
+        idle_ms = self._coordinator.idle_limit_ms() if store.database.statements.steps.idle_limit else 0
+        await self._coordinator.limit_idle_time(but=branch if idle_ms else None)
 
         def insert() -> Steps[bool]:
             try:
-                return (yield from keys.insert_new(request.key_row(store)._asdict(), request.wait_ms))
+                return (yield from keys.insert_new(request.key_row(store)._asdict(), request.wait_ms, idle_ms))
             except SqlError as error:
                 if not is_locked(store.database, error):
                     raise

@@ -110,7 +110,8 @@ class StepCalls:
         self._count += 1
         store, request = await self._home.join(), self._request
         await self._coordinator.limit_idle_time()
-        if not self._has_read and (request.has_key or request.open_steps):
+        may_have_steps = not self._has_read and (request.has_key or request.open_steps)
+        if may_have_steps and await self._home.outside(store.has_steps, request.id):
             found: list[Job] = await self._home.outside(store.steps.unfinished_of, request.id)
             self._last_number = max((each.number for each in found), default=0)
             self._earlier = {each.id: each for each in found if each.state in UNFINISHED}
@@ -343,7 +344,7 @@ class StepCalls:
             known.result = values.copy_of(result, stored)  # the program may change its own copy
             self._request.repeated_steps.discard(intent.id)
             with suppress(SqlError, ConnectionLost):  # a commit does not need it, and a worker can ask the provider
-                await run(store_result, store, intent.id, stored)
+                await run(_store_result, store, intent.id, stored)
             return values.copy_of(result, stored)
         finally:
             ended.set()
@@ -354,6 +355,11 @@ class StepCalls:
         with suppress(SqlError, ConnectionLost):
             if store.steps.finish([intent.id], JobState.REFUSED, untouched, last_error=error_text(refusal)):
                 self._request.open_steps.discard(intent.id)
+
+
+def _store_result(store: Store, step_id: str, result: str) -> None:
+    if not store.store_open_result(step_id, result):
+        store_result(store, step_id, result)
 
 
 def _may_have_effect(job: Job) -> bool:

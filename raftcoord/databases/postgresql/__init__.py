@@ -123,6 +123,10 @@ DATABASE: Final = Database(
             update_unlocked="UPDATE {table} SET {changes} WHERE id = ANY (ARRAY({chosen} FOR UPDATE SKIP LOCKED))",
             notify="NOTIFY raftcoord_tasks",
             listen="LISTEN raftcoord_tasks",
+            has_parameters=True,
+            idle_limit=", CASE WHEN current_setting('idle_in_transaction_session_timeout')::interval NOT BETWEEN '1ms' "
+            "AND {0}::interval THEN set_config('idle_in_transaction_session_timeout', {1}, true) END",
+            both="WITH a AS ({} RETURNING 1), b AS ({} RETURNING 1) TABLE a UNION ALL TABLE b UNION ALL TABLE b",
         ),
         schema=SchemaSql(
             columns="SELECT attname::text FROM pg_attribute JOIN pg_class c ON c.oid = attrelid WHERE attnum > 0 AND "

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import re
+import weakref
 from collections.abc import Callable
 from functools import cache
 from importlib import import_module
@@ -61,6 +62,12 @@ It has no SQLSTATE of its own, and its text is translated.
 """
 _MILD: Final = ("DEBUG", "LOG", "INFO", "NOTICE")
 """Severities below WARNING."""
+_PREPARED_MAX: Final = 64
+_PLAN_USES: Final = 1_000
+"""Plans are discarded after so many statements, because a plan for a small table reads all of its rows."""
+
+_is_direct: Final[weakref.WeakKeyDictionary[Any, bool]] = weakref.WeakKeyDictionary()
+"""For the program's psycopg connections: whether there is no pooler."""
 
 
 def _not_replicated() -> NotReplicated:
@@ -265,7 +272,52 @@ def _tag_of(status: str | None) -> str | None:
 
 
 class PsycopgSession(_Psycopg, _PostgreSqlSyncSession, OverlappingSession):
-    """psycopg 3."""
+    """psycopg 3. It sends values as parameters of prepared statements, except behind a pooler."""
+
+    _prepared: dict[str, bytes] | None = None
+    """The names of the statements on a reserved connection. On others, psycopg manages the prepared statements."""
+    _uses = 0
+
+    def reserve(self) -> None:
+        """A statement with parameters cannot have a preamble, so its settings become those of the session."""
+        if not self.is_pooled():
+            settings = self.preamble.replace("SET TRANSACTION", "SET SESSION CHARACTERISTICS AS TRANSACTION")
+            self.execute(Statement(settings.replace("SET LOCAL", "SET")))
+            self.preamble, self._prepared = "", {}
+
+    def takes_values(self, statement: Statement) -> bool:
+        text, conn = "".join([each for each in statement.values if isinstance(each, str)]), self.connection
+        if not text.isascii() or "\0" in text:  # a literal does not depend on the connection's encoding
+            return False
+        if self._prepared is not None:
+            return statement.sql in self._prepared or len(self._prepared) < _PREPARED_MAX
+        is_busy = conn.lock.locked() or conn.pgconn.pipeline_status  # a cursor would hang, or not wait for its result
+        if conn.prepare_threshold is None or is_busy or not self.is_in_transaction():
+            return False
+        if conn not in _is_direct:
+            ((pid,),) = self.execute(Statement("SELECT pg_backend_pid()", reads=True)).rows
+            _is_direct[conn] = int(pid) == self.greeted_pid()
+        return _is_direct[conn]
+
+    def _execute_prepared(self, statement: Statement, names: dict[str, bytes]) -> Result:
+        """Use libpq directly, which is faster than a cursor."""
+        psycopg, conn = _psycopg(), self.connection
+        self._uses += 1
+        if self._uses % _PLAN_USES == 0:
+            self.execute(Statement("DISCARD PLANS"))
+        if (name := names.get(statement.sql)) is None:
+            name, marks = b"raftcoord_%d" % len(names), tuple(f"${n + 1}" for n in range(len(statement.values)))
+            conn.pgconn.send_prepare(name, (statement.sql % marks).encode())
+            self.answer(statement)
+            names[statement.sql] = name
+        conn.pgconn.send_query_prepared(name, [None if v is None else str(v).encode() for v in statement.values])
+        results = conn.wait(psycopg.generators.execute(conn.pgconn))
+        result = _last_of(results, conn)
+        if not (statement.reads and results[-1].ntuples):
+            return result
+        loader = psycopg.adapt.Transformer(conn)
+        loader.set_pgresult(results[-1])
+        return result._replace(rows=loader.load_rows(0, results[-1].ntuples, tuple))
 
     def fileno(self) -> int:
         return int(self.connection.pgconn.socket)
@@ -305,13 +357,18 @@ class PsycopgSession(_Psycopg, _PostgreSqlSyncSession, OverlappingSession):
             raise _classified(error, error.sqlstate) from error
 
     def execute(self, statement: Statement) -> Result:
-        if not statement.reads:
+        if not (statement.reads or statement.values):
             self.send(statement)
             return self.answer(statement)
         psycopg, conn = _psycopg(), self.connection
         try:
+            if statement.values and self._prepared is not None:
+                return self._execute_prepared(statement, self._prepared)
             self._step_outside(statement)
             with psycopg.Cursor(conn, row_factory=psycopg.rows.tuple_row) as cursor:
+                if statement.values:
+                    cursor.execute(statement.sql, statement.values)
+                    return Result(cursor.fetchall() if statement.reads else [], None, cursor.rowcount)
                 cursor.execute("; ".join((*statement.ahead, statement.sql)), prepare=False)
                 while cursor.nextset():
                     pass
