@@ -319,6 +319,112 @@ def outbox(output: Output, **given: Any) -> None:
     output.result(report.to_json(), lambda: _outbox_table(report))
 
 
+_DATABASE: Final = click.option(
+    "--database",
+    "names",
+    type=click.Choice(("postgresql", "mariadb", "mysql", "sqlite")),
+    multiple=True,
+    default=("postgresql",),
+    help="The kind of temporary database. Repeatable. [default: postgresql]",
+)
+
+
+@bench.command()
+@_DATABASE
+@click.option("--workers", type=int, multiple=True, help="Threads that order. Repeatable. [default: 1, 8]")
+@click.option(
+    "--processes", type=click.IntRange(1), help="How many processes share the threads. [default: one for each core]"
+)
+@click.option(
+    "--popular", is_flag=True, help="All buy one item. Compares updating its stock first with charging first."
+)
+@click.option("--provider", type=Number(0), help="Milliseconds that a charge takes. [default: 0; 200 with --popular]")
+@_SECONDS
+@with_output
+def orders(output: Output, names: Sequence[str], provider: float | None, *, popular: bool, **given: Any) -> None:
+    """Compare orders with hand-written SQL.
+
+    An order has a key, updates the stock, charges a card in a step, inserts a row and schedules a task. The database
+    has its syncs on. Afterwards the orders, the stock and the tasks are counted.
+
+    plain: it commits an intent before the charge, and then the key, stock, order and task together. It stores no
+    result of the charge, and has no recovery or history.
+
+    ratio: orders/s divided by plain/s. CPU us: the processor time of an order in microseconds, for all processes.
+    """
+    from raftcoord.tools.bench.orders import OrderRates, orders
+
+    def tell(rates: OrderRates) -> None:
+        output.progress(f"{rates.database}, {rates.case}, {rates.workers} workers: ratio {rates.ratio:.2f}")
+
+    options, provider_ms = (
+        _options({"workers": (1, 8)} | _given(given)),
+        200 * popular if provider is None else provider,
+    )
+    report = orders(options, names, provider_ms, popular=popular, on_result=tell)
+    output.result(report.to_json(), lambda: _orders_table(report))
+
+
+@bench.command()
+@_DATABASE
+@click.option(
+    "--backlog",
+    "backlogs",
+    metavar="NUMBER",
+    multiple=True,
+    callback=lambda ctx, parameter, values: tuple(_quantity(ctx, parameter, each) for each in values),
+    help="Waiting tasks, 100 to 1M. Repeatable. [default: 20k, 200k]",
+)
+@click.option("--pairs", type=click.IntRange(1, 100), help="Pairs of measurements. [default: 3]")
+@_seconds("The longest duration of each measurement. [default: 2]")
+@with_output
+def tasks(output: Output, names: Sequence[str], seconds: float | None, **given: Any) -> None:
+    """Compare the worker with a plain loop.
+
+    Each is one process with 8 threads that runs empty tasks from a backlog. The database has its syncs on.
+
+    plain: each thread takes one row with SKIP LOCKED, deletes it and commits. It has no retries or history.
+
+    ratio: tasks/s divided by plain/s, as the median of the pairs. MB: the memory of the worker's process.
+
+    start ms: the median time from a commit to the start of its task in a separate worker, without a backlog.
+    in process: the same with worker=True.
+    """
+    from raftcoord.tools.bench.tasks import TaskRates, tasks
+
+    def tell(rates: TaskRates) -> None:
+        output.progress(f"{rates.database}, {rates.backlog:,} tasks: ratio {rates.ratio:.2f}")
+
+    report = tasks(_options({"seconds": seconds or 2.0}), names, **_given(given), on_result=tell)
+    output.result(report.to_json(), lambda: _tasks_table(report))
+
+
+def _orders_table(report: BenchReport) -> PrintedTable:
+    drops = {"workers": 0, "orders/s": 0, "plain/s": 1, "ratio": 0, "of single turns": 7, "p50 ms": 4, "p99 ms": 5}
+    drops |= {"CPU us": 6, "failed": 2, "refunds": 3}
+    rows = []
+    for each in report.results:
+        ours = each.coordinated
+        rates = (f"{ours.rate_per_s:,.1f}", f"{each.plain.rate_per_s:,.1f}")
+        ratios = (_ratio(each.ratio), f"{each.ratio_min:.2f} to {each.ratio_max:.2f}")
+        costs = (_ratio(ours.latency_ms_p50), _ratio(ours.latency_ms_p99), *_cpu_cells(ours.cpu_us_per_operation, ()))
+        losses = (str(each.failed), str(each.refunds))
+        rows.append((each.database, each.case, str(each.workers), *rates, *ratios, *costs, *losses))
+    return _known([Column("database"), Column("case", wrap=True), *_figures(drops)], rows)
+
+
+def _tasks_table(report: BenchReport) -> PrintedTable:
+    drops = {"backlog": 0, "tasks/s": 0, "plain/s": 1, "ratio": 0, "of single pairs": 5, "MB": 3, "start ms": 2}
+    rows = []
+    for each in report.results:
+        figures = (f"{figure:,.0f}" for figure in (each.backlog, each.worker_per_s, each.plain_per_s))
+        ratios = (_ratio(each.ratio), f"{each.ratio_min:.2f} to {each.ratio_max:.2f}")
+        memory = f"{each.resident_bytes / 1e6:,.0f}" if each.resident_bytes else ""
+        starts = (f"{each.other_process.ms_p50:.1f}", f"{each.same_process.ms_p50:.1f}")
+        rows.append((each.database, *figures, *ratios, memory, *starts))
+    return _known([Column("database"), *_figures(drops | {"in process": 4})], rows)
+
+
 def _outbox_table(report: BenchReport) -> PrintedTable:
     drops = {"messages": 0, "keys": 3, "relay/s": 0, "batched/s": 1, "ratio": 0, "of single pairs": 2}
     table = PrintedTable([Column("broker"), *_figures(drops)])

@@ -1,0 +1,114 @@
+"""``bench orders``: orders with a key, a step and a task, alternating with the same orders in hand-written SQL."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from time import perf_counter
+from typing import Final
+
+from raftcoord.databases.session import execute
+from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
+from raftcoord.tools.bench.databases import Rate, Turn, rate_of
+from raftcoord.tools.bench.measurement import STALL_S, WARM_UP_S, BenchOptions, BenchReport
+from raftcoord.tools.bench.shops import CHARGE_FIRST, DISTINCT, STOCK_FIRST, Site, on_sites
+from raftcoord.tools.bench.transfer_process import COORDINATED, PLAIN
+from raftcoord.tools.bench.usage import CLIENTS, DATABASES, NODES, CpuMeter, node_pids, used_between
+
+PROVIDER_MS_MAX: Final = 500.0
+_TAIL_S: Final = 0.25
+"""If the tasks lag further behind the last order, the rest counts as time of the turn (s)."""
+
+
+@dataclass(frozen=True, slots=True)
+class OrderRates:
+    """``ratio``: coordinated to plain orders per second. ``failed`` and ``refunds``: of coordinated orders."""
+
+    database: str
+    case: str
+    workers: int
+    provider_ms: float
+    plain: Rate
+    coordinated: Rate
+    ratio: float
+    ratio_min: float
+    ratio_max: float
+    failed: int
+    refunds: int
+
+
+def orders(
+    options: BenchOptions,
+    databases: Sequence[str],
+    provider_ms: float = 0.0,
+    *,
+    popular: bool = False,
+    on_result: Callable[[OrderRates], None] = lambda rates: None,
+) -> BenchReport:
+    """Compare them; blocks. ``popular``: all buy the same item. Raises ConfigError if a server is not installed."""
+    if not 0 <= provider_ms <= PROVIDER_MS_MAX:
+        raise ConfigError(f"--provider must be from 0 to {PROVIDER_MS_MAX:g} ms")
+
+    def measure(site: Site) -> Iterator[OrderRates]:
+        for workers in options.workers:
+            for case in (STOCK_FIRST, CHARGE_FIRST) if popular else (DISTINCT,):
+                yield _compare(site, options, workers, provider_ms, case)
+
+    return on_sites("orders", databases, measure, on_result)
+
+
+class _Buyers:
+    """The processes of one kind, each with a worker for tasks. ``threads``: the buyers in each."""
+
+    def __init__(self, stack: ExitStack, site: Site, kind: str, threads: Sequence[int]) -> None:
+        self._site = site
+        self._shops = {stack.enter_context(site.process(kind)): count for count in threads}
+        self.placed = self.failed = self.refunds = 0
+        nodes = [] if kind == PLAIN else list(node_pids(site.cluster.local).values())
+        clients = [shop.pid for shop in self._shops]
+        self._meter = CpuMeter({CLIENTS: clients, DATABASES: site.pids, NODES: nodes}, forking=(DATABASES,))
+        for shop in self._shops:
+            shop.ask("open")
+
+    def turn(self, seconds: float, provider_ms: float, case: str) -> Turn:
+        cpu_before_s, began_s, took_ms = self._meter.read(), perf_counter(), []
+        for shop, threads in self._shops.items():
+            shop.send("orders", threads, seconds, provider_ms / 1000, case)
+        for shop in self._shops:
+            took, failed, refunds = shop.answer()
+            took_ms += took
+            self.failed += failed
+            self.refunds += refunds
+        self.placed += len(took_ms)
+        ended_s = perf_counter()
+        while sum(shop.ask("started") for shop in self._shops) < self.placed:
+            if perf_counter() > ended_s + STALL_S + seconds:
+                raise Unavailable("the tasks do not keep up with the orders; measure with fewer --workers")
+            self._site.pause(0.02)
+        ran_s = max(ended_s, perf_counter() - _TAIL_S) - began_s
+        return Turn(took_ms, ran_s, used_between(cpu_before_s, self._meter.read()))
+
+
+def _compare(site: Site, options: BenchOptions, workers: int, provider_ms: float, case: str) -> OrderRates:
+    processes = min(workers, options.processes or os.cpu_count() or 1)
+    threads = [workers // processes + (number < workers % processes) for number in range(processes)]
+    rounds = max(1, round(options.seconds / max(1.0, provider_ms / 50)))  # a turn has room for 20 calls in a row
+    execute(site.session, "DELETE FROM orders", "UPDATE items SET sold = 0 WHERE sold > 0")
+    with ExitStack() as stack:
+        plain, ours = (_Buyers(stack, site, kind, threads) for kind in (PLAIN, COORDINATED))
+        turns: dict[_Buyers, list[Turn]] = {plain: [], ours: []}
+        for buyers in turns:
+            buyers.turn(min(WARM_UP_S, options.seconds), 0, DISTINCT)
+        for number in range(rounds):
+            for buyers in (ours, plain) if number % 2 else (plain, ours):
+                turns[buyers].append(buyers.turn(options.seconds / rounds, provider_ms, case))
+    counts = "SELECT (SELECT count(*) FROM orders), sum(sold) FROM items"
+    ((stored, sold),) = execute(site.session, counts, reads=True).rows
+    if not stored == sold == plain.placed + ours.placed:
+        raise RaftcoordError("the database has other orders than were counted: a bug in raftcoord; please report it")
+    single = [own.rate_per_s / other.rate_per_s for own, other in zip(turns[ours], turns[plain], strict=True)]
+    rates = rate_of(turns[plain]), rate_of(turns[ours])
+    ratios = rates[1].rate_per_s / rates[0].rate_per_s, min(single), max(single)
+    return OrderRates(site.name, case, workers, provider_ms, *rates, *ratios, ours.failed, ours.refunds)

@@ -1,0 +1,275 @@
+"""A process of ``bench orders`` and ``bench tasks``, with raftcoord or with hand-written SQL.
+
+``python -m raftcoord.tools.bench.shop_process KIND CONFIG URL`` reads lines of JSON from stdin: the name of a method of
+``Shop``, and its arguments. It answers each with the result. After any error it ends with the reason on stderr.
+"""
+
+from __future__ import annotations
+
+import abc
+import json
+import os
+import random
+import secrets
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import cached_property
+from time import monotonic, sleep
+from typing import Any, Final, NoReturn
+
+from raftcoord.client.synchronous import Client
+from raftcoord.client.txn.retry import Attempt, is_retryable
+from raftcoord.databases import drivers, registry
+from raftcoord.databases.session import execute
+from raftcoord.errors import Aborted, RaftcoordError, Unavailable
+from raftcoord.steps.functions import step, task
+from raftcoord.steps.tables import JobState
+from raftcoord.tools.bench.shops import BRANCH, CHARGE_FIRST, DISTINCT, ITEMS
+from raftcoord.tools.bench.transfer_process import PLAIN
+from raftcoord.tools.bench.usage import resident_bytes
+from raftcoord.types import TxId
+
+_THREADS: Final = 8
+"""As in raftcoord's worker."""
+_BATCH: Final = 100
+_FILL_ROWS: Final = 1_000
+_GATHER_S: Final = 0.05
+_WAIT_S: Final = 60.0
+
+
+class Shop(abc.ABC):
+    """The measurements, which are the same for both kinds. The provider only sleeps, and a task does nothing."""
+
+    def __init__(self, url: str) -> None:
+        database = registry.of_url(url)
+        assert database is not None
+        self._url, self._database = url, database
+        self._local = threading.local()
+        self._buyers: ThreadPoolExecutor | None = None
+        self._refunds: list[str] = []
+        self._started = 0
+        self._first_at = 0.0
+        self._starts: dict[str, float] = {}
+        self._counting = threading.Lock()
+
+    @abc.abstractmethod
+    def start_worker(self) -> None:
+        """Run tasks in this process from now on."""
+
+    @abc.abstractmethod
+    def fill(self, backlog: int) -> None:
+        """Add tasks until ``backlog`` are waiting."""
+
+    @abc.abstractmethod
+    def _order(self, key: str, item: int, provider_s: float, case: str) -> None: ...
+
+    def open(self) -> None:
+        """Run the tasks of orders from now on."""
+        self.start_worker()
+
+    def orders(self, threads: int, seconds: float, provider_s: float, case: str) -> tuple[list[float], int, int]:
+        """The latency of each order (ms), the number of failed orders, and the number of refunds."""
+        took_ms, failed, end_s = list[float](), list[int](), monotonic() + seconds
+        self._refunds.clear()
+
+        def buy(buyer: int) -> None:
+            while True:
+                began_s, item = monotonic(), random.randrange(ITEMS) if case == DISTINCT else 0
+                try:
+                    self._order(secrets.token_hex(16), item, provider_s, case)
+                    took_ms.append((monotonic() - began_s) * 1000)
+                except RaftcoordError as error:
+                    if not (isinstance(error, Aborted) or is_retryable(error)):
+                        raise
+                    failed.append(buyer)
+                if monotonic() >= end_s:
+                    return
+
+        self._buyers = self._buyers or ThreadPoolExecutor(threads)
+        list(self._buyers.map(buy, range(threads)))
+        return took_ms, len(failed), len(self._refunds)
+
+    def drain(self, backlog: int, seconds: float) -> tuple[float, int | None]:
+        """Tasks per second, for ``seconds`` or nine tenths of the backlog, and then the memory of this process."""
+        self.start_worker()
+        self.wait_for_tasks(1)
+        while monotonic() < self._first_at + seconds and self._started < backlog * 0.9:
+            sleep(0.005)
+        return self._started / (monotonic() - self._first_at), resident_bytes(os.getpid())
+
+    def started(self) -> int:
+        """The number of tasks that this process has started."""
+        return self._started
+
+    def wait_for_tasks(self, number: int) -> dict[str, float]:
+        """Wait until so many tasks have started. Returns the start times of those with a name."""
+        until = monotonic() + _WAIT_S
+        while self._started < number:
+            if monotonic() > until:
+                raise Unavailable(f"no task has started for {_WAIT_S:g} s")
+            sleep(0.005)
+        return dict(self._starts)
+
+    def _mail(self, name: str = "") -> None:
+        with self._counting:
+            self._starts[name] = monotonic()
+            self._first_at = self._first_at or self._starts[name]
+            self._started += 1
+
+    def _connection(self) -> Any:
+        """This thread's connection."""
+        if not hasattr(self._local, "connection"):
+            driver, statements = self._database.synchronous_driver(), self._database.statements
+            assert driver is not None
+            made = self._local.connection = driver.connect(self._url)
+            made.cursor().execute(statements.lock_wait(round(_WAIT_S * 1000)))
+            if statements.steps.for_update:  # gap locks would make the plain workers wait for each other
+                made.cursor().execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+            made.commit()
+        return self._local.connection
+
+    def _sql(self, cursor: Any, sql: str, *values: object) -> None:
+        cursor.execute(sql if self._database.server is None else sql.replace("?", "%s"), values)
+
+    def _buy(self, cursor: Any, key: str, item: int, case: str, pay: Callable[[], str]) -> None:
+        paid = pay() if case == CHARGE_FIRST else ""
+        self._sql(cursor, "UPDATE items SET sold = sold + 1 WHERE id = ?", item)
+        self._sql(cursor, "INSERT INTO orders VALUES (?, ?)", key, paid or pay())
+
+    def _add_rows(self, into: str, waiting: str, backlog: int, row: Callable[[], str]) -> None:
+        with closing(drivers.connect(self._url)) as session:
+            session.answer_s = _WAIT_S
+            ((found,),) = execute(session, f"SELECT count(*) FROM {waiting}", reads=True).rows
+            for count in range(found, backlog, _FILL_ROWS):
+                rows = ", ".join(row() for _ in range(min(_FILL_ROWS, backlog - count)))
+                execute(session, f"INSERT INTO {into} VALUES {rows}")
+
+
+def _pay(key: str, seconds: float) -> str:
+    if seconds:
+        sleep(seconds)
+    return f"charge-{key}"
+
+
+class CoordinatedShop(Shop):
+    """An order has a key, a step and a task, and the default options."""
+
+    def __init__(self, url: str, config: str) -> None:
+        super().__init__(url)
+        self._config = config
+
+        def refund(key: str, paid: str) -> None:
+            self._refunds.append(paid)
+
+        def confirm(key: str, name: str) -> None:
+            self._mail(name)
+
+        self._charge, self._confirm = step(name="charge")(_pay), task(name="confirm")(confirm)
+        self._charge.undo(refund)
+
+    @cached_property
+    def _client(self) -> Client:
+        return Client.from_config(self._config, resources={BRANCH: self._url})
+
+    def start_worker(self) -> None:
+        self._client = Client.from_config(self._config, resources={BRANCH: self._url}, worker=True)
+
+    def schedule(self, name: str) -> float:
+        """Commit one task. Returns the time at which the commit has returned."""
+        self._client.run(lambda tx: tx.after_commit(self._confirm, name), timeout=_WAIT_S)
+        return monotonic()
+
+    def fill(self, backlog: int) -> None:
+        """It copies the row of one task, because a transaction for each would take minutes."""
+        self.schedule("")
+        assert self._client._settings.home is not None
+        store = self._client._settings.home.open()
+        table = store.tasks.table
+        waiting = table.where(state=JobState.WAITING)
+        store.tasks.update(f"{waiting} AND owner <> ''", state=JobState.DONE)  # the leases of the last worker
+        model = store.tasks.select(f"{waiting} AND owner = '' LIMIT 1")[0].row(is_step=False)
+        same = {name: table.literal(value) for name, value in model.items() if name not in ("id", "due_ms")}
+        into, rest = f"{table.name} (id, due_ms, {', '.join(same)})", ", ".join(same.values())
+        self._add_rows(
+            into, f"{table.name} WHERE {waiting}", backlog, lambda: f"('{TxId.new()}', {store.now_ms()}, {rest})"
+        )
+
+    def _order(self, key: str, item: int, provider_s: float, case: str) -> None:
+        def buy(tx: Attempt) -> str:
+            if self._database.server and drivers.session(self._connection(), BRANCH).is_closed():  # after a timeout
+                del self._local.connection
+            cursor = tx.enlist(self._connection(), BRANCH).cursor()
+            self._buy(cursor, key, item, case, lambda: tx.step(self._charge, provider_s))
+            tx.after_commit(self._confirm, "")
+            return key
+
+        self._client.run(buy, key=key)
+
+
+class PlainShop(Shop):
+    """It commits an intent before the charge, and then the key, order and task. It has no recovery and no history."""
+
+    def start_worker(self) -> None:
+        for _ in range(_THREADS):
+            threading.Thread(target=self._work, args=(1,), daemon=True).start()
+
+    def open(self) -> None:
+        threading.Thread(target=self._work, args=(_BATCH,), daemon=True).start()
+
+    def fill(self, backlog: int) -> None:
+        self._add_rows("jobs", "jobs", backlog, lambda: f"('{TxId.new()}', 'order')")
+
+    def _work(self, count: int) -> None:
+        cursor = self._connection().cursor()
+        first = f"SELECT id FROM jobs ORDER BY id LIMIT {count}"
+        first += " FOR UPDATE SKIP LOCKED" if self._database.server else ""
+        while True:
+            if self._database.statements.steps.for_update:  # it has no LIMIT in such a subquery
+                cursor.execute(first)
+                if rows := [each for (each,) in cursor.fetchall()]:
+                    self._sql(cursor, f"DELETE FROM jobs WHERE id IN ({', '.join('?' * len(rows))})", *rows)
+            else:
+                chosen = f"= ANY (ARRAY({first}))" if self._database.server else f"IN ({first})"
+                cursor.execute(f"DELETE FROM jobs WHERE id {chosen} RETURNING id")
+                rows = cursor.fetchall()
+            for _ in rows:
+                self._mail()
+            self._connection().commit()
+            if len(rows) < count:
+                sleep(_GATHER_S)
+
+    def _order(self, key: str, item: int, provider_s: float, case: str) -> None:
+        cursor = (connection := self._connection()).cursor()
+        self._sql(cursor, "INSERT INTO intents VALUES (?, ?)", key, str(provider_s))
+        connection.commit()
+        self._sql(cursor, "INSERT INTO results VALUES (?, NULL)", key)
+        self._buy(cursor, key, item, case, lambda: _pay(key, provider_s))
+        self._sql(cursor, "DELETE FROM intents WHERE id = ?", key)
+        self._sql(cursor, "INSERT INTO jobs VALUES (?, ?)", str(TxId.new()), key)
+        self._sql(cursor, "UPDATE results SET body = ? WHERE id = ?", key, key)
+        connection.commit()
+
+
+def _fail(error: BaseException | None) -> NoReturn:
+    sys.stderr.write(f"{type(error).__name__}: {' '.join(str(error).split())}\n")
+    os._exit(1)
+
+
+def main(kind: str, config: str, url: str) -> None:
+    """Answer until stdin ends."""
+    threading.excepthook = lambda raised: _fail(raised.exc_value)
+    try:
+        shop = PlainShop(url) if kind == PLAIN else CoordinatedShop(url, config)
+        for line in sys.stdin:
+            name, *arguments = json.loads(line)
+            sys.stdout.write(json.dumps(getattr(shop, name)(*arguments)) + "\n")
+            sys.stdout.flush()
+    except Exception as error:  # also of a driver; the parent process reports it
+        _fail(error)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,131 @@
+"""The temporary database and the processes (shop_process.py) of ``bench orders`` and ``bench tasks``."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import sqlite3
+import subprocess
+import tempfile
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from typing import IO, Any, Final, TypeVar
+from urllib.parse import quote
+
+from raftcoord.databases import drivers, registry
+from raftcoord.databases.database import ServerNotInstalled
+from raftcoord.databases.owners import Owner
+from raftcoord.databases.session import execute
+from raftcoord.errors import ConfigError, RaftcoordError
+from raftcoord.processes.commands import python
+from raftcoord.resolver.listing import cluster_of
+from raftcoord.tools.bench.measurement import BenchReport, measured_on
+from raftcoord.tools.database_servers import DatabaseServer
+from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
+from raftcoord.tools.drills.runner import in_thread
+from raftcoord.types import Branch
+
+BRANCH: Final = Branch("orders")
+ITEMS: Final = 5_000
+DISTINCT, STOCK_FIRST, CHARGE_FIRST = "distinct items", "one item, stock first", "one item, charge first"
+
+_POLL_S: Final = 0.1
+_T = TypeVar("_T")
+
+
+class ShopProcess:
+    """Calls the methods of a ``Shop`` in another process. ``log``: its stderr."""
+
+    def __init__(self, site: Site, process: subprocess.Popen[bytes], log: IO[bytes]) -> None:
+        self._site, self._process, self._log = site, process, log
+        self.pid = process.pid
+
+    def send(self, *call: object) -> None:
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError):  # ``answer`` reports why it has ended
+            os.write(self._process.stdin.fileno(), json.dumps(call).encode() + b"\n")
+
+    def answer(self) -> Any:
+        """Raises RaftcoordError if the process has failed, or the benchmark was interrupted."""
+        assert self._process.stdout is not None
+        while not select.select([self._process.stdout], [], [], _POLL_S)[0]:
+            self._site.pause(0)
+        self._site.pause(0)
+        if line := self._process.stdout.readline():
+            return json.loads(line)
+        self._log.seek(0)
+        reason = self._log.read().decode(errors="replace").strip().rpartition("\n")[2]
+        raise RaftcoordError(f"the measurement failed: {reason or 'its process was killed'}")
+
+    def ask(self, *call: object) -> Any:
+        self.send(*call)
+        return self.answer()
+
+
+class Site:
+    """A database with durable writes and the tables of a shop. ``stack`` removes it."""
+
+    def __init__(self, stack: ExitStack, name: str, cluster: DrillCluster, stop: threading.Event) -> None:
+        self.name, self.cluster, self._stop = name, cluster, stop
+        self.pids: list[int | None] = []
+        database = registry.named(name)
+        if database.server is None:
+            directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftcoord-bench-"))
+            self.url = f"{name}:///{quote(directory)}/shop.db"
+            with closing(sqlite3.connect(f"{directory}/shop.db")) as file:
+                file.execute("PRAGMA journal_mode = WAL")
+        else:
+            try:
+                server = DatabaseServer(name, durable=True, settings={"max_connections": "400"})
+            except ServerNotInstalled as error:
+                raise ConfigError(f"{error}; or choose another one with --database") from None
+            stack.callback(server.stop)
+            server.start()
+            self.url, self.pids = server.make("shop"), [server.pid]
+        self.session = session = stack.enter_context(closing(drivers.connect(self.url)))
+        session.run(session.dialect.create_marks())
+        session.run(session.dialect.add_owner(Owner(cluster_of(cluster.config), BRANCH)))
+        suffix = database.statements.table
+        for table in ("orders", "intents", "results", "jobs"):
+            execute(session, f"CREATE TABLE {table} (id VARCHAR(32) PRIMARY KEY, body VARCHAR(64)){suffix}")
+        execute(session, f"CREATE TABLE items (id INTEGER PRIMARY KEY, sold INTEGER){suffix}")
+        execute(session, f"INSERT INTO items VALUES {', '.join(f'({item}, 0)' for item in range(ITEMS))}")
+
+    def pause(self, seconds: float) -> None:
+        """Raises RaftcoordError if the benchmark was interrupted."""
+        if self._stop.wait(seconds):
+            raise RaftcoordError("the benchmark was interrupted")
+
+    @contextmanager
+    def process(self, kind: str) -> Iterator[ShopProcess]:
+        """It is killed at the end."""
+        command = python(f"{__package__}.shop_process", kind, str(self.cluster.config_path), self.url)
+        pipe = subprocess.PIPE
+        with (
+            tempfile.TemporaryFile() as log,
+            subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=log, start_new_session=True) as process,
+        ):
+            try:
+                yield ShopProcess(self, process, log)
+            finally:
+                process.kill()
+
+
+def on_sites(
+    benchmark: str, names: Sequence[str], measure: Callable[[Site], Iterable[_T]], on_result: Callable[[_T], None]
+) -> BenchReport:
+    """Measure each kind of database; blocks. One node is enough, because a single database commits without it."""
+
+    def measure_all(cluster: DrillCluster, stop: threading.Event) -> BenchReport:
+        results = []
+        for name in names:
+            with ExitStack() as stack:
+                for result in measure(Site(stack, name, cluster, stop)):
+                    results.append(result)
+                    on_result(result)
+        return BenchReport(benchmark, 1, results)
+
+    plan = ClusterPlan(1, seed=1, clients=0)
+    return measured_on(plan, lambda cluster: in_thread(lambda stop: measure_all(cluster, stop)))

@@ -1,0 +1,93 @@
+"""``bench tasks``: the time from a commit to its task, and how fast a worker and a plain loop empty a backlog."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from statistics import median
+from typing import Final
+
+from raftcoord.errors import ConfigError
+from raftcoord.tools.bench.measurement import BenchOptions, BenchReport
+from raftcoord.tools.bench.shops import ShopProcess, Site, on_sites
+from raftcoord.tools.bench.transfer_process import COORDINATED, PLAIN
+from raftcoord.tools.drills.client_history import percentile
+
+BACKLOG_MIN: Final = 100
+BACKLOG_MAX: Final = 1_000_000
+_PAUSE_S: Final = 0.08
+"""The average time between two commits whose tasks are timed (s)."""
+
+
+@dataclass(frozen=True, slots=True)
+class StartLatency:
+    """The time from the return of a commit to the start of its task, without a backlog."""
+
+    ms_p50: float
+    ms_p95: float
+
+
+@dataclass(frozen=True, slots=True)
+class TaskRates:
+    """Medians of all pairs. ``resident_bytes``: the most memory of the worker at the end of a turn, if it is known.
+
+    ``same_process``, ``other_process``: by where the worker runs. They are measured once for each database.
+    """
+
+    database: str
+    backlog: int
+    worker_per_s: float
+    plain_per_s: float
+    ratio: float
+    ratio_min: float
+    ratio_max: float
+    resident_bytes: int | None
+    same_process: StartLatency
+    other_process: StartLatency
+
+
+def tasks(
+    options: BenchOptions,
+    databases: Sequence[str],
+    backlogs: Sequence[int] = (20_000, 200_000),
+    pairs: int = 3,
+    on_result: Callable[[TaskRates], None] = lambda rates: None,
+) -> BenchReport:
+    """Measure each backlog, the smallest first; blocks. Raises ConfigError."""
+    if not all(BACKLOG_MIN <= backlog <= BACKLOG_MAX for backlog in backlogs):
+        raise ConfigError(f"--backlog must be from {BACKLOG_MIN} to {BACKLOG_MAX}")
+
+    def measure(site: Site) -> Iterator[TaskRates]:
+        with site.process(COORDINATED) as producer:
+            with site.process(COORDINATED) as worker:
+                worker.ask("start_worker")
+                same, other = (_latency(site, each, worker, options.seconds) for each in (worker, producer))
+            for backlog in sorted(backlogs):
+                turns: dict[str, list[tuple[float, int | None]]] = {PLAIN: [], COORDINATED: []}
+                for pair in range(pairs):
+                    for kind in reversed(turns) if pair % 2 else turns:
+                        with site.process(kind) as worker:
+                            (worker if kind == PLAIN else producer).ask("fill", backlog)
+                            turns[kind].append(worker.ask("drain", backlog, options.seconds))
+                ours, plain = ([rate for rate, _ in turns[kind]] for kind in (COORDINATED, PLAIN))
+                ratios = [own / theirs for own, theirs in zip(ours, plain, strict=True)]
+                memory = max(size or 0 for _, size in turns[COORDINATED]) or None
+                rates = median(ours), median(plain), median(ratios), min(ratios), max(ratios)
+                yield TaskRates(site.name, backlog, *rates, memory, same, other)
+
+    return on_sites("tasks", databases, measure, on_result)
+
+
+def _latency(site: Site, producer: ShopProcess, worker: ShopProcess, seconds: float) -> StartLatency:
+    """The commits do not wait for their tasks, or they would always follow a poll of the worker."""
+    first = worker.ask("started") + 1
+    producer.ask("schedule", "")  # it opens the connections
+    worker.ask("wait_for_tasks", first)
+    commits = {}
+    for number in range(first, first + max(1, round(seconds / _PAUSE_S))):
+        site.pause(random.uniform(0.5, 1.5) * _PAUSE_S)
+        commits[str(number)] = producer.ask("schedule", str(number))
+    starts = worker.ask("wait_for_tasks", first + len(commits))
+    took_ms = [max(0.0, starts[name] - at) * 1000 for name, at in commits.items()]
+    return StartLatency(percentile(took_ms, 50), percentile(took_ms, 95))

@@ -1,0 +1,36 @@
+"""`raftcoord bench orders` and `bench tasks` on real databases."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.cli.test_bench import run
+
+NIGHTLY = [pytest.param(name, marks=pytest.mark.nightly) for name in ("postgresql", "mariadb", "mysql")]
+
+
+@pytest.mark.parametrize("database", ["sqlite", *NIGHTLY])
+def test_orders_are_compared_with_plain_sql(database: str) -> None:
+    result = run("orders", "--database", database, "--workers", "1", "--provider", "20", "--seconds", "0.1", "-ojson")
+    assert result.exit_code == 0, result.output
+    (found,) = json.loads(result.stdout)["results"]
+    assert (found["database"], found["failed"], found["refunds"]) == (database, 0, 0)
+    assert all(0 < found[kind]["rate_per_s"] <= 50 for kind in ("plain", "coordinated"))
+
+
+@pytest.mark.parametrize("database", ["sqlite", *NIGHTLY])
+def test_tasks_are_compared_with_a_plain_loop(database: str) -> None:
+    result = run("tasks", "--database", database, "--backlog", "1k", "--pairs", "1", "--seconds", "0.1")
+    assert result.exit_code == 0, result.output
+    name, backlog, *rates = result.stdout.splitlines()[-1].replace(",", "").split()[:4]
+    assert (name, backlog) == (database, "1000")
+    assert min(map(int, rates)) > 0
+
+
+@pytest.mark.parametrize("line", ["tasks --backlog 5", "tasks --backlog 2M", "orders --provider 9000"])
+def test_option_out_of_range_is_refused(line: str) -> None:
+    result = run(*line.split())
+    assert result.exit_code != 0
+    assert f"{line.split()[1]} must be from" in result.output
