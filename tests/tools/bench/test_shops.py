@@ -5,10 +5,15 @@ from __future__ import annotations
 import json
 
 import pytest
+from click.testing import CliRunner, Result
 
-from tests.cli.test_bench import run
+from raftcoord_cli.main import main
 
 NIGHTLY = [pytest.param(name, marks=pytest.mark.nightly) for name in ("postgresql", "mariadb", "mysql")]
+
+
+def run(*arguments: str) -> Result:
+    return CliRunner().invoke(main, ["bench", *arguments], prog_name="raftcoord")
 
 
 @pytest.mark.parametrize("database", ["sqlite", *NIGHTLY])
