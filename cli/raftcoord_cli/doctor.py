@@ -46,8 +46,9 @@ def _files(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...
     callback=_files,
     help="With --audit: the file of a SQLite participant on this machine. Repeatable.",
 )
+@click.option("--strict", is_flag=True, help="Report an error if work is overdue, or if no resolver checks it.")
 @with_cluster
-def doctor(audit: bool, files: dict[str, Path], config: Config, output: Output) -> int:
+def doctor(audit: bool, strict: bool, files: dict[str, Path], config: Config, output: Output) -> int:
     """Find problems with nodes, databases, clocks and disks, and show how to fix them.
 
     The command checks every node and resource in cluster.yaml, and changes nothing. Run it on each machine that has a
@@ -58,16 +59,20 @@ def doctor(audit: bool, files: dict[str, Path], config: Config, output: Output) 
 
     \b
     Exit code: 0  no errors; there may be warnings
-               2  invalid setup, or prepared branches without a resolver
+               2  invalid setup, or prepared branches without a resolver;
+                  with --strict, also overdue work
                5  a node or a resource cannot be reached, or there is no leader
                6  a damaged branch is not acknowledged, or --audit has found
                   a contradiction
     """
+    if audit and strict:
+        raise click.UsageError("--strict applies to the checks, which --audit does not run; omit one of them")
     if audit:
         return _audited(config, files, output)
     if files:
         raise click.UsageError("--participant goes with --audit")
     from raftcoord.admin.doctor.findings import DAMAGE, LEADER, REACHABLE, Severity
+    from raftcoord.admin.doctor.nodes import as_strict
     from raftcoord.admin.doctor.runner import examine
 
     def tell(text: str) -> None:
@@ -75,6 +80,8 @@ def doctor(audit: bool, files: dict[str, Path], config: Config, output: Output) 
             click.echo(text, err=True)
 
     report = examine(config, tell)
+    if strict:
+        report = report._replace(rows=[as_strict(row) for row in report.rows])
     found = {verdict.name.lower(): report.count(verdict) for verdict in Severity}
     rows = [row.to_json() for rows in report.by_subject().values() for row in rows]
     output.result({"cluster": config.cluster, "rows": rows, "counted": found}, lambda: _shown(report))

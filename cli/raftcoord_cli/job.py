@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import json
+from collections import Counter
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -12,7 +15,8 @@ from raftcoord_cli.options import Commands, Output, confirm, connect, counted, w
 from raftcoord_cli.reports import safe
 
 if TYPE_CHECKING:
-    from raftcoord.admin.jobs import Homes
+    from raftcoord.admin.job_changes import Changes, Page
+    from raftcoord.admin.jobs import Homes, Selection
     from raftcoord.config import Config
     from raftcoord.steps.history import AttemptRow, JobRow, RequestHistory
 
@@ -25,11 +29,55 @@ _STATES: Final = {
     "given-up": "given up",
 }
 _LEDGER_S: Final = 2.0
+_SKIPPED_LINES: Final = 20
+_CHECK_PROVIDER: Final = "Check the provider's records before you do its work by hand"
+_WAIT_FOR_TRY: Final = "Before you do its work by hand, wait until `raftcoord job show` no longer reports that try"
+
+
+def _with_filters(command: Callable[..., None]) -> Callable[..., None]:
+    """Pass the filters that the user has set as ``filters``."""
+
+    @click.option(
+        "--function", "functions", metavar="NAME", multiple=True, help="Select the jobs of a step or task. Repeatable."
+    )
+    @click.option("--kind", type=click.Choice(["step", "task"]), help="Select the undos of steps, or tasks.")
+    @click.option(
+        "--state",
+        "states",
+        type=click.Choice(["open", "undoing", "recheck", "waiting", "held"]),
+        multiple=True,
+        help="Select the jobs in this state. Repeatable.",
+    )
+    @click.option("--problems", "only_problems", is_flag=True, help="Select failing, held and overdue jobs.")
+    @wraps(command)
+    def run(**options: Any) -> None:
+        names = ("functions", "kind", "states", "only_problems")
+        filters = {name: value for name in names if (value := options.pop(name))}
+        command(filters=filters, **options)
+
+    return run
+
+
+def _with_selection(command: Callable[..., None]) -> Callable[..., None]:
+    """Pass the ids, the filters or --all as ``selection``."""
+
+    @click.argument("ids", metavar="[ID]...", nargs=-1)
+    @click.option("--all", "every", is_flag=True, help="Select all unfinished jobs.")
+    @_with_filters
+    @wraps(command)
+    def run(ids: tuple[str, ...], every: bool, filters: dict[str, Any], **options: Any) -> None:
+        from raftcoord.admin.jobs import Selection
+
+        if bool(ids) == bool(every or filters):
+            raise click.UsageError("specify either ID, or --all or a filter such as --function NAME")
+        command(selection=Selection(ids, **filters), **options)
+
+    return run
 
 
 @click.group(cls=Commands)
 def job() -> None:
-    """Inspect failing undos and tasks."""
+    """Inspect and manage undos and tasks."""
 
 
 @job.command()
@@ -41,64 +89,179 @@ def job() -> None:
     show_default=True,
     help="Maximum number of rows, oldest first.",
 )
+@_with_filters
 @with_cluster
-def ls(every: bool, limit: int, config: Config, output: Output) -> None:
-    """List the undos and tasks that are failing, waiting, held or overdue."""
+def ls(every: bool, limit: int, filters: dict[str, Any], config: Config, output: Output) -> None:
+    """List the undos and tasks that are failing, waiting, held or overdue, with totals by function.
+
+    A filter selects among all unfinished jobs, as it does in the other commands.
+    """
+    nothing = "matches" if filters else "is unfinished" if every else "is failing or overdue"
+    filters = filters or {"only_problems": not every}
     with _homes(config) as homes:
-        rows = homes.unfinished(limit + 1, only_problems=not every)
-    lines = [
-        f"job {row.id}  {when(row.at_ms)}  {f'key {safe(row.key)}  ' * bool(row.key)}{_job_text(row)}"
-        for row in rows[:limit]
-    ]
+        rows, totals = homes.unfinished(limit + 1, **filters), homes.totals(**filters)
+    lines, total = [_job_line(row) for row in rows[:limit]], sum(each.total for each in totals)
     if has_more := len(rows) > limit:
-        lines.append("more jobs exist; increase --limit to list them")
-    nothing = "no undo or task is " + ("unfinished" if every else "failing or overdue")
-    output.result({"jobs": [row._asdict() for row in rows[:limit]], "more": has_more}, "\n".join(lines) or nothing)
+        lines.append(f"{limit} of {total} jobs are listed; increase --limit, or add a filter such as --function")
+    lines += [
+        f"total for {each.kind} {safe(each.name)} in {each.resource}: "
+        f"{counted(each.total, 'job')}, {each.overdue} overdue, {each.held} held"
+        for each in totals
+    ]
+    counts = {"more": has_more, "total": total, "functions": [each._asdict() for each in totals]}
+    text = "\n".join(lines) or f"no undo or task {nothing}"
+    output.result({"jobs": [row._asdict() for row in rows[:limit]], **counts}, text)
 
 
 @job.command()
-@click.argument("ids", metavar="[ID]...", nargs=-1)
-@click.option("--all", "every", is_flag=True, help="Retry all failing jobs, except held ones.")
+@_with_selection
+@with_cluster
+def show(selection: Selection, config: Config, output: Output) -> None:
+    """Show jobs with their stored arguments and results, such as the id of a charge to refund by hand.
+
+    These values can contain customers' data. They are erased when the job is finished or given up.
+    """
+    from raftcoord.admin.jobs import details
+
+    with _homes(config) as homes:
+        found = sorted(details(homes.select(selection, allows_finished=True)), key=lambda each: each[0].at_ms)
+    lines = []
+    for row, values in found:
+        lines += [_job_line(row), f"  transaction: {row.txid}"]
+        lines += [f"  {name.replace('_', ' ')}: {json.dumps(value)}" for name, value in values.items()]
+        if "arguments" not in values and "result" not in values:
+            lines.append("  its stored values were erased")
+        elif row.kind == "step" and "result" not in values:
+            lines.append(f"  result: unknown; look for the key {row.id} at the provider")
+    text = "\n".join(lines) or "no undo or task matches"
+    output.result({"jobs": [row._asdict() | values for row, values in found]}, text)
+
+
+@job.command()
+@_with_selection
 @click.option("--by-name", is_flag=True, help="Let any function with the job's name run it, even from another module.")
 @with_yes
 @with_cluster
-def retry(ids: tuple[str, ...], every: bool, by_name: bool, yes: bool, config: Config, output: Output) -> None:
+def retry(selection: Selection, by_name: bool, yes: bool, config: Config, output: Output) -> None:
     """Retry failing undos or tasks now, without waiting for their backoff.
 
-    A held undo is attempted once more. If its key has expired, the provider treats that attempt as a new call, so check
-    the provider's records first.
+    A held job is retried only if you specify its ID. If the key of a held undo has expired, the provider treats that
+    attempt as a new call, so check the provider's records first.
     """
-    if every == bool(ids):
-        raise click.UsageError("specify either ID or --all")
-    if every and by_name:
+    from raftcoord.admin import job_changes, jobs
+
+    if by_name and not selection.ids:
         raise click.UsageError("--by-name needs the ID of each job")
+    if "held" in selection.states:
+        raise click.UsageError("a held job is retried only by its ID; for a selection, use `raftcoord job release`")
     with _homes(config) as homes:
-        for row in map(homes.find, ids):
-            if row.state == "held":
+        for row in map(homes.find, selection.ids):
+            if (row.kind, row.state) == ("step", "held"):
                 confirm(f"repeat the held undo of step {safe(row.name)}, although it may take effect twice?", yes)
-        count = homes.retry(ids or None, by_name=by_name)
+        if selection.ids:
+            count = homes.retry(selection.ids, by_name=by_name)
+        else:
+            count = jobs.change(homes.select(selection), job_changes.retry).count
     text = f"{counted(count, 'job is', 'jobs are')} due now" if count else "no matching job is waiting for a retry"
     output.result({"retried": count}, text)
 
 
+@job.command()
+@_with_selection
+@with_cluster
+def hold(selection: Selection, config: Config, output: Output) -> None:
+    """Stop trying undos or tasks until they are released.
+
+    The command names each job that a worker has already taken. That try continues, and its end is recorded. Steps that
+    can still be committed and jobs that are created later are not held.
+    """
+    from raftcoord.admin import job_changes
+
+    with _homes(config) as homes:
+        _change(homes.select(selection), job_changes.hold, "held", output, _WAIT_FOR_TRY)
+
+
+@job.command()
+@_with_selection
+@with_yes
+@with_cluster
+def release(selection: Selection, yes: bool, config: Config, output: Output) -> None:
+    """Let workers run held undos or tasks again.
+
+    If an undo's key has expired, the worker holds it again instead of repeating it.
+    """
+    from raftcoord.admin import job_changes
+
+    if set(selection.states) - {"held"}:
+        raise click.UsageError("only held jobs can be released; omit --state")
+    with _homes(config) as homes:
+        pages = homes.select(selection._replace(states=["held"]))
+        if pages and not (selection.ids or yes):
+            confirm(f"release and run {_summary(pages)}?", yes)
+        _change(pages, job_changes.release, "released", output)
+
+
 @job.command("give-up")
-@click.argument("job_id", metavar="ID")
+@_with_selection
 @with_who
 @click.option("--why", required=True, help="The reason, such as 'refunded by hand'. It is stored with the job.")
 @with_yes
 @with_cluster
-def give_up(job_id: str, who: str, why: str, yes: bool, config: Config, output: Output) -> None:
-    """Stop retrying an undo or task permanently, and erase its arguments.
+def give_up(selection: Selection, who: str, why: str, yes: bool, config: Config, output: Output) -> None:
+    """Stop retrying undos or tasks permanently, and erase their arguments and results.
 
-    A call that is running is not interrupted. The earlier steps of the same request are still undone.
+    The command names each job that a worker has already taken, because that try is not interrupted. The earlier steps
+    of the same request are still undone.
     """
+    from raftcoord.admin import job_changes
+
     if not why.strip():
         raise click.UsageError("--why needs a reason")
     with _homes(config) as homes:
-        row = homes.find(job_id)
-        confirm(f"give up the {'undo of ' * (row.kind == 'step')}{row.kind} {safe(row.name)} permanently?", yes)
-        row = homes.give_up(job_id, who, why)
+        if (pages := homes.select(selection)) and not yes:
+            confirm(f"permanently give up {_summary(pages)}, and erase the stored values?", yes)
+        if len(selection.ids) != 1:
+            _change(pages, partial(job_changes.give_up, who=who, why=why), "given up", output)
+            return
+        row = homes.give_up(pages[0].ids[0], who, why)
+    if row.running:
+        _warn_of_try(row.id, _CHECK_PROVIDER)
     output.result(row._asdict(), f"{row.id}  {_job_text(row)}")
+
+
+def _summary(pages: list[Page]) -> str:
+    from raftcoord.admin.jobs import rows_of
+
+    counts = Counter(f"of {row.kind} {row.name}{' that may be running' * row.running}" for row in rows_of(pages))
+    parts = ", ".join(f"{count} {safe(what)}" for what, count in counts.most_common())
+    return f"{counted(counts.total(), 'job')} ({parts})"
+
+
+def _change(
+    pages: list[Page], action: Callable[[Page, Changes], None], done: str, output: Output, advice: str = _CHECK_PROVIDER
+) -> None:
+    from raftcoord.admin.job_changes import Changes
+    from raftcoord.admin.jobs import change
+
+    changes = Changes()
+    try:
+        change(pages, action, changes)
+    except BaseException:
+        click.echo(f"at least {counted(changes.count, 'job was', 'jobs were')} {done} before this error", err=True)
+        raise
+    finally:
+        for job_id in changes.running:
+            _warn_of_try(job_id, advice)
+    lines = [f"{counted(changes.count, 'job was', 'jobs were')} {done}"]
+    lines += [f"skipped: job {job_id} {why}" for job_id, why in changes.skipped.items()][:_SKIPPED_LINES]
+    if len(changes.skipped) > _SKIPPED_LINES:
+        lines.append(f"{len(changes.skipped)} jobs were skipped in total")
+    result = {done.replace(" ", "_"): changes.count, "running": changes.running, "skipped": changes.skipped}
+    output.result(result, "\n".join(lines))
+
+
+def _warn_of_try(job_id: str, advice: str) -> None:
+    click.echo(f"warning: a worker has taken job {job_id}, and that try may still take effect. {advice}", err=True)
 
 
 def explain_key(key: str, scope: str | None, config: Config, output: Output) -> None:
@@ -154,6 +317,10 @@ def _history_lines(key: str, history: RequestHistory) -> Iterator[str]:
         yield from (f"      job {row.id}  {_job_text(row)}" for row in history.jobs if row.txid == attempt.txid)
 
 
+def _job_line(row: JobRow) -> str:
+    return f"job {row.id}  {when(row.at_ms)}  {f'key {safe(row.key)}  ' * bool(row.key)}{_job_text(row)}"
+
+
 def _job_text(row: JobRow) -> str:
     from raftcoord import limits
     from raftcoord._internal.env import wall_ms
@@ -165,9 +332,11 @@ def _job_text(row: JobRow) -> str:
         )
     if row.failures:
         parts.append(counted(row.failures, "failure"))
-    if row.due_ms is not None and row.due_ms < wall_ms() - limits.JOB_UNSERVED_MS:
-        parts.append(f"overdue since {when(row.due_ms)}; check that a worker is running")
-    elif row.due_ms is not None:
+    if row.running:
+        parts.append("a try may be running")
+    if row.due_ms is not None and row.due_ms < wall_ms() - limits.OVERDUE_MS:
+        parts.append(f"overdue since {when(row.due_ms)}; check that a worker is running and keeps up")
+    elif row.due_ms is not None and not row.running:
         parts.append(f"due at {when(row.due_ms)}")
     if row.last_error:
         parts.append(safe(row.last_error))

@@ -23,7 +23,11 @@ if TYPE_CHECKING:
     help="The database that stores keys, steps and tasks. [default: the one that has their tables, or the first]",
 )
 @click.option(
-    "--threads", type=click.IntRange(1, 200), default=8, show_default=True, help="Number of concurrent undos and tasks."
+    "--threads",
+    type=click.IntRange(1, 200),
+    default=8,
+    show_default=True,
+    help="Number of tasks that run at a time. Undos get the same number of additional threads.",
 )
 @click.option("--resolver", is_flag=True, help="Also run the resolver.")
 @click.option(

@@ -1,23 +1,48 @@
-"""Undos and tasks for operators: list, retry and give up, and the history of a request key.
+"""Undos and tasks for operators: selects, lists and changes them, and reads the history of a request key.
 
-This reads the home databases directly and creates no table. It never returns arguments or results, which can contain
-customers' data.
+This reads the home databases directly and creates no table. Only ``details`` returns arguments and results, which can
+contain customers' data.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
+from typing import Any, NamedTuple
 
 from raftcoord import limits
+from raftcoord.admin import job_changes
+from raftcoord.admin.job_changes import Changes, Page
+from raftcoord.admin.stored_values import as_json
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError, LocalProtocolError
+from raftcoord.steps import overdue
 from raftcoord.steps.history import KEPT_MS, JobRow, RequestHistory, histories, row_of
 from raftcoord.steps.home import homes_among
-from raftcoord.steps.jobs import BY_OPERATOR, IN_LINE, Job, Jobs, error_text
+from raftcoord.steps.jobs import Job, Jobs
 from raftcoord.steps.store import Store
-from raftcoord.steps.tables import FINISHED, UNDO, UNFINISHED, JobState, RequestId, Value
+from raftcoord.steps.tables import UNFINISHED, JobState, RequestId, Value
+
+
+class Selection(NamedTuple):
+    """The unfinished jobs with these ``ids``, or else those that match all other fields. An empty field matches all."""
+
+    ids: Collection[str] = ()
+    functions: Collection[str] = ()
+    kind: str | None = None
+    states: Collection[str] = ()
+    only_problems: bool = False
+    """Only the jobs that have an error or are overdue."""
+
+
+class FunctionTotal(NamedTuple):
+    resource: str
+    kind: str
+    name: str
+    total: int
+    overdue: int
+    held: int
 
 
 class Homes:
@@ -27,41 +52,71 @@ class Homes:
         self._stores = stores
         self.unreachable = unreachable
 
-    def unfinished(self, limit: int, *, only_problems: bool) -> list[JobRow]:
-        """The oldest unfinished rows. A problem has failed, waits for a failure, is not taken in time, or may hang."""
-        found: list[JobRow] = []
+    def _tables(self, selection: Selection) -> Iterator[tuple[Store, Jobs, str]]:
+        """The tables that ``selection`` can match, each with its condition."""
         for store in self._stores:
-            now_ms = store.now_ms()
-            hangs = f"at_ms < {now_ms - limits.JOB_RUNNING_MS_MAX} AND (state <> '{JobState.RECHECK}' OR owner <> '')"
-            problem = f"last_error IS NOT NULL OR due_ms < {now_ms - limits.JOB_UNSERVED_MS} OR ({hangs})"
             with store.reporting():
                 _settle(store)
-                for jobs in (store.steps, store.tasks):
-                    wanted = jobs.table.where(state=(*UNFINISHED, JobState.HELD)) + f" AND ({problem})" * only_problems
-                    rows = jobs.select(f"{wanted} ORDER BY at_ms LIMIT {limit}")
-                    found += [row_of(store, jobs, job) for job in rows]
+            for kind, jobs in (("step", store.steps), ("task", store.tasks)):
+                parts = [jobs.table.where(state=selection.states or (*UNFINISHED, JobState.HELD))]
+                if selection.functions:
+                    parts.append(jobs.table.where(name=selection.functions))
+                if selection.only_problems:
+                    parts.append(f"(last_error IS NOT NULL OR {overdue.is_overdue(store.now_ms())})")
+                if selection.kind in (None, kind):
+                    yield store, jobs, " AND ".join(parts)
+
+    def unfinished(self, limit: int, **filters: Any) -> list[JobRow]:
+        """The oldest unfinished rows. ``filters``: the fields of Selection, except ``ids``."""
+        found: list[JobRow] = []
+        for store, jobs, condition in self._tables(Selection(**filters)):
+            with store.reporting():
+                rows = jobs.select(f"{condition} ORDER BY at_ms LIMIT {limit}", has_values=False)
+            found += [row_of(store, jobs, job) for job in rows]
         return sorted(found, key=lambda row: row.at_ms)[:limit]
+
+    def totals(self, **filters: Any) -> list[FunctionTotal]:
+        """Count the rows of ``unfinished`` by function, the largest number first."""
+        found = []
+        for store, jobs, condition in self._tables(Selection(**filters)):
+            place = store.resource.name, "step" if jobs is store.steps else "task"
+            with store.reporting():
+                tallies = overdue.tallies(jobs, condition, store.now_ms())
+            found += [FunctionTotal(*place, each.name, each.total, each.overdue, each.held) for each in tallies]
+        return sorted(found, key=lambda each: (-each.total, each))
+
+    def select(self, selection: Selection, *, allows_finished: bool = False) -> list[Page]:
+        """The jobs that match now, so that a change after a confirmation includes no others.
+
+        Raises LocalProtocolError for an id that is unknown or finished.
+        """
+        if selection.ids:
+            found = [self._find(each, allows_finished=allows_finished) for each in selection.ids]
+            return list({job.id: Page(store, jobs, [job.id]) for store, jobs, job in found}.values())
+        pages, size = [], limits.JOB_PAGE_ROWS
+        for store, jobs, condition in self._tables(selection):
+            with store.reporting():  # newest first, because a request's steps are undone in that order
+                ids = sorted((each for (each,) in jobs.columns("id", condition)), reverse=True)
+            pages += [Page(store, jobs, ids[first : first + size]) for first in range(0, len(ids), size)]
+        return pages
 
     def retry(self, ids: Collection[str] | None, *, by_name: bool = False) -> int:
         """End the pause of these failed rows, or of all. Returns their number.
 
         A held row gets one try, but only if ``ids`` names it. ``by_name``: any function with the job's name may run it.
         """
-        count = 0
-        for store, jobs, job in [self._find(each) for each in ids or ()]:
-            with store.reporting():
-                where, now_ms = partial(jobs.table.where, id=job.id), store.now_ms()
-                is_changed = by_name and job.source is not None and jobs.update(where(), source=None)
-                if job.state is JobState.HELD:
-                    count += jobs.update(
-                        where(state=job.state), state=JobState.UNDOING, owner=BY_OPERATOR, due_ms=now_ms
-                    )
-                else:
-                    count += jobs.update(f"{where()} AND {_paused(jobs)}", due_ms=now_ms) or is_changed
-        for store in self._stores if ids is None else ():
-            with store.reporting():
-                count += sum(jobs.update(_paused(jobs), due_ms=store.now_ms()) for jobs in (store.steps, store.tasks))
-        return count
+
+        def retry_one(page: Page, changes: Changes) -> None:
+            own, table = Changes(), page.jobs.table
+            if by_name:
+                own.count = page.jobs.update(
+                    f"{table.where(id=page.ids)} AND NOT ({table.where(source=None)})", source=None
+                )
+            job_changes.retry(page, own)
+            job_changes.release(page, own, is_forced=True)
+            changes.count += bool(own.count)
+
+        return change(self.select(Selection(ids or ())), retry_one if ids else job_changes.retry).count
 
     def find(self, job_id: str) -> JobRow:
         """An unfinished row. Raises LocalProtocolError."""
@@ -69,29 +124,21 @@ class Homes:
 
     def give_up(self, job_id: str, who: str, why: str) -> JobRow:
         """Finish a row without running it. Raises LocalProtocolError if its transaction can still commit."""
-        store, jobs, job = self._find(job_id)
-        with store.reporting():
-            has_grace = job.due_ms > store.now_ms() and job.owner != IN_LINE
-            if job.state is JobState.OPEN and (has_grace or store.claim_for_undo(job.id) != UNDO):
-                raise LocalProtocolError(
-                    f"step {job.id} does not need an undo yet, because its transaction or a retry can still commit "
-                    "it. Nothing was changed"
-                )
-            note = f"given up by {who}: {why}" + (f" (last error: {job.last_error})" if job.last_error else "")
-            pending = jobs.table.where(state=(*UNFINISHED, JobState.HELD))
-            jobs.finish([job.id], JobState.GIVEN_UP, pending, last_error=error_text(note))
-            return row_of(store, jobs, jobs.get(job.id) or job)
+        pages = self.select(Selection([job_id]))
+        changes = change(pages, partial(job_changes.give_up, who=who, why=why))
+        (row,) = rows_of(pages)
+        if changes.skipped.get(row.id) is job_changes.CAN_COMMIT:
+            raise LocalProtocolError(f"step {row.id} {job_changes.CAN_COMMIT}. Nothing was changed")
+        return row._replace(running=bool(changes.running))
 
-    def _find(self, job_id: str) -> tuple[Store, Jobs, Job]:
-        for store in self._stores:
+    def _find(self, job_id: str, *, allows_finished: bool = False) -> tuple[Store, Jobs, Job]:
+        for store, jobs, _ in self._tables(Selection()):
             with store.reporting():
-                _settle(store)
-                for jobs in (store.steps, store.tasks):
-                    if (job := jobs.get(job_id.strip().lower().removesuffix("-undo"))) is None:
-                        continue
-                    if job.state in FINISHED:
-                        raise LocalProtocolError(f"{job.name} {job.id} is finished ({job.state}). Nothing was changed")
-                    return store, jobs, job
+                if (job := jobs.get(job_id.strip().lower().removesuffix("-undo"))) is None:
+                    continue
+            if not (job.is_pending or allows_finished):
+                raise LocalProtocolError(f"{job.name} {job.id} is finished ({job.state}). Nothing was changed")
+            return store, jobs, job
         raise LocalProtocolError(f"there is no undo or task with the id {job_id!r:.60}; `raftcoord job ls` lists them")
 
     def history(self, key: str, scope: str | None) -> list[RequestHistory]:
@@ -120,8 +167,35 @@ def homes_of(config: Config) -> Iterator[Homes]:
         yield Homes(stores, {each.name: str(error) for each, error in errors.items()})
 
 
-def _paused(jobs: Jobs) -> str:
-    return f"{jobs.table.where(state=UNFINISHED, owner='')} AND (failures > 0 OR state = '{JobState.RECHECK}')"
+def change(pages: Iterable[Page], action: Callable[[Page, Changes], None], changes: Changes | None = None) -> Changes:
+    """Apply a function of ``job_changes``. After an error, ``changes`` has the result of the earlier pages."""
+    changes = changes or Changes()
+    for page in pages:
+        with page.store.reporting():
+            action(page, changes)
+    return changes
+
+
+def rows_of(pages: Iterable[Page]) -> Iterator[JobRow]:
+    for page in pages:
+        with page.store.reporting():
+            yield from (row_of(page.store, page.jobs, job) for job in page.read())
+
+
+def details(pages: Iterable[Page]) -> Iterator[tuple[JobRow, dict[str, Any]]]:
+    """Each job with its stored values as JSON. A value that is unknown or erased is left out."""
+    for page in pages:
+        with page.store.reporting():
+            found = page.read(has_values=True)
+        for job in found:
+            stored = {"arguments": job.arguments, "result": job.result}
+            values = {name: as_json(each) for name, each in stored.items() if each is not None}
+            match values.get("arguments"):
+                case [list(args), dict(kwargs)]:
+                    values["arguments"] = {str(place): each for place, each in enumerate(args, 1)} | kwargs
+            if page.jobs is page.store.steps:
+                values["undo_key"] = f"{job.id}-undo"
+            yield row_of(page.store, page.jobs, job), values
 
 
 def _settle(store: Store) -> None:

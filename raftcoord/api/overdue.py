@@ -14,10 +14,11 @@ from raftcoord.api import fields
 from raftcoord.api.times import span_text
 
 COUNT_MAX: Final = 1_000
-"""Counting stops here, so that a long backlog causes no long queries."""
+"""A node counts the branches of a silent participant up to here. A resolver of release 0.3.0 does so for all work."""
 
 NAMES_MAX: Final = 5
-"""The functions or topics of one kind in a report."""
+"""The functions or topics of one kind in a report. The remaining ones are added up under the name OTHERS."""
+OTHERS: Final = "(others)"
 
 
 class WorkKind(enum.StrEnum):
@@ -50,9 +51,15 @@ OVERDUE: Final = fields.rows_of(OverdueWork, NAMES_MAX * len(WorkKind))
 
 
 def oldest_of_each_kind(found: Iterable[OverdueWork]) -> tuple[OverdueWork, ...]:
-    """As many as fit into a report."""
+    """A resolver's work in as many rows as fit into a report. It has no branches, which leaves room for OTHERS."""
     by_age = sorted(found, key=lambda work: -work.age_ms)
-    return tuple(work for kind in WorkKind for work in [each for each in by_age if each.kind == kind][:NAMES_MAX])
+    rows = []
+    for kind in WorkKind:
+        its = [each for each in by_age if each.kind == kind]
+        rows += its[:NAMES_MAX]
+        if rest := its[NAMES_MAX:]:
+            rows.append(rest[0]._replace(name=OTHERS, items=sum(each.items for each in rest)))
+    return tuple(rows)
 
 
 _WHAT: Final[dict[str, tuple[str, str, str]]] = {
@@ -63,7 +70,12 @@ _WHAT: Final[dict[str, tuple[str, str, str]]] = {
 }
 _FAILING_JOB: Final = (
     "A worker retries each job that is not held.",
-    "Correct the cause and retry the job, or give it up. To list the jobs:",
+    "Correct the cause, and then retry, release or give up the jobs. To list them:",
+    "raftcoord job ls",
+)
+_SLOW_JOB: Final = (
+    "A worker is running this function, but it is behind or a call hangs.",
+    "To list the jobs:",
     "raftcoord job ls",
 )
 _NO_WORKER: Final = (
@@ -116,9 +128,12 @@ def described(branch: str, work: OverdueWork) -> tuple[str, str, str, str]:
     one, many, rest = _WHAT[work.kind]
     is_one = work.items == 1
     words = {"branch": branch, "name": work.name, "txid": work.txid, "verb": "is" if is_one else "are"}
-    number = f"At least {COUNT_MAX:,}" if work.items >= COUNT_MAX else work.items
+    number = f"{'At least ' * (work.items == COUNT_MAX)}{work.items:,}"
     what = (
         f"{number} {one if is_one else many} {rest.format(**words)}; {'it' if is_one else 'the oldest'} is {age} old."
     )
-    why, todo, run = _ADVICE[work.kind, work.is_served]
+    advice = _ADVICE[work.kind, work.is_served]
+    why, todo, run = _SLOW_JOB if advice is _FAILING_JOB and not error else advice
+    if work.name == OTHERS:
+        words["name"] = "TOPIC"
     return what, why + error, todo, run.format(**words)

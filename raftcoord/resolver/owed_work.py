@@ -19,14 +19,17 @@ from raftcoord.client.synchronous import Client
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.outbox import last_errors, messages
-from raftcoord.steps import history, setup, tables
-from raftcoord.steps.jobs import Job, Jobs
+from raftcoord.steps import history, overdue, setup, tables
+from raftcoord.steps.jobs import Jobs
 from raftcoord.steps.pool import SessionPool
 from raftcoord.steps.store import Store, connect_with_lock_limit
 
 log: Final = logging.getLogger("raftcoord.resolver")
 
 _EVERY_S: Final = limits.REPORT_EVERY_MS / 1000
+_REST_FACTOR: Final = 20
+"""Counting a long backlog takes time. The pause after it is so many times as long, up to ``_REST_S_MAX``."""
+_REST_S_MAX: Final = 30.0
 _ASK_S: Final = 0.5
 _RELAY_SILENT_MS: Final = 45_000
 """A running relay renews its last error several times in this period."""
@@ -52,11 +55,13 @@ class OwedWork:
         """Work until ``stop`` is set."""
         try:
             while not stop.is_set():
+                began = monotonic()
                 self.check()
-                next_at = monotonic() + _EVERY_S
-                while not stop.is_set() and monotonic() < next_at and self._serve_look_ups():
-                    pass
-                stop.wait(max(0.0, next_at - monotonic()))
+                rest_s = 0.0 if self._failing_since else min(_REST_FACTOR * (monotonic() - began), _REST_S_MAX)
+                next_at = monotonic() + max(_EVERY_S, rest_s)
+                while not stop.is_set() and monotonic() < next_at:
+                    if not self._serve_look_ups():
+                        stop.wait(min(_EVERY_S, max(0.0, next_at - monotonic())))
         finally:
             self.close()
 
@@ -113,20 +118,20 @@ class OwedWork:
 
 
 def _by_function(kind: WorkKind, store: Store, jobs: Jobs) -> Iterator[OverdueWork]:
-    by_name: dict[str, list[Job]] = {}
-    committed: list[Job] = []
-    for job in history.overdue(store, jobs, COUNT_MAX):
-        (by_name.setdefault(job.name, []) if job.state not in tables.FINISHED else committed).append(job)
+    tallies, committed = overdue.survey(store, jobs, COUNT_MAX)
     now_ms = store.now_ms()
     if len(committed) >= COUNT_MAX:
         yield OverdueWork(WorkKind.UNKNOWN, kind, len(committed), max(0, now_ms - committed[0].at_ms), False)
-    for name, its in by_name.items():
-        oldest = min(its, key=lambda job: job.at_ms)
-        error = max(its, key=lambda job: job.changed_ms).last_error or ""
-        is_served = all(job.due_ms >= now_ms - limits.OVERDUE_MS for job in its if job.state in tables.UNFINISHED)
-        yield OverdueWork(
-            kind, name, len(its), max(0, now_ms - oldest.at_ms), is_served, error_for_observers(error), oldest.txid
+    for name in {each.name for each in tallies if each.overdue}:
+        its = [each for each in tallies if each.name == name]
+        oldest_ms, txid = min((each.oldest_ms, each.txid) for each in its if each.overdue)
+        is_served = (
+            not any(each.late for each in its)
+            or any(each.tried for each in its)
+            or overdue.is_catching_up(store, jobs, name)
         )
+        count, error = sum(each.overdue for each in its), error_for_observers(overdue.last_error(jobs, name))
+        yield OverdueWork(kind, name, count, max(0, now_ms - oldest_ms), is_served, error, txid)
 
 
 def _overdue_messages(session: DriverSession) -> Iterator[OverdueWork]:
@@ -135,8 +140,11 @@ def _overdue_messages(session: DriverSession) -> Iterator[OverdueWork]:
     now_ms = wall_ms()
     late = [first for first in messages.first_messages(session) if now_ms - first.at_ms >= limits.OVERDUE_MS]
     errors = last_errors.read(session) if late else {}
-    found = (OverdueWork(WorkKind.MESSAGES, first.topic, 0, now_ms - first.at_ms, False) for first in late)
-    for work in oldest_of_each_kind(found):
-        error, at_ms = errors.get(work.name, ("", 0))
-        if count := messages.count_up_to(session, work.name, COUNT_MAX):
-            yield work._replace(items=count, is_served=now_ms - at_ms < _RELAY_SILENT_MS, last_error=error)
+    for first in late:
+        error, at_ms = errors.get(first.topic, ("", 0))
+        most = COUNT_MAX
+        while (count := messages.count_up_to(session, first.topic, most)) == most:
+            most *= 10  # a high limit would also read the following topics
+        if count:
+            is_served = now_ms - at_ms < _RELAY_SILENT_MS
+            yield OverdueWork(WorkKind.MESSAGES, first.topic, count, now_ms - first.at_ms, is_served, error)

@@ -1,4 +1,4 @@
-"""Reads a home database for operators: the history of a request, and the overdue undos and tasks.
+"""Reads a home database for operators: the history of a request.
 
 It changes no row, and never returns arguments or results, which can contain customers' data.
 """
@@ -12,7 +12,6 @@ from typing import Any, Final, NamedTuple
 from raftcoord import limits
 from raftcoord._internal.sanitize import error_for_observers, is_printable
 from raftcoord.api.lookups import ROWS_MAX, HomeRow, RowKind
-from raftcoord.api.overdue import NAMES_MAX
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.jobs import Job, Jobs
 from raftcoord.steps.store import Store
@@ -48,6 +47,8 @@ class JobRow(NamedTuple):
     failures: int
     last_error: str | None
     changed_ms: int
+    running: bool = False
+    """A worker has taken it, and has not recorded the end of that try."""
 
 
 class AttemptRow(NamedTuple):
@@ -84,30 +85,6 @@ class RequestHistory(NamedTuple):
     def to_json(self) -> dict[str, Any]:
         rows = {"attempts": [each._asdict() for each in self.attempts], "jobs": [each._asdict() for each in self.jobs]}
         return {"resource": self.resource, "scope": self.scope, "committed": self.is_committed, **rows}
-
-
-def overdue(store: Store, jobs: Jobs, limit: int) -> list[Job]:
-    """Rows that keep failing or waiting, that are held, that no worker has taken in time, or that may hang.
-
-    Each query reads up to ``limit`` rows. The result includes committed steps that no worker has recorded as such.
-    """
-    now_ms, found = store.now_ms(), []
-    late_ms = now_ms - limits.OVERDUE_MS
-    for state in (*UNFINISHED, JobState.HELD):
-        if (state is JobState.WAITING) is not (jobs is store.tasks):
-            continue
-        late = f"due_ms < {late_ms} OR (last_error IS NOT NULL AND at_ms < {late_ms})"
-        if state in (JobState.UNDOING, JobState.WAITING):
-            late += f" OR at_ms < {now_ms - limits.JOB_RUNNING_MS_MAX}"
-        names = {""}
-        for _ in range(NAMES_MAX):  # the backlog of one function must not hide the others
-            which = f"{jobs.table.where(state=state)} AND NOT {jobs.table.where(name=names)}"
-            rows = jobs.select(f"{which} AND ({late}) ORDER BY due_ms LIMIT {limit}", has_values=False)
-            found += _settled(store, rows)
-            names.update(job.name for job in rows)
-            if len(rows) < limit:
-                break
-    return found
 
 
 def look_up(store: Store, text: str) -> list[HomeRow]:
@@ -171,4 +148,5 @@ def row_of(store: Store, jobs: Jobs, job: Job) -> JobRow:
         failures=job.failures,
         last_error=job.last_error,
         changed_ms=job.changed_ms,
+        running=job.has_lease,
     )

@@ -4,6 +4,9 @@ A worker leases a row before it calls its function: it writes a random ``owner``
 lease. A lease only avoids needless repeats. Undos and tasks have stable keys, so a repeat is harmless. A lease that
 has expired counts as a failed try. The next owner then ends with one "!" for each such try in a row.
 
+A row that an operator has held keeps its lease, or the owner that shows that it was never tried. Otherwise its owner is
+PAUSED or PAUSED_RECHECK. A row that raftcoord has held has no owner.
+
 Every statement can be repeated, because the pool does that after a lost connection.
 """
 
@@ -36,12 +39,18 @@ IN_LINE: Final = "in-line"
 """The owner of a step whose undo has its first try as soon as the later steps allow it."""
 BY_OPERATOR: Final = "operator"
 """The owner of a held step that an operator has released for one try."""
+PAUSED: Final = "paused"
+PAUSED_RECHECK: Final = "paused-recheck"
 
 Function = tuple[str, str | None]
 """The name and source of a job."""
 
 _LEASE_LENGTHS: Final = range(16, 32)
 """The lengths of the owner of a lease. A txid is longer, and the other owners are shorter."""
+HAS_LEASE: Final = f"LENGTH(owner) BETWEEN {_LEASE_LENGTHS[0]} AND {_LEASE_LENGTHS[-1]}"
+_END_LEASE: Final = f"owner = CASE WHEN state = '{JobState.HELD}' THEN '{PAUSED}' ELSE '' END"
+_CAN_END: Final = f"({has_state(*UNFINISHED)} OR ({has_state(JobState.HELD)} AND owner <> ''))"
+"""The condition that the end of a try is recorded."""
 _DIED: Final = "its process ended or lost the database while the job was leased"
 
 
@@ -59,8 +68,7 @@ class Stage(enum.IntEnum):
 
 
 _STAGE: Final = (
-    f"CASE WHEN LENGTH(owner) BETWEEN {_LEASE_LENGTHS[0]} AND {_LEASE_LENGTHS[-1]} THEN {Stage.EXPIRED} "
-    f"WHEN failures > 0 THEN {Stage.REPEAT} ELSE {Stage.FIRST} END"
+    f"CASE WHEN {HAS_LEASE} THEN {Stage.EXPIRED} WHEN failures > 0 THEN {Stage.REPEAT} ELSE {Stage.FIRST} END"
 )
 _GROUPS: Final = (
     "SELECT name, source, stage, MIN(due_ms), MAX(due_ms), COUNT(*) FROM ({}) AS page GROUP BY name, source, stage"
@@ -135,8 +143,22 @@ class Job(NamedTuple):
         """How many leases in a row had expired before the present one."""
         return self.owner.count("!")
 
+    @property
+    def is_pending(self) -> bool:
+        return self.state not in FINISHED
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether it would run, if an operator had not held it."""
+        return self.state is JobState.HELD and self.owner not in ("", PAUSED_RECHECK)
+
+    @property
+    def has_lease(self) -> bool:
+        """Whether the end of a try is not recorded. It may be running even if the lease has expired."""
+        return len(self.owner) in _LEASE_LENGTHS
+
     def is_leased(self, now_ms: int) -> bool:
-        return self.was_tried and self.owner not in ("", BY_OPERATOR) and self.due_ms > now_ms
+        return self.has_lease and self.due_ms > now_ms
 
     def came_after(self, other: Job) -> bool:
         """Whether this step may depend on ``other``."""
@@ -173,6 +195,9 @@ class Jobs:
         columns = _STEP_COLUMNS if self._is_step else _TASK_COLUMNS
         return _jobs(self._run(self.table.select, columns if has_values else _WITHOUT_VALUES, condition))
 
+    def columns(self, columns: str, condition: str) -> list[Any]:
+        return self._run(self.table.select, columns, condition)
+
     def update(self, condition: str, *expressions: str, **columns: Value) -> int:
         return self._run(self.table.update, condition, *expressions, **columns)
 
@@ -198,8 +223,7 @@ class Jobs:
 
     def functions(self, condition: str) -> list[Function]:
         """The functions of the rows that meet ``condition``."""
-        found: list[Any] = self._run(self.table.select, "DISTINCT name, source", condition)
-        return found
+        return self.columns("DISTINCT name, source", condition)
 
     def due_between(self, state: JobState, first_ms: int, last_ms: int) -> str:
         """The condition for a range of the index."""
@@ -226,7 +250,7 @@ class Jobs:
 
     def deaths_of(self, job: Job) -> int:
         """How many leases of the row have expired in a row, or 0 if the present one has not."""
-        return job.deaths + 1 if len(job.owner) in _LEASE_LENGTHS and job.due_ms <= self._now_ms() else 0
+        return job.deaths + 1 if job.has_lease and job.due_ms <= self._now_ms() else 0
 
     def lease(self, job: Job, **changes: Value) -> Job | None:
         """Lease the row, unless it was leased or taken over since it was read. Returns the new row."""
@@ -244,10 +268,10 @@ class Jobs:
 
     def give_back(self, jobs: Collection[Job]) -> None:
         """End the leases of tasks that were not started. They return to the front of the queue."""
-        self.update(self._still_leased(jobs), "due_ms = at_ms", owner="")
+        self.update(self._still_leased(jobs), "due_ms = at_ms", _END_LEASE)
 
     def _still_leased(self, jobs: Collection[Job]) -> str:
-        return self.table.where(id=[job.id for job in jobs], owner={job.owner for job in jobs}, state=UNFINISHED)
+        return f"{self.table.where(id=[job.id for job in jobs], owner={job.owner for job in jobs})} AND {_CAN_END}"
 
     def fail(self, job: Job, error: str, **columns: Value) -> None:
         """Record a failure of a leased row, and end its lease."""
@@ -255,8 +279,8 @@ class Jobs:
         # The attempts of a retry skip the pauses, so many failures do not prove a long outage.
         pause_ms = min(pause_ms, limits.JOB_RETRY_MS_MIN + max(0, self._now_ms() - job.at_ms))
         self.update(
-            self.unchanged(job),
-            owner="",
+            self._still_leased([job]),
+            "owner = ''" if "state" in columns else _END_LEASE,
             due_ms=self._now_ms() + round(pause_ms * random.uniform(0.5, 1.0)),
             failures=job.failures + 1,
             last_error=error_text(error),
@@ -268,7 +292,7 @@ class Jobs:
         """Finish the rows that are unfinished and meet the condition ``only``, and erase their values."""
         columns |= {"result": None} if self._is_step else {}
         columns |= {} if state is JobState.NOT_CALLED else {"context": None}  # a late result revives that row
-        condition = f"{self.table.where(id=ids)} AND {only or self._unfinished}"
+        condition = f"{self.table.where(id=ids)} AND {only or _CAN_END}"
         return self.update(
             condition,
             state=state,

@@ -31,6 +31,8 @@ DOCS = ROOT / "docs"
 MONITORING = DOCS / "monitoring"
 WITH_TLS = {"raftcoord_certificate_expiry_timestamp_seconds"}
 """tests/tls/test_http.py reads it."""
+WITH_BACKLOG = {"raftcoord_overdue_jobs"}
+"""tests/resolver/test_overdue_work.py reads it."""
 
 NAME = re.compile(r"\b(?:raftcoord|process)_\w+")
 
@@ -57,7 +59,7 @@ async def exported() -> tuple[set[str], set[str]]:
         {sample.name for family in families for sample in family.samples},
         {family.name for family in families},
     )
-    return samples | WITH_TLS, names | WITH_TLS
+    return samples | WITH_TLS | WITH_BACKLOG, names | WITH_TLS
 
 
 @pytest.fixture

@@ -147,6 +147,9 @@ def shop(tmp_path: Path) -> Iterator[TroubledShop]:
 @pytest.mark.slow("work is overdue after ten seconds")
 def test_every_view_shows_failing_work_and_explains_a_killed_order(shop: TroubledShop) -> None:
     shop.check_views(BROKEN)
+    assert shop.shell.run("doctor", "--strict").code == 2
+    metrics = httpx.get(f"{shop.url}/metrics", trust_env=False).text
+    assert 'raftcoord_overdue_jobs{branch="orders",function="charge",work="undos"} 1.0' in metrics
     killed = shop.attempt("Order-4711")
     assert killed["state"] == "failed"
     text = shop.shell.run("txn", "why", killed["txid"]).stdout
@@ -207,6 +210,7 @@ def test_the_page_shows_the_problems_and_finds_an_order_by_its_key(shop: Trouble
         page = started.open(shop.url)
         for text in ("<Service Unavailable>", *(row.what for row in BROKEN)):
             page.until(f"document.querySelector('#needs-list').textContent.includes('{text}')")
+        page.until("document.querySelector('#backlog').textContent.includes('undo of charge')")
         page.value("document.querySelector('#text').value = 'Order-4711'; document.querySelector('#text').oninput()")
         page.until("document.querySelector('#list').textContent.includes('key Order-4711')")
         page.value("document.querySelector('#list button').click()")

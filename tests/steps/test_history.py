@@ -8,13 +8,15 @@ from contextlib import closing
 import pytest
 
 from raftcoord import TxId, limits
+from raftcoord.admin.jobs import Homes
 from raftcoord.api import operations
 from raftcoord.api.overdue import WorkKind
 from raftcoord.resolver import owed_work
 from raftcoord.resolver.owed_work import OwedWork
 from raftcoord.steps import history
+from raftcoord.steps.tables import JobState
 from tests.steps.provider import Provider, fail_once
-from tests.steps.shop import EACH, SQLITE, Shop, buy
+from tests.steps.shop import EACH, SQLITE, Crash, Shop, buy
 
 
 @pytest.fixture
@@ -108,9 +110,30 @@ def test_a_locked_outbox_leaves_no_waiting_session(shop: Shop, owed: OwedWork) -
 
 @pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
 @pytest.mark.usefixtures("provider")
-def test_a_backlog_of_hundreds_hides_no_other_function(shop: Shop) -> None:
+def test_a_long_backlog_is_counted_whole_and_hides_no_other_function(shop: Shop, owed: OwedWork) -> None:
     buy(shop)
     (task,) = shop.store.tasks.select("1 = 1")
-    for number, name in enumerate(["backlog"] * 300 + ["other"]):
-        shop.store.tasks.insert(task._replace(id=str(TxId.new()), name=name, due_ms=number))
-    assert "other" in {job.name for job in history.overdue(shop.store, shop.store.tasks, 300)}
+    for number, name in enumerate(["backlog"] * 1001 + list("abcdef")):
+        shop.store.tasks.insert(task._replace(id=str(TxId.new()), name=name, at_ms=number, due_ms=number))
+    assert [count for _, count, _ in overdue(owed)] == [1001, 1, 1, 1, 1, 2]
+    assert sum(each.overdue for each in Homes([shop.store], {}).totals()) == 1007
+
+
+@EACH
+@pytest.mark.usefixtures("provider")
+def test_a_backlog_that_a_worker_is_trying_needs_no_new_worker(
+    shop: Shop, owed: OwedWork, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "JOB_PAGE_ROWS", 2)
+    for key in "abcd":
+        buy(shop, Crash, key=key)
+    steps = shop.store.steps
+    steps.update("1 = 1", "at_ms = at_ms - 60000", due_ms=0)
+    assert overdue(owed) == [("undos", 4, False)]
+    leased = steps.lease(shop.steps()[0], state=JobState.UNDOING)
+    assert leased is not None
+    assert overdue(owed) == [("undos", 3, True)]
+    steps.fail(leased, "503")
+    assert overdue(owed) == [("undos", 4, True)]
+    steps.finish([leased.id], JobState.UNDONE)
+    assert overdue(owed) == [("undos", 3, True)]

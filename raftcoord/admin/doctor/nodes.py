@@ -17,7 +17,7 @@ from raftcoord.admin.doctor.clocks import ClockOffset, measured
 from raftcoord.admin.doctor.findings import CLUSTER, LEADER, REACHABLE, Row, Severity
 from raftcoord.api.answers import NodeStatus, not_raised
 from raftcoord.api.leader import leader_among, not_voting, voters
-from raftcoord.api.problems import ProblemKind, problems_of
+from raftcoord.api.problems import WORK_PROBLEMS, ProblemKind, problems_of
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError, RaftcoordError
@@ -195,6 +195,12 @@ def _problems(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
     watched = sorted(reported.intersection(*(info.get("resources", ()) for info in answering.values())))
     if watched and not any(problem.kind is ProblemKind.NO_RESOLVER for problem in problems):
         yield Row(*RESOLVER, Severity.OK, f"a resolver is monitoring {', '.join(watched)}")
+
+
+def as_strict(row: Row) -> Row:
+    """``row`` as an error, if it warns that work is overdue or is not checked."""
+    is_work = row[:2] == RESOLVER or row.check.replace(" ", "_") in (*WORK_PROBLEMS.values(), ProblemKind.LEFT_PREPARED)
+    return row._replace(verdict=Severity.ERROR) if is_work and row.verdict is Severity.WARNING else row
 
 
 def _behind(answering: Mapping[str, NodeStatus], committed: int) -> Iterator[Row]:

@@ -361,7 +361,11 @@ class Metrics(Collector):
         for labels, its in overdue.items():
             items.add_metric(labels, sum(work.items for work in its))
             age.add_metric(labels, max((work.age_ms for work in its), default=0) / 1000)
-        yield from (items, age)
+        jobs = GaugeMetricFamily("raftcoord_overdue_jobs", "Overdue undos or tasks", labels=[*names, "function"])
+        for (branch, work), its in overdue.items():
+            for function in its if work in (WorkKind.UNDOS, WorkKind.TASKS) else ():
+                jobs.add_metric([branch, work, function.name], function.items)
+        yield from (items, age, jobs)
 
     def _of_machine(self) -> Iterator[Metric]:
         ahead = GaugeMetricFamily(

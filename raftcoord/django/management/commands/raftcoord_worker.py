@@ -20,7 +20,10 @@ class Command(BaseCommand):  # type: ignore[misc]
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("modules", nargs="*", help="Modules with steps or tasks that no view imports.")
         parser.add_argument(
-            "--threads", type=int, default=limits.WORKER_THREADS_DEFAULT, help="How many undos and tasks run at a time."
+            "--threads",
+            type=int,
+            default=limits.WORKER_THREADS_DEFAULT,
+            help="Number of tasks that run at a time. Undos get the same number of additional threads.",
         )
 
     def handle(self, *_: Any, modules: list[str], threads: int, **__: Any) -> None:

@@ -141,6 +141,13 @@ function showParts(cluster, now) {
   $("parts").parentElement.hidden = !rows.length;
 }
 
+function showBacklog(cluster) {
+  const nouns = { undos: "undo of", tasks: "task" };
+  const late = cluster.problems.filter(({ work }) => nouns[work?.kind]).sort((one, other) => other.work.items - one.work.items);
+  fill($("backlog"), late.map(({ work, branches }) => [`${nouns[work.kind]} ${work.name}`, branches[0], work.items.toLocaleString("en"), span(work.age_ms), work.last_error || "–"]));
+  $("backlog").parentElement.hidden = !late.length;
+}
+
 function showState(cluster, needs) {
   const nodes = Object.values(cluster.nodes), up = nodes.filter((node) => node.role).length;
   const state = !cluster.leader ? "stopped" : needs.length ? "needs" : "well";
@@ -168,6 +175,7 @@ async function look() {
     const needs = [...ofNodes(cluster), ...ofDamages(), ...ofBranches(cluster)];
     showState(cluster, needs);
     showNeeds(needs);
+    showBacklog(cluster);
     showNodes(cluster);
     showParts(cluster, nowMs());
   } catch (error) {

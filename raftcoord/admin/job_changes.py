@@ -1,0 +1,123 @@
+"""An operator's changes to one page of undos or tasks: retry, hold, release and give up.
+
+Workers run at the same time, so each statement tests the row as it is then. A hold keeps the row's lease, and its
+worker still records the end of that try. The functions raise SqlError or ConnectionLost.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from raftcoord.steps.jobs import BY_OPERATOR, HAS_LEASE, IN_LINE, PAUSED, PAUSED_RECHECK, Job, Jobs, error_text
+from raftcoord.steps.store import Store
+from raftcoord.steps.tables import UNDO, UNFINISHED, JobState, has_state
+
+_UNTRIED: Final = f"owner IN (txid, '{IN_LINE}')"
+
+CAN_COMMIT: Final = "does not need an undo yet, because its transaction or a retry can still commit it"
+_MAY_BE_COMMITTED: Final = "may have been committed; check its request, and use `raftcoord job retry ID` or give it up"
+_FINISHED: Final = "has finished in the meantime"
+
+
+class Page(NamedTuple):
+    """Some selected rows of one table."""
+
+    store: Store
+    jobs: Jobs
+    ids: list[str]
+
+    def read(self, *, has_values: bool = False) -> list[Job]:
+        return self.jobs.select(f"{self.jobs.table.where(id=self.ids)} ORDER BY id", has_values=has_values)
+
+
+@dataclass
+class Changes:
+    count: int = 0
+    running: list[str] = field(default_factory=list)
+    """The jobs with a try that may still start or take effect."""
+    skipped: dict[str, str] = field(default_factory=dict)
+    """By id: why the job was not changed."""
+
+
+def retry(page: Page, changes: Changes) -> None:
+    """End the backoff of failed rows."""
+    is_idle = page.jobs.table.where(id=page.ids, state=UNFINISHED, owner="")
+    has_backoff = f"{is_idle} AND (failures > 0 OR {has_state(JobState.RECHECK)})"
+    changes.count += page.jobs.update(has_backoff, f"due_ms = {_spread(page.store.now_ms())}")
+
+
+def hold(page: Page, changes: Changes) -> None:
+    """Keep workers from leasing the rows."""
+    ids = [job.id for job in page.read() if job.state in UNFINISHED and _cannot_commit(page, job, changes)]
+    changes.count += page.jobs.update(
+        page.jobs.table.where(id=ids, state=UNFINISHED),
+        f"owner = CASE WHEN {HAS_LEASE} OR {_UNTRIED} THEN owner "
+        f"WHEN state = '{JobState.RECHECK}' THEN '{PAUSED_RECHECK}' ELSE '{PAUSED}' END",
+        "last_error = COALESCE(last_error, 'an operator has held it')",
+        state=JobState.HELD,
+    )
+    for job in page.read():
+        if not job.is_pending:
+            changes.skipped[job.id] = _FINISHED
+        elif job.has_lease:
+            changes.running.append(job.id)
+
+
+def release(page: Page, changes: Changes, *, is_forced: bool = False) -> None:
+    """Return held rows to the workers. ``is_forced``: an undo that was tried gets one try, even with an expired key."""
+    jobs, is_step, ids = page.jobs, page.jobs is page.store.steps, []
+    for job in (each for each in page.read() if each.state is JobState.HELD):
+        if is_step and not (job.owner or job.failures or is_forced):  # see steps/journal.py
+            changes.skipped[job.id] = _MAY_BE_COMMITTED
+        elif _cannot_commit(page, job, changes):
+            ids.append(job.id)
+    held, now_ms = jobs.table.where(id=ids, state=JobState.HELD), page.store.now_ms()
+    state, due = JobState.UNDOING if is_step else JobState.WAITING, f"due_ms = {_spread(now_ms)}"
+    error = "last_error = CASE WHEN failures > 0 THEN last_error END"
+    changes.count += (
+        jobs.update(f"{held} AND ({HAS_LEASE} OR {_UNTRIED}) AND due_ms > {now_ms}", error, state=state)
+        + jobs.update(f"{held} AND {_UNTRIED}", error, due, state=state)
+        + jobs.update(f"{held} AND owner = '{PAUSED_RECHECK}'", error, due, state=JobState.RECHECK, owner="")
+        + jobs.update(held, error, due, state=state, owner=BY_OPERATOR if is_forced and is_step else "")
+    )
+
+
+def give_up(page: Page, changes: Changes, *, who: str, why: str) -> None:
+    """Finish the rows without running them."""
+    pending = has_state(*UNFINISHED, JobState.HELD)
+
+    def finish(rows: list[Job], only: str, remark: str) -> None:
+        for error in {job.last_error for job in rows}:
+            note = f"given up by {who}{remark}: {why}" + f" (last error: {error})" * bool(error)
+            ids = [job.id for job in rows if job.last_error == error]
+            page.jobs.finish(ids, JobState.GIVEN_UP, only, last_error=error_text(note))
+
+    rows = [job for job in page.read() if _cannot_commit(page, job, changes)]
+    page = page._replace(ids=[job.id for job in rows])
+    finish(rows, f"{pending} AND NOT ({HAS_LEASE})", "")
+    leased = {job.id: job for job in page.read() if job.is_pending}
+    finish(list(leased.values()), pending, " during a try")
+    for job in page.read():
+        if job.state is not JobState.GIVEN_UP:
+            changes.skipped[job.id] = _FINISHED
+            continue
+        changes.count += 1
+        if job.id in leased:
+            changes.running.append(job.id)
+
+
+def _cannot_commit(page: Page, job: Job, changes: Changes) -> bool:
+    """Commit the claim of a step that may lack one. If that is not possible, the step is noted as skipped."""
+    store, is_open = page.store, job.state is JobState.OPEN
+    if page.jobs is store.tasks or not (is_open or (job.state is JobState.HELD and not job.failures)):
+        return True
+    has_grace = is_open and job.due_ms > store.now_ms() and job.owner != IN_LINE
+    if has_grace or store.claim_for_undo(job.id) != UNDO:
+        changes.skipped[job.id] = CAN_COMMIT
+    return job.id not in changes.skipped
+
+
+def _spread(now_ms: int) -> str:
+    """SQL for a time in the last second. Workers are slower to read many rows that have the same ``due_ms``."""
+    return f"{now_ms} - (at_ms & 1023)"

@@ -1,0 +1,89 @@
+"""Defines which undos and tasks are overdue, and counts them by function. It changes no row."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from raftcoord import limits
+from raftcoord.steps.jobs import HAS_LEASE, Job, Jobs
+from raftcoord.steps.store import Store
+from raftcoord.steps.tables import JobState
+
+_CLAIMED: Final = (JobState.UNDOING, JobState.RECHECK, JobState.WAITING, JobState.HELD)
+"""The unfinished states that do not depend on a claim."""
+
+
+class Tally(NamedTuple):
+    """Some unfinished rows of one function."""
+
+    name: str
+    total: int
+    overdue: int
+    held: int
+    late: int
+    """The rows that no worker has taken in time."""
+    tried: int
+    """The rows that a worker is trying, or has just tried."""
+    oldest_ms: int
+    """This and ``txid`` are of the oldest overdue row, if there is one."""
+    txid: str
+
+
+def is_overdue(now_ms: int) -> str:
+    """The condition that an unfinished row is held, was not taken in time, keeps failing or waiting, or may hang."""
+    late_ms = now_ms - limits.OVERDUE_MS
+    is_active = f"state <> '{JobState.OPEN}' AND (state <> '{JobState.RECHECK}' OR owner <> '')"
+    return (
+        f"(state = '{JobState.HELD}' OR due_ms < {late_ms} OR (last_error IS NOT NULL AND at_ms < {late_ms}) "
+        f"OR (at_ms < {now_ms - limits.JOB_RUNNING_MS_MAX} AND {is_active}))"
+    )
+
+
+def tallies(jobs: Jobs, condition: str, now_ms: int) -> list[Tally]:
+    """Count the rows that meet ``condition``, which must exclude finished ones."""
+    late_ms, overdue, held = now_ms - limits.OVERDUE_MS, is_overdue(now_ms), f"state = '{JobState.HELD}'"
+    # A program tries its own undos once, so only the try of an older row shows that a worker runs.
+    tried = (
+        f"({HAS_LEASE} AND due_ms > {now_ms} AND at_ms < {late_ms}) "
+        f"OR (changed_ms BETWEEN {late_ms} AND due_ms AND changed_ms > at_ms + {limits.OVERDUE_MS})"
+    )
+    counts = (
+        f"COUNT(CASE WHEN {each} THEN 1 END)" for each in (overdue, held, f"NOT ({held}) AND due_ms < {late_ms}", tried)
+    )
+    oldest = (f"COALESCE(MIN(CASE WHEN {overdue} THEN {each} END), MIN({each}))" for each in ("at_ms", "txid"))
+    columns = ", ".join(("name", "COUNT(*)", *counts, *oldest))
+    return [Tally(*row) for row in jobs.columns(columns, f"{condition} GROUP BY name")]
+
+
+def survey(store: Store, jobs: Jobs, committed_max: int) -> tuple[list[Tally], list[Job]]:
+    """One or more tallies for each function, and the open steps whose commit no worker has recorded.
+
+    After ``committed_max`` of those, the remaining open steps are not counted.
+    """
+    where, now_ms, after = jobs.table.where, store.now_ms(), ""
+    found = tallies(jobs, where(state=_CLAIMED), now_ms)
+    committed: list[Job] = []
+    while jobs is store.steps and len(committed) < committed_max:
+        is_open = f"{where(state=JobState.OPEN)} AND {is_overdue(now_ms)}{after}"
+        if not (page := jobs.select(f"{is_open} ORDER BY due_ms, id LIMIT {limits.JOB_PAGE_ROWS}", has_values=False)):
+            break
+        ids, last = {job.id for job in page}, page[-1]
+        claimed = store.committed_steps(ids)
+        committed += [job for job in page if job.id in claimed]
+        found += tallies(jobs, where(id=ids - claimed, state=JobState.OPEN), now_ms)
+        after = f" AND due_ms >= {last.due_ms} AND (due_ms > {last.due_ms} OR id > {jobs.table.literal(last.id)})"
+    return found, committed
+
+
+def last_error(jobs: Jobs, name: str) -> str:
+    """The latest error among the unfinished rows of a function, or ""."""
+    failed = f"{jobs.table.where(state=(JobState.OPEN, *_CLAIMED), name=name)} AND last_error IS NOT NULL"
+    return "".join(error for (error,) in jobs.columns("last_error", f"{failed} ORDER BY changed_ms DESC LIMIT 1"))
+
+
+def is_catching_up(store: Store, jobs: Jobs, name: str) -> bool:
+    """Whether a worker has just finished an old row of the function. Its leases can be too short to be seen."""
+    finished = jobs.table.where(state=JobState.UNDONE if jobs is store.steps else JobState.DONE)
+    rows = jobs.columns("name, at_ms, changed_ms", f"{finished} ORDER BY due_ms DESC LIMIT {limits.JOB_PAGE_ROWS}")
+    late_ms = store.now_ms() - limits.OVERDUE_MS
+    return any(its == name and end_ms > max(late_ms, at_ms + limits.OVERDUE_MS) for its, at_ms, end_ms in rows)
