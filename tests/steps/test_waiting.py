@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from raftcoord import Aborted, Attempt
 from raftcoord.steps import durations
+from tests.steps.lateness import leave
 from tests.steps.provider import Provider, charge
 from tests.steps.shop import EACH, SQLITE, Shop
-
-
-def leave(tx: Any, seconds: float) -> None:
-    """Use up the time of the transaction, as a wait for a row does."""
-    tx._coordinator._deadline -= tx._coordinator.left() - seconds
 
 
 @EACH
