@@ -143,17 +143,18 @@ def test_pause_after_a_failure_doubles_up_to_its_limit(shop: Shop) -> None:
 @SQLITE
 def test_worker_renews_a_lease_before_half_of_it_has_passed(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     shop.client.run(lambda tx: tx.after_commit(confirm, 1))
-    store, monotonic = shop.store, worker.monotonic
-    busy = worker.StepWorker(shop.client._settings.home)  # without threads, so the task stays leased
-    busy._round(store)
+    store, monotonic, busy = shop.store, worker.monotonic, worker.StepWorker(shop.client._settings.home)
+    monkeypatch.setattr(busy._scheduler, "add", lambda *_: None)  # the task stays leased
+    busy._connect()
+    busy._round(busy._dispatcher)
     store.tasks.update("1 = 1", due_ms=0)
     monkeypatch.setattr(worker, "monotonic", lambda: monotonic() + limits.JOB_LEASE_MS / 2000)
-    busy._round(store)
+    busy._round(busy._dispatcher)
     assert store.tasks.select("1 = 1")[0].is_leased(store.now_ms())
 
 
 @SQLITE
 def test_worker_pauses_while_its_database_is_missing(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
-    client = shop.new_client(resources={"stock": f"{shop.stock.url}-missing"})
-    has_more = worker.StepWorker(client._settings.home)._try_round()
+    waiting = worker.StepWorker(shop.new_client(resources={"stock": f"{shop.stock.url}-missing"})._settings.home)
+    has_more = waiting._try(waiting._connect)
     assert (has_more, "waits for its database" in caplog.text) == (False, True)

@@ -119,7 +119,7 @@ DATABASE: Final = Database(
             # Under SERIALIZABLE, an UPDATE would take predicate locks on whole index pages.
             upsert="INSERT INTO {table} AS existing ({columns}) VALUES ({values}) ON CONFLICT ({key}) "
             "DO UPDATE SET {changes} WHERE {condition}",
-            no_sort="SET LOCAL enable_sort = off; SET LOCAL jit = off; ",
+            no_sort="SET LOCAL enable_sort = off; ",
             update_unlocked="UPDATE {table} SET {changes} WHERE id = ANY (ARRAY({chosen} FOR UPDATE SKIP LOCKED))",
             notify="NOTIFY raftcoord_tasks",
             listen="LISTEN raftcoord_tasks",

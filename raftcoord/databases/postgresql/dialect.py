@@ -384,7 +384,12 @@ class PostgreSql(Dialect):
         preamble = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; "
         if text_of((yield Statement("SHOW synchronous_commit", reads=True)).rows[0][0]) in ("off", "local"):
             preamble += "SET LOCAL synchronous_commit = on; "
-        return preamble if lock_wait_ms is None else f"{preamble}SET LOCAL lock_timeout = {lock_wait_ms}; "
+        if lock_wait_ms is None:
+            return preamble
+        # For a page of ids, the planner would read a whole table of jobs. Its estimates then must not start a compiler.
+        return (
+            f"{preamble}SET LOCAL lock_timeout = {lock_wait_ms}; SET LOCAL enable_seqscan = off; SET LOCAL jit = off; "
+        )
 
     def make_home(self) -> SqlProgram[str]:
         """The schema raftcoord, or "" (the first schema of search_path) if the user may not create tables there."""
