@@ -15,7 +15,7 @@ from uuid import UUID
 
 from raftcoord import limits
 from raftcoord.client.txn.request import HttpFingerprint, KeyOptions, checked_id, id_text, key_reused
-from raftcoord.databases.steps import ConnectionLost
+from raftcoord.databases.programs import ConnectionLost
 from raftcoord.errors import InDoubt, KeyReused, LocalProtocolError, Refused
 from raftcoord.integrations import http
 from raftcoord.steps import values

@@ -19,10 +19,9 @@ from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord._internal.sanitize import is_printable
-from raftcoord.databases import programs
 from raftcoord.databases.database import Database
 from raftcoord.databases.dialect import Dialect
-from raftcoord.databases.programs import SqlError, SqlProgram, Statement, text_of
+from raftcoord.databases.programs import NO_TABLE, SqlError, SqlProgram, Statement, text_of
 from raftcoord.databases.schema import create
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import LocalProtocolError
@@ -39,8 +38,6 @@ BODY_BYTES_MAX: Final = 1 << 20
 
 TOPICS_MAX: Final = 1_000
 """Topics that ``first_messages`` returns. It runs a query for each."""
-
-NO_TABLE: Final = programs.NO_TABLE
 
 
 class OutboxMessage(NamedTuple):

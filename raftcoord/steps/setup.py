@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager, suppress
 
 from raftcoord.databases import drivers, schema
 from raftcoord.databases.database import Database
-from raftcoord.databases.programs import ConnectionLost, SqlError
+from raftcoord.databases.programs import NO_TABLE, ConnectionLost, SqlError
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import ConfigError
@@ -42,7 +42,7 @@ def prefix_of(session: DriverSession, table: str) -> str | None:
         execute(session, f"SELECT 1 FROM {table} WHERE 1 = 0", reads=True)
     except SqlError as error:
         # MariaDB and MySQL deny access to a table whether or not it exists.
-        if error.code in messages.NO_TABLE or error.code in session.database.statements.steps.denied:
+        if error.code in NO_TABLE or error.code in session.database.statements.steps.denied:
             return None
         raise
     return ""

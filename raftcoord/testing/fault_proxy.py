@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord.api.operations import DECIDE, SAGA, SUBMIT
-from raftcoord.databases.steps import CannotPrepare, ConnectionLost
+from raftcoord.databases.programs import CannotPrepare, ConnectionLost
 from raftcoord.errors import AbortCause, LocalProtocolError, RemoteProtocolError
 from raftcoord.rpc import codes, frames
 from raftcoord.types import Verdict

@@ -25,19 +25,19 @@ from raftcoord.config import Address, Config, NodeConfig, Timing
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.consensus.sync_thread import SyncThread
 from raftcoord.databases.postgresql.checks import PREPARE_DISABLED
+from raftcoord.databases.programs import SqlError
 from raftcoord.databases.resource_config import ResourceConfig
-from raftcoord.databases.steps import SqlError
 from raftcoord.errors import ConfigError, Halt, LocalProtocolError, Unavailable
 from raftcoord.node.node import Node
 from raftcoord.outbox.inbox import ensure_inbox
 from raftcoord.outbox.messages import OutboxMessage, all_messages, ensure_tables
 from raftcoord.participants.http.participant import HttpParticipant
-from raftcoord.participants.http.service import trusted
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.worker import Worker
 from raftcoord.resolver import serve
 from raftcoord.resolver.listing import make_marks
 from raftcoord.resolver.resource import Resource
+from raftcoord.rpc.http_service import trusted
 from raftcoord.steps import setup
 from raftcoord.steps.home import Home, homes_among
 from raftcoord.steps.store import Store

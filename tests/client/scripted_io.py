@@ -15,8 +15,8 @@ from raftcoord.client.transport.settings import ClientSettings, ClusterIdentity
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.io import BlockIO
 from raftcoord.client.txn.services import ClientServices
+from raftcoord.databases.programs import BranchStatus, CannotPrepare, Result, Statement
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import BranchStatus, CannotPrepare, Result, Statement
 from raftcoord.errors import RaftcoordError
 from raftcoord.telemetry.events import Observers
 from raftcoord.types import Branch, Outcome, TxId, Verdict

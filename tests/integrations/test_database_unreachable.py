@@ -15,8 +15,8 @@ from raftcoord import AsyncClient, Client, Unavailable
 from raftcoord.config import Config
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.database import Driver
+from raftcoord.databases.programs import ConnectionLost, LoginRefused
 from raftcoord.databases.registry import named
-from raftcoord.databases.steps import ConnectionLost, LoginRefused
 from raftcoord.integrations.http import answer
 from raftcoord.integrations.sqlalchemy import AsyncSession, Session, attach
 from raftcoord.tools.database_servers import DatabaseServer

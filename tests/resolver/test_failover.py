@@ -14,7 +14,7 @@ from raftcoord import COMMIT, ConfigError
 from raftcoord.databases import drivers, hosts
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.steps import ConnectionLost, Statement, Steps
+from raftcoord.databases.programs import ConnectionLost, SqlProgram, Statement
 from raftcoord.resolver.failover import OtherHosts
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import PostgreSqlBank
@@ -116,7 +116,7 @@ def test_a_database_that_always_lists_slowly_is_still_swept(
 ) -> None:
     name, list_prepared = new_name(), pg.dialect.list_prepared
 
-    def slowly(cluster: str | None) -> Steps[object]:
+    def slowly(cluster: str | None) -> SqlProgram[object]:
         yield Statement("SELECT pg_sleep(0.25)", reads=True)
         return (yield from list_prepared(cluster))
 

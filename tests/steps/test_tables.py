@@ -9,8 +9,8 @@ import pytest
 
 from raftcoord import Attempt, limits
 from raftcoord._internal.env import wall_ms
+from raftcoord.databases.programs import SqlError
 from raftcoord.databases.session import execute
-from raftcoord.databases.steps import SqlError
 from raftcoord.steps import clock, setup, tables
 from raftcoord.steps.jobs import Job
 from raftcoord.steps.tables import JobState

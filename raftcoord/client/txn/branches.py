@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
 from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.gid import Gid
+from raftcoord.databases.programs import CannotPrepare, ConnectionLost, SqlProgram
 from raftcoord.databases.session import BaseSession
-from raftcoord.databases.steps import CannotPrepare, ConnectionLost, Steps
 from raftcoord.errors import RaftcoordError
 
 
@@ -39,7 +39,7 @@ class Enlisted:
         """Its connection is clean or closed."""
 
 
-SqlProtocol = Callable[[Enlisted], Steps[Any]]
+SqlProtocol = Callable[[Enlisted], SqlProgram[Any]]
 
 
 async def start_all(io: BlockIO, branches: Sequence[Enlisted], protocol: SqlProtocol) -> None:

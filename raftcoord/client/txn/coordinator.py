@@ -64,8 +64,7 @@ from raftcoord.client.txn.savepoints import Savepoints
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Marks
-from raftcoord.databases.session import BaseSession
-from raftcoord.databases.steps import (
+from raftcoord.databases.programs import (
     BranchEnded,
     BranchStatus,
     CannotPrepare,
@@ -76,9 +75,10 @@ from raftcoord.databases.steps import (
     Outdated,
     PrepareDisabled,
     SqlError,
-    Steps,
+    SqlProgram,
     Unpreparable,
 )
+from raftcoord.databases.session import BaseSession
 from raftcoord.errors import (
     AbortCause,
     Aborted,
@@ -379,7 +379,7 @@ class ClientCoordinator:
         self._idle_limit_ms = self._idle_limit_ms or round(self._io.time_limit_s() * 1000)
         return self._idle_limit_ms
 
-    def _idle_limit(self, branch: Enlisted, *, is_new: bool) -> Steps[None]:
+    def _idle_limit(self, branch: Enlisted, *, is_new: bool) -> SqlProgram[None]:
         dialect = branch.session.dialect
         yield from dialect.limit_idle_time(self.idle_limit_ms())
         branch.has_idle_limit = is_new or not dialect.has_local_settings
@@ -398,7 +398,7 @@ class ClientCoordinator:
         sessions = [each.session for each in self._branches]
         return any(each is session.connection or each is session.given for each in objects for session in sessions)
 
-    async def run_in(self, branch: Enlisted, steps: Steps[_T]) -> _T:
+    async def run_in(self, branch: Enlisted, steps: SqlProgram[_T]) -> _T:
         """Run a protocol in a branch. If it fails or is interrupted, the transaction can only be rolled back."""
         if self._has_closed or branch.ended:  # the statement would run in autocommit
             raise LocalProtocolError(ENDED)
@@ -717,7 +717,7 @@ class ClientCoordinator:
             branch.facts.always_ask |= branch not in able
         return worth_asking(self._branches) if len(able) < len(unchecked) else []
 
-    def _has_only_read(self, branch: Enlisted) -> Steps[bool]:
+    def _has_only_read(self, branch: Enlisted) -> SqlProgram[bool]:
         branch.session.check_work()
         return branch.session.dialect.has_only_read(branch.gid)
 
@@ -764,20 +764,22 @@ class ClientCoordinator:
             branch.touched = True
         await self._ask_all(self._writers(), self._prepare)
 
-    async def _ask_all(self, branches: list[Enlisted], protocol: Callable[[Enlisted], Steps[Any]]) -> list[Enlisted]:
+    async def _ask_all(
+        self, branches: list[Enlisted], protocol: Callable[[Enlisted], SqlProgram[Any]]
+    ) -> list[Enlisted]:
         """The branches that answered True. Raises if one refuses or is late; everything is rolled back then."""
         answers = await ask_all(self._io, branches, protocol, self._check_time)
         if answers.refused is not None:
             await self._give_up(*answers.refused)
         return answers.true
 
-    def _prepare(self, branch: Enlisted) -> Steps[None]:
+    def _prepare(self, branch: Enlisted) -> SqlProgram[None]:
         branch.session.check_work()
         if self._events.transactions_wanted:
             self._events.tell(Asking(self._txid, branch.gid.branch))
         return (branch.facts.dialect or branch.session.dialect).prepare(branch.gid, marks=True, place=branch.place)
 
-    def _commit_prepared(self, branch: Enlisted) -> Steps[BranchStatus]:
+    def _commit_prepared(self, branch: Enlisted) -> SqlProgram[BranchStatus]:
         if self._events.transactions_wanted:
             self._events.tell(Delivering(self._txid, branch.gid.branch, Verdict.COMMIT))
         return branch.session.dialect.commit_prepared_here(branch.gid)

@@ -8,7 +8,7 @@ from raftcoord.client.txn.branches import Enlisted
 from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
 from raftcoord.client.txn.rollback_only import RollbackOnly
 from raftcoord.databases.fences import moved, place_of, still_passed
-from raftcoord.databases.steps import CannotPrepare
+from raftcoord.databases.programs import CannotPrepare
 from raftcoord.errors import LockLost
 from raftcoord.types import TxId
 

@@ -25,8 +25,8 @@ from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.operations import Operation
 from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.services import ClientServices
+from raftcoord.databases.programs import SqlError, SqlProgram, Statement
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.steps import SqlError, Statement, Steps
 from raftcoord.errors import AbortCause, ConfigError, RaftcoordError, Unavailable
 from raftcoord.outbox.messages import PendingMessage, schemas_with_outbox
 from raftcoord.steps import context, tables, values
@@ -145,7 +145,7 @@ class HomeBranch:
         if not sql or branch.is_internal or context.has_required_hook():
             return
 
-        def has_changed() -> Steps[bool]:
+        def has_changed() -> SqlProgram[bool]:
             return (yield Statement(sql)).touched == 1
 
         facts.jobs += 1
@@ -269,7 +269,7 @@ class HomeBranch:
         if request.has_key:  # a savepoint of a framework may have removed its row
             self._note_key(is_ours=await coordinator.run_in(branch, self._put_result(store, with_key)))
 
-    def _put_result(self, store: Store, claim: Claim | None) -> Steps[bool]:
+    def _put_result(self, store: Store, claim: Claim | None) -> SqlProgram[bool]:
         """Returns whether the key belongs to this transaction. It also checks ``claim``, as ``_is_kept`` does."""
         request, keys = self.request, store.in_branch(tables.KEYS)
         key, result = request.key_row(store, self._result)._asdict(), {"result": self._result}
@@ -358,7 +358,7 @@ class HomeBranch:
         idle_ms = self._coordinator.idle_limit_ms() if store.database.statements.steps.idle_limit else 0
         await self._coordinator.limit_idle_time(but=branch if idle_ms else None)
 
-        def insert() -> Steps[bool]:
+        def insert() -> SqlProgram[bool]:
             try:
                 return (yield from keys.insert_new(request.key_row(store)._asdict(), request.wait_ms, idle_ms))
             except SqlError as error:
@@ -402,7 +402,7 @@ class HomeBranch:
         self._coordinator.set_rollback_only(error)
         return error
 
-    def _insert(self, store: Store, row: Row) -> Steps[bool]:
+    def _insert(self, store: Store, row: Row) -> SqlProgram[bool]:
         if isinstance(row, Claim):
             return (yield from store.in_branch(tables.CLAIMS).insert_new({"id": row.step_id, "owner": row.owner}))
         if isinstance(row, _Task):
@@ -414,7 +414,7 @@ class HomeBranch:
         yield from row.message.insert(store.database, self._outbox)
         return True
 
-    def _correct(self, row: Row) -> Steps[None]:
+    def _correct(self, row: Row) -> SqlProgram[None]:
         """Cancel a written row that was taken back, and add the databases that were enlisted after a task."""
         if isinstance(row, _Message) and row.is_taken_back:
             yield from row.message.delete(self._store.database, self._outbox or [])

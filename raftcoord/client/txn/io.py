@@ -19,8 +19,8 @@ from typing import Any, Final, TypeVar
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
 from raftcoord.client.transport.runtime import OneProcess, run_now
+from raftcoord.databases.programs import BranchEnded, CannotPrepare, ConnectionLost, SqlError, SqlProgram
 from raftcoord.databases.session import AsyncDriverSession, BaseSession
-from raftcoord.databases.steps import BranchEnded, CannotPrepare, ConnectionLost, SqlError, Steps
 from raftcoord.databases.timeouts import LoopWait, StatementWatchdog
 
 _T = TypeVar("_T")
@@ -56,14 +56,14 @@ class BlockIO(OneProcess, abc.ABC):
         """Prepare the connection for its first statement."""
 
     @abc.abstractmethod
-    async def run(self, session: Any, steps: Steps[_T]) -> _T:
+    async def run(self, session: Any, steps: SqlProgram[_T]) -> _T:
         """Run a protocol on the connection and return its result.
 
         Raises one of BRANCH_ERRORS, or what the protocol raises.
         """
 
     @abc.abstractmethod
-    async def start(self, session: Any, steps: Steps[Any]) -> None:
+    async def start(self, session: Any, steps: SqlProgram[Any]) -> None:
         """Send the first statement of a protocol without waiting for the answer. Only if the session ``overlaps``."""
 
     @abc.abstractmethod
@@ -162,12 +162,12 @@ class ThreadIO(BlockIO):
         with self._watchdog.within(session, self.time_limit_s()):
             method()
 
-    async def run(self, session: Any, steps: Steps[_T]) -> _T:
+    async def run(self, session: Any, steps: SqlProgram[_T]) -> _T:
         with self._watchdog.within(session, self.time_limit_s()):
             result: _T = session.run(steps)
             return result
 
-    async def start(self, session: Any, steps: Steps[Any]) -> None:
+    async def start(self, session: Any, steps: SqlProgram[Any]) -> None:
         # The driver first reads what the block has left unread.
         with self._watchdog.within(session, self.time_limit_s()):
             session.start(steps)
@@ -214,12 +214,12 @@ class LoopIO(BlockIO):
         with nullcontext() if session.is_idle() else self._time_limit(session):
             await _awaited(session, session.enter())
 
-    async def run(self, session: Any, steps: Steps[_T]) -> _T:
+    async def run(self, session: Any, steps: SqlProgram[_T]) -> _T:
         with self._time_limit(session):
             result: _T = await _awaited(session, session.run(steps))
             return result
 
-    async def start(self, session: Any, steps: Steps[Any]) -> None:
+    async def start(self, session: Any, steps: SqlProgram[Any]) -> None:
         self._started[session] = asyncio.create_task(self.run(session, steps))
         await asyncio.sleep(0)  # the task sends its first statement now, before other work holds the loop up
 

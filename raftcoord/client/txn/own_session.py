@@ -11,8 +11,8 @@ from typing import Any
 
 from raftcoord._internal.user_code import call_from_loop
 from raftcoord.client.txn.services import ClientServices
+from raftcoord.databases.programs import Result, Statement
 from raftcoord.databases.session import AsyncDriverSession, BaseSession, DriverSession
-from raftcoord.databases.steps import Result, Statement
 from raftcoord.databases.timeouts import shut_down
 
 

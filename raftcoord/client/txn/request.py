@@ -18,7 +18,7 @@ from raftcoord.api import modules
 from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.client.txn.abort_reason import explained
 from raftcoord.client.txn.services import ClientServices
-from raftcoord.databases.steps import ConnectionLost, SqlError
+from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.errors import ConfigError, InDoubt, KeyReused, LocalProtocolError, RequestInProgress, Unavailable
 from raftcoord.steps import operations, values
 from raftcoord.steps.home import Home

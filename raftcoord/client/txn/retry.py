@@ -39,7 +39,7 @@ from raftcoord.client.txn.request import Request, StoredResult
 from raftcoord.client.txn.services import BlockClient
 from raftcoord.client.txn.transaction import AsyncTransaction, Transaction
 from raftcoord.databases.failures import transient_cause
-from raftcoord.databases.steps import ConnectionLost
+from raftcoord.databases.programs import ConnectionLost
 from raftcoord.errors import (
     Aborted,
     Declined,

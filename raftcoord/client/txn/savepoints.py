@@ -9,7 +9,7 @@ from weakref import WeakMethod
 from raftcoord.client.txn.branches import Enlisted
 from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
 from raftcoord.client.txn.rollback_only import RollbackOnly
-from raftcoord.databases.steps import CannotPrepare, Statement, Steps
+from raftcoord.databases.programs import CannotPrepare, SqlProgram, Statement
 from raftcoord.errors import AbortCause
 
 _INTERRUPTED: Final = CannotPrepare(
@@ -72,7 +72,7 @@ class Savepoints:
         """Whether the transaction is inside a savepoint."""
         return bool(self._open)
 
-    def catch_up(self) -> Steps[None]:
+    def catch_up(self) -> SqlProgram[None]:
         """Sets the open savepoints in a branch that has just begun."""
         return _statements(*(f"SAVEPOINT {name}" for name in self._open))
 
@@ -93,6 +93,6 @@ class Savepoints:
         self._rollback_only.end(_INTERRUPTED)
 
 
-def _statements(*statements: str) -> Steps[None]:
+def _statements(*statements: str) -> SqlProgram[None]:
     for sql in statements:
         yield Statement(sql, given=True)

@@ -34,8 +34,8 @@ from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO, LoopIO, ThreadIO
 from raftcoord.client.txn.services import BlockClient
 from raftcoord.databases import drivers
 from raftcoord.databases.gid import Gid
+from raftcoord.databases.programs import BranchEnded, Occupied, SqlProgram
 from raftcoord.databases.session import BaseSession
-from raftcoord.databases.steps import BranchEnded, Occupied, Steps
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable
 from raftcoord.types import Branch, State, TxId, checked_branch
 
@@ -171,7 +171,7 @@ class SnapshotCoordinator:
             raise _no_snapshot(session, error) from None
         await self._run(session, session.dialect.see(self._gid(TxId.new(), session)))
 
-    async def _run(self, session: BaseSession, steps: Steps[_T]) -> _T:
+    async def _run(self, session: BaseSession, steps: SqlProgram[_T]) -> _T:
         try:
             return await self._io.run(session, steps)
         except BRANCH_ERRORS as error:

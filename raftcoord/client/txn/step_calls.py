@@ -27,7 +27,7 @@ from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.home_branch import Claim, HomeBranch
 from raftcoord.client.txn.operations import ENDED
-from raftcoord.databases.steps import ConnectionLost, SqlError
+from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.errors import AbortCause, LocalProtocolError, Unavailable
 from raftcoord.steps import context, values
 from raftcoord.steps.functions import STEPS, Step, is_strict, step_arguments

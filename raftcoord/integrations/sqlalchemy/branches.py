@@ -17,8 +17,8 @@ from sqlalchemy.util import await_only
 
 from raftcoord.databases import drivers
 from raftcoord.databases.postgresql.drivers import forget_ended_transaction
+from raftcoord.databases.programs import ConnectionLost, Result, SqlError, SqlProgram, Statement
 from raftcoord.databases.session import AsyncDriverSession, DriverSession, OverlappingSession
-from raftcoord.databases.steps import ConnectionLost, Result, SqlError, Statement, Steps
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Branch
 
@@ -196,7 +196,7 @@ class _PooledAsync(_PooledBase):
     def taken_back(self) -> None:
         self._inner.taken_back()
 
-    def run(self, steps: Steps[_T]) -> _T:
+    def run(self, steps: SqlProgram[_T]) -> _T:
         """Bypass SQLAlchemy, which allows one task at a time."""
         await_only(self._inner.check_alone())
         return super().run(steps)
