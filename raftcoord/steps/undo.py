@@ -25,7 +25,7 @@ from raftcoord._internal import user_code
 from raftcoord.errors import LocalProtocolError, Refused
 from raftcoord.steps import context, values
 from raftcoord.steps.functions import STEPS, Step, is_strict
-from raftcoord.steps.jobs import BY_OPERATOR, IN_LINE, Job, error_text
+from raftcoord.steps.jobs import BY_OPERATOR, IN_LINE, PAUSED_RECHECK, Job, error_text
 from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNDO, UNFINISHED, JobState, RequestId, Value, has_state
 from raftcoord.steps.tries import Tries
@@ -312,12 +312,15 @@ def may_repeat(step: Step[..., Any], age_ms: int) -> bool:
 
 def store_result(store: Store, step_id: str, result: str) -> None:
     """Store the result of a call. If a worker has stopped waiting for it, the step must be undone after all."""
-    where = store.steps.table.where
+    where, now_ms = store.steps.table.where, store.now_ms()
     stopped = (JobState.RECHECK, JobState.NOT_CALLED, JobState.HELD)
+    resumes = f"{where(state=stopped)} AND (state <> '{JobState.HELD}' OR owner = '')"  # an operator's hold stays
     store.steps.update(
         where(id=step_id, state=(*UNFINISHED, *stopped), result=None),
-        f"due_ms = CASE WHEN {where(state=stopped)} THEN {store.now_ms()} ELSE due_ms END",
-        f"owner = CASE WHEN {where(state=stopped)} THEN '{IN_LINE}' ELSE owner END",
-        f"state = CASE WHEN {where(state=stopped)} THEN '{JobState.UNDOING}' ELSE state END",
+        f"due_ms = CASE WHEN {resumes} THEN {now_ms} ELSE due_ms END",
+        f"owner = CASE WHEN {resumes} THEN '{IN_LINE}' WHEN owner = '{PAUSED_RECHECK}' THEN txid ELSE owner END",
+        # MariaDB has already assigned due_ms and owner here.
+        f"state = CASE WHEN {resumes} OR ({where(state=stopped)} AND owner = '{IN_LINE}' AND due_ms = {now_ms}) "
+        f"THEN '{JobState.UNDOING}' ELSE state END",
         result=result,
     )

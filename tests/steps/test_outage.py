@@ -10,11 +10,12 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftcoord import limits
+from raftcoord import Unavailable, limits
 from raftcoord.admin.stored_values import as_json
 from raftcoord.steps import values
 from raftcoord.steps.tables import JobState
 from raftcoord.steps.tries import Tries
+from raftcoord.steps.undo import store_result
 from raftcoord_cli import job as job_commands
 from tests.steps.provider import Provider, charge, fail_once
 from tests.steps.shop import EACH, SQLITE, Crash, Shop, buy
@@ -140,3 +141,26 @@ def test_stored_values_are_shown_without_their_classes() -> None:
     assert as_json(msgpack.packb(["instance", "this:Charge", {"id": "ch_1", "_key": "k"}]).hex()) == {"id": "ch_1"}
     assert "this" not in sys.modules
     assert as_json("c1") == {"unreadable": "c1"}
+
+
+@SQLITE
+def test_undo_that_an_operator_has_held_blocks_a_new_call(shop: Shop, provider: Provider, cli: Cli) -> None:
+    fail_refunds(shop, provider, "a")
+    cli("job", "hold", "--all")
+    with pytest.raises(Unavailable, match="must be undone"):
+        buy(shop, key="a")
+    cli("job", "release", "--all", "-y")
+    buy(shop, key="a")
+    assert (provider.refunded, provider.paid) == (["charge-1"], [500])
+
+
+@EACH
+def test_late_result_does_not_end_an_operators_hold(shop: Shop, provider: Provider, cli: Cli) -> None:
+    fail_refunds(shop, provider, "a", "b")
+    steps = shop.store.steps
+    steps.update("1 = 1", result=None)
+    steps.update("request_key = 'b'", state=JobState.HELD)
+    cli("job", "hold", "--all")
+    for each in provider.calls:
+        store_result(shop.store, each, "01")
+    assert [(each.state, each.result) for each in shop.steps()] == [("held", "01"), ("undoing", "01")]

@@ -114,7 +114,7 @@ class StepCalls:
         if may_have_steps and await self._home.outside(store.has_steps, request.id):
             found: list[Job] = await self._home.outside(store.steps.unfinished_of, request.id)
             self._last_number = max((each.number for each in found), default=0)
-            self._earlier = {each.id: each for each in found if each.state in UNFINISHED}
+            self._earlier = {each.id: each for each in found if each.state in UNFINISHED or each.is_paused}
             request.open_steps.update(self._earlier)
         self._has_read = True
         self._check_can_commit()  # the wait for the key may have used up the time
@@ -364,7 +364,8 @@ def _store_result(store: Store, step_id: str, result: str) -> None:
 
 def _may_have_effect(job: Job) -> bool:
     """Whether a new call should wait for the undo of ``job``."""
-    return job.state in (JobState.OPEN, JobState.UNDOING) and (is_strict(job.source) or not job.has_only_failed)
+    is_owed = job.state in (JobState.OPEN, JobState.UNDOING) or job.is_paused
+    return is_owed and (is_strict(job.source) or not job.has_only_failed)
 
 
 async def _call_here(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
