@@ -204,7 +204,7 @@ class Config:
         _check_name(self.cluster, "cluster", "cluster")
         _check_nodes(self.nodes)
         _check_resources(self.resources)
-        _check_addresses(self.nodes, self.allow_remote or self.tls is not None, self.tls is not None)
+        _check_addresses(self.nodes, self.allows_remote_nodes, self.tls is not None)
         if not self.retention_ms_min <= self.retention_ms <= limits.RETENTION_MS_MAX:
             bounds = f"{self.retention_ms_min / HOUR_MS:g} to {limits.RETENTION_MS_MAX / HOUR_MS:g}"
             what = f"retention_hours must be in the range {bounds}, got {self.retention_ms / HOUR_MS:g}"
@@ -272,6 +272,11 @@ class Config:
     def data_dir(self) -> Path:
         """The directory that contains the data directories of all local nodes."""
         return self.nodes[0].data_dir.parent
+
+    @property
+    def allows_remote_nodes(self) -> bool:
+        """Whether nodes may have addresses on other machines."""
+        return self.allow_remote or self.tls is not None
 
     def node(self, name: str) -> NodeConfig:
         """Return the named node. Raises ConfigError if the name is unknown."""

@@ -244,7 +244,7 @@ async def look(client: AsyncClient, config: Config) -> View:
 
     local = LocalCluster(config)
     answers = await client.nodes()
-    silent = [name for name, status in answers.items() if not isinstance(status, dict)]
+    silent = [str(node.name) for node in config.nodes if not isinstance(answers.get(node.name), dict)]
     with contextlib.suppress(ConfigError):  # they belong to another user
         held = frozenset(name for name in silent if local.paused(name))
         return View(config.cluster, answers, held, (local.resolver.pid or 0) if config.resources else None)

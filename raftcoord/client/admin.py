@@ -53,18 +53,21 @@ class AsyncAdmin:
     ) -> dict[str, A | RaftcoordError]:
         """For integrations: send an operation to every node, and return each response or error by node name."""
         seconds = fields.seconds(timeout)
-        loop = self._requests.bind()
-        await asyncio.gather(*(link.destination.look_up() for link in self._requests.nodes.links if link.conn is None))
-        deadline = loop.time() + seconds
+        loop, nodes = self._requests.bind(), self._requests.nodes
 
-        async def ask(link: Link) -> A | RaftcoordError:
+        async def ask(link: Link, deadline: float) -> A | RaftcoordError:
             try:
                 return await self._requests.executor().ask_at(link, deadline, operation, *args)
             except RaftcoordError as error:
                 return error
 
-        found = await asyncio.gather(*map(ask, self._requests.nodes.links))
-        return {link.node or str(link): each for link, each in zip(self._requests.nodes.links, found, strict=True)}
+        found: dict[Link, A | RaftcoordError] = {}
+        for _ in range(2):  # the first round may reveal further members
+            if links := [link for link in nodes.links if link not in found]:
+                await asyncio.gather(*(link.destination.look_up() for link in links if link.conn is None))
+                deadline = loop.time() + seconds
+                found.update(zip(links, await asyncio.gather(*(ask(link, deadline) for link in links)), strict=True))
+        return {link.node or str(link): found[link] for link in nodes.links if link in found}
 
     async def transactions(
         self,

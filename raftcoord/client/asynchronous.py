@@ -115,6 +115,7 @@ class AsyncClient(AsyncAdmin):
         grace: float = GRACE_S,
         prefer: str = LEADER,
         keyring: Keyring | None = None,
+        learn_members: bool = True,
     ) -> None:
         """Create a client. Most programs call ``from_config`` or ``from_addresses`` instead.
 
@@ -127,6 +128,7 @@ class AsyncClient(AsyncAdmin):
             env: A simulated environment to use instead of the real one.
             resources: The database names that ``enlist`` accepts. If empty, any name is accepted.
             keyring: The client's credentials, or None for a cluster without TLS.
+            learn_members: Whether the client also connects to the other members that the nodes report.
         """
         if not endpoints:
             raise ConfigError("the client has no address; pass at least one node's host:port")
@@ -141,6 +143,7 @@ class AsyncClient(AsyncAdmin):
             follows_leader=is_following(prefer),
             keyring=keyring,
             env=env or Env.real(),
+            learns_members=learn_members,
             is_simulated=env is not None,
         )
         super().__init__(LoopRequests(settings))
@@ -232,6 +235,7 @@ class AsyncClient(AsyncAdmin):
             prefer=prefer,
             keyring=keyring_for(read.tls, credentials),
         )
+        client._settings.learned.allow_remote = read.allows_remote_nodes
         return client._with_home(databases, home, worker, undo_after, key_ttl)
 
     @classmethod
@@ -299,6 +303,7 @@ class AsyncClient(AsyncAdmin):
         Starting the node blocks for up to a few seconds, so call this method before you start the event loop.
         """
         portable.require_unix("the node that Client.local starts")
+        from raftcoord.client.local_file import LocalFile, local_credentials
         from raftcoord.processes.autostart import ensure_running
         from raftcoord.processes.supervisor import LocalSupervisor
         from raftcoord.steps.setup import create_missing_marks
@@ -306,7 +311,16 @@ class AsyncClient(AsyncAdmin):
         config = ensure_running(directory, resources)
         assert config.path is not None
         create_missing_marks(each for each in config.resources if each.name in resources)
-        client = cls.from_config(config, name=name, home=home, worker=worker, undo_after=undo_after, key_ttl=key_ttl)
+        client = cls.from_config(
+            config,
+            name=name,
+            credentials=local_credentials(config),
+            home=home,
+            worker=worker,
+            undo_after=undo_after,
+            key_ttl=key_ttl,
+        )
+        client._settings.reload = LocalFile(config.path, config).reload
         assert client._settings.home is not None
         client._settings.home.is_eager = True
         client._settings.home.open_early()

@@ -19,7 +19,7 @@ from raftcoord.consensus.engine import EngineTiming, Message
 from raftcoord.consensus.entries import commands_in
 from raftcoord.consensus.group import Group, MembersDone, log_of, start_of
 from raftcoord.consensus.host import DiskJob, Host
-from raftcoord.consensus.identity import Identities, PlaceInFile, not_taken_over
+from raftcoord.consensus.identity import Identities, MemberAddresses, PlaceInFile, not_taken_over
 from raftcoord.consensus.membership import RESIGNATION, MembershipChanges, MembershipRequest
 from raftcoord.consensus.peers import Peers
 from raftcoord.consensus.proposals import AllDone, BarrierDone, Done
@@ -31,7 +31,7 @@ from raftcoord.core.commands import SINCE, check_version, encode_decisions
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.releases import NodeRelease
 from raftcoord.core.tables.decisions import Decide, DecideResult
-from raftcoord.core.tables.members import ClusterMembers, Members, described
+from raftcoord.core.tables.members import ClusterMembers, Member, Members, described
 from raftcoord.core.tables.table import Command, TableChange
 from raftcoord.errors import (
     ConfigError,
@@ -144,6 +144,10 @@ class Consensus:
         """Called when this node sees another leader, or another term of the same one."""
         self.on_bound: list[Callable[[], None]] = []
         """Called when the ledger has bound the name of a participant to other data."""
+        self.on_members_change: list[Callable[[], None]] = []
+        """Called when a change of the members is applied, and when a member reports other addresses."""
+        self._announced: object = None
+        self._advertised = self._identities.advertised
         self._bound: object = self.ledger.participants
         self._dialed: Members | None = None
         """The members that another node reported, when this node last updated its connections."""
@@ -199,8 +203,17 @@ class Consensus:
                 break
         if self._identities.contradiction:
             raise ConfigError(self._identities.contradiction)
-        if self._identities.file_is_old:
-            log.warning("%s: cluster.yaml does not name the current members; update it", self._name)
+        if self.file_is_old:
+            log.info("%s: the members have changed, so cluster.yaml only supplies addresses", self._name)
+
+    @property
+    def file_is_old(self) -> bool:
+        """Whether the members have changed and differ from cluster.yaml."""
+        return self._identities.file_is_old
+
+    def addresses_of(self, member: Member) -> MemberAddresses:
+        """The current addresses of a member, as far as they are known here."""
+        return self._identities.addresses_of(member)
 
     async def leave(self, patience_s: float) -> None:
         """Hand leadership over so that no election is needed, and wait for the answers to open proposals.
@@ -391,6 +404,10 @@ class Consensus:
             self._bound = bound
             for rebound in self.on_bound:
                 rebound()
+        if (current := (group.ledger.members, self._advertised)) != self._announced:
+            self._announced = current
+            for listener in self.on_members_change:
+                listener()
         leader, term = group.raft.leader, group.raft.term
         if (leader, term) != self._reported_leader:
             self._reported_leader = (leader, term)
@@ -467,6 +484,9 @@ class Consensus:
         members, applied = self._group.members, self._group.ledger.members
         if members is None:
             return
+        if self._identities.advertised is not self._advertised:
+            self._advertised = self._identities.advertised
+            self._peers.follow_members()
         if members is self._identities.members and applied is self._identities.applied:
             if self._identities.reported is not self._dialed:
                 # A new member may lead, and this node needs a connection to it to answer. It is not in this

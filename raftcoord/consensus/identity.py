@@ -68,6 +68,14 @@ class NonMember(NamedTuple):
     client: str
 
 
+class MemberAddresses(NamedTuple):
+    """The addresses of a member. ``is_confirmed``: the member itself has reported them since this node started."""
+
+    peer: str
+    client: str
+    is_confirmed: bool
+
+
 class Introduction(NamedTuple):
     """What a node reports about itself in a hello.
 
@@ -159,6 +167,8 @@ class Identities:
         self._known = {other: known[other] for other in sorted(self._others) if other in known}
         self._unsaved: dict[NodeName, str] = {}
         self._non_members: dict[NodeName, tuple[float, NonMember]] = {}
+        self.advertised: Mapping[str, MemberAddresses] = {}
+        """The addresses in each member's latest hello, by identity. A change replaces the whole mapping."""
         self._now = now
         self._met: set[NodeName] = set()
         self._on_change = on_change
@@ -201,7 +211,7 @@ class Identities:
 
     @property
     def contradiction(self) -> str:
-        """Why this node must not start: its cluster.yaml names neither the members nor former ones. "" if it may."""
+        """Why this node must not start: its cluster.yaml was edited in order to change the members. "" if it may."""
         newest = self.reported or self.members
         if newest is None or set(newest.names) == set(self._file) or self.file_is_old:
             return ""
@@ -214,10 +224,10 @@ class Identities:
 
     @property
     def file_is_old(self) -> bool:
-        """Whether cluster.yaml names former members, because it was not updated after a change."""
+        """Whether the members have changed and differ from cluster.yaml, which then only supplies addresses."""
         newest = self.reported or self.members
         names = tuple(sorted(self._file))
-        return newest is not None and names != newest.names and names in newest.past
+        return newest is not None and names != newest.names and bool(newest.past)
 
     def follow(self, members: Members, applied: Members | None = None) -> None:
         """Use ``members``, the latest set in the log. It may be an older one while this node catches up.
@@ -264,14 +274,28 @@ class Identities:
 
     @property
     def to_dial(self) -> dict[NodeName, str]:
-        """The address of every other node: the one in cluster.yaml, or else the one with which it became a member."""
+        """The address of every other node: the one in cluster.yaml, or else the one that it has reported last."""
         if self.members is None:
             return {name: place.peer for name, place in self._file.items() if name != self.name}
         return {
-            member.name: self._file[member.name].peer if member.name in self._file else member.peer
+            member.name: self._file[member.name].peer if member.name in self._file else self.addresses_of(member).peer
             for member in self._all()
             if member.name != self.name
         }
+
+    def addresses_of(self, member: Member) -> MemberAddresses:
+        """The addresses from its latest hello, or else from cluster.yaml, or else those with which it joined."""
+        place = self._file.get(member.name, member)
+        known = MemberAddresses(place.peer, place.client, member.identity == self.own)
+        return self.advertised.get(member.identity, known)
+
+    def note_addresses(self, said: Introduction) -> None:
+        """Remember the addresses of a peer that has passed all checks."""
+        addresses = MemberAddresses(said.peer, said.client, True)
+        if self.advertised.get(said.identity) != addresses:
+            kept = {key: each for key, each in self.advertised.items() if self.members is None or self._member(key)}
+            self.advertised = {**kept, said.identity: addresses}
+            self._on_change()
 
     def id_of(self, name: NodeName, identity: str) -> int | None:
         """The id of the peer with this name and identity, or None if it is not a member."""

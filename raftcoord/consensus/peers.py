@@ -430,6 +430,7 @@ class Peers:
         may_send = self._identities.know_each_other(said, told)
         if may_send:
             self._identities.meet(said.name)
+            self._identities.note_addresses(said)
         return said, may_send
 
     def _check_alive(self, inbound: Inbound) -> None:

@@ -424,7 +424,7 @@ class RequestHandlers:
             "running": len(self._transactions.running),
             "durations": list(self._transactions.durations.counts),
             "peers": replica.peers_status(),
-            **_members_status(replica.members),
+            **_members_status(replica, replica.members),
             "wall_ms": self._env.wall_ms(),
             **self._about(),
         }
@@ -501,16 +501,18 @@ def change_members(
         elif isinstance(result, RaftcoordError):
             done(result)
         else:
-            done({"node": name, "step": step, "by": here, **_members_status(result)})
+            done({"node": name, "step": step, "by": here, **_members_status(replica, result)})
 
     replica.change_members(step, NodeName(name), deadline, changed)
 
 
-def _members_status(members: Members | None) -> dict[str, Any]:
+def _members_status(replica: ReplicatedLedger, members: Members | None) -> dict[str, Any]:
     """``epoch``, and for each member its ``id``, ``name``, ``voter``, ``identity`` and addresses."""
     if members is None:
         return {"epoch": 0, "members": []}
-    return {"epoch": members.epoch, "members": [member._asdict() for member in members.members]}
+    found = [(member, replica.addresses_of(member)) for member in members.members]
+    rows = [member._replace(peer=at.peer, client=at.client)._asdict() for member, at in found]
+    return {"epoch": members.epoch, "members": rows}
 
 
 def _check_may_complete(caller: Caller, branches: tuple[str, ...] | None) -> None:

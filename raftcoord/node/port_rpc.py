@@ -16,6 +16,7 @@ from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api.leader import LEADING
 from raftcoord.api.operations import ALIVE, DECIDE, Operation
+from raftcoord.api.roster import RESOLVES
 from raftcoord.core.tables.version import CAUSES, NEWEST, OLDEST
 from raftcoord.errors import (
     AbortCause,
@@ -36,6 +37,7 @@ from raftcoord.node.fair_queue import FairQueue
 from raftcoord.node.handlers import OperationHandler, RequestHandlers
 from raftcoord.node.leader_hints import LeaderHints
 from raftcoord.node.replication import ReplicatedLedger
+from raftcoord.node.rosters import Rosters
 from raftcoord.node.sessions import NotDone, OnFinished, OnVote, ParticipantSession, Sessions, VoteUnknown
 from raftcoord.node.trust import Trust
 from raftcoord.rpc import codes
@@ -222,6 +224,7 @@ class ClientPort:
         self._sessions = sessions
         self._admission = admission
         self._leader_hints = leader_hints
+        self._rosters = Rosters(replica)
         self._fair_queue = fair_queue
         self._env = env
         self._prepares_max: Final = bounds.prepares_open_max
@@ -248,6 +251,9 @@ class ClientPort:
             conn.expendable = True
             conn.take_together(DECIDE.method, self._on_decisions)
             may = Role.OPERATOR if principal is None else principal.role
+            if may in (Role.CLIENT, Role.OPERATOR) and isinstance(names := details.get(RESOLVES), list):
+                checked = [checked_name(name, "resource") for name in names[: limits.RESOURCES_MAX]]
+                self._sessions.add_resources(name for name in checked if name not in self._replica.ledger.participants)
             conn.context = RpcCaller(conn, self._handlers.methods(may), principal, claimed_name=details.get("name"))
             self._fair_queue.connected(conn, conn.context)
         else:
@@ -267,6 +273,7 @@ class ClientPort:
             "lost_until_ms": ledger.lost_until_ms,
             "newest_version": NEWEST,
             LEADING: self._leader_hints.connected(conn, details),
+            **({} if other else self._rosters.connected(conn, details)),
         }
 
     def leave(self) -> None:
@@ -353,6 +360,7 @@ class ClientPort:
 
     def on_closed(self, conn: Connection, reason: str) -> None:
         """End a participant's session with its connection. A client's transactions continue."""
+        self._rosters.disconnected(conn)
         self._leader_hints.disconnected(conn)
         caller = conn.context
         if not isinstance(caller, RpcCaller):

@@ -10,11 +10,12 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from raftcoord.consensus.consensus import Position
+from raftcoord.consensus.identity import MemberAddresses
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.outcome_queries import Query, ReadBarrier
 from raftcoord.core.releases import NodeRelease
 from raftcoord.core.tables.decisions import Decide, DecideResult, Result
-from raftcoord.core.tables.members import Members
+from raftcoord.core.tables.members import Member, Members
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import NotKnown, Overloaded, RaftcoordError, Unavailable
 from raftcoord.node.callers import OnAnswer
@@ -86,6 +87,13 @@ class ReplicatedLedger(Protocol):
     @property
     def members(self) -> Members | None:
         """The newest members known here, or None before the cluster is founded."""
+
+    @property
+    def on_members_change(self) -> list[Callable[[], None]]:
+        """Called when a change of the members is applied, and when a member reports other addresses."""
+
+    def addresses_of(self, member: Member) -> MemberAddresses:
+        """The current addresses of a member, as far as they are known here."""
 
     def change_members(
         self, step: str, name: NodeName, deadline: float, done: Callable[[Members | RaftcoordError], None]

@@ -95,7 +95,9 @@ class Sessions:
     """The participants connected to this node, by name. ``resources``: the names of the databases in cluster.yaml."""
 
     def __init__(self, timers: TimerQueue, resources: Iterable[str] = ()) -> None:
-        self.resources: Final = frozenset(resources)
+        self._configured: Final = frozenset(resources)
+        self.resources: Final = set(self._configured)
+        """Also the databases that resolvers have named since this node started."""
         self._log = RateLimitedLogger(log, timers.time)
         self._timers = timers
         self._by_name: dict[str, list[ParticipantSession]] = {}
@@ -158,7 +160,7 @@ class Sessions:
 
     def check_free(self, name: str) -> None:
         """Raise LocalProtocolError if ``name`` is a resource, because the resolver would finish its branches too."""
-        if name in self.resources:
+        if name in self._configured:
             raise LocalProtocolError(
                 f"{name!r} is a resource in this node's cluster.yaml, and the resolver finishes its branches; give "
                 "the participant another name, or rename the resource on every node and restart the nodes"
@@ -166,15 +168,21 @@ class Sessions:
 
     def check_participant(self, name: str) -> None:
         """Raise LocalProtocolError if ``name`` is a resource, which cannot be asked for a vote."""
-        if name in self.resources:
+        if name in self._configured:
             raise LocalProtocolError(
                 f"{name!r} is a resource of cluster.yaml and not a participant. Work on a database over your own "
                 f"connection: with client.transaction() as tx: tx.enlist(connection, {name!r}). "
                 "Nothing was attempted"
             )
 
+    def add_resources(self, names: Iterable[str]) -> None:
+        """Monitor the databases of an application's resolver, too. This cannot lock a participant out."""
+        for name in names:
+            if len(self.resources) < limits.RESOURCES_MAX:
+                self.resources.add(name)
+
     def is_resource(self, name: str) -> bool:
-        """Whether ``name`` is a database in cluster.yaml."""
+        """Whether ``name`` is a database."""
         return name in self.resources
 
     def remove(self, session: ParticipantSession, reason: str) -> None:

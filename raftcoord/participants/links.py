@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from raftcoord import limits
 from raftcoord._internal.env import Env
 from raftcoord.api.payloads import checked_result
+from raftcoord.api.roster import ROSTER, NodeAddress
 from raftcoord.config import Address
 from raftcoord.core.tables.version import CAUSES, NEWEST
 from raftcoord.errors import LocalProtocolError, RaftcoordError
@@ -121,14 +122,16 @@ class WorkerLink:
 
     def __init__(
         self,
-        address: Address,
+        endpoint: NodeAddress,
         name: str,
         details: Callable[[], Mapping[str, str]],
         env: Env,
         worker: Worker,
         tls: MakeSession | None,
     ) -> None:
-        self.address = address
+        self.address = address = Address(endpoint.host, endpoint.port)
+        self.endpoint = endpoint
+        """With the name of the node, if that was given or the node was admitted."""
         self.node = str(address)
         self.refused = ""
         """Why the worker refused this node the last time, or ""."""
@@ -140,6 +143,7 @@ class WorkerLink:
         self._conn: Connection | None = None
         self._admitted = False
         self._sends_cause = False
+        self._roster: object = None
         self._waiting: list[IncomingRequest] = []
         self._dialer = Dialer(
             address.host,
@@ -180,6 +184,8 @@ class WorkerLink:
         if conn is not self._conn:  # it has ended
             return
         self._admitted = True
+        self.endpoint = self.endpoint._replace(node=self.node)
+        self._worker._roster_reported(self, self._roster)
         waiting, self._waiting = self._waiting, []
         for incoming in waiting:
             try:
@@ -196,14 +202,16 @@ class WorkerLink:
 
     def _introduce(self) -> dict[str, Any]:
         details: dict[str, Any] = dict(self._details())
+        self._roster = None
         self.said_cluster = details.get("cluster", "")
-        return details | {"newest_version": NEWEST}
+        return details | {"newest_version": NEWEST, ROSTER: True}
 
     def _up(self, conn: Connection, hello: dict[str, Any]) -> None:
         self._conn = conn
         self._admitted = False
         self._waiting.clear()
         self.node = str(hello.get("node") or self.address)
+        self._roster = self._roster or hello.get(ROSTER)  # a notification may have overtaken the hello
         version = hello.get("newest_version")
         self._sends_cause = type(version) is int and version >= CAUSES
         self._worker.connected(self, conn, str(hello.get("cluster", "")), str(hello.get("cluster_name", "")))
@@ -226,7 +234,11 @@ class WorkerLink:
             self._waiting.append(incoming)  # the connection limits the number of open requests
 
     def on_notify(self, conn: Connection, method: str, params: list[Any]) -> None:
-        """Ignore notifications of newer nodes. This release defines none for participants."""
+        """Pass on the roster of an admitted node. Other notifications come from newer nodes, and are ignored."""
+        if method == ROSTER:
+            self._roster = params
+            if conn is self.conn:
+                self._worker._roster_reported(self, params)
 
     def on_closed(self, conn: Connection, reason: str) -> None:
         """Tell the worker. The dialer makes the next connection."""

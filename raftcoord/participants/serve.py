@@ -29,6 +29,7 @@ from raftcoord._internal import logs, loops, permissions
 from raftcoord._internal.env import Env, monotonic
 from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord._internal.user_code import await_result, run_to_end
+from raftcoord.api.roster import NodeAddress
 from raftcoord.config import Address, Config, load_clusters
 from raftcoord.databases.programs import ConnectionLost, LoginRefused
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, StorageError
@@ -273,12 +274,13 @@ async def _serve(
             Worker(
                 part,
                 name,
-                [node.client for node in each.nodes],
+                [NodeAddress(node.client.host, node.client.port, node.name) for node in each.nodes],
                 Env.real(),
                 cluster_name=each.cluster,
                 executor=executor,
                 keyring=keyring,
                 is_one_of_several=are_several,
+                allow_remote=each.allows_remote_nodes,
             )
             for part, (each, keyring) in zip(parts, clusters, strict=True)
         ]

@@ -39,6 +39,7 @@ from raftcoord.api.operations import (
 )
 from raftcoord.api.overdue import OverdueWork, WorkKind
 from raftcoord.api.problems import ReportRequest
+from raftcoord.api.roster import LearnedMembers, NodeAddress
 from raftcoord.config import Address
 from raftcoord.errors import LocalProtocolError, Overloaded, StorageError
 from raftcoord.participants.in_doubt import LEFT_S, PROGRAM, InDoubtBranches
@@ -94,6 +95,9 @@ UNCONNECTED_AGAIN_S: Final = 60.0
 RESOLVE_TIMEOUT_MS: Final = 3_000
 """How long a node has to resolve a transaction (ms)."""
 
+_HEAD_START_S: Final = 0.5
+"""How long configured addresses have to show which members they lead to, before reported ones are dialed (s)."""
+
 _DUE_S_MAX: Final = 1.0
 _REPORT_S: Final = limits.REPORT_EVERY_MS / 1000
 
@@ -107,19 +111,20 @@ class Worker:
     Args:
         participant: The participant to serve.
         name: The participant's name in transactions.
-        addresses: The nodes' client addresses.
+        addresses: The nodes' client addresses. The worker also connects to the other members that they report.
         cluster_name: If set, nodes of other clusters are refused.
         executor: Runs the participant's methods one at a time. The default is a new thread.
         keyring: The participant's certificate or token, or None for a cluster without TLS.
         is_one_of_several: Whether the process also serves other clusters. If so, ``run`` continues even if every node
             is refused, and logs and metrics include the cluster name.
+        allow_remote: Whether the worker connects to reported members on other machines.
     """
 
     def __init__(
         self,
         participant: Participant,
         name: str,
-        addresses: Collection[Address],
+        addresses: Collection[Address | NodeAddress],
         env: Env,
         *,
         cluster_name: str = "",
@@ -127,6 +132,7 @@ class Worker:
         queue_max: int = limits.WORKER_QUEUE_MAX,
         keyring: Keyring | None = None,
         is_one_of_several: bool = False,
+        allow_remote: bool = True,
     ) -> None:
         if isinstance(participant, type):
             raise LocalProtocolError(
@@ -144,9 +150,15 @@ class Worker:
         self._hello = {"name": self._name, "instance": f"{env.rng.getrandbits(64):016x}"}
         if cluster_name:
             self._hello["cluster_name"] = cluster_name
-        tls = None if keyring is None else keyring.dialer()
-        self._links = [WorkerLink(address, self._label, self._introduce_self, env, self, tls) for address in addresses]
         self._keyring = keyring
+        self._configured = [
+            self._new_link(each if isinstance(each, NodeAddress) else NodeAddress(each.host, each.port))
+            for each in addresses
+        ]
+        self._links = list(self._configured)
+        self._members = LearnedMembers(allow_remote)
+        self._learned: dict[NodeAddress, WorkerLink] = {}
+        self._members_due = False
         self._cluster_name = cluster_name
         self._cluster = ""
         self._join_failed = False
@@ -165,6 +177,10 @@ class Worker:
         self._wake = asyncio.Event()
         self._timers: dict[str, tuple[asyncio.TimerHandle, float]] = {}
         """The timers and their times. uvloop's handles may not have the time."""
+
+    def _new_link(self, endpoint: NodeAddress) -> WorkerLink:
+        tls = None if self._keyring is None else self._keyring.dialer()
+        return WorkerLink(endpoint, self._label, self._introduce_self, self._env, self, tls)
 
     def _introduce_self(self) -> dict[str, str]:
         return self._hello if self._keyring is None else self._hello | self._keyring.introduction
@@ -194,6 +210,7 @@ class Worker:
                 await self._wake.wait()
                 self._wake.clear()
                 await self._admit_nodes(executor)
+                await self._follow_members()
                 if has_threads:
                     self._sweep_in_background(executor)
                 elif self._sweep_due:
@@ -281,6 +298,30 @@ class Worker:
             )
 
     # -- the cluster ----------------------------------------------------------------------------------------------
+
+    def _roster_reported(self, link: WorkerLink, roster: object) -> None:
+        def due() -> None:
+            self._members_due = True
+            self._wake.set()
+
+        self._members.update(roster, link.address.host)
+        is_settled = all(each.endpoint.node or each.why_down for each in self._configured)
+        self._set_timer("members", asyncio.get_running_loop().time() + (0 if is_settled else _HEAD_START_S), due)
+
+    async def _follow_members(self) -> None:
+        """Keep one link to each member. A node closes the older of two connections from the same instance."""
+        if not self._members_due:
+            return
+        self._members_due = False
+        wanted = self._members.besides(link.endpoint for link in self._configured)
+        for endpoint in [each for each in self._learned if each not in wanted]:
+            await self._learned[endpoint].stop()
+            self._links.remove(self._learned.pop(endpoint))
+        for endpoint in wanted:
+            if endpoint not in self._learned:
+                self._learned[endpoint] = link = self._new_link(endpoint)
+                self._links.append(link)
+                link.start()
 
     async def _admit_nodes(self, executor: Executor) -> None:
         new_links, self._new_links = self._new_links, []

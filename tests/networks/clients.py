@@ -16,8 +16,9 @@ from collections.abc import Callable
 from time import monotonic, sleep
 from typing import Any
 
-from raftcoord import Client, Config, InDoubt, Overloaded, TxId, Unavailable, Verdict
-from raftcoord.tls.keyring import credentials_for
+from raftcoord import AsyncClient, Client, Config, InDoubt, Overloaded, TxId, Unavailable, Verdict
+from raftcoord.api.roster import NodeAddress
+from raftcoord.tls.keyring import keyring_for
 
 
 class Deciding:
@@ -61,7 +62,8 @@ def outcomes(path: str, txids: list[str]) -> dict[str, list[str]]:
     """For each node the outcomes that it gives for ``txids``, each once."""
     found, config = {}, Config.load(path)
     for node in config.nodes:
-        with Client.from_addresses([str(node.client)], credentials=credentials_for(config.tls)) as client:
+        only = [NodeAddress(node.client.host, node.client.port)]
+        with Client(AsyncClient(only, keyring=keyring_for(config.tls), learn_members=False)) as client:
             found[str(node.name)] = sorted({str(client.resolve(txid).state) for txid in txids})
     return found
 

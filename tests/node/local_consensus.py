@@ -12,12 +12,13 @@ from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 from raftcoord.consensus.consensus import Position
+from raftcoord.consensus.identity import MemberAddresses
 from raftcoord.core.commands import encode_command, encode_entry, open_entry
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.releases import NodeRelease, release_of
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Decide, DecideResult, Decisions, Result
-from raftcoord.core.tables.members import Members
+from raftcoord.core.tables.members import Member, Members
 from raftcoord.core.tables.table import Command
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.errors import NotKnown, RaftcoordError, Unavailable
@@ -85,6 +86,7 @@ class LocalConsensus:
         self.changed: Members | RaftcoordError = Unavailable("nobody leads")
         self.waiting: list[tuple[Command | None, Callable[[int], None]]] = []
         self.on_leader_change: list[Callable[[], None]] = []
+        self.on_members_change: list[Callable[[], None]] = []
         self.on_bound: list[Callable[[], None]] = []
         self.events = Observers(time.monotonic)
         self._answers: dict[int, Callable[[Result | None], None]] = {}
@@ -138,6 +140,9 @@ class LocalConsensus:
     @property
     def members(self) -> Members | None:
         return None
+
+    def addresses_of(self, member: Member) -> MemberAddresses:
+        return MemberAddresses(member.peer, member.client, False)
 
     def change_members(self, step: str, name: NodeName, deadline: float, done: MembersDone) -> None:
         self.changes.append((step, name))

@@ -21,7 +21,8 @@ from pathlib import Path
 import click
 import pytest
 
-from raftcoord import Client, RaftcoordError, TxId, Verdict, limits
+from raftcoord import AsyncClient, Client, RaftcoordError, TxId, Verdict, limits
+from raftcoord.api.roster import NodeAddress
 from raftcoord.client.transport.deadlines import TIMEOUT_S
 from raftcoord.config import HOUR_MS, Config
 from raftcoord.limits import NodeBounds
@@ -315,5 +316,6 @@ def waits(client: Client, node: str) -> bool:
 
 def committed_at(config: Config, node: str, txids: list[TxId]) -> int:
     """The number of transactions that this node reports as committed. It has no majority."""
-    with Client.from_addresses([str(config.node(node).client)]) as client:
+    address = config.node(node).client
+    with Client(AsyncClient([NodeAddress(address.host, address.port)], learn_members=False)) as client:
         return sum(client.status(txid).state.name == "COMMITTED" for txid in txids)

@@ -116,13 +116,12 @@ class _Examination:
             rows += await self._unfinished(client, found) if ids else []
             looked = await asyncio.gather(*looks)
             states = await self._states(client, looked, cluster) if ids else states
-        in_order: nodes.NodeAnswers = {str(node.name): answers[node.name] for node in self._config.nodes}
         named = frozenset(resource.name for resource in self._config.resources)
         for resource, each in zip(self._config.resources, looked, strict=True):
             rows += each.rows
             if each.found is not None:
                 rows += branches.judge_prepared(resource.name, named, each.found, cluster, states)
-        return [*nodes.judge(in_order), *branches.judge_damages(found), *rows]
+        return [*nodes.judge(answers), *branches.judge_damages(found), *rows]
 
     async def _damages(self, client: AsyncClient) -> DamagePage | RaftcoordError:
         try:

@@ -111,6 +111,14 @@ class BlockingLink(Link):
             dialed.set()
 
 
+def add_link(
+    links: list[BlockingLink], settings: ClientSettings, listener: LeaderListener | None, endpoint: NodeAddress
+) -> BlockingLink:
+    """Create a link, and append it to ``links``."""
+    links.append(link := BlockingLink(endpoint, settings, listener))
+    return link
+
+
 def spawn(work: Callable[[], None], name: str) -> threading.Thread | None:
     """Run ``work`` in a new thread; in this one if the interpreter is ending and starts no more threads."""
     thread = threading.Thread(target=work, name=name, daemon=True)

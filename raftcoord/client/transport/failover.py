@@ -127,6 +127,7 @@ class Failover:
         self, call: Call[Any], nodes: Nodes, deadline: float, grace: float = 0.0, last: Link | None = None
     ) -> None:
         self._call = call
+        self._nodes = nodes
         self._links = nodes.in_order(last)
         self._untouched_until = deadline
         self._grace = grace
@@ -157,8 +158,10 @@ class Failover:
 
     async def run(self) -> tuple[Link, Any]:
         """The link that answered, and the result. Otherwise raises the error that is certain, or FateUnknown."""
+        position = -1
         for tried in itertools.count():
-            position = tried % len(self._links)
+            self._links += [link for link in self._nodes.links if link not in self._links]  # members learned since
+            position = (position + 1) % len(self._links)
             if self._must_pause or (tried and position == 0):
                 await self._pause()
             link = self._links[position]

@@ -13,6 +13,7 @@ from raftcoord import limits
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api import leader
 from raftcoord.api.operations import NODE
+from raftcoord.api.roster import RESOLVES, ROSTER
 from raftcoord.client.transport.settings import ClientSettings, NodeAddress
 from raftcoord.core.tables.version import NEWEST, OLDEST
 from raftcoord.errors import ConfigError
@@ -36,7 +37,7 @@ class LeaderListener(Protocol):
         """The node at ``link`` has reported a leader."""
 
     def reconsider(self) -> None:
-        """A connection was lost."""
+        """A connection was lost, or the members have changed."""
 
 
 class Link(ABC):
@@ -81,6 +82,9 @@ class Link(ABC):
         self._clock: tuple[float, int, int] | None = None  # the time of its hello, and its clock and horizon in it (ms)
         self._is_unfounded = False  # whether ``why`` comes from a node that has no cluster yet
         self._cluster = settings.cluster
+        self._settings = settings
+        self._early_roster: tuple[Any, object] | None = None
+        """A connection, and a roster that arrived before its node was known to belong to our cluster."""
 
     def __str__(self) -> str:
         return str(self.endpoint)
@@ -92,7 +96,10 @@ class Link(ABC):
             "cluster": self._cluster.id,
             leader.FOLLOWS: self._listener is not None,
             "newest_version": NEWEST,
+            ROSTER: self._settings.learns_members,
         }
+        if self._settings.resolves:
+            hello[RESOLVES] = list(self._settings.resolves)
         return hello if self._keyring is None else hello | self._keyring.introduction
 
     def greeted(self, conn: Any, hello: dict[str, Any], now: float) -> None:
@@ -113,15 +120,35 @@ class Link(ABC):
         self.version = newest if type(newest) is int else OLDEST
         self._learn_lost(hello)
         if hello["cluster"]:
-            self.ready = conn
+            self._settings.learned.update(hello.get(ROSTER), self.endpoint.host)
+            self._set_ready(conn)
+        elif self._early_roster is None or self._early_roster[0] is not conn:
+            self._early_roster = conn, hello.get(ROSTER)
         if self._listener is not None:
             self._listener.leader_reported(self, hello.get(leader.LEADING))
             early, self._early = self._early, None
             if early is not None and early[0] is conn:
                 self._listener.leader_reported(self, early[1])
 
+    def _set_ready(self, conn: Any) -> None:
+        self.ready = conn
+        early, self._early_roster = self._early_roster, None
+        if early is not None and early[0] is conn:
+            self._roster_reported(*early)
+
+    def _roster_reported(self, conn: Any, roster: object) -> None:
+        if conn is not self.ready:
+            self._early_roster = conn, roster
+            return
+        self._settings.learned.update(roster, self.endpoint.host)
+        if self._listener is not None:
+            self._listener.reconsider()
+
     def on_notify(self, conn: Any, method: str, params: list[Any]) -> None:
-        """A notification about the leader. No other is expected."""
+        """A notification about the leader or the members. No other is expected."""
+        if method == ROSTER:
+            self._roster_reported(conn, params)
+            return
         if method != leader.LEADING or self._listener is None:
             raise codes.unknown_method(method)
         if conn is self.conn:
@@ -181,6 +208,8 @@ class Link(ABC):
         """
         if self.conn is None:
             await self.dial(until)
+            if self.conn is None and self._settings.reload is not None:
+                self._settings.reload(self._settings)
             # the reason of an earlier try is more useful than that of an unfinished one
             if self.conn is None and self.why == NOT_TRIED:
                 self.why = (
@@ -212,7 +241,7 @@ class Link(ABC):
         if reply["cluster"] and self.conn is conn:
             self._learn_lost(reply)  # the node had no ledger when it said hello, so its horizon was wrong, too
             self._clock = None
-            self.ready = conn
+            self._set_ready(conn)
         else:
             self.why, self._is_unfounded = of_no_cluster(reply), True
 

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
+from raftcoord.api.roster import NodeAddress
 from raftcoord.client.transport.acks import AsyncAckBatcher, Batch, send
 from raftcoord.client.transport.async_link import AsyncLink
 from raftcoord.client.transport.cluster_requests import ClusterRequests, Request
@@ -25,12 +26,12 @@ class LoopRequests(ClusterRequests):
     """Runs requests in an event loop. ``loop``: None before the first request, and after ``close``."""
 
     acks: AsyncAckBatcher
-    _links: Sequence[AsyncLink]
     _runtime: _LoopRuntime
     _deadlines: Deadlines
 
     def __init__(self, settings: ClientSettings) -> None:
         self._settings = settings
+        self._links: list[AsyncLink] = []
         self.nodes = Nodes(settings)
         self.loop: asyncio.AbstractEventLoop | None = None
         self._executor = RequestExecutor(self.nodes, settings.new_txid)
@@ -63,9 +64,12 @@ class LoopRequests(ClusterRequests):
         self.acks = AsyncAckBatcher(loop, self._complete)
         self._runtime = _LoopRuntime(loop)
         self._leader_tracker = LeaderTracker(self.nodes) if settings.follows_leader else None
-        self._links = [AsyncLink(each, settings, self._leader_tracker, self._deadlines) for each in settings.endpoints]
-        self.nodes.begin(self._links, self._runtime)
+        self.nodes.begin(self._new_link, self._runtime)
         return loop
+
+    def _new_link(self, endpoint: NodeAddress) -> AsyncLink:
+        self._links.append(link := AsyncLink(endpoint, self._settings, self._leader_tracker, self._deadlines))
+        return link
 
     def time(self) -> float:
         """The clock of the loop (s); 0 without a loop."""
@@ -80,7 +84,7 @@ class LoopRequests(ClusterRequests):
 
     async def close(self) -> None:
         """Close the connections. Open requests end at once."""
-        self._is_closed = True
+        self._is_closed = self.nodes.is_closed = True
         if self.loop is None:
             return
         self.loop = None

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import random
+import threading
 from collections.abc import Callable, Sequence
 
+from raftcoord._internal.signal_safe import holding
+from raftcoord.api.roster import NodeAddress
 from raftcoord.client.transport.link import Link
 from raftcoord.client.transport.runtime import Runtime
 from raftcoord.client.transport.settings import ClientSettings
@@ -15,7 +18,7 @@ def _ignore_change() -> None:
 
 
 class Nodes:
-    """``links``: one for each address; none before ``begin``. ``in_use``: gets new requests.
+    """``in_use``: the link that gets new requests. ``is_closed``: no further links are created.
 
     ``failing``: whether the last request that was tried at several nodes found none. ``is_round_robin``: whether each
     new request goes to the next node. ``on_change``: called after a request was answered by another node than the one
@@ -28,17 +31,55 @@ class Nodes:
     def __init__(self, settings: ClientSettings, rng: random.Random | None = None) -> None:
         self.cluster = settings.cluster
         self.advice = settings.advice
-        self.links: Sequence[Link] = ()
+        self._settings = settings
+        self._links: Sequence[Link] = ()
+        self._learned: Sequence[Link] = ()
+        self._new_link: Callable[[NodeAddress], Link] | None = None
+        self._created: dict[tuple[NodeAddress, object], Link] = {}
+        self._stamp: object = None
+        self._changing = threading.RLock()
+        self.is_closed = False
         self.failing = False
         self.is_round_robin = False
         self.on_change: Callable[[], None] = _ignore_change
         self.rng = rng or settings.env.rng
 
-    def begin(self, links: Sequence[Link], runtime: Runtime) -> None:
-        """Start with a random one of ``links``."""
-        self.links = links
+    def begin(self, new_link: Callable[[NodeAddress], Link], runtime: Runtime) -> None:
+        """Start with a random configured node. The caller must close the links that ``new_link`` creates."""
+        self._new_link = new_link
         self.runtime = runtime
-        self.in_use = self.rng.choice(links)
+        self.in_use = self.rng.choice([self._link(each) for each in self._settings.endpoints])
+        self._follow_members()
+
+    @property
+    def links(self) -> Sequence[Link]:
+        """One for each configured address, and then one for each other member. Empty before ``begin``."""
+        if self._stamp is not self._settings.learned.stamp and self._links and not self.is_closed:
+            holding(self._changing, self._follow_members)
+        return self._links
+
+    def _follow_members(self) -> None:
+        """A link that is dropped here stays open, because requests may still wait for its answers."""
+        settings = self._settings
+        stamp = settings.learned.stamp
+        configured = [self._link(each) for each in settings.endpoints]
+        others = settings.learned.besides(link.endpoint._replace(node=link.node) for link in configured)
+        self._learned = [self._link(each) for each in others]
+        links = [*configured, *self._learned]
+        if links != self._links:
+            self._links = links
+        if self.in_use not in links:
+            self.in_use = next((link for link in links if link.ready is not None), links[0])
+        self._stamp = stamp
+
+    def _link(self, endpoint: NodeAddress) -> Link:
+        assert self._new_link is not None
+        key = endpoint, self._settings.keyring
+        if key not in self._created:
+            link = self._created[key] = self._new_link(endpoint)
+            if self.is_closed:  # by another thread, which may have missed this link
+                link.closed = True
+        return self._created[key]
 
     def use(self, link: Link) -> None:
         """``link`` has just answered: use it."""
@@ -49,8 +90,9 @@ class Nodes:
 
     def next_round_robin(self, now: float) -> Link:
         """Switch to the next node that is connected and answers, and return it."""
-        at = self.links.index(self.in_use) + 1
-        for link in (*self.links[at:], *self.links[:at]):
+        links, in_use = self.links, self.in_use
+        at = links.index(in_use) + 1 if in_use in links else 0
+        for link in (*links[at:], *links[:at]):
             if link.ready is not None and link.suspect_until <= now:
                 self.in_use = link
                 break
@@ -72,6 +114,12 @@ class Nodes:
         links = list(self.links)
         self.rng.shuffle(links)
         links.sort(
-            key=lambda link: (link is last, link.suspect_until > now, link is not self.in_use, link.ready is None)
+            key=lambda link: (
+                link is last,
+                link.suspect_until > now,
+                link is not self.in_use,
+                link.ready is None,
+                link in self._learned,
+            )
         )
         return links

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, Protocol
 
 from raftcoord._internal.env import Env
+from raftcoord.api.roster import LearnedMembers, NodeAddress
 from raftcoord.errors import ConfigError
 from raftcoord.tls.keyring import Keyring
 from raftcoord.types import TxId
@@ -16,19 +17,9 @@ if TYPE_CHECKING:
     from raftcoord.steps.home import Home
     from raftcoord.steps.worker import StepWorker
 
+__all__ = ["ClientSettings", "ClusterIdentity", "NodeAddress", "Supervisor"]
+
 _OURS: Final = "ours"
-
-
-class NodeAddress(NamedTuple):
-    """The address of a node's client port. ``node``: its name, or "" if only the hello will tell it."""
-
-    host: str
-    port: int
-    node: str = ""
-
-    def __str__(self) -> str:
-        address = f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
-        return f"{self.node} ({address})" if self.node else address
 
 
 class ClusterIdentity:
@@ -98,6 +89,12 @@ class ClientSettings:
     supervisor: Supervisor | None = None
     home: Home | None = None
     worker: StepWorker | None = None
+    learned: LearnedMembers = field(default_factory=LearnedMembers)
+    learns_members: bool = True
+    reload: Callable[[ClientSettings], None] | None = None
+    """Called when a node cannot be reached. It may change the endpoints and the keyring."""
+    resolves: tuple[str, ...] = ()
+    """The databases for which this client is the resolver."""
     around_home_commit: Callable[[], AbstractContextManager[None]] = nullcontext
     """Surrounds a commit that the home database makes without the nodes. A test cluster injects its faults here."""
 

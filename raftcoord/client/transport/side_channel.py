@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord.api.operations import ALIVE
-from raftcoord.client.transport.blocking_link import BlockingLink, ThreadRuntime
+from raftcoord.client.transport.blocking_link import BlockingLink, ThreadRuntime, add_link
 from raftcoord.client.transport.cluster_requests import Request
 from raftcoord.client.transport.link import Link
 from raftcoord.client.transport.nodes import Nodes
@@ -50,9 +50,9 @@ class SideChannel:
 
     def __init__(self, settings: ClientSettings, loop_nodes: Nodes) -> None:
         self._runtime = ThreadRuntime()
-        self._links = [BlockingLink(each, settings, None) for each in settings.endpoints]
-        own_nodes = Nodes(settings, random.Random())
-        own_nodes.begin(self._links, self._runtime)
+        self._links: list[BlockingLink] = []
+        self._own_nodes = own_nodes = Nodes(settings, random.Random())
+        own_nodes.begin(partial(add_link, self._links, settings, None), self._runtime)
         self._nodes = loop_nodes if settings.is_simulated else own_nodes
         self._executor = RequestExecutor(self._nodes, TxId.new)
         self._periods: dict[TxId, _Period] = {}
@@ -67,6 +67,7 @@ class SideChannel:
 
     def close(self) -> None:
         """Close the connections, and end the threads."""
+        self._own_nodes.is_closed = True
         for link in self._links:
             link.close()
         self._runtime.close()

@@ -10,12 +10,13 @@ import os
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftcoord._internal.env import monotonic
 from raftcoord.client.transport.acks import AckBatcher, Batch, send
 from raftcoord.client.transport.background import BackgroundLoop
-from raftcoord.client.transport.blocking_link import BlockingLink, ThreadRuntime
+from raftcoord.client.transport.blocking_link import BlockingLink, ThreadRuntime, add_link
 from raftcoord.client.transport.cluster_requests import ClusterRequests, Request
 from raftcoord.client.transport.leader import LeaderTracker
 from raftcoord.client.transport.nodes import Nodes
@@ -48,8 +49,8 @@ class ThreadRequests(ClusterRequests):
         self._acks = AckBatcher(self._send_acks)
         self.nodes = Nodes(settings)
         self._leader_tracker = LeaderTracker(self.nodes) if settings.follows_leader else None
-        self._links = [BlockingLink(each, settings, self._leader_tracker) for each in settings.endpoints]
-        self.nodes.begin(self._links, ThreadRuntime(self._mark_busy))
+        self._links: list[BlockingLink] = []
+        self.nodes.begin(partial(add_link, self._links, settings, self._leader_tracker), ThreadRuntime(self._mark_busy))
         self._executor = RequestExecutor(self.nodes, settings.new_txid)
 
     def send(self, request: Request[_T]) -> Coroutine[Any, Any, _T]:
@@ -86,6 +87,7 @@ class ThreadRequests(ClusterRequests):
 
     def close(self) -> None:
         """Close the connections. Open requests of other threads end at once."""
+        self.nodes.is_closed = True
         if self._leader_tracker is not None:
             self._leader_tracker.close()
         for link in self._links:

@@ -168,7 +168,7 @@ async def start(world: World, machine: Machine) -> None:
         if late is not None:
             late.cancel()
     # Otherwise these were the members for some time.
-    if wrong and set(machine.names or ()) != set(world.nodes) - world.removed:
+    if wrong and not consensus.file_is_old and set(machine.names or ()) != set(world.nodes) - world.removed:
         world.broken(f"{machine.name} takes part with a cluster.yaml that names {machine.names}")
 
 

@@ -240,7 +240,9 @@ class World:
             # This sends requests to followers too, which then coordinate.
             prefer = self.rng(f"{name} prefers").choice(("leader", "any"))
         env = self.env(machine)
-        return machine.process, AsyncClient(endpoints, cluster_name=CLUSTER, name=name, env=env, prefer=prefer)
+        return machine.process, AsyncClient(
+            endpoints, cluster_name=CLUSTER, name=name, env=env, prefer=prefer, learn_members=not at
+        )
 
     def another_client(self, at: str) -> AsyncClient:
         """A further client in the current process, connected to one node. Use it with ``async with``."""
@@ -248,7 +250,7 @@ class World:
         machine = self.machines.setdefault("another", Machine("another", self._root))
         machine.lives += 1
         endpoint = NodeAddress(node.client.host, node.client.port, node.name)
-        return AsyncClient([endpoint], cluster_name=CLUSTER, name="another", env=self.env(machine))
+        return AsyncClient([endpoint], cluster_name=CLUSTER, name="another", env=self.env(machine), learn_members=False)
 
     def env(self, machine: Machine) -> Env:
         """The clock and the random generator for this life."""

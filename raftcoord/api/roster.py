@@ -1,0 +1,89 @@
+"""The roster: the members and their client addresses, as the nodes report them to clients and participants.
+
+A caller subscribes with ``{"roster": true}`` in its hello. Nodes of earlier releases ignore that.
+
+    hello          {"roster": [recovery, epoch, [[name, "host:port", is_confirmed], ...]], ...}
+    notification   "roster" [recovery, epoch, [...]]
+
+A roster only adds addresses to try. The node at such an address passes the same checks as a configured one.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from raftcoord import limits
+from raftcoord._internal.signal_safe import holding
+from raftcoord.errors import ConfigError, LocalProtocolError
+from raftcoord.types import checked_name
+
+ROSTER: Final = "roster"
+"""The key in both hellos, and the name of the notification."""
+
+RESOLVES: Final = "resolves"
+"""The key in a resolver's hello that lists its databases, for nodes that have none in their cluster.yaml."""
+
+
+class NodeAddress(NamedTuple):
+    """The address of a node's client port. ``node``: its name, or "" if only the hello will tell it."""
+
+    host: str
+    port: int
+    node: str = ""
+
+    def __str__(self) -> str:
+        address = f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return f"{self.node} ({address})" if self.node else address
+
+
+class LearnedMembers:
+    """The latest roster that a process has received. Any thread may call its methods.
+
+    ``allow_remote``: whether addresses on other machines may be used. ``stamp``: replaced after each roster.
+    """
+
+    def __init__(self, allow_remote: bool = True) -> None:
+        self.allow_remote = allow_remote
+        self.stamp = object()
+        self._version = (0, 0)
+        self._members: dict[str, NodeAddress] = {}
+        self._changing = threading.RLock()
+
+    def update(self, roster: object, host: str) -> None:
+        """Store a roster from the node at ``host``, which must belong to our cluster. An invalid one is ignored."""
+        match roster:
+            case [int(recovery), int(epoch), list(rows), *_] if len(rows) <= limits.MEMBERS_MAX:
+                usable = [each for row in rows if (each := self._usable(row, host)) is not None]
+                holding(self._changing, lambda: self._store((recovery, epoch), usable))
+        self.stamp = object()
+
+    def besides(self, configured: Iterable[NodeAddress]) -> list[NodeAddress]:
+        """The members to which no ``configured`` address leads, as far as that is known."""
+        taken = {each.node or (each.host, each.port) for each in configured}
+        return [each for each in self._members.values() if not taken & {each.node, (each.host, each.port)}]
+
+    def _store(self, version: tuple[int, int], rows: Collection[tuple[NodeAddress, bool]]) -> None:
+        if version < self._version:
+            return
+        members = dict(self._members) if version == self._version else {}
+        for address, is_confirmed in rows:
+            # A node that has just started may still have the former address of a member that has moved.
+            if is_confirmed or address.node not in members:
+                members[address.node] = address
+        self._version, self._members = version, members
+
+    def _usable(self, row: Any, host: str) -> tuple[NodeAddress, bool] | None:
+        from raftcoord.config import Address  # it brings PyYAML, which `import raftcoord` does not need
+
+        match row:
+            case [name, str(text), bool(is_confirmed), *_]:
+                with suppress(ConfigError, LocalProtocolError):
+                    address = Address.parse(text)
+                    # The loopback address of another machine would lead to this one.
+                    is_allowed = Address(host, 0).loopback if address.loopback else self.allow_remote
+                    if is_allowed and not address.everywhere:
+                        return NodeAddress(address.host, address.port, checked_name(name, "node")), is_confirmed
+        return None

@@ -1,0 +1,41 @@
+"""Lets ``Client.local`` follow its node when that gets another address and TLS, as the first of several nodes."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from raftcoord.client.transport.settings import ClientSettings, NodeAddress
+from raftcoord.config import Config
+from raftcoord.errors import ConfigError
+from raftcoord.tls.keyring import keyring_for
+
+
+def local_credentials(config: Config) -> Path | None:
+    """The certificate that was issued for the programs of a local node, if there is one."""
+    path = None if config.tls is None else config.tls / "client.local.pem"
+    return path if path is not None and path.exists() else None
+
+
+class LocalFile:
+    """The cluster.yaml at ``path``. ``config``: what it contained when the client was created."""
+
+    def __init__(self, path: Path, config: Config) -> None:
+        self._path = path.absolute()
+        self._tls = config.tls
+        self._seen = (0, 0)
+
+    def reload(self, settings: ClientSettings) -> None:
+        """Apply the file if it has changed. The cluster id stays, so the file cannot lead to another cluster."""
+        with suppress(OSError, ConfigError):  # the next failed connection tries again
+            status = self._path.stat()
+            seen = status.st_ino, status.st_mtime_ns
+            if seen == self._seen:
+                return
+            config = Config.load(self._path)
+            if config.tls not in (None, self._tls):
+                settings.keyring = keyring_for(config.tls, local_credentials(config))
+            settings.endpoints = [NodeAddress(node.client.host, node.client.port, node.name) for node in config.nodes]
+            settings.learned.allow_remote = config.allows_remote_nodes
+            settings.learned.stamp = object()
+            self._tls, self._seen = config.tls, seen

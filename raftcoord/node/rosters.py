@@ -1,0 +1,44 @@
+"""Sends the roster (api/roster.py) to the clients and participants that have subscribed to it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftcoord.api.roster import ROSTER
+from raftcoord.node.replication import ReplicatedLedger
+from raftcoord.rpc.connection import Connection
+
+
+class Rosters:
+    """The subscribers of one node."""
+
+    def __init__(self, replica: ReplicatedLedger) -> None:
+        self._replica = replica
+        self._sent: dict[Connection, list[Any]] = {}
+        replica.on_members_change.append(self._send)
+
+    def connected(self, conn: Connection, details: dict[str, Any]) -> dict[str, Any]:
+        """Add a caller that was admitted. Returns the fields for the reply to its hello."""
+        if details.get(ROSTER) is not True:
+            return {}
+        self._sent[conn] = roster = self._roster()
+        return {ROSTER: roster}
+
+    def disconnected(self, conn: Connection) -> None:
+        """Remove a closed connection."""
+        self._sent.pop(conn, None)
+
+    def _roster(self) -> list[Any]:
+        """Only committed members are listed, so that an epoch always stands for the same ones."""
+        ledger = self._replica.ledger
+        if ledger.members is None:
+            return []
+        found = [(member.name, self._replica.addresses_of(member)) for member in ledger.members.members]
+        return [ledger.recovery, ledger.members.epoch, [[name, at.client, at.is_confirmed] for name, at in found]]
+
+    def _send(self) -> None:
+        roster = self._roster()
+        for conn in tuple(self._sent):
+            if self._sent.get(conn, roster) != roster:
+                self._sent[conn] = roster
+                conn.notify(ROSTER, roster)
