@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from raftcoord_cli.joining import invite, join
 from raftcoord_cli.options import Commands, Output, complete_node, confirm, connect, with_cluster, with_why, with_yes
 from raftcoord_cli.reports import reading
 
@@ -130,6 +131,10 @@ def run(name: str, config: Config, output: Output) -> None:
     run(config, name, lambda ready: output.line({"node": name, "ready": True}, ready))
 
 
+node.add_command(invite)
+node.add_command(join)
+
+
 @node.command()
 @click.argument("name")
 @click.option("--here", is_flag=True, help="Start the new node on this machine, and add it to cluster.yaml.")
@@ -141,13 +146,14 @@ def add(name: str, here: bool, why: str, config: Config, output: Output) -> None
     Use --here if all nodes run on this machine. The command then updates cluster.yaml and starts the node.
 
     Otherwise the new node must already be running, in an empty data directory and with a cluster.yaml that lists all
-    members and the new node. Afterwards add it to the cluster.yaml of the other nodes.
+    members and the new node. `raftcoord node invite` does all of this for you.
     """
     if here:
         from raftcoord.processes.autostart import start_another_node
 
         config = start_another_node(config, name)
-    config.node(name)
+    if config.tls is None:  # with TLS, an invited node is not in the file
+        config.node(name)
     with connect(config, "add") as client:
         _until_it_votes(client, name, client.add_node(name, why=why, timeout=_TIMEOUT_S), output)
     if here:
@@ -156,7 +162,6 @@ def add(name: str, here: bool, why: str, config: Config, output: Output) -> None
         cluster = LocalCluster(config)
         if cluster.resolver.pid is not None:
             cluster.start_resolver()  # so that it connects to the new node too
-    output.progress("restart participants and programs so that they also connect to the new node")
 
 
 @node.command()

@@ -439,6 +439,14 @@ class ChangeMembersRequest(NamedTuple):
     why: _Why = ""
 
 
+class RecordInvitationRequest(NamedTuple):
+    """Record in the audit log that a node was invited, or has used its invitation."""
+
+    node: Annotated[str, fields.NODE]
+    what: Annotated[str, fields.WHAT]
+    why: _Why = ""
+
+
 class RaiseVersionRequest(NamedTuple):
     """Raise the cluster to the newest version of the leader's release."""
 
@@ -548,6 +556,9 @@ RECORD_OUTCOME: Final = Operation(
 CHANGE_MEMBERS: Final = Operation(
     "change_members", ChangeMembersRequest, answers.RECORD, _named("change_members", _OPERATOR)
 )
+RECORD_INVITATION: Final = Operation(
+    "record_invitation", RecordInvitationRequest, answers.DONE, _named("record_invitation", _OPERATOR)
+)
 LOWER_HORIZON: Final = Operation(
     "lower_horizon", LowerHorizonRequest, answers.RECORD, _named("lower_horizon", _OPERATOR)
 )
@@ -609,6 +620,7 @@ OPERATIONS: Final[tuple[Operation[Any, Any], ...]] = (
     CLOSE,
     RECORD_OUTCOME,
     CHANGE_MEMBERS,
+    RECORD_INVITATION,
     LOWER_HORIZON,
     RAISE_VERSION,
     PARTICIPANTS,

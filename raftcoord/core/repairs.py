@@ -100,6 +100,14 @@ def record_act(what: str, who: str, now_ms: int, random_bytes: bytes, why: str =
         yield Propose(AuditEntry(TxId.new(now_ms, random_bytes), who, what, why))
 
 
+def require_act(what: str, who: str, now_ms: int, random_bytes: bytes, why: str) -> Query[None]:
+    """Record an action that must not continue without its entry in the audit log. Raises Unavailable."""
+    try:
+        yield Propose(AuditEntry(TxId.new(now_ms, random_bytes), who, what, why))
+    except NotKnown:
+        raise Unavailable("no majority has confirmed the entry in the audit log; check `raftcoord status`") from None
+
+
 def acknowledge(applied: AppliedState, txid: TxId, branch: str, who: str, now_ms: int) -> Query[Damage]:
     """Record that ``who`` has dealt with the damage, and stop waiting for that branch. Returns the recorded damage."""
     yield from read_barrier(_NOT_ACKNOWLEDGED)

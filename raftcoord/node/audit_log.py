@@ -66,6 +66,12 @@ def _members_changed(asked: Any, done: Any, ledger: Ledger) -> str:
     return "" if any(act.what == what for act in ledger[AuditLog].newest()) else what
 
 
+def invitation_text(asked: operations.RecordInvitationRequest, ledger: Ledger) -> str:
+    """The text for a step of an invitation, or "" if an interrupted command has recorded it already."""
+    what = f"members: node {asked.node} {asked.what}"[: limits.REASON_LENGTH_MAX]
+    return "" if any(act.what == what for act in ledger[AuditLog].newest()) else what
+
+
 _ACTS: Final[Mapping[Operation[Any, Any], Callable[[Any, Any, Ledger], str]]] = {
     operations.ACKNOWLEDGE: _acknowledged,
     operations.ACKNOWLEDGE_ALL: _all_acknowledged,

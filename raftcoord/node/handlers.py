@@ -35,7 +35,7 @@ from raftcoord.errors import InDoubt, LocalProtocolError, NotKnown, RaftcoordErr
 from raftcoord.limits import NodeBounds
 from raftcoord.node import callers, listings
 from raftcoord.node.admission import Admission
-from raftcoord.node.audit_log import audit_text_of
+from raftcoord.node.audit_log import audit_text_of, invitation_text
 from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.node.heartbeats import Heartbeats
 from raftcoord.node.listings import StoredDecisions
@@ -363,6 +363,15 @@ class RequestHandlers:
             answer(result)
 
         change_members(self._replica, self._node, request.step, request.node, deadline, changed)
+
+    def record_invitation(self, request: operations.RecordInvitationRequest, caller: Caller, answer: OnAnswer) -> None:
+        """Unlike other actions, this one fails unless its entry is committed."""
+        what = invitation_text(request, self._replica.ledger)
+        if not what:
+            answer(None)
+            return
+        who, env = callers.operator(caller), self._env
+        self._ask(repairs.require_act(what, who, env.wall_ms(), env.rng.randbytes(10), request.why), answer)
 
     def raise_version(self, request: operations.RaiseVersionRequest, caller: Caller, answer: OnAnswer) -> None:
         if not self._replica.is_leader:

@@ -49,6 +49,7 @@ def add_routes(
     add(operations.CLOSE, handlers.close_branch)
     add(operations.RECORD_OUTCOME, handlers.record_outcome)
     add(operations.CHANGE_MEMBERS, handlers.change_members)
+    add(operations.RECORD_INVITATION, handlers.record_invitation)
     add(operations.LOWER_HORIZON, handlers.lower_horizon)
     add(operations.RAISE_VERSION, handlers.raise_version)
     add_local_read(operations.PARTICIPANTS, handlers.list_participants)

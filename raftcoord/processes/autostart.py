@@ -24,6 +24,7 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, LocalProtocolError
+from raftcoord.processes.certificates import prepare_resolvers
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.ports import free_ports
 from raftcoord.types import Branch
@@ -60,6 +61,7 @@ def ensure_running(directory: str | Path, resources: Mapping[str, str]) -> Confi
             config = _write_config(where, resources)
             cluster = LocalCluster(config)
             cluster.start_all()
+            prepare_resolvers(config)
             cluster.start_resolver()
     except OSError as error:
         raise ConfigError(

@@ -31,6 +31,11 @@ def _authorities() -> type[Authority]:
     return Authority
 
 
+def check_installed() -> None:
+    """Raise ConfigError unless keys and certificates can be created here."""
+    _authorities()
+
+
 def authority_of(config: Config, *, may_found: bool = False) -> Authority:
     """The certificate authority of the cluster. ``may_found``: create it if it does not exist. Raises ConfigError."""
     authorities = _authorities()
@@ -55,6 +60,14 @@ def prepare(config: Config, participants: Iterable[str] = ()) -> list[Path]:
     return [authority.issue(each, hosts=hosts_of(config, each)) for each in wanted if authority.is_due(each)]
 
 
+def prepare_resolvers(config: Config) -> None:
+    """Issue certificates for the resolvers of new resources, if the cluster has TLS and its authority is here."""
+    if config.tls is not None and (config.tls / "authority.pem").exists():
+        for resource in config.resources:
+            if not any(config.tls.glob(f"{Role.RESOLVER.value}.{resource.name}.*")):
+                authority_of(config).issue(Principal(Role.RESOLVER, resource.name))
+
+
 def hosts_of(config: Config, principal: Principal) -> list[str]:
     """The names and addresses at which browsers and scrapers reach a node; [] for other principals."""
     if principal.role is not Role.NODE:
@@ -72,7 +85,7 @@ def with_tls(config: Config) -> Config:
     """
     if config.tls is not None:
         return config
-    _authorities()  # raises if certificates cannot be issued here
+    check_installed()
     local = LocalCluster(config)
     if any(local.pid(node.name) for node in config.nodes):
         raise LocalProtocolError("the nodes run without TLS, and nothing was changed; stop them first: raftcoord down")

@@ -25,8 +25,9 @@ import fcntl
 import ipaddress
 import math
 import os
+import ssl
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
@@ -45,6 +46,9 @@ from raftcoord.tls.principals import Principal, Role, named_in
 
 DAYS: Final = 365
 """How long a certificate or a token is valid by default."""
+
+INVITER: Final = "urn:raftcoord:inviter"
+"""The name in the certificate of ``raftcoord node invite``. It is not a principal, so nodes refuse it."""
 
 _AUTHORITY_DAYS: Final = 3650
 _EARLY: Final = datetime.timedelta(days=1)
@@ -123,6 +127,34 @@ class Authority:
         """
         return self._issue(self._signer, principal, days, hosts)
 
+    def sign(self, principal: Principal, request: str, hosts: Iterable[str]) -> str:
+        """Issue a certificate for the key of a ``certificate_request``. Returns it with the trusted authorities."""
+        return _pem(self._certify(self._signer, principal, _requested_key(request), DAYS, hosts)) + self._trusted_pem()
+
+    @property
+    def certificate(self) -> str:
+        """The authority's own certificate, as PEM."""
+        return _pem(self._signer.certificate)
+
+    @property
+    def fingerprint(self) -> bytes:
+        """The SHA-256 of that certificate."""
+        return self._signer.certificate.fingerprint(hashes.SHA256())
+
+    def inviter_context(self) -> ssl.SSLContext:
+        """A server context with a temporary certificate for the name INVITER."""
+        key = ec.generate_private_key(ec.SECP256R1())
+        names = [x509.UniformResourceIdentifier(INVITER)]
+        made = self._leaf(self._signer, "inviter", key.public_key(), 2, names, [ExtendedKeyUsageOID.SERVER_AUTH])
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        path = self._write(".inviter", _key_pem(key) + _pem(made))  # ssl reads keys only from files
+        try:
+            context.load_cert_chain(path)
+        finally:
+            path.unlink()
+        return context
+
     @contextmanager
     def _locked(self) -> Iterator[None]:
         """Lock the lists in the directory.
@@ -190,10 +222,13 @@ class Authority:
         self._write(name, "".join(f"{each}\n" for each in credentials if each.expires_s > since_s))
 
     def _issue(self, signer: _Issuer, principal: Principal, days: int, hosts: Iterable[str]) -> Path:
-        if signer.certificate.not_valid_after_utc <= _now():
-            raise ConfigError(f"the authority in {self._directory} has expired; replace it: raftcoord certs rotate")
         key = ec.generate_private_key(ec.SECP256R1())
-        until = min(_now() + datetime.timedelta(days=days), signer.certificate.not_valid_after_utc)
+        made = self._certify(signer, principal, key.public_key(), days, hosts)
+        return self._write(_stem(principal) + ".pem", _key_pem(key) + _pem(made) + self._trusted_pem())
+
+    def _certify(
+        self, signer: _Issuer, principal: Principal, key: ec.EllipticCurvePublicKey, days: int, hosts: Iterable[str]
+    ) -> x509.Certificate:
         names: list[x509.GeneralName] = [
             x509.UniformResourceIdentifier(principal.uri(self._cluster)),
             *map(_host, hosts),
@@ -201,17 +236,32 @@ class Authority:
         purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
         if principal.role is Role.NODE:
             purposes.append(ExtendedKeyUsageOID.SERVER_AUTH)
-        made = (
-            _builder(_common_name(str(principal)), signer.certificate.subject, key, until)
+        made = self._leaf(signer, str(principal), key, days, names, purposes)
+        with self._locked():  # before the certificate is written, so that it can be revoked in any case
+            self._write_issued(issued.ISSUED, [*self._issued(), _entry(principal, made)])
+        return made
+
+    def _leaf(
+        self,
+        signer: _Issuer,
+        subject: str,
+        key: ec.EllipticCurvePublicKey,
+        days: int,
+        names: Iterable[x509.GeneralName],
+        purposes: Iterable[x509.ObjectIdentifier],
+    ) -> x509.Certificate:
+        if signer.certificate.not_valid_after_utc <= _now():
+            raise ConfigError(f"the authority in {self._directory} has expired; replace it: raftcoord certs rotate")
+        until = min(_now() + datetime.timedelta(days=days), signer.certificate.not_valid_after_utc)
+        made: x509.Certificate = (
+            _builder(_common_name(subject), signer.certificate.subject, key, until)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
             .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
             .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.key.public_key()), critical=False)
             .sign(signer.key, hashes.SHA256())
         )
-        with self._locked():  # before the certificate is written, so that it can be revoked in any case
-            self._write_issued(issued.ISSUED, [*self._issued(), _entry(principal, made)])
-        return self._write(_stem(principal) + ".pem", _key_pem(key) + _pem(made) + self._trusted_pem())
+        return made
 
     # -- rotating -------------------------------------------------------------------------------------------------
 
@@ -298,6 +348,43 @@ class Authority:
         return path
 
 
+def new_key() -> str:
+    """A private key, as PEM."""
+    return _key_pem(ec.generate_private_key(ec.SECP256R1()))
+
+
+def certificate_request(key: str) -> str:
+    """A PKCS #10 request for a ``new_key``. The authority chooses all names."""
+    private = serialization.load_pem_private_key(key.encode(), password=None)
+    assert isinstance(private, ec.EllipticCurvePrivateKey)
+    request = x509.CertificateSigningRequestBuilder().subject_name(_common_name("node")).sign(private, hashes.SHA256())
+    return request.public_bytes(serialization.Encoding.PEM).decode()
+
+
+def has_same_key(certificate: str, request: str) -> bool:
+    """Whether the first certificate in this PEM text was issued for the key of ``request``."""
+    return x509.load_pem_x509_certificates(certificate.encode())[0].public_key() == _requested_key(request)
+
+
+def serial_of(certificate: str) -> str:
+    """The id of the first certificate in this PEM text."""
+    return issued.serial_id(x509.load_pem_x509_certificates(certificate.encode())[0].serial_number)
+
+
+def fingerprints_in(path: Path) -> list[bytes]:
+    """The SHA-256 of each authority that follows the certificate in a file of credentials."""
+    return [each.fingerprint(hashes.SHA256()) for each in x509.load_pem_x509_certificates(_read_pem(path))[1:]]
+
+
+def _requested_key(request: str) -> ec.EllipticCurvePublicKey:
+    with suppress(ValueError):
+        parsed = x509.load_pem_x509_csr(request.encode())
+        key = parsed.public_key()
+        if isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name == "secp256r1" and parsed.is_signature_valid:
+            return key
+    raise ConfigError("the certificate request is invalid; use the same raftcoord release on both machines")
+
+
 def _stem(principal: Principal) -> str:
     return f"{principal.role.value}.{principal.name}"
 
@@ -329,7 +416,7 @@ def _create_issuer(cluster: str) -> _Issuer:
         ("digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement"), False
     )
     made = (
-        _builder(name, name, key, _now() + datetime.timedelta(days=_AUTHORITY_DAYS))
+        _builder(name, name, key.public_key(), _now() + datetime.timedelta(days=_AUTHORITY_DAYS))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(
             x509.KeyUsage(key_cert_sign=True, crl_sign=True, encipher_only=False, decipher_only=False, **usage),
@@ -341,12 +428,12 @@ def _create_issuer(cluster: str) -> _Issuer:
     return _Issuer(key, made)
 
 
-def _builder(subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, until: datetime.datetime) -> Any:
+def _builder(subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, until: datetime.datetime) -> Any:
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
-        .public_key(key.public_key())
+        .public_key(key)
         .serial_number(x509.random_serial_number())
         .not_valid_before(_now() - _EARLY)
         .not_valid_after(until)

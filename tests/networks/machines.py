@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import signal
 import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -26,16 +27,16 @@ PACKAGES = {"ip": "iproute2", "vde_switch": "vde-switch", "wirefilter": "vde-wir
 """The Debian package of each program."""
 
 
-def skip_without_machines() -> None:
+def skip_without_machines(programs: Sequence[str] = tuple(PACKAGES)) -> None:
     """Skip the test if machines cannot be made here. The end of the run names the reason."""
-    if reason := _why_not():
+    if reason := _why_not(programs):
         pytest.skip(f"NOT TESTED: nodes in network namespaces: {reason}")
 
 
-def _why_not() -> str:
+def _why_not(programs: Sequence[str]) -> str:
     if os.name != "posix" or os.geteuid() != 0:
         return "only root makes network namespaces"
-    missing = [package for program, package in PACKAGES.items() if shutil.which(program) is None]
+    missing = [PACKAGES[program] for program in programs if shutil.which(program) is None]
     if missing:
         return f"programs are missing (apt-get install {' '.join(missing)})"
     probe = f"rc{os.getpid()}-probe"
@@ -103,6 +104,14 @@ class Machines:
     def unplug(self, name: str) -> None:
         """Nothing comes from it or gets to it any more, and nobody is told."""
         _ip("-n", self._switch, "link", "set", name, "down")
+
+    def destroy(self, name: str) -> None:
+        """Unplug it, and kill the processes that were started on it, including those in the background."""
+        self.unplug(name)
+        while pids := _ip("netns", "pids", self._place(name)).split():
+            for pid in pids:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(int(pid), signal.SIGKILL)
 
     def plug_in(self, name: str) -> None:
         """Undo ``unplug``."""

@@ -1,0 +1,126 @@
+"""raftcoord node invite and node join: add a node on another machine with a token."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Any, Final
+
+import click
+
+from raftcoord_cli.options import Number, Output, with_cluster, with_output, with_why
+
+if TYPE_CHECKING:
+    from raftcoord.config import Config
+
+_VARIABLE: Final = "RAFTCOORD_JOIN_TOKEN"
+_PORT: Final = click.IntRange(1, 65_535)
+_TOKEN_FILE_BYTES_MAX: Final = 8192
+
+_with_listen = click.option("--listen", metavar="HOST", help="Listen here instead, such as 0.0.0.0 behind NAT.")
+_with_peer_port = click.option(
+    "--peer-port", type=_PORT, help="The port of this machine's node for nodes. [default: 7401]"
+)
+_with_client_port = click.option("--client-port", type=_PORT, help="Its port for programs. [default: 7501]")
+
+
+@click.command()
+@click.argument("name", default="")
+@click.option("--address", metavar="HOST", help="This machine's address. [default: that of its node, if it has TLS]")
+@click.option("--port", type=_PORT, default=7301, show_default=True, help="The port on which this command waits.")
+@click.option("--minutes", type=Number(0.01, 1440), default=15, show_default=True, help="How long the token is valid.")
+@click.option("--renew", is_flag=True, help="Renew the certificate of NAME, which has joined earlier.")
+@_with_listen
+@_with_peer_port
+@_with_client_port
+@with_why
+@with_cluster
+def invite(
+    name: str, port: int, minutes: float, renew: bool, why: str, config: Config, output: Output, **addresses: Any
+) -> None:
+    """Print the command that adds a node on another machine, and wait until that node votes.
+
+    Run it as an operator, on the machine that has the certificate authority. The token works for one node, which is
+    called NAME, or else n2, n3 and so on. Ctrl-C cancels an unused token. After a crash, repeat the command.
+
+    A single local node is first restarted with TLS at --address, and keeps its data.
+    """
+    from raftcoord.processes.certificates import check_installed
+
+    check_installed()
+    from raftcoord.admin.joining import inviter
+    from raftcoord.admin.joining.addresses import AddressOptions
+    from raftcoord.admin.joining.tokens import COMMAND, JoinToken
+
+    def show(node: str, token: JoinToken) -> None:
+        value = {"node": node, "token": token.text, "expires_ms": token.expires_s * 1000}
+        output.line(value, f"{COMMAND} {token.text}")
+
+    options = inviter.InviteOptions(name, renew, minutes, port, why, AddressOptions(**addresses))
+    inviter.invite(config, options, show, lambda line: click.echo(line, err=True))
+
+
+@click.command()
+@click.argument("token", nargs=-1)
+@click.option("--token-file", type=click.File("rb"), help="Read the token from this file; - is standard input.")
+@click.option("--address", metavar="HOST", help="This machine's address. [default: the one that reaches the inviter]")
+@click.option(
+    "--directory",
+    type=click.Path(file_okay=False, path_type=Path),
+    default="raftcoord-node",
+    show_default=True,
+    help="The directory for the node's configuration, certificate and data.",
+)
+@click.option("-d", "--detach", is_flag=True, help="Run the node in the background, and return when it votes.")
+@_with_listen
+@_with_peer_port
+@_with_client_port
+@click.option("--http-port", type=_PORT, help="Its port for metrics and the dashboard. [default: none]")
+@with_output
+def join(
+    token: tuple[str, ...],
+    token_file: IO[bytes] | None,
+    directory: Path,
+    detach: bool,
+    output: Output,
+    **addresses: Any,
+) -> None:
+    """Join a cluster with a TOKEN from `raftcoord node invite`, and run the node.
+
+    The token can also be in the variable RAFTCOORD_JOIN_TOKEN. Repeat the same command after an interruption or a
+    restart: once the node has its certificate, the command only starts it, even if the token has expired.
+    """
+    from raftcoord.processes.certificates import check_installed
+
+    check_installed()
+    from raftcoord.admin.joining import joiner
+    from raftcoord.admin.joining.addresses import AddressOptions
+    from raftcoord.admin.joining.tokens import JoinToken
+    from raftcoord.processes.local_cluster import LocalCluster
+
+    parsed = JoinToken.parse(_token_text(token, token_file))
+    config, name, renewed = joiner.join(parsed, directory, AddressOptions(**addresses))
+    if renewed:
+        reloaded = name in LocalCluster(config).reload()
+        advice = "" if reloaded else "; start the node, or reload it with kill -HUP"
+        output.result({"node": name, "reloaded": reloaded}, f"node {name} has a new certificate{advice}")
+    elif detach:
+        members = joiner.start_in_background(config, name)
+        text = f"node {name} is a voting member; the members are {', '.join(members)}"
+        output.result({"node": name, "members": members}, text)
+    else:
+        from raftcoord.node.main import run
+
+        run(config, name, lambda ready: output.line({"node": name, "ready": True}, ready))
+
+
+def _token_text(words: tuple[str, ...], file: IO[bytes] | None) -> str:
+    from raftcoord._internal.text_files import decoded
+
+    if words and file is not None:
+        raise click.UsageError("pass either TOKEN or --token-file, not both")
+    if file is not None:
+        return decoded(file.read(_TOKEN_FILE_BYTES_MAX), Path(getattr(file, "name", "-")))
+    if text := "".join(words) or os.environ.get(_VARIABLE):
+        return text
+    raise click.UsageError(f"the token is missing; pass it as TOKEN, with --token-file or in {_VARIABLE}")

@@ -1,0 +1,96 @@
+"""The addresses that the options of ``node invite`` and ``node join`` give to a node of this machine."""
+
+from __future__ import annotations
+
+import errno
+import json
+import socket
+from collections.abc import Collection
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from raftcoord.config import Address, NodeConfig
+from raftcoord.errors import ConfigError
+from raftcoord.rpc.sockets import to_bind
+from raftcoord.types import NodeName
+
+PEER_PORT: Final = 7401
+CLIENT_PORT: Final = 7501
+
+
+class AddressOptions(NamedTuple):
+    """The options of the same names. None: the option was not given."""
+
+    address: str | None = None
+    listen: str | None = None
+    peer_port: int | None = None
+    client_port: int | None = None
+    http_port: int | None = None
+
+    def at(self, port: int) -> Address:
+        """The address at which other machines reach ``port``."""
+        found = _address("--address", self.address or "", port)
+        if found.everywhere:
+            raise ConfigError(f"other machines cannot connect to {found.host}; pass this machine's IP with --address")
+        return found
+
+    def bind_host(self) -> str:
+        """The host to listen on, or "" for the address itself."""
+        if self.listen:
+            return _address("--listen", self.listen, 1).host
+        own = self.at(1)
+        try:
+            resolved = Address(to_bind(own.host, 0)[1][0], 0)
+        except OSError as error:
+            raise ConfigError(f"cannot look up {own.host}: {error.strerror}; correct --address") from None
+        # Debian's /etc/hosts maps the machine's own name to 127.0.1.1, which other machines cannot reach.
+        return "0.0.0.0" if resolved.loopback and not own.loopback else ""
+
+    def node(self, name: str, data_dir: Path) -> NodeConfig:
+        """The configuration of a node with these addresses."""
+        peer, client = self.at(self.peer_port or PEER_PORT), self.at(self.client_port or CLIENT_PORT)
+        http = self.at(self.http_port) if self.http_port else None
+        return NodeConfig(NodeName(name), peer, client, data_dir / name, http, self.bind_host())
+
+    def check_unchanged(self, node: NodeConfig, path: Path | None) -> None:
+        """Raise ConfigError if an option contradicts the existing ``node``."""
+        stored = (node.peer.host, node.listen, node.peer.port, node.client.port, node.http and node.http.port)
+        for name, given, value in zip(self._fields, self, stored, strict=True):
+            if given is not None and str(given).strip("[]") != str(value):
+                raise ConfigError(
+                    f"node {node.name} was set up without --{name.replace('_', '-')} {given}. Nothing was changed. "
+                    f"Omit the option, or change the node's addresses in {path}"
+                )
+
+
+def _address(option: str, host: str, port: int) -> Address:
+    try:
+        return Address.parse(str(Address(host.strip("[]"), port)))
+    except ConfigError:
+        raise ConfigError(f"{option} must be a host name or an IP address without a port, got {host!r}") from None
+
+
+def listen_on(address: Address, option: str) -> socket.socket:
+    """A listening socket. Raises ConfigError, which names the ``option`` that selects another port."""
+    try:
+        family, where = to_bind(address.host, address.port)
+        return socket.create_server(where, family=family)
+    except OSError as error:
+        if error.errno in (errno.EADDRINUSE, errno.EACCES):
+            why = f"the port is in use or reserved. Nothing was changed. Select another with {option}"
+        else:
+            why = "it is not an address of this machine. Nothing was changed. Correct --address, or add --listen"
+        raise ConfigError(f"cannot listen on {address}: {why}") from None
+
+
+def check_ports(node: NodeConfig, own: Collection[int] = ()) -> None:
+    """Raise ConfigError unless ``node`` can open its ports. ``own``: the ports that it has open already."""
+    for kind, address in (("peer", node.peer), ("client", node.client), ("http", node.http)):
+        if address is not None and address.port not in own:
+            listen_on(node.listens_at(address), f"--{kind}-port").close()
+
+
+def yaml_item(node: NodeConfig) -> str:
+    """The line of ``node`` in cluster.yaml."""
+    values = {"name": node.name, "peer": node.peer, "client": node.client, "http": node.http, "listen": node.listen}
+    return "  - {" + ", ".join(f"{key}: {json.dumps(str(value))}" for key, value in values.items() if value) + "}\n"

@@ -1,0 +1,93 @@
+"""Turns a single local node into the first node of a cluster on several machines.
+
+The node gets TLS and an address that other machines can reach. Its data is not touched. Programs that use
+``Client.local`` read the new cluster.yaml when they reconnect.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Final
+
+from raftcoord._internal import permissions
+from raftcoord.admin.joining.addresses import AddressOptions, check_ports, yaml_item
+from raftcoord.config import Config
+from raftcoord.errors import ConfigError, RaftcoordError
+from raftcoord.processes import certificates
+from raftcoord.processes.autostart import _NODES, locked_directory
+from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord.tls.principals import Principal, Role
+
+_LOCAL_CLIENT: Final = Principal(Role.CLIENT, "local")
+_MOVING: Final = "moving"
+"""This file in data_dir exists while the processes are being restarted."""
+
+
+def must_move(config: Config, options: AddressOptions) -> bool:
+    """Whether the cluster needs TLS or another address before a node can join at ``options``."""
+    return config.tls is None or (config.nodes[0].peer.loopback and not options.at(1).loopback)
+
+
+def resume(config: Config) -> None:
+    """Start the processes that an interrupted ``move`` has left down, or with the earlier configuration."""
+    assert config.path is not None
+    marker = config.data_dir / _MOVING
+    if marker.exists():
+        with locked_directory(config.path.parent):
+            _start(config)
+
+
+def move(config: Config, options: AddressOptions, members: int) -> Config:
+    """Restart the only node with TLS at its new addresses. If it does not start there, it is put back."""
+    path = config.path
+    assert path is not None
+    if max(members, len(config.nodes)) > 1:
+        raise ConfigError(
+            "joining requires TLS and addresses that the new machine can reach, and only a single node is converted "
+            "automatically. Nothing was changed. Remove the other nodes with `raftcoord node remove`, or stop all "
+            f"nodes, correct the addresses in {path} and run `raftcoord certs init`"
+        )
+    with locked_directory(path.parent):  # programs neither restart the node nor add resources during the move
+        before = path.read_text(encoding="utf-8")
+        [old] = config.nodes
+        cluster = LocalCluster(config)
+        if cluster.pid(old.name) is None:
+            raise ConfigError(
+                f"node {old.name} must restart with TLS, but it was not started in the background on this machine. "
+                f"Nothing was changed. Stop it, run `raftcoord up -d -c {path}` on its machine, and invite from there"
+            )
+        new = dataclasses.replace(options.node(old.name, config.data_dir), http=old.http)
+        check_ports(new, [each.port for each in (old.peer, old.client, old.http) if each])
+        text = _NODES.sub(lambda _: f"nodes:\n{yaml_item(new)}", before.rstrip("\n") + "\n")
+        text += "" if config.tls else f"tls: {certificates.DIRECTORY}\n"
+        moved = Config.parse(text, path)
+        for resource in moved.resources:
+            resource.url()  # raises if the resolver could not be restarted without a variable
+        _issue(moved, cluster.participants())
+        permissions.make_file(config.data_dir / _MOVING)
+        cluster.process(old.name).stop()  # before the file changes, so that a running node always matches the file
+        try:
+            permissions.replace_file(path, text)
+            LocalCluster(moved).start_all()
+        except (RaftcoordError, OSError):
+            permissions.replace_file(path, before)
+            _start(config)
+            raise
+        _start(moved)
+    return moved
+
+
+def _issue(config: Config, participants: list[str]) -> None:
+    authority = certificates.authority_of(config, may_found=True)
+    node = Principal(Role.NODE, config.nodes[0].name)
+    authority.issue(node, hosts=certificates.hosts_of(config, node))
+    if authority.is_due(_LOCAL_CLIENT):
+        authority.issue(_LOCAL_CLIENT)
+    certificates.prepare(config, participants)
+
+
+def _start(config: Config) -> None:
+    cluster = LocalCluster(config)
+    cluster.start_all()
+    cluster.start_resolver()
+    (config.data_dir / _MOVING).unlink(missing_ok=True)

@@ -1,0 +1,314 @@
+"""The inviting side: creates a token, signs the certificate of the node that presents it, and adds that node."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import hashlib
+import hmac
+import itertools
+import json
+import secrets
+import socket
+from collections.abc import Callable
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from raftcoord import limits
+from raftcoord._internal.env import wall_ms
+from raftcoord.admin.joining import first_node, invitation
+from raftcoord.admin.joining.addresses import AddressOptions, listen_on
+from raftcoord.admin.joining.invitation import Invitation
+from raftcoord.admin.joining.tokens import SECRET_BYTES, JoinToken
+from raftcoord.api import fields, operations
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.config import Address, Config, NodeConfig
+from raftcoord.errors import ConfigError, LocalProtocolError, NotTrusted, RaftcoordError, Unavailable
+from raftcoord.processes.certificates import authority_of, hosts_of
+from raftcoord.tls import issued
+from raftcoord.tls.authority import has_same_key, serial_of
+from raftcoord.tls.keyring import VARIABLE, keyring_for
+from raftcoord.tls.principals import Principal, Role
+from raftcoord.types import NodeName, checked_name
+
+_CONNECTION_S: Final = 30.0
+"""How long one connection may last (s)."""
+_CATCH_UP_S: Final = 600.0
+"""How long the command waits for a node that has used its token (s)."""
+_POLL_S: Final = 0.2
+_NEW_TOKEN: Final = "Get a new one with `raftcoord node invite`"
+
+
+class InviteOptions(NamedTuple):
+    """The options of ``raftcoord node invite``. ``name``: "" selects the next free one."""
+
+    name: str
+    renew: bool
+    minutes: float
+    port: int
+    why: str
+    addresses: AddressOptions
+
+
+def invite(
+    config: Config, options: InviteOptions, on_token: Callable[[str, JoinToken], None], report: Callable[[str], None]
+) -> None:
+    """Invite one node, and block until it votes. ``on_token`` gets the node's name and its token."""
+    if options.name:
+        checked_name(options.name, "node")
+    fields.REASON.give(options.why)
+    _check_operator(config)
+    addresses = options.addresses._replace(address=options.addresses.address or _own_host(config))
+    if not addresses.listen:  # behind NAT, listen where the node of this machine does
+        same = [node.listen for node in config.nodes if node.peer.host == addresses.address]
+        addresses = addresses._replace(listen=next(iter(same), None))
+    own = addresses.at(options.port)
+    with listen_on(Address(addresses.bind_host() or own.host, own.port), "--port") as listener:
+        first_node.resume(config)
+        if first_node.must_move(config, addresses):
+            members = asyncio.run(_members_of(config))
+            _check_name(options, members)
+            config = first_node.move(config, addresses, len(members))
+            report(
+                f"node {config.nodes[0].name} restarted with TLS at {config.nodes[0].client}. Django and Client.local "
+                "reconnect automatically; restart other programs and participants"
+            )
+        else:
+            addresses._replace(address=None, listen=None).check_unchanged(config.nodes[0], config.path)
+        assert config.tls is not None
+        with invitation.locked(config.tls):
+            asyncio.run(_Inviter(config, options, own, report).run(listener, on_token))
+
+
+def _check_operator(config: Config) -> None:
+    """Refuse before any change. The nodes check the role again."""
+    if config.path is None:
+        raise ConfigError("inviting needs the authority; pass the cluster.yaml or data directory that has it with -c")
+    if config.tls is not None:
+        authority_of(config)
+    keyring = keyring_for(config.tls)
+    if keyring is not None and keyring.held.principal.role is not Role.OPERATOR:
+        raise NotTrusted(
+            f"only an operator can invite a node, and {keyring.path} is for {keyring.held.principal}. Nothing was "
+            f"changed. Set {VARIABLE} to an operator's certificate"
+        )
+
+
+def _own_host(config: Config) -> str:
+    here = [node for node in config.nodes if node.data_dir.exists()]
+    if config.tls is None or not here:
+        raise ConfigError("pass the address at which the new machine can reach this one: --address HOST")
+    return here[0].peer.host
+
+
+async def _members_of(config: Config) -> list[dict[str, Any]]:
+    async with AsyncClient.from_config(config, name="invite") as client:
+        return list((await _status(client))["members"])
+
+
+async def _status(client: AsyncClient) -> dict[str, Any]:
+    return {**await client.node_info()}
+
+
+def _check_name(options: InviteOptions, members: list[dict[str, Any]]) -> None:
+    names = [member["name"] for member in members]
+    if options.renew:
+        if options.name not in names:
+            raise LocalProtocolError(f"--renew needs the name of a member; the members are {', '.join(names)}")
+    elif options.name in names:
+        raise LocalProtocolError(
+            f"node {options.name} is a member already. Choose another name, or renew its certificate with --renew"
+        )
+    elif learners := [member["name"] for member in members if not member["voter"]]:
+        raise LocalProtocolError(
+            f"node {learners[0]} is still catching up, and nodes join one at a time. Wait until it votes, or run "
+            f"`raftcoord node remove {learners[0]}`"
+        )
+    elif len(names) >= limits.MEMBERS_MAX:
+        raise LocalProtocolError(f"the cluster is at its limit of {len(names)} members; remove one first")
+
+
+class _Inviter:
+    """One run of the command. ``own``: the address at which the new node reaches it."""
+
+    _client: AsyncClient
+    _open: Invitation
+
+    def __init__(self, config: Config, options: InviteOptions, own: Address, report: Callable[[str], None]) -> None:
+        assert config.tls is not None
+        self._config = config
+        self._directory = config.tls
+        self._options = options
+        self._own = own
+        self._report = report
+        self._authority = authority_of(config)
+        self._context = self._authority.inviter_context()
+        self._delivered = False
+
+    @property
+    def _token(self) -> JoinToken:
+        return JoinToken.parse(self._open.token)
+
+    async def run(self, listener: socket.socket, on_token: Callable[[str, JoinToken], None]) -> None:
+        async with AsyncClient.from_config(self._config, name="invite") as self._client:
+            self._open = self._interrupted() or self._create((await _status(self._client))["members"])
+            await self._record("invited to renew its certificate" if self._open.renews else "invited")
+            invitation.store(self._directory, self._open)
+            try:
+                with closing(await asyncio.start_server(self._serve, sock=listener)):
+                    on_token(self._open.node, self._token)
+                    self._report(f"waiting for node {self._open.node}; run that line on its machine")
+                    await self._wait_until_used()
+                    await self._finish()
+            finally:
+                if not self._open.certificate:  # Ctrl-C cancels an unused token
+                    invitation.close(self._directory)
+
+    def _interrupted(self) -> Invitation | None:
+        """The stored invitation, if this run repeats the command that created it."""
+        found, options = invitation.load(self._directory), self._options
+        if found is None or options.name not in ("", found.node):
+            return None
+        revoked = {each.id for each in issued.read(self._directory, issued.REVOKED)}
+        if found.certificate and serial_of(found.certificate) in revoked:
+            return None
+        token = JoinToken.parse(found.token)
+        is_same = (found.renews, found.minutes, token.inviter) == (options.renew, options.minutes, self._own)
+        is_valid = (found.certificate and not found.renews) or token.expires_s * 1000 > wall_ms()
+        return found if is_same and is_valid and token.fingerprint == self._authority.fingerprint else None
+
+    def _create(self, members: list[dict[str, Any]]) -> Invitation:
+        options = self._options
+        _check_name(options, members)
+        # The name of a former member may still have its old address in some cluster.yaml.
+        taken = {each.principal.name for each in issued.read(self._directory, issued.ISSUED)}
+        taken |= {member["name"] for member in members}
+        name = options.name or next(f"n{number}" for number in itertools.count(1) if f"n{number}" not in taken)
+        expires_s = round(wall_ms() / 1000 + options.minutes * 60)
+        token = JoinToken(self._authority.fingerprint, secrets.token_bytes(SECRET_BYTES), expires_s, self._own)
+        return Invitation(token.text, name, options.renew, options.minutes)
+
+    async def _record(self, what: str) -> None:
+        number = hashlib.sha256(self._token.secret).hexdigest()[:8]
+        await self._client.ask(
+            operations.RECORD_INVITATION, self._open.node, f"{what} (invitation {number})", self._options.why
+        )
+
+    async def _wait_until_used(self) -> None:
+        while not (self._delivered if self._open.renews else self._open.certificate):
+            if wall_ms() >= self._token.expires_s * 1000:
+                raise Unavailable(f"the token has expired, and no node has joined. {_NEW_TOKEN}")
+            await asyncio.sleep(_POLL_S)
+
+    async def _finish(self) -> None:
+        name = self._open.node
+        self._report(f"node {name} at {self._open.peer} has received its certificate")
+        if not self._open.renews:
+            try:
+                async with asyncio.timeout(_CATCH_UP_S):
+                    voters = await self._add(name)
+            except TimeoutError:
+                invitation.close(self._directory)
+                raise Unavailable(
+                    f"node {name} does not vote after {_CATCH_UP_S:g} s. Check that it runs and that the nodes can "
+                    f"reach {self._open.peer}; then run `raftcoord node add {name}`. To give it up, run `raftcoord "
+                    f"certs revoke node:{name}`"
+                ) from None
+            advice = ". Two nodes stop if either fails, so invite a third" if len(voters) == 2 else ""
+            self._report(f"node {name} is a voting member; the members are {', '.join(voters)}{advice}")
+        invitation.close(self._directory)
+
+    async def _add(self, name: str) -> list[str]:
+        """Add the node as soon as it runs. Returns the voters when it is one of them."""
+        while True:
+            with suppress(Unavailable):
+                members = (await _status(self._client))["members"]
+                voters = sorted(member["name"] for member in members if member["voter"])
+                if name in voters:
+                    return voters
+                if all(member["name"] != name for member in members):
+                    await self._client.add_node(name, why=self._options.why)
+            await asyncio.sleep(_POLL_S)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        # Port scanners and health checks connect too. They do not end the invitation.
+        with closing(writer), suppress(OSError, ValueError, RecursionError, asyncio.CancelledError):
+            async with asyncio.timeout(_CONNECTION_S):
+                writer.write(_line({"authority": self._authority.certificate}))
+                await writer.start_tls(self._context)
+                try:
+                    response = await self._respond(json.loads(await reader.readline()))
+                except RaftcoordError as error:
+                    self._report(f"refused a request: {error}")
+                    response = {"refused": str(error)}
+                writer.write(_line(response))
+                await reader.read(1)  # until the other side has read the response and closed
+                self._delivered |= "certificate" in response
+
+    async def _respond(self, request: object) -> dict[str, Any]:
+        match request:
+            case {
+                "secret": str(secret),
+                "csr": str(csr),
+                "peer": str(peer),
+                "client": str(client),
+                "node": str(existing),
+                "dry_run": bool(dry_run),
+            }:
+                self._check_token(secret, csr)
+            case _:
+                raise LocalProtocolError("the request is malformed; use the same raftcoord release on both machines")
+        name = self._open.node
+        if existing != (name if self._open.renews else ""):
+            wanted = f"the directory of node {name}" if self._open.renews else "a new directory"
+            raise ConfigError(f"the token is for node {name}, and must be used with {wanted}; pass it with --directory")
+        config = self._config_for(_node(name, peer, client), (await _status(self._client))["members"])
+        if dry_run:
+            return {"node": name}
+        self._check_token(secret, csr)  # another request may have used it during the await
+        if not self._open.certificate:
+            principal = Principal(Role.NODE, name)
+            certificate = self._authority.sign(principal, csr, hosts_of(config, principal))
+            used = dataclasses.replace(self._open, certificate=certificate, peer=peer)
+            invitation.store(self._directory, used)
+            self._open = used
+        await self._record(f"{'renews its certificate' if self._open.renews else 'joins'} from {peer}")
+        lists = {
+            each: "".join(f"{line}\n" for line in issued.read(self._directory, each))
+            for each in (issued.REVOKED, issued.TOKENS)
+        }
+        return {"node": name, "certificate": self._open.certificate, "config": config.to_yaml(), **lists}
+
+    def _check_token(self, secret: str, csr: str) -> None:
+        if not hmac.compare_digest(secret.encode(), self._token.secret.hex().encode()):
+            raise NotTrusted("the token was already used, has expired or was cancelled. Use the newest token")
+        if self._open.certificate:
+            if not has_same_key(self._open.certificate, csr):
+                raise NotTrusted(f"the token was already used by the node at {self._open.peer}. {_NEW_TOKEN}")
+        elif wall_ms() >= self._token.expires_s * 1000:
+            raise NotTrusted(f"the token has expired. {_NEW_TOKEN}")
+
+    def _config_for(self, new: NodeConfig, members: list[dict[str, Any]]) -> Config:
+        """The new node's configuration. It has no resources, because their URLs contain passwords."""
+        known = {str(each.name): _node(each.name, str(each.peer), str(each.client)) for each in self._config.nodes}
+        others = [
+            known.get(each["name"]) or _node(each["name"], each["peer"], each["client"])
+            for each in members
+            if each["name"] != new.name
+        ]
+        for other in others:
+            if other.peer.loopback != new.peer.loopback:
+                raise ConfigError(
+                    f"{new.peer} and node {other.name} at {other.peer} cannot reach each other, because one is a "
+                    "loopback address; correct --address"
+                )
+        return dataclasses.replace(self._config, nodes=(*others, new), resources=(), path=None, tls=Path("certs"))
+
+
+def _node(name: str, peer: str, client: str) -> NodeConfig:
+    return NodeConfig(NodeName(name), Address.parse(peer), Address.parse(client), Path("data", name))
+
+
+def _line(message: dict[str, Any]) -> bytes:
+    return json.dumps(message).encode() + b"\n"

@@ -1,0 +1,215 @@
+"""The joining side: exchanges a token for a certificate and a configuration.
+
+The node's directory contains cluster.yaml, certs/ and data/, and these files:
+
+    join.key    the private key, until it is stored with its certificate
+    joined      the node's name, and the SHA-256 of each token that it has used. Writing it completes the exchange
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import json
+import socket
+import ssl
+import time
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from raftcoord._internal import permissions
+from raftcoord._internal.env import wall_ms
+from raftcoord.admin.joining.addresses import AddressOptions, check_ports
+from raftcoord.admin.joining.tokens import JoinToken
+from raftcoord.api.times import clock_text
+from raftcoord.client.synchronous import Client
+from raftcoord.config import Config, NodeConfig
+from raftcoord.errors import ConfigError, NotTrusted, Unavailable
+from raftcoord.processes.autostart import FILE, locked_directory
+from raftcoord.processes.certificates import DIRECTORY
+from raftcoord.processes.local_cluster import LocalCluster
+from raftcoord.tls import authority, issued
+from raftcoord.tls.keyring import credentials_of
+from raftcoord.tls.principals import Principal, Role
+from raftcoord.types import checked_name
+
+_KEY: Final = "join.key"
+_JOINED: Final = "joined"
+_TIMEOUT_S: Final = 30.0
+_ADDED_S: Final = 60.0
+"""How long a running node waits for the inviter to add it (s)."""
+_CATCH_UP_S: Final = 600.0
+_POLL_S: Final = 0.2
+_LINE_BYTES_MAX: Final = 16 << 20
+"""A response contains the lists of tokens and of revoked certificates."""
+
+
+class Joined(NamedTuple):
+    """A node that can start. ``renewed``: it existed, and has just received a new certificate."""
+
+    config: Config
+    name: str
+    renewed: bool = False
+
+
+def join(token: JoinToken, directory: Path, options: AddressOptions) -> Joined:
+    """Set up the node in ``directory``, unless that was done with this token already. Raises a RaftcoordError."""
+    try:
+        return _join(token, directory.absolute(), options)
+    except OSError as error:
+        raise ConfigError(
+            f"{error.filename or directory} cannot be used: {error.strerror}; pass a writable --directory"
+        ) from None
+
+
+def _join(token: JoinToken, directory: Path, options: AddressOptions) -> Joined:
+    existing, *used = _read(directory / _JOINED).split() or [""]
+    stored_key = _read(directory / _KEY)
+    if existing:
+        config = Config.load(directory)
+        node = config.node(existing)
+        options.check_unchanged(node, config.path)
+        if issued.token_id(token.text) in used:
+            (directory / _KEY).unlink(missing_ok=True)
+            return Joined(config, existing)
+        if token.fingerprint not in authority.fingerprints_in(_credentials(config, existing)):
+            raise NotTrusted(
+                f"the token is for another cluster than node {existing} in {directory}. Nothing was changed. Use the "
+                "node's own token, or another --directory"
+            )
+    elif not stored_key and any((directory / name).exists() for name in (FILE, DIRECTORY, "data")):
+        raise ConfigError(f"{directory} has the files of another node. Nothing was changed. Pass a new --directory")
+    else:
+        if options.address is None:
+            with _connect(token) as connection:
+                options = options._replace(address=connection.getsockname()[0])
+        node = options.node("new", directory)
+        check_ports(node)
+
+    key = stored_key or authority.new_key()
+    request = {
+        "secret": token.secret.hex(),
+        "csr": authority.certificate_request(key),
+        "peer": str(node.peer),
+        "client": str(node.client),
+        "node": existing,
+    }
+    name = checked_name(_exchange(token, request | {"dry_run": True}).get("node"), "node")
+    permissions.make_directory(directory)
+    with locked_directory(directory):
+        if _read(directory / _KEY) != stored_key or _read(directory / _JOINED).split()[1:] != used:
+            raise ConfigError(f"another `raftcoord node join` has just changed {directory}; repeat this command")
+        permissions.replace_file(directory / _KEY, key)
+        response = _exchange(token, request | {"dry_run": False})
+        if not existing:
+            permissions.replace_file(directory / FILE, _config_text(response["config"], name, node))
+        config = Config.load(directory)
+        assert config.tls is not None
+        permissions.make_directory(config.tls)
+        for each in (issued.REVOKED, issued.TOKENS):
+            permissions.replace_file(config.tls / each, response[each])
+        permissions.replace_file(config.tls / f"node.{name}.pem", key + response["certificate"])
+        permissions.replace_file(directory / _JOINED, "\n".join([name, *used, issued.token_id(token.text), ""]))
+        (directory / _KEY).unlink(missing_ok=True)
+    return Joined(config, name, renewed=bool(existing))
+
+
+def _read(path: Path) -> str:
+    return path.read_text(encoding="utf-8") if path.exists() else ""
+
+
+def _credentials(config: Config, name: str) -> Path:
+    assert config.tls is not None
+    return credentials_of(config.tls, Principal(Role.NODE, name))
+
+
+def _config_text(received: str, name: str, own: NodeConfig) -> str:
+    """The inviter's configuration with this machine's options. Its paths are relative, so the directory can move."""
+    config = Config.parse(received, environ={})
+    nodes = tuple(
+        dataclasses.replace(own if each.name == name else each, name=each.name, data_dir=Path("data", each.name))
+        for each in config.nodes
+    )
+    return dataclasses.replace(config, nodes=nodes, tls=Path(DIRECTORY)).to_yaml()
+
+
+def _connect(token: JoinToken) -> socket.socket:
+    try:
+        return socket.create_connection((token.inviter.host, token.inviter.port), _TIMEOUT_S)
+    except OSError as error:
+        if token.expires_s * 1000 <= wall_ms():  # if the inviter runs, its clock decides
+            raise NotTrusted(
+                f"the token expired at {clock_text(token.expires_s * 1000)}. Nothing was changed. Get a new one with "
+                "`raftcoord node invite`"
+            ) from None
+        raise Unavailable(
+            f"no invitation is open at {token.inviter} ({error.strerror or error}): the token was already used, the "
+            "inviting command has ended, or a firewall blocks the port. Nothing was changed. Run `raftcoord node "
+            "invite` there, and leave it running"
+        ) from None
+
+
+def _exchange(token: JoinToken, request: dict[str, Any]) -> dict[str, Any]:
+    """Send ``request`` after the inviter has proved that it has the token's authority, and return the response."""
+    foreign = NotTrusted(
+        f"the token is for another cluster: the program at {token.inviter} does not have the token's authority. "
+        "Nothing was sent or changed. Get a new token with `raftcoord node invite`"
+    )
+    try:
+        with _connect(token) as plain:
+            trusted = ssl.PEM_cert_to_DER_cert(str(_receive(plain).get("authority")))
+            if hashlib.sha256(trusted).digest() != token.fingerprint:
+                raise foreign
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.minimum_version = ssl.TLSVersion.TLSv1_3
+            context.check_hostname = False  # the URI identifies the inviter, whatever its address is
+            context.load_verify_locations(cadata=trusted)
+            with context.wrap_socket(plain) as connection:
+                if (connection.getpeercert() or {}).get("subjectAltName") != (("URI", authority.INVITER),):
+                    raise foreign
+                connection.sendall(json.dumps(request).encode() + b"\n")
+                response = _receive(connection)
+    except ssl.SSLCertVerificationError as error:
+        raise NotTrusted(
+            f"the certificate of {token.inviter} is not valid ({error.verify_message}). Nothing was sent or changed. "
+            "Check this machine's clock"
+        ) from None
+    except (OSError, ValueError) as error:
+        raise Unavailable(
+            f"the connection to {token.inviter} failed ({error}). Make sure that `raftcoord node invite` runs there, "
+            "and repeat this command"
+        ) from None
+    if "refused" in response:
+        raise ConfigError(f"the node has not joined: {response['refused']}")
+    return response
+
+
+def _receive(connection: socket.socket) -> dict[str, Any]:
+    with connection.makefile("rb") as file:
+        line = file.readline(_LINE_BYTES_MAX)
+    if not (line.startswith(b"{") and line.endswith(b"\n")):
+        raise ConnectionError("no valid response")
+    return dict(json.loads(line))
+
+
+def start_in_background(config: Config, name: str) -> list[str]:
+    """Start the node unless it runs, and wait until it votes. Returns the names of the members."""
+    cluster = LocalCluster(config)
+    if cluster.pid(name) is None:
+        cluster.start(name)
+    began, limit_s = time.monotonic(), _ADDED_S
+    with Client.from_config(config, name="join", credentials=_credentials(config, name)) as client:
+        while time.monotonic() < began + limit_s and cluster.pid(name) is not None:
+            status = client.nodes().get(name)
+            if isinstance(status, dict):
+                # While it replays the log, its members can be earlier ones that do not include it.
+                votes = {member["name"]: member["voter"] for member in status["members"]}
+                if votes.get(name):
+                    return sorted(votes)
+                limit_s = _CATCH_UP_S if name in votes else _ADDED_S
+            time.sleep(_POLL_S)
+    raise Unavailable(
+        f"node {name} was started, but does not vote yet; see {cluster.log_path(name)}. Check that the nodes can reach "
+        "each other's peer ports. If `raftcoord node invite` was interrupted, repeat it. If the node was removed, "
+        "join with a new token and directory"
+    )

@@ -1,0 +1,61 @@
+"""The token of an invitation. It is base32 with a checksum, so that it survives mail, chat and terminals."""
+
+from __future__ import annotations
+
+import base64
+import struct
+import zlib
+from dataclasses import dataclass, field
+from typing import Final, Self
+
+from raftcoord.config import Address
+from raftcoord.errors import ConfigError
+
+COMMAND: Final = "raftcoord node join"
+SECRET_BYTES: Final = 16
+
+_PREFIX: Final = "rcjoin1"
+_FIXED: Final = struct.Struct(f">32s{SECRET_BYTES}sI")
+
+
+@dataclass(frozen=True, slots=True)
+class JoinToken:
+    """``fingerprint``: the SHA-256 of the authority's certificate. ``expires_s``: Unix time."""
+
+    fingerprint: bytes
+    secret: bytes = field(repr=False)
+    expires_s: int
+    inviter: Address
+
+    @property
+    def text(self) -> str:
+        """The token as one word."""
+        body = _FIXED.pack(self.fingerprint, self.secret, self.expires_s) + str(self.inviter).encode()
+        return _PREFIX + base64.b32encode(body + _checksum(body)).decode().rstrip("=").lower()
+
+    @classmethod
+    def parse(cls, pasted: str) -> Self:
+        """Parse a token, or the whole line that contains it. White space is ignored. Raises ConfigError."""
+        text = "".join(pasted.split()).lower().removeprefix(COMMAND.replace(" ", ""))
+        if not text.startswith(_PREFIX):
+            raise ConfigError(
+                f"this is not a join token, which begins with {_PREFIX}. Nothing was changed. To get one, run "
+                "`raftcoord node invite` on the machine that has the cluster's authority"
+            )
+        text = text.removeprefix(_PREFIX)
+        try:
+            raw = base64.b32decode(text + "=" * (-len(text) % 8), casefold=True)
+        except ValueError:
+            raw = b""
+        body = raw[:-4]
+        if len(body) <= _FIXED.size or raw[-4:] != _checksum(body):
+            raise ConfigError(
+                "the token is truncated or mistyped. Nothing was changed. Copy the whole line that `raftcoord node "
+                "invite` printed"
+            )
+        fingerprint, secret, expires_s = _FIXED.unpack_from(body)
+        return cls(fingerprint, secret, expires_s, Address.parse(body[_FIXED.size :].decode(errors="replace")))
+
+
+def _checksum(body: bytes) -> bytes:
+    return zlib.crc32(body).to_bytes(4)

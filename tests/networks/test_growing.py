@@ -1,0 +1,230 @@
+"""The commands of docs/operations/grow.md move the tutorial's shop to three machines, under load.
+
+The databases and the web servers use Unix sockets, which every network namespace can reach. The buyers do the work of
+a load balancer. A shell function stands in for scp.
+"""
+
+from __future__ import annotations
+
+import http.client
+import itertools
+import json
+import os
+import random
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import psycopg
+import pytest
+
+from raftcoord.tools.database_servers import DatabaseServer, children_of
+from tests.networks.machines import Machines, skip_without_machines
+from tests.support.paths import ROOT
+from tests.support.until import stalled_s, until
+
+pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
+
+HOSTS = ("host1", "host2", "host3")
+SHOP = ROOT / "docs/examples/django_shop"
+STOCK = 1_000_000
+PAUSE_S_MAX = 3.0
+SCP = 'scp() { cp "$1" "$2" "../${3%:}"; }'
+
+
+def commands_of_page() -> list[tuple[str, str]]:
+    blocks = re.findall(r"^```sh ?(\w*)\n(.*?)^```", (ROOT / "docs/operations/grow.md").read_text(), re.M | re.S)
+    return [(host, line) for host, text in blocks for line in text.splitlines()]
+
+
+class Hosts:
+    def __init__(self, machines: Machines, server: DatabaseServer, root: Path) -> None:
+        self.machines, self.server, self.root = machines, server, root
+
+    def home(self, host: str) -> Path:
+        return self.root / self.machines.addresses[host]
+
+    def web(self, host: str) -> Path:
+        return self.server.directory / host
+
+    def start(self, host: str, line: str) -> subprocess.Popen[str]:
+        environment = os.environ | {
+            "HOME": str(self.home(host)),
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "PGHOST": str(self.server.directory),
+            "PGPORT": str(urlsplit(self.server.url()).port),
+            "PGUSER": "postgres",
+            "PROVIDER_URL": f"http://{self.machines.addresses['provider']}:8100",
+            "GUNICORN_CMD_ARGS": f"--bind unix:{self.web(host)} --threads 4 --log-level warning",
+        }
+        line = re.sub(r"host\d", lambda found: self.machines.addresses[found[0]], line)
+        command = ["bash", "-ec", f"{SCP}; {line}"]
+        return self.machines.run(host, command, subprocess.PIPE, cwd=self.home(host), env=environment)
+
+    def run(self, host: str, line: str) -> str:
+        process = self.start(host, line)
+        output = process.communicate(timeout=180)[0]
+        assert process.returncode == 0, output
+        return output
+
+    def column(self, database: str, query: str) -> list[Any]:
+        with psycopg.connect(self.server.url(database)) as connection:
+            return [row[0] for row in connection.execute(query)]
+
+    def prepared(self) -> set[str]:
+        return set(self.column("orders", "SELECT gid FROM pg_prepared_xacts"))
+
+    def provided(self, action: str, field: str) -> list[Any]:
+        rows = map(json.loads, (self.home("provider") / "actions").read_text().splitlines())
+        return sorted(row[field] for row in rows if row["action"] == action)
+
+
+class Buyers:
+    """Each buyer repeats its request with the same key until it gets an order."""
+
+    def __init__(self, server: Path) -> None:
+        self.servers = [server]
+        self.orders: list[int] = []
+        self.times: list[tuple[float, float]] = []
+        self.statuses: set[int] = set()
+        self.ending = self.abandoned = False
+        self.threads = [threading.Thread(target=self._buy, args=(number,)) for number in range(3)]
+        for thread in self.threads:
+            thread.start()
+
+    def _buy(self, buyer: int) -> None:
+        for number in itertools.takewhile(lambda _: not self.ending, itertools.count()):
+            while not self.abandoned and not self._post(f"{buyer}-{number}"):
+                time.sleep(0.05)
+
+    def _post(self, key: str) -> bool:
+        headers = {"Idempotency-Key": key, "Content-Type": "application/x-www-form-urlencoded"}
+        with suppress(OSError, http.client.HTTPException), closing(http.client.HTTPConnection("localhost")) as web:
+            web.sock = socket.socket(socket.AF_UNIX)
+            web.sock.settimeout(30)
+            web.sock.connect(str(random.choice(self.servers)))
+            web.request("POST", "/orders", "item=tea&card=visa", headers)
+            with web.getresponse() as response:
+                self.statuses.add(response.status)
+                if response.status == 201:
+                    self.orders.append(json.load(response)["order"])
+                    self.times.append((time.monotonic(), stalled_s()))
+                    return True
+        return False
+
+    def wait_for(self, more: int) -> None:
+        count = len(self.orders) + more
+        until(lambda: len(self.orders) >= count, "orders continue")
+
+    def longest_pause_s(self) -> tuple[float, float]:
+        """Since the last call: in real time, and without the time spent waiting for a processor or a disk."""
+        times, self.times = sorted(self.times), self.times[-1:]
+        pauses = [(b[0] - a[0], b[1] - a[1]) for a, b in itertools.pairwise(times)]
+        return max(real for real, _ in pauses), max(real - stalled for real, stalled in pauses)
+
+    def close(self) -> None:
+        self.ending = self.abandoned = True
+        for thread in self.threads:
+            thread.join()
+
+
+@pytest.fixture
+def hosts(tmp_path: Path) -> Iterator[Hosts]:
+    skip_without_machines(["ip"])
+    with ExitStack() as stack:
+        server = DatabaseServer("postgresql")
+        stack.callback(server.stop)
+        server.start()
+        for name in ("orders", "stock"):
+            server.make(name)
+        machines = stack.enter_context(Machines([*HOSTS, "provider"]))
+        made = Hosts(machines, server, tmp_path)
+        for name in machines.addresses:
+            shutil.copytree(SHOP, made.home(name))
+            stack.callback(machines.destroy, name)
+        provider = made.home("provider") / "mock_provider.py"
+        provider.write_text(provider.read_text().replace("127.0.0.1", machines.addresses["provider"]))
+        made.start("provider", "python mock_provider.py 8100 0.02 > actions")
+        made.run("host1", "python manage.py migrate; python manage.py migrate --database stock")
+        made.column("stock", f"INSERT INTO shop_item (name, amount) VALUES ('tea', {STOCK}) RETURNING name")
+        yield made
+
+
+def follow_page(hosts: Hosts, buyers: Buyers) -> None:
+    commands = commands_of_page()
+    assert len(commands) <= 7
+    token, inviter = "", None
+    for host, line in commands:
+        print(f"{host}$ {line}")
+        if "node invite" in line:
+            inviter = hosts.start(host, line)
+            assert inviter.stdout is not None
+            token = inviter.stdout.readline().split()[-1]
+        elif "gunicorn" in line:
+            hosts.start(host, line)
+            until(hosts.web(host).exists, "the web server listens")
+            buyers.servers.append(hosts.web(host))
+        else:
+            print(hosts.run(host, line.replace("TOKEN", token)), end="")
+            assert inviter is not None
+            assert inviter.wait(60) == 0
+        buyers.wait_for(20)
+
+
+def freeze_with_branches(hosts: Hosts, pid: int) -> set[str]:
+    """Stop the process if it has prepared branches, and return them."""
+    os.kill(pid, signal.SIGSTOP)
+    if hosts.prepared():
+        time.sleep(0.1)  # the server finishes the statements that it has received
+        if left := hosts.prepared():
+            return left
+    os.kill(pid, signal.SIGCONT)
+    return set()
+
+
+def test_the_shop_grows_to_three_hosts_and_survives_the_first(hosts: Hosts) -> None:
+    web = hosts.start("host1", "exec gunicorn shop.wsgi")
+    with closing(Buyers(hosts.web("host1"))) as buyers:
+        buyers.wait_for(30)
+        follow_page(hosts, buyers)
+        real_s, undisturbed_s = buyers.longest_pause_s()
+        print(f"moved: {len(buyers.orders)} orders, longest pause {real_s:.2f} s")
+        assert undisturbed_s <= PAUSE_S_MAX
+        assert "postgres" not in (hosts.home("host2") / "raftcoord-node/cluster.yaml").read_text()
+        assert not (hosts.home("host2") / "raftcoord-data").exists()
+
+        buyers.servers = [hosts.web("host1")]
+        buyers.wait_for(10)
+        [worker] = children_of(web.pid)
+        left = until(lambda: freeze_with_branches(hosts, worker), "the program has prepared branches")
+        hosts.machines.destroy("host1")
+        shutil.rmtree(hosts.home("host1"))
+        began, buyers.servers = time.monotonic(), [hosts.web("host2")]
+        assert left & hosts.prepared()
+        until(lambda: not left & hosts.prepared(), "the branches are finished")
+        print(f"host1 destroyed: {len(left)} prepared branches finished after {time.monotonic() - began:.2f} s")
+        buyers.wait_for(100)
+        print(f"100 more orders, longest pause {buyers.longest_pause_s()[0]:.2f} s")
+        buyers.ending = True
+        until(lambda: not any(each.is_alive() for each in buyers.threads), "every buyer has its order", 120)
+
+    orders = sorted(buyers.orders)
+    assert buyers.statuses <= {201, 409, 503}
+    assert hosts.column("orders", "SELECT id FROM shop_order ORDER BY id") == orders
+    assert hosts.column("stock", "SELECT amount FROM shop_item") == [STOCK - len(orders)]
+    assert hosts.provided("charge", "id") == sorted(hosts.column("orders", "SELECT charge FROM shop_order"))
+    until(lambda: hosts.provided("mail", "order") == orders, "every order has one mail", 120)
+    assert not hosts.provided("refund", "id")
+    assert not hosts.prepared()
+    print(f"books: {len(orders)} orders, items, charges and mails; no refund; statuses {sorted(buyers.statuses)}")
+    print(hosts.run("host3", "raftcoord status -c raftcoord-node || true"))
