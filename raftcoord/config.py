@@ -28,6 +28,9 @@ __all__ = ["Address", "Config", "NodeConfig", "Timing", "load_clusters"]
 
 HOUR_MS: Final = 3600 * 1000
 
+CLIENT_PORT: Final = 7501
+"""The port of a host that has none in a cluster URL."""
+
 _LABEL: Final = r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?"
 _MISTYPED_IP: Final = re.compile(r"[0-9]+\.[0-9]+\.[0-9]+\.[0-9][^.]*|[0-9.]+", re.ASCII)
 _HOST: Final = re.compile(rf"{_LABEL}(?:\.{_LABEL})*\.?", re.ASCII | re.IGNORECASE)
@@ -105,6 +108,25 @@ class Address:
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+def parse_url(url: str) -> list[Address]:
+    """Return the client addresses in ``raftcoord://host1,host2:port``. Raises ConfigError."""
+    scheme, _, hosts = url.strip().removesuffix("/").partition("://")
+    form = "write raftcoord://host1,host2:7501"
+    if scheme.lower() != "raftcoord" or set(hosts) & set("@/?#"):  # not shown, because it may contain a password
+        raise ConfigError(
+            f"the cluster URL is invalid; {form}, without a user, path or options. For TLS, set RAFTCOORD_CREDENTIALS"
+        )
+    found = []
+    for host in map(str.strip, hosts.split(",")):
+        try:
+            found.append(Address.parse(host if ":" in host.rpartition("]")[2] else f"{host}:{CLIENT_PORT}"))
+        except ConfigError:
+            raise ConfigError(
+                f"{host!r} in the cluster URL is not a host or host:port; {form}, with IPv6 addresses in brackets"
+            ) from None
+    return list(dict.fromkeys(found))
 
 
 def _is_host(text: str) -> bool:
@@ -186,6 +208,7 @@ class Config:
             only in memory.
         allow_network_disk: Whether nodes may store their data on a network file system.
         path: The file that the configuration was read from.
+        url: The URL at which a command has found the cluster, if it has no file.
     """
 
     cluster: str
@@ -199,12 +222,14 @@ class Config:
     tls: Path | None = None
     past_mib: int = 0
     allow_network_disk: bool = False
+    url: str = ""
 
     def __post_init__(self) -> None:
         _check_name(self.cluster, "cluster", "cluster")
         _check_nodes(self.nodes)
         _check_resources(self.resources)
-        _check_addresses(self.nodes, self.allows_remote_nodes, self.tls is not None)
+        if not self.url:  # the nodes have checked their own addresses
+            _check_addresses(self.nodes, self.allows_remote_nodes, self.tls is not None)
         if not self.retention_ms_min <= self.retention_ms <= limits.RETENTION_MS_MAX:
             bounds = f"{self.retention_ms_min / HOUR_MS:g} to {limits.RETENTION_MS_MAX / HOUR_MS:g}"
             what = f"retention_hours must be in the range {bounds}, got {self.retention_ms / HOUR_MS:g}"
@@ -277,6 +302,13 @@ class Config:
     def allows_remote_nodes(self) -> bool:
         """Whether nodes may have addresses on other machines."""
         return self.allow_remote or self.tls is not None
+
+    @property
+    def endpoints(self) -> list[tuple[str, int, str]]:
+        """The host, port and node name of each configured client address. A URL contains no names."""
+        if self.url:
+            return [(each.host, each.port, "") for each in parse_url(self.url)]
+        return [(node.client.host, node.client.port, node.name) for node in self.nodes]
 
     def node(self, name: str) -> NodeConfig:
         """Return the named node. Raises ConfigError if the name is unknown."""

@@ -34,6 +34,8 @@ _WIDTH_WITHOUT_TERMINAL = 10_000
 _SUMMARY_LENGTH_MAX: Final = 1_000
 """Characters of a summary. No summary is longer, so click cuts none."""
 
+_WITH_FILE: Final = ("up", "down", "node", "certs", "backup", "restore", "recover", "drill", "bench")
+
 _ADVICE: Final = {"restart": "; use 'node stop', and then 'node start'"}
 """Advice for commands that users expect from other tools. Their nearest name would be a different action."""
 
@@ -157,7 +159,37 @@ def _load(ctx: click.Context, parameter: click.Parameter, value: Path) -> Config
     is_given = ctx.get_parameter_source(parameter.name or "") is click.core.ParameterSource.COMMANDLINE
     if is_given and value.absolute() != Path("cluster.yaml").absolute():
         ctx.meta[_FILE] = value
-    return Config.load(value)
+    if is_given or ctx.resilient_parsing or _needs_file(ctx):
+        return Config.load(value)
+    return _from_environment(value)
+
+
+def _needs_file(ctx: click.Context) -> bool:
+    """Whether the command manages the processes or files of this machine, which a URL does not describe."""
+    names: list[str | None] = []
+    while ctx.parent is not None:
+        names.insert(0, ctx.command.name)
+        ctx = ctx.parent
+    return bool(names) and names[0] in _WITH_FILE and names not in (["node", "remove"], ["node", "replace"])
+
+
+def _from_environment(path: Path) -> Config:
+    from dataclasses import replace
+
+    from raftcoord.client import environment
+    from raftcoord.config import Config
+
+    if url := environment.cluster_source().url:
+        from raftcoord.client.discovery import discover
+
+        config = discover(url)
+    else:
+        config = Config.load(path)
+    if urls := environment.resource_urls():
+        from raftcoord.client.asynchronous import _with_urls
+
+        config = replace(config, resources=tuple(_with_urls(config.resources, urls)))
+    return config
 
 
 def _load_several(ctx: click.Context, parameter: click.Parameter, value: tuple[Path, ...]) -> tuple[Config, ...]:

@@ -242,6 +242,8 @@ async def look(client: AsyncClient, config: Config) -> View:
     """The current state of the cluster."""
     from raftcoord.processes.local_cluster import LocalCluster
 
+    if config.url:
+        return View(config.cluster, await client.nodes())
     local = LocalCluster(config)
     answers = await client.nodes()
     silent = [str(node.name) for node in config.nodes if not isinstance(answers.get(node.name), dict)]

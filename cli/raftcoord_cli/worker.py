@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     show_default=True,
     help="Number of tasks that run at a time. Undos get the same number of additional threads.",
 )
-@click.option("--resolver", is_flag=True, help="Also run the resolver.")
+@click.option("--resolver", is_flag=True, help="Also run the resolver. With RAFTCOORD_URL, it always runs.")
 @click.option(
     "--participant",
     "participants",
@@ -88,5 +88,6 @@ def worker(
     added = headers_by_topic(headers, by_topic)
     warn_without_webhook(by_topic)
     relays = Relays(by_topic, read_secret(secret_file) if targets else b"", timeout, added)
+    resolver = resolver or bool(config.url and config.resources)
     chosen = Home(config.resources, home)
     serve(config, chosen, on_ready, threads=threads, has_resolver=resolver, relays=relays, participants=served)

@@ -154,6 +154,8 @@ class Homes:
 @contextmanager
 def homes_of(config: Config) -> Iterator[Homes]:
     """Raises ConfigError or Unavailable if no home is found while a resource cannot be reached."""
+    if config.url and not config.resources:
+        raise ConfigError("keys, steps and tasks are stored in a database; name it with RAFTCOORD_RESOURCES=NAME=URL")
     if not config.resources:
         raise ConfigError(
             f"keys, steps and tasks are stored in a database, but {config.path} lists no resources. For Client.local "

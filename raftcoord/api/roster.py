@@ -65,6 +65,10 @@ class LearnedMembers:
         taken = {each.node or (each.host, each.port) for each in configured}
         return [each for each in self._members.values() if not taken & {each.node, (each.host, each.port)}]
 
+    def name_at(self, address: NodeAddress) -> str:
+        """The name of the member that is reported at ``address``, or ""."""
+        return next((each.node for each in self._members.values() if each[:2] == address[:2]), "")
+
     def _store(self, version: tuple[int, int], rows: Collection[tuple[NodeAddress, bool]]) -> None:
         if version < self._version:
             return

@@ -67,7 +67,7 @@ class AsyncAdmin:
                 await asyncio.gather(*(link.destination.look_up() for link in links if link.conn is None))
                 deadline = loop.time() + seconds
                 found.update(zip(links, await asyncio.gather(*(ask(link, deadline) for link in links)), strict=True))
-        return {link.node or str(link): found[link] for link in nodes.links if link in found}
+        return {nodes.name_of(link): found[link] for link in nodes.links if link in found}
 
     async def transactions(
         self,

@@ -21,6 +21,7 @@ from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api import fields, operations
 from raftcoord.api.watches import OutcomesMissed, WatchedOutcome, WatchPosition
+from raftcoord.client import environment
 from raftcoord.client.admin import AsyncAdmin
 from raftcoord.client.batch import CONCURRENCY, Submissions, Transactions
 from raftcoord.client.locks import TTL_S, AsyncLock, ClientLocks
@@ -220,7 +221,7 @@ class AsyncClient(AsyncAdmin):
         from raftcoord.storage.files import founded_in
 
         read = config if isinstance(config, Config) else Config.load(config)
-        endpoints = [NodeAddress(node.client.host, node.client.port, node.name) for node in read.nodes]
+        endpoints = [NodeAddress(*endpoint) for endpoint in read.endpoints]
         databases = _with_urls(read.resources, resources)
         found, where = founded_in(node.data_dir for node in read.nodes)
         _load_transactions()
@@ -237,6 +238,63 @@ class AsyncClient(AsyncAdmin):
         )
         client._settings.learned.allow_remote = read.allows_remote_nodes
         return client._with_home(databases, home, worker, undo_after, key_ttl)
+
+    @classmethod
+    def from_env(
+        cls,
+        *,
+        name: str = "",
+        grace: float = GRACE_S,
+        prefer: str = LEADER,
+        credentials: str | Path | None = None,
+        resources: Mapping[str, str] = MappingProxyType({}),
+        home: str | None = None,
+        worker: bool = False,
+        resolver: bool | None = None,
+        undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
+        key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
+    ) -> Self:
+        """Create a client for the cluster in RAFTCOORD_URL or RAFTCOORD_CONFIG.
+
+        A URL has the form ``raftcoord://host1,host2:7501``, and the client uses TLS if it has credentials. Arguments
+        take precedence over RAFTCOORD_CREDENTIALS and RAFTCOORD_RESOURCES. See ``from_config`` for the arguments that
+        are not listed here.
+
+        Args:
+            resolver: Whether to finish the transactions that crashed programs left in this client's databases, in
+                background threads. By default, a client with ``worker=True`` and RAFTCOORD_URL does so.
+
+        Raises:
+            ConfigError: Neither variable is set, both are set, or a value is invalid.
+        """
+        from raftcoord.client.own_resolver import start_resolver
+        from raftcoord.config import parse_url
+        from raftcoord.steps.setup import create_missing_marks
+
+        url, config = environment.cluster_source()
+        _with_urls((), resources)  # checks the argument
+        urls = {**resources, **environment.resource_urls(), **resources}
+        options: dict[str, Any] = {"name": name, "grace": grace, "prefer": prefer, "resources": urls, "home": home}
+        options |= {"worker": worker, "undo_after": undo_after, "key_ttl": key_ttl}
+        if config is not None:
+            client = cls.from_config(config, credentials=credentials, **options)
+        elif url:
+            addresses = map(str, parse_url(url))
+            create_missing_marks(_with_urls((), urls))
+            client = cls.from_addresses(addresses, credentials=credentials or environment.credentials_file(), **options)
+            client.resources = frozenset(urls)  # no resolver would finish a branch with a mistyped name
+        else:
+            raise ConfigError(
+                "no cluster is configured; set RAFTCOORD_URL=raftcoord://HOST or RAFTCOORD_CONFIG=cluster.yaml, or "
+                "use Client.local for a node on this machine"
+            )
+        if resolver or (resolver is None and worker and url and urls):
+            try:
+                start_resolver(client._settings)
+            except ConfigError:
+                client._settings.close_home()
+                raise
+        return client
 
     @classmethod
     def from_addresses(
@@ -354,7 +412,7 @@ class AsyncClient(AsyncAdmin):
                 ends.push_async_callback(self._wait_for_releases)
                 ends.push_async_callback(requests.acks.close)
                 ends.push_async_callback(self._locking.close)
-            if self._settings.worker is not None or getattr(self._settings.home, "opened", None) is not None:
+            if self._settings.must_close_home:  # Client.close has done it already: no thread can start at exit
                 ends.push_async_callback(asyncio.to_thread, self._settings.close_home)  # tasks may need this loop
 
     async def _wait_for_releases(self) -> None:

@@ -35,7 +35,7 @@ class LocalFile:
             config = Config.load(self._path)
             if config.tls not in (None, self._tls):
                 settings.keyring = keyring_for(config.tls, local_credentials(config))
-            settings.endpoints = [NodeAddress(node.client.host, node.client.port, node.name) for node in config.nodes]
+            settings.endpoints = [NodeAddress(*endpoint) for endpoint in config.endpoints]
             settings.learned.allow_remote = config.allows_remote_nodes
             settings.learned.stamp = object()
             self._tls, self._seen = config.tls, seen

@@ -48,8 +48,8 @@ _T = TypeVar("_T")
 class Client(Admin):
     """A thread-safe client for one cluster.
 
-    Create it with ``local``, ``from_config`` or ``from_addresses``. A forked process must create its own client. Use
-    the client as a context manager, or call ``close`` when you are done.
+    Create it with ``local``, ``from_env``, ``from_config`` or ``from_addresses``. A forked process must create its own
+    client. Use the client as a context manager, or call ``close`` when you are done.
 
     Methods accept a txid (transaction id) as a TxId or as 32 hexadecimal digits. Invalid arguments raise
     LocalProtocolError before anything is sent.
@@ -125,6 +125,49 @@ class Client(Admin):
                 resources=resources,
                 home=home,
                 worker=worker,
+                undo_after=undo_after,
+                key_ttl=key_ttl,
+            )
+        )
+
+    @classmethod
+    def from_env(
+        cls,
+        *,
+        name: str = "",
+        grace: float = GRACE_S,
+        prefer: str = LEADER,
+        credentials: str | Path | None = None,
+        resources: Mapping[str, str] = MappingProxyType({}),
+        home: str | None = None,
+        worker: bool = False,
+        resolver: bool | None = None,
+        undo_after: float = limits.UNDO_AFTER_S_DEFAULT,
+        key_ttl: float = limits.REQUEST_KEY_S_DEFAULT,
+    ) -> Self:
+        """Create a client for the cluster in RAFTCOORD_URL or RAFTCOORD_CONFIG.
+
+        A URL has the form ``raftcoord://host1,host2:7501``, and the client uses TLS if it has credentials. Arguments
+        take precedence over RAFTCOORD_CREDENTIALS and RAFTCOORD_RESOURCES. See ``from_config`` for the arguments that
+        are not listed here.
+
+        Args:
+            resolver: Whether to finish the transactions that crashed programs left in this client's databases, in
+                background threads. By default, a client with ``worker=True`` and RAFTCOORD_URL does so.
+
+        Raises:
+            ConfigError: Neither variable is set, both are set, or a value is invalid.
+        """
+        return cls(
+            AsyncClient.from_env(
+                name=name,
+                grace=grace,
+                prefer=prefer,
+                credentials=credentials,
+                resources=resources,
+                home=home,
+                worker=worker,
+                resolver=resolver,
                 undo_after=undo_after,
                 key_ttl=key_ttl,
             )

@@ -59,7 +59,7 @@ def _databases(options: conf.AppSettings) -> Iterator[Any]:
 
 
 def _cluster(options: conf.AppSettings) -> Iterator[Any]:
-    if options.config is None or runtime.is_testing():
+    if options.config is None or options.resolver or runtime.is_testing():
         return
     known = [str(each.name) for each in Config.load(options.config).resources]
     for alias, name in options.resources.items():
@@ -131,7 +131,7 @@ def check_deployment(**_: Any) -> list[Any]:
         options = conf.load()
     except RaftcoordError:
         return []
-    if options.config is not None:
+    if not options.is_local:
         return []
     return [
         checks.Warning(

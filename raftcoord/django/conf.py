@@ -19,6 +19,8 @@ from django.core.signals import setting_changed
 from django.db import connections
 
 from raftcoord import limits
+from raftcoord.client import environment
+from raftcoord.config import parse_url
 from raftcoord.databases import registry
 from raftcoord.databases.options import Options
 from raftcoord.databases.resource_config import ResourceConfig
@@ -27,6 +29,7 @@ from raftcoord.errors import ConfigError, Unavailable, did_you_mean
 _PATH: Final = ((str, os.PathLike), "a path")
 _SECONDS: Final = ((int, float), "a number of seconds")
 _KEYS: Final[dict[str, tuple[Any, str]]] = {
+    "URL": (str, "a URL such as raftcoord://host1,host2"),
     "CONFIG": _PATH,
     "CREDENTIALS": _PATH,
     "DIRECTORY": _PATH,
@@ -34,6 +37,7 @@ _KEYS: Final[dict[str, tuple[Any, str]]] = {
     "URLS": (Mapping, "a dictionary from aliases to URLs"),
     "HOME": (str, "an alias"),
     "WORKER": (bool, "True or False"),
+    "RESOLVER": (bool, "True or False"),
     "UNDO_AFTER": _SECONDS,
     "KEY_TTL": _SECONDS,
 }
@@ -48,7 +52,7 @@ _ONLY_FOR_DJANGO: Final = frozenset(
 
 @dataclass(frozen=True)
 class AppSettings:
-    """``resources``: their names by alias, with ``home`` first. ``config``: None for a node in ``directory``."""
+    """``resources``: their names by alias, with ``home`` first. ``resolver``: whether a worker also runs one."""
 
     resources: dict[str, str]
     home: str
@@ -59,6 +63,13 @@ class AppSettings:
     undo_after: float
     key_ttl: float
     own_urls: Mapping[str, str] = field(repr=False)
+    cluster_url: str = ""
+    resolver: bool = False
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the project uses its own node in ``directory``."""
+        return self.config is None and not self.cluster_url
 
     def url(self, alias: str) -> str:
         """The URL for raftcoord's own connections. Tests must not reach the real database. Raises ConfigError."""
@@ -98,12 +109,20 @@ def load() -> AppSettings:
         if alias not in resources or not isinstance(url, str):
             raise ConfigError(f'RAFTCOORD["URLS"] must map aliases to URLs; the aliases are {", ".join(resources)}')
     base = _base_directory()
+    directory = base / given.get("DIRECTORY", "raftcoord-data")
+    cluster_url, config = _cluster(given, base, directory)
+    if cluster_url:
+        parse_url(cluster_url)
+    elif config is None and "CREDENTIALS" in given:
+        raise ConfigError('RAFTCOORD["CREDENTIALS"] needs CONFIG or URL, because a local node does not use TLS')
     return AppSettings(
         resources={home: resources[home], **resources},
         home=home,
-        config=base / given["CONFIG"] if "CONFIG" in given else None,
+        config=config,
+        cluster_url=cluster_url,
+        resolver=given.get("RESOLVER", bool(cluster_url)),
         credentials=base / given["CREDENTIALS"] if "CREDENTIALS" in given else None,
-        directory=base / given.get("DIRECTORY", "raftcoord-data"),
+        directory=directory,
         worker=given.get("WORKER", True),
         undo_after=given.get("UNDO_AFTER", limits.UNDO_AFTER_S_DEFAULT),
         key_ttl=given.get("KEY_TTL", limits.REQUEST_KEY_S_DEFAULT),
@@ -112,6 +131,18 @@ def load() -> AppSettings:
 
 
 setting_changed.connect(lambda **_: load.cache_clear(), weak=False)
+
+
+def _cluster(given: Mapping[str, Any], base: Path, directory: Path) -> environment.ClusterSource:
+    if given.keys() & {"URL", "CONFIG", "DIRECTORY"}:
+        return environment.ClusterSource(given.get("URL", ""), base / given["CONFIG"] if "CONFIG" in given else None)
+    found = environment.cluster_source()
+    if found.config is None:
+        return found
+    # The variable may point the commands at the local node, which this process must still start.
+    local = {directory.resolve(), (directory / "cluster.yaml").resolve()}
+    is_local = local & {found.config.resolve(), (base / found.config).resolve()}
+    return environment.ClusterSource(config=None if is_local else found.config.absolute())
 
 
 def _checked(given: object) -> dict[str, Any]:
@@ -123,11 +154,11 @@ def _checked(given: object) -> dict[str, Any]:
             raise ConfigError(f"the setting RAFTCOORD has the unknown key {key!r}{advice}")
         if value is not None and not isinstance(value, _KEYS[key][0]):
             raise ConfigError(f'RAFTCOORD["{key}"] must be {_KEYS[key][1]}, not {value!r:.60}')
-    found = {key: value for key, value in given.items() if value is not None}
+    found = {key: value for key, value in given.items() if value is not None and (key, value) != ("URL", "")}
     if "CONFIG" in found and "DIRECTORY" in found:
         raise ConfigError("RAFTCOORD has both CONFIG, for your cluster, and DIRECTORY, for a local node; remove one")
-    if "CREDENTIALS" in found and "CONFIG" not in found:
-        raise ConfigError('RAFTCOORD["CREDENTIALS"] needs CONFIG, because a local node does not use TLS')
+    if "URL" in found and (others := found.keys() & {"CONFIG", "DIRECTORY"}):
+        raise ConfigError(f"RAFTCOORD has both URL and {others.pop()}, and each names a cluster; remove one")
     return found
 
 

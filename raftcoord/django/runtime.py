@@ -20,7 +20,10 @@ from django.urls import get_resolver
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.user_code import await_result, awaiting_with
+from raftcoord.client.environment import credentials_file
+from raftcoord.client.own_resolver import start_resolver
 from raftcoord.client.synchronous import Client
+from raftcoord.config import parse_url
 from raftcoord.django import conf
 from raftcoord.errors import ConfigError
 from raftcoord.steps.worker import StepWorker
@@ -79,6 +82,8 @@ def start(threads: int) -> None:
             assert shared.home is not None
             shared.worker = StepWorker(shared.home, _around_job, threads)
             shared.worker.start()
+            if conf.load().resolver:
+                start_resolver(shared)
 
 
 def home_options(options: conf.AppSettings) -> dict[str, Any]:
@@ -88,6 +93,9 @@ def home_options(options: conf.AppSettings) -> dict[str, Any]:
 
 def _new_client(options: conf.AppSettings) -> Client:
     urls, home = options.urls(), home_options(options)
+    if options.cluster_url:
+        addresses, credentials = map(str, parse_url(options.cluster_url)), options.credentials or credentials_file()
+        return Client.from_addresses(addresses, credentials=credentials, resources=urls, **home)
     if options.config is None:
         return Client.local(options.directory, urls, **home)
     return Client.from_config(options.config, credentials=options.credentials, resources=urls, **home)

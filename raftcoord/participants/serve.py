@@ -274,7 +274,7 @@ async def _serve(
             Worker(
                 part,
                 name,
-                [NodeAddress(node.client.host, node.client.port, node.name) for node in each.nodes],
+                [NodeAddress(*endpoint) for endpoint in each.endpoints],
                 Env.real(),
                 cluster_name=each.cluster,
                 executor=executor,

@@ -71,6 +71,8 @@ def named(config: Config, name: str | None = None) -> list[ResourceConfig]:
     """The resource ``name``, or all resources. Raises ConfigError if there is none."""
     if name is not None:
         return [config.resource(name)]
+    if config.url and not config.resources:
+        raise ConfigError("no database is configured; set RAFTCOORD_RESOURCES='NAME=URL NAME=URL'")
     if not config.resources:
         raise ConfigError(f"{config.path or 'cluster.yaml'} names no resources; write them under 'resources:'")
     return list(config.resources)

@@ -8,14 +8,14 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Any, Final, Protocol
 
 from raftcoord import limits
 from raftcoord._internal.env import monotonic, wall_ms
 from raftcoord._internal.sanitize import RateLimitedLogger, error_for_observers
 from raftcoord.api import lookups, operations
+from raftcoord.api.operations import Operation
 from raftcoord.api.overdue import COUNT_MAX, OverdueWork, WorkKind, oldest_of_each_kind
-from raftcoord.client.synchronous import Client
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.outbox import last_errors, messages
@@ -35,10 +35,16 @@ _RELAY_SILENT_MS: Final = 45_000
 """A running relay renews its last error several times in this period."""
 
 
+class EveryNode(Protocol):
+    """The method of ``Client`` that sends a request to all nodes."""
+
+    def ask_each(self, operation: Operation[Any, Any], /, *args: Any, timeout: float = ...) -> dict[str, Any]: ...
+
+
 class OwedWork:
     """Any thread may read ``overdue``."""
 
-    def __init__(self, resource: ResourceConfig, client: Client) -> None:
+    def __init__(self, resource: ResourceConfig, client: EveryNode) -> None:
         self.overdue: tuple[OverdueWork, ...] = ()
         self._resource = resource
         self._client = client

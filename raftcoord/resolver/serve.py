@@ -13,27 +13,23 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from typing import Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord.api import operations
-from raftcoord.api.overdue import OverdueWork
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Address, Config, load_clusters
-from raftcoord.errors import ConfigError, RaftcoordError
+from raftcoord.errors import ConfigError
 from raftcoord.limits import ResolverBounds
 from raftcoord.processes import daemon
-from raftcoord.resolver.owed_work import OwedWork
 from raftcoord.resolver.resource import Resource
 from raftcoord.resolver.sweep import SweepReport
+from raftcoord.resolver.threads import running, send_report
 from raftcoord.tls.keyring import credentials_of
 from raftcoord.tls.principals import Principal, Role
 
 log: Final = logging.getLogger("raftcoord.resolver")
 
-_STOP_S: Final = 5.0
-"""How long sweeps and reports in progress may take to end (s)."""
 _ONCE_GRACE_S: Final = 5.0
 
 
@@ -80,26 +76,8 @@ def resolving(
             from raftcoord.telemetry.metrics import served
 
             stack.enter_context(served(metrics, [resource.tally for resource, _ in resources]))
-        sweeping = [
-            threading.Thread(target=resource.run, args=(stop,), name=resource.name, daemon=True)
-            for resource, _ in resources
-        ]
-        # Reports have their own threads, because a sweep blocks while its database does not answer.
-        reporting = []
-        for resource, client in resources:
-            owed = OwedWork(resource.config, client)
-            reporting.append(threading.Thread(target=_keep_reporting, args=(resource, client, owed, stop), daemon=True))
-            if checks_work:
-                reporting.append(threading.Thread(target=owed.run, args=(stop,), daemon=True))
-        for thread in (*sweeping, *reporting):
-            thread.start()
-        try:
+        with running(resources, stop, checks_work=checks_work):
             yield [resource for resource, _ in resources]
-        finally:
-            stop.set()
-            until = time.monotonic() + _STOP_S
-            for thread in (*sweeping, *reporting):
-                thread.join(max(0.0, until - time.monotonic()))
 
 
 class OnceResult(NamedTuple):
@@ -129,7 +107,7 @@ def once(config: Config | Iterable[Config], *, safety_s: float | None = None) ->
         def sweep(resource: Resource, client: Client) -> None:
             found[resource.label] = resource.once(deadline)
             resource.close()
-            _report(resource, client, secrets.token_hex(16))
+            send_report(resource, client, secrets.token_hex(16))
 
         threads = [threading.Thread(target=sweep, args=each, daemon=True) for each in resources]
         for thread in threads:
@@ -148,17 +126,20 @@ def _resources(
 ) -> list[tuple[Resource, Client]]:
     """Each resource of ``clusters`` with the client that it uses.
 
-    With TLS each has its own, whose certificate allows this resource's branches only.
+    With TLS and a cluster.yaml, each has its own, whose certificate allows this resource's branches only.
     """
     made = []
     for config in clusters:
         if not config.resources:
             raise ConfigError(
-                f"{config.path or 'cluster.yaml'} names no resources, so there is nothing to resolve; write them under "
-                "'resources:'"
+                f"{config.path or config.url or 'cluster.yaml'} names no resources, so there is nothing to resolve; "
+                "write them under 'resources:', or set RAFTCOORD_RESOURCES"
             )
         names = frozenset(resource.name for resource in config.resources)
-        shared = None if config.tls else clients.enter_context(Client.from_config(config, name="resolver"))
+        shared = None
+        if config.url or not config.tls:
+            shared = clients.enter_context(Client.from_config(config, name="resolver"))
+            shared._settings.resolves = tuple(sorted(names)) if config.url else ()
         for each in config.resources:
             if shared is None:
                 assert config.tls is not None
@@ -184,26 +165,3 @@ def _resources(
 
 def _safety_s(given: float | None) -> float:
     return limits.RESOLVER_SAFETY_MS / 1000 if given is None else given
-
-
-def _keep_reporting(resource: Resource, client: Client, owed: OwedWork, stop: threading.Event) -> None:
-    reporter = secrets.token_hex(16)
-    while not stop.is_set():
-        _report(resource, client, reporter, owed.overdue)
-        stop.wait(limits.REPORT_EVERY_MS / 1000)
-
-
-def _report(resource: Resource, client: Client, reporter: str, overdue: tuple[OverdueWork, ...] = ()) -> None:
-    """Send the resource's state to every node, so that operators see it whichever node they ask.
-
-    Failures are ignored.
-    """
-    found = resource.report(reporter)
-    if found is None:
-        return
-    full = found if found.trouble else found._replace(overdue=overdue)
-    with suppress(RaftcoordError):
-        answers = client.ask_each(operations.REPORT, *full)
-        if full.overdue and any(isinstance(each, RaftcoordError) for each in answers.values()):
-            # Nodes of release 0.2 refuse the longer report. Another id keeps it from being replaced at the others.
-            client.ask_each(operations.REPORT, *found._replace(reporter=reporter[::-1]))

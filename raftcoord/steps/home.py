@@ -70,7 +70,8 @@ class Home:
         if not self.resources:
             raise ConfigError(
                 "keys, steps and tasks are stored in a database, and this client has the URL of none. List one below "
-                "`resources` in cluster.yaml, or pass resources={'orders': URL} when you create the client"
+                "`resources` in cluster.yaml, or pass resources={'orders': URL} when you create the client. Commands "
+                "and from_env also read RAFTCOORD_RESOURCES=orders=URL"
             )
 
     def open(self) -> Store:

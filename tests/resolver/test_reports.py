@@ -13,8 +13,8 @@ from raftcoord.api.problems import ProblemKind
 from raftcoord.config import Config
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-from raftcoord.resolver import serve
 from raftcoord.resolver.resource import Resource
+from raftcoord.resolver.threads import send_report
 from tests.client.scripted_node import a_node
 from tests.databases.banks import SqliteBank
 from tests.support.shell import Shell
@@ -67,5 +67,5 @@ def test_a_node_that_refuses_overdue_work_gets_the_rest_of_the_report(tmp_path: 
         config = ResourceConfig.of_program("a", f"sqlite:///{tmp_path / 'a.db'}")
         with closing(Resource(config, frozenset("a"), client, safety_s=1)) as resource:
             assert resource.look() is not None, resource.trouble
-            serve._report(resource, client, "ab" * 16, (OverdueWork("undos", "charge", 1, 1, True),))
+            send_report(resource, client, "ab" * 16, (OverdueWork("undos", "charge", 1, 1, True),))
     assert [len(params) for method, params in node.asked if method == "report"] == [8, 2]

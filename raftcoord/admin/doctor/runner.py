@@ -183,6 +183,8 @@ class _Examination:
             return [Row(clocks.HERE, "directory", Severity.WARNING, what, "run this as the user that runs the nodes")]
 
     def _here(self) -> list[Row]:
+        if self._config.url:
+            return list(nodes.judge_ports(self._config))
         here = [*disks.directories(self._config), *nodes.judge_resolver(self._config)]
         return [*here, *nodes.judge_ports(self._config)]
 
@@ -204,7 +206,12 @@ class _Examination:
 
 def _read(config: Config) -> Row:
     resources = f", {len(config.resources)} resources" if config.resources else ", no resources"
-    return Row(CLUSTER, "cluster.yaml", Severity.OK, f"{config.path}: {len(config.nodes)} nodes{resources}")
+    return Row(
+        CLUSTER,
+        "URL" if config.url else "cluster.yaml",
+        Severity.OK,
+        f"{config.path or config.url}: {len(config.nodes)} nodes{resources}",
+    )
 
 
 async def in_thread(work: Callable[[], _T], timeout_s: float) -> _T:

@@ -51,6 +51,10 @@ class Nodes:
         self.in_use = self.rng.choice([self._link(each) for each in self._settings.endpoints])
         self._follow_members()
 
+    def name_of(self, link: Link) -> str:
+        """The name of its node, even if that is down; its address if the name is not known."""
+        return link.node or self._settings.learned.name_at(link.endpoint) or str(link)
+
     @property
     def links(self) -> Sequence[Link]:
         """One for each configured address, and then one for each other member. Empty before ``begin``."""

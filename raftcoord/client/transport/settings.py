@@ -95,6 +95,8 @@ class ClientSettings:
     """Called when a node cannot be reached. It may change the endpoints and the keyring."""
     resolves: tuple[str, ...] = ()
     """The databases for which this client is the resolver."""
+    stop_resolver: Callable[[], None] | None = None
+    is_home_closed: bool = False
     around_home_commit: Callable[[], AbstractContextManager[None]] = nullcontext
     """Surrounds a commit that the home database makes without the nodes. A test cluster injects its faults here."""
 
@@ -113,9 +115,18 @@ class ClientSettings:
         if self.supervisor is not None:
             self.supervisor.close()
 
+    @property
+    def must_close_home(self) -> bool:
+        """Whether ``close_home`` has anything to do."""
+        is_used = self.worker or self.stop_resolver or (self.home is not None and self.home.opened is not None)
+        return bool(is_used) and not self.is_home_closed
+
     def close_home(self) -> None:
         """Let the worker finish the work that is due, and close the connections to the home database. It blocks."""
         if self.worker is not None:
             self.worker.close()
         if self.home is not None:
             self.home.close()
+        if self.stop_resolver is not None:
+            self.stop_resolver()
+        self.is_home_closed = True

@@ -8,7 +8,7 @@ from typing import Any
 from django.core.management import BaseCommand, CommandError
 
 from raftcoord import limits
-from raftcoord.django import runtime
+from raftcoord.django import conf, runtime
 from raftcoord.errors import RaftcoordError
 from raftcoord.processes import daemon
 from raftcoord.worker import function_names, import_application
@@ -37,7 +37,8 @@ class Command(BaseCommand):  # type: ignore[misc]
             runtime.start(threads)
         except RaftcoordError as error:
             raise CommandError(str(error)) from None
-        self.stdout.write(f"raftcoord worker ready: {', '.join(function_names()) or 'no steps or tasks'}")
+        running = [*function_names(), *["resolver"] * conf.load().resolver]
+        self.stdout.write(f"raftcoord worker ready: {', '.join(running) or 'no steps or tasks'}")
         self.stdout.flush()
         stop.wait()
         runtime.client().close()

@@ -1,0 +1,31 @@
+"""Builds the Config for a command that has only a URL, from the status of a node."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from raftcoord.client.environment import URL, credentials_file
+from raftcoord.client.synchronous import Client
+from raftcoord.config import Address, Config, NodeConfig, parse_url
+from raftcoord.errors import Unavailable
+
+
+def discover(url: str) -> Config:
+    """Return the cluster at ``url``. It has no file and no data here. Raises ConfigError or Unavailable."""
+    credentials = credentials_file()
+    with Client.from_addresses(map(str, parse_url(url)), credentials=credentials, prefer="any") as client:
+        answers = client.nodes()
+    status = next((each for each in answers.values() if isinstance(each, dict) and each.get("members")), None)
+    if status is None:
+        whys = "; ".join(
+            f"{node}: {'it is not a member yet' if isinstance(each, dict) else each}" for node, each in answers.items()
+        )
+        raise Unavailable(f"no member of the cluster answers at {url} ({whys}); start these nodes, or correct {URL}")
+    nodes = tuple(
+        NodeConfig(row["name"], Address.parse(row["peer"]), Address.parse(row["client"]), Path(os.devnull, row["name"]))
+        for row in status["members"]
+    )
+    tls = None if credentials is None else credentials.parent
+    retention_ms = status["retention_ms"]
+    return Config(status["cluster_name"], nodes, retention_ms=retention_ms, allow_remote=True, tls=tls, url=url)

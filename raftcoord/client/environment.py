@@ -1,0 +1,51 @@
+"""The rule by which programs, Django and commands find their cluster in environment variables.
+
+Callers use it only if they have no explicit setting. An empty variable counts as unset.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from raftcoord.errors import ConfigError
+
+URL: Final = "RAFTCOORD_URL"
+CONFIG: Final = "RAFTCOORD_CONFIG"
+RESOURCES: Final = "RAFTCOORD_RESOURCES"
+
+
+class ClusterSource(NamedTuple):
+    """Where a cluster is described. At most one of the two is set."""
+
+    url: str = ""
+    config: Path | None = None
+
+
+def cluster_source() -> ClusterSource:
+    """Return the cluster that the environment names. Raises ConfigError."""
+    url, config = os.environ.get(URL, "").strip(), os.environ.get(CONFIG, "")
+    if url and config:
+        raise ConfigError(f"both {URL} and {CONFIG} are set, and they could name different clusters; unset one")
+    return ClusterSource(url, Path(config) if config else None)
+
+
+def credentials_file() -> Path | None:
+    """Return the file in RAFTCOORD_CREDENTIALS. With a URL, it also turns TLS on."""
+    from raftcoord.tls.keyring import VARIABLE  # it brings ssl, which most commands do not need
+
+    return Path(named) if (named := os.environ.get(VARIABLE)) else None
+
+
+def resource_urls() -> dict[str, str]:
+    """Return the database URLs in the environment by resource name. Raises ConfigError."""
+    found: dict[str, str] = {}
+    for number, entry in enumerate(os.environ.get(RESOURCES, "").split(), 1):
+        name, _, url = entry.partition("=")
+        if not url or ":" in name or name in found:  # the entry is not shown, because it may contain a password
+            raise ConfigError(
+                f"entry {number} of {RESOURCES} is invalid; write NAME=URL once for each database, separated by spaces"
+            )
+        found[name] = url
+    return found

@@ -1,0 +1,70 @@
+"""The resolver that a program runs for its own databases, with its own credentials."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+from contextlib import ExitStack
+from dataclasses import replace
+
+from raftcoord import limits
+from raftcoord.api import operations
+from raftcoord.client.admin import Admin, AsyncAdmin
+from raftcoord.client.transport.background import BackgroundLoop
+from raftcoord.client.transport.deadlines import TIMEOUT_S
+from raftcoord.client.transport.loop_requests import LoopRequests
+from raftcoord.client.transport.settings import ClientSettings
+from raftcoord.client.transport.thread_requests import ThreadRequests
+from raftcoord.errors import ConfigError
+from raftcoord.resolver.resource import Resource
+from raftcoord.resolver.threads import running
+from raftcoord.types import Answer, TxId
+
+
+class _Ledger(Admin):
+    """See ResolverLedger. It has its own connections, because those of the program may belong to an event loop."""
+
+    def __init__(self, settings: ClientSettings) -> None:
+        in_loop = LoopRequests(settings)
+        background = BackgroundLoop(in_loop.close)
+        super().__init__(AsyncAdmin(in_loop), ThreadRequests(settings, background, in_loop), background)
+
+    def status(self, txid: TxId) -> Answer:
+        return self._request(lambda executor: executor.status(txid, TIMEOUT_S))
+
+    def resolve(self, txid: TxId, *, branch: str | None = None) -> Answer:
+        return self._request(lambda executor: executor.resolve(txid, branch, TIMEOUT_S))
+
+    def complete(self, txid: TxId, branches: list[str]) -> None:
+        self.ask(operations.COMPLETE, txid, branches)
+
+    def close(self) -> None:
+        self._requests.stop()
+        self._requests.close()
+        self._background.close()
+
+
+def start_resolver(settings: ClientSettings) -> None:
+    """Resolve the databases of the client with ``settings`` until it is closed. Raises ConfigError."""
+    databases = () if settings.home is None else settings.home.resources
+    if not databases:
+        raise ConfigError("the resolver has no database; pass resources={'orders': URL}, or set RAFTCOORD_RESOURCES")
+    names = frozenset(str(each.name) for each in databases)
+    # The copy shares the learned members, so that an idle program follows them too.
+    client = _Ledger(replace(settings, name="resolver", resolves=tuple(sorted(names)), supervisor=None, worker=None))
+    safety_s = limits.RESOLVER_SAFETY_MS / 1000
+    resources = [
+        (Resource(each, names, client, safety_s=safety_s, elsewhere=each.elsewhere(databases)), client)
+        for each in databases
+    ]
+    stack, pid = ExitStack(), os.getpid()
+    stack.enter_context(running(resources, threading.Event(), after_sweeps=client.close))
+
+    def stop() -> None:
+        if os.getpid() == pid:
+            atexit.unregister(stop)
+            stack.close()
+
+    settings.stop_resolver = stop
+    atexit.register(stop)

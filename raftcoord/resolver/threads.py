@@ -1,0 +1,80 @@
+"""The threads of a resolver, in its own process or in a program: sweeps, checks for overdue work, and reports."""
+
+from __future__ import annotations
+
+import secrets
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from raftcoord import limits
+from raftcoord.api import operations
+from raftcoord.api.overdue import OverdueWork
+from raftcoord.errors import RaftcoordError
+from raftcoord.resolver.owed_work import EveryNode, OwedWork
+from raftcoord.resolver.resource import Resource
+
+_STOP_S: Final = 5.0
+"""How long sweeps and reports in progress may take to end (s)."""
+
+
+@contextmanager
+def running(
+    resources: Sequence[tuple[Resource, EveryNode]],
+    stop: threading.Event,
+    *,
+    checks_work: bool = True,
+    after_sweeps: Callable[[], None] = lambda: None,
+) -> Iterator[None]:
+    """Resolve ``resources``, each with its client, until the block ends or ``stop`` is set.
+
+    ``after_sweeps``: called at the end. It can close the clients, so that waiting requests end at once.
+    """
+    sweeping = [
+        threading.Thread(target=resource.run, args=(stop,), name=resource.name, daemon=True)
+        for resource, _ in resources
+    ]
+    # Reports have their own threads, because a sweep blocks while its database does not answer.
+    reporting = []
+    for resource, client in resources:
+        owed = OwedWork(resource.config, client)
+        reporting.append(threading.Thread(target=_keep_reporting, args=(resource, client, owed, stop), daemon=True))
+        if checks_work:
+            reporting.append(threading.Thread(target=owed.run, args=(stop,), daemon=True))
+    for thread in (*sweeping, *reporting):
+        thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        until = time.monotonic() + _STOP_S
+        for thread in sweeping:
+            thread.join(max(0.0, until - time.monotonic()))
+        after_sweeps()
+        for thread in reporting:
+            thread.join(max(0.0, until - time.monotonic()))
+
+
+def _keep_reporting(resource: Resource, client: EveryNode, owed: OwedWork, stop: threading.Event) -> None:
+    reporter = secrets.token_hex(16)
+    while not stop.is_set():
+        send_report(resource, client, reporter, owed.overdue)
+        stop.wait(limits.REPORT_EVERY_MS / 1000)
+
+
+def send_report(resource: Resource, client: EveryNode, reporter: str, overdue: tuple[OverdueWork, ...] = ()) -> None:
+    """Send the resource's state to every node, so that operators see it whichever node they ask.
+
+    Failures are ignored.
+    """
+    found = resource.report(reporter)
+    if found is None:
+        return
+    full = found if found.trouble else found._replace(overdue=overdue)
+    with suppress(RaftcoordError):
+        answers = client.ask_each(operations.REPORT, *full)
+        if full.overdue and any(isinstance(each, RaftcoordError) for each in answers.values()):
+            # Nodes of release 0.2 refuse the longer report. Another id keeps it from being replaced at the others.
+            client.ask_each(operations.REPORT, *found._replace(reporter=reporter[::-1]))

@@ -1,0 +1,218 @@
+"""Programs find their cluster in the environment, and follow its members."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftcoord import COMMIT, AsyncClient, Client, ConfigError, TxId, Unavailable
+from raftcoord.api.roster import LearnedMembers, NodeAddress
+from raftcoord.config import Address, Config, parse_url
+from raftcoord.processes import certificates
+from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from raftcoord.processes.ports import free_ports
+from raftcoord.types import NodeName
+from tests.support.shell import raftcoord
+from tests.support.until import until
+
+DJANGO = """
+import django, os, sys
+from django.conf import settings
+settings.configure(
+    INSTALLED_APPS=["raftcoord.django"],
+    DATABASES={name: {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{name}.db"} for name in ("default", "stock")},
+)
+django.setup()
+from raftcoord.django import client
+with client().lock("x"):
+    print("ready", flush=True)
+sys.stdin.read()
+"""
+
+CRASH = """
+import os, sqlite3, raftcoord
+class Crashing(raftcoord.Client):
+    def decide(self, *args, **options):
+        super().decide(*args, **options)
+        os._exit(9)
+with Crashing.from_env().transaction(timeout=60) as tx:
+    for name in ("default", "stock"):
+        connection = tx.enlist(sqlite3.connect(f"{name}.db"), name)
+        connection.execute("INSERT INTO orders VALUES (1)")
+"""
+
+
+@pytest.fixture
+def stack(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ExitStack]:
+    monkeypatch.chdir(tmp_path)
+    with ExitStack() as made:
+        yield made
+
+
+def start(stack: ExitStack, config: Config, name: str, path: Path) -> LocalCluster:
+    """Start one node with its own file."""
+    path.write_text(config.to_yaml())
+    cluster = LocalCluster(Config.load(path), throwaway=True)
+    stack.callback(cluster.stop_all)
+    cluster.start(name)
+    return cluster
+
+
+def query(name: str, sql: str) -> list[Any]:
+    with closing(sqlite3.connect(f"{name}.db", timeout=30)) as connection:
+        return connection.execute(sql).fetchall()
+
+
+def start_django(stack: ExitStack) -> subprocess.Popen[str]:
+    for name in ("default", "stock"):
+        query(name, "CREATE TABLE orders (id INTEGER PRIMARY KEY)")
+    pipe = subprocess.PIPE
+    site = stack.enter_context(
+        subprocess.Popen([sys.executable, "-c", DJANGO], stdin=pipe, stdout=pipe, stderr=pipe, text=True)
+    )
+    assert site.stdout is not None
+    assert site.stdout.readline() == "ready\n", site.communicate()
+    return site
+
+
+@pytest.mark.cluster
+def test_programs_that_were_given_only_the_first_node_survive_its_loss(
+    stack: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    three = certificates.with_tls(write_local_config(tmp_path, 3, "demo"))
+    certificates.prepare(three, ["bank"])
+    assert raftcoord("certs", "issue", "client:shop").code == 0
+    n1, n2, n3 = three.nodes
+    first = start(stack, replace(three, nodes=(n1,)), "n1", tmp_path / "n1.yaml")
+    first.start_participant("bank", tmp_path / "bank.db")
+    operator = stack.enter_context(Client.from_config(first.config))
+    monkeypatch.setenv("RAFTCOORD_URL", f"raftcoord://{n1.client}")
+    monkeypatch.setenv("RAFTCOORD_CREDENTIALS", shutil.copy(tmp_path / "certs/client.shop.pem", tmp_path))
+    site = start_django(stack)
+    idle = stack.enter_context(Client.from_env())
+    idle.decide(TxId.new(), COMMIT, ["a"], timeout=30)
+
+    for node in (n2, n3):  # neither is in the other's file
+        last = start(stack, replace(three, nodes=(n1, node)), node.name, tmp_path / f"{node.name}.yaml")
+        operator.add_node(node.name, timeout=30)
+        until(lambda: all(member["voter"] for member in operator.node_info("n1")["members"]))
+    last.stop("n3")
+    peer, port = (Address("127.0.0.1", each) for each in free_ports(2))
+    start(stack, replace(three, nodes=(replace(n3, peer=peer, client=port),)), "n3", tmp_path / "n3.yaml")
+    until(
+        lambda: (
+            [isinstance(each, dict) and each["participants"] for each in operator.nodes().values()] == [["bank"]] * 3
+        )
+    )
+    first.kill("n1")
+
+    assert idle.decide(TxId.new(), COMMIT, ["a"], timeout=30).committed
+    monkeypatch.setenv("RAFTCOORD_URL", f"raftcoord://{n1.client},{n2.client}")
+    assert subprocess.run([sys.executable, "-c", CRASH], check=False, timeout=90).returncode == 9
+    until(lambda: query("default", "SELECT * FROM orders") == query("stock", "SELECT * FROM orders") == [(1,)])
+    until(lambda: len(operator.transactions("open")) == 2)  # those of the idle client
+    until(lambda: {report["branch"] for report in operator.node_info("n3")["reports"]} == {"default", "stock"})
+    shown = json.loads(raftcoord("status", "-o", "json").stdout)["nodes"]
+    assert {each["name"]: each["reachable"] for each in shown} == {"n1": False, "n2": True, "n3": True}
+    assert "Traceback" not in site.communicate(timeout=60)[1]
+
+    operator.remove_node("n1", timeout=30)
+    with Client.from_addresses([f"localhost:{port.port}"], credentials=os.environ["RAFTCOORD_CREDENTIALS"]) as client:
+        until(lambda: list(client.nodes()) == ["n3", "n2"])
+
+
+@pytest.mark.cluster
+def test_every_entry_point_reads_the_variables(
+    stack: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = write_local_config(tmp_path, 1, "demo")
+    start(stack, config, "n1", tmp_path / "cluster.yaml")
+    with pytest.raises(ConfigError, match="no cluster is configured"):
+        Client.from_env()
+    monkeypatch.setenv("RAFTCOORD_CONFIG", str(config.path))
+    assert start_django(stack).communicate(timeout=60) == ("", "")
+    assert not (tmp_path / "raftcoord-data").exists()
+    with Client.from_env() as client:
+        assert list(client.nodes()) == ["n1"]
+
+    monkeypatch.setenv("RAFTCOORD_URL", f"raftcoord://{config.nodes[0].client}")
+    with pytest.raises(ConfigError, match="unset one"):
+        Client.from_env()
+    assert "unset one" in raftcoord("status").stderr
+    assert raftcoord("status", "-c", "cluster.yaml").code == 0
+
+    monkeypatch.setenv("RAFTCOORD_CONFIG", "")
+    assert "RAFTCOORD_RESOURCES" in raftcoord("job", "ls").stderr
+    monkeypatch.setenv("RAFTCOORD_RESOURCES", "default=sqlite:///default.db\nstock=sqlite:///stock.db")
+    assert raftcoord("resource", "ls").code == 0
+    assert "raftcoord://" in raftcoord("doctor").stdout
+    working = AsyncClient.from_env(worker=True)
+    stack.callback(lambda: asyncio.run(working.close()))
+    with Client.from_env() as client:
+        until(lambda: len(client.node_info()["reports"]) == 2)
+
+
+@pytest.mark.cluster
+def test_local_client_follows_its_node_to_tls_but_not_to_another_cluster(stack: ExitStack, tmp_path: Path) -> None:
+    client = stack.enter_context(Client.local("local"))
+    config = Config.load(tmp_path / "local")
+    stack.callback(LocalCluster(config).stop_all)
+    client.decide(txid := TxId.new(), COMMIT, ["a"], timeout=30)
+
+    other = write_local_config(tmp_path, 1, config.cluster)
+    other = replace(other, nodes=(replace(other.nodes[0], name=NodeName("n2"), data_dir=tmp_path / "n2"),))
+    with Client.from_config(start(stack, other, "n2", tmp_path / "other.yaml").config) as stranger:
+        stranger.decide(TxId.new(), COMMIT, ["a"], timeout=30)
+    client._settings.learned.update([0, 9, [["n2", str(other.nodes[0].client), True]]], "127.0.0.1")
+    client._settings.stop_supervisor()
+    LocalCluster(config).stop_all()
+    with pytest.raises(Unavailable, match="n2"):
+        client.resolve(txid, timeout=0.5)
+
+    moved = replace(config.nodes[0], client=Address("127.0.0.1", free_ports(1)[0]))
+    secured = replace(config, nodes=(moved,), tls=tmp_path / "certs")
+    certificates.prepare(secured)
+    start(stack, secured, "n1", tmp_path / "local/cluster.yaml")
+    assert client.resolve(txid, timeout=30).state.name == "COMMITTED"
+
+
+def test_configured_addresses_take_precedence_and_old_rosters_are_ignored() -> None:
+    members = LearnedMembers()
+    members.update([0, 5, [["n1", "a:1", True], ["n2", "b:1", True], ["n3", "c:1", True]]], "a")
+    members.update([0, 4, [["n4", "d:1", True]]], "a")
+    members.update([0, 5, [["n3", "former:1", False]]], "a")
+    assert members.besides([NodeAddress("proxy", 1, "n1"), NodeAddress("b", 1)]) == [NodeAddress("c", 1, "n3")]
+    members.update([1, 2, [["n1", "a:1", True]]], "a")  # after a recovery
+    assert members.besides([]) == [NodeAddress("a", 1, "n1")]
+
+
+@pytest.mark.parametrize(
+    ("address", "allow_remote"), [("127.0.0.1:1", True), ("b:1", False), ("0.0.0.0:1", True), ("b", True), (7, True)]
+)
+def test_unusable_address_is_not_learned(address: object, allow_remote: bool) -> None:
+    members = LearnedMembers(allow_remote)
+    members.update([0, 1, [["n2", address, True]]], "a")
+    assert members.besides([]) == []
+
+
+def test_url_has_a_default_port() -> None:
+    assert list(map(str, parse_url(" raftcoord://a, b:1,[::1],a/\n"))) == ["a:7501", "b:1", "[::1]:7501"]
+
+
+@pytest.mark.parametrize("rest", ["", "://", "://a,", "://a:0", "://::1", "://u:secret@a", "://a?x=secret", "s://a"])
+def test_invalid_url_is_refused_without_showing_a_secret(rest: str) -> None:
+    with pytest.raises(ConfigError, match="write raftcoord://") as raised:
+        parse_url(f"raftcoord{rest}")
+    assert "secret" not in str(raised.value)
